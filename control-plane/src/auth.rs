@@ -28,14 +28,21 @@ use http::{HeaderMap, header};
 use identity::Holder;
 use tokio::sync::watch;
 
-use crate::store::{AccessRecord, StoreFiles};
+use crate::{
+    state::StateContext,
+    store::{AccessRecord, StoreFiles},
+};
+
+pub(crate) use self::revocations::run;
+
+pub(crate) use self::revocations::change;
 
 pub use self::{
     oidc::{Oidc, roles::RoleRule},
     peer::{Peer, Proof},
     pki::Pki,
     rejections::{RejectedClient, Rejections},
-    revocations::{Subject, change, run},
+    revocations::Subject,
 };
 pub(crate) use self::{
     oidc::{aliases, claims::MAX_NAME},
@@ -241,6 +248,12 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, token) = value.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+/// The handles that this part of the control plane needs.
+pub(crate) trait AuthContext: StateContext {
+    /// The certificates, revocations and access rules.
+    fn access(&self) -> &Access;
 }
 
 #[cfg(test)]

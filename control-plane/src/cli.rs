@@ -11,8 +11,8 @@ use clap::Parser;
 use program::collector::Collector;
 
 use crate::{
-    api::dashboard::Link,
     auth::{Access, AccessOptions, Oidc, PlainText, RoleRule},
+    reporting::links::Link,
     store::{EVENTS_KEPT, EventsKept, StoreFiles, StoreTls},
 };
 

@@ -3,11 +3,10 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use breaker_core::BackendName;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::{state::config::Fleet, store::StoreError};
+use crate::store::StoreError;
 
 /// The value of `ErrorInfo.domain` in error details.
 const DOMAIN: &str = "rampmeter";

@@ -8,23 +8,23 @@ use tokio::time::Instant;
 
 use crate::{
     decisions::splits,
-    plane::Plane,
-    recovery::startup,
+    recovery::{RecoveryContext, startup},
     state::{
         endpoint_drains, hosts,
         journal::{EVERY, exchange},
         peers::{PRESENCE, forget_moved, report_lost, settle_moved},
         shutdown::pause,
+        store_calls,
     },
     store::Presence,
 };
 
 /// Regularly writes this replica's presence record (its list of agents) to the store and reads
 /// those of the other replicas, until the process exits.
-pub async fn run_heartbeats(plane: &Plane) {
+pub(crate) async fn run_heartbeats(ctx: &dyn RecoveryContext) {
     loop {
-        heartbeat(plane).await;
-        if !pause(plane, PRESENCE).await {
+        heartbeat(ctx).await;
+        if !pause(ctx, PRESENCE).await {
             return;
         }
     }
@@ -32,43 +32,41 @@ pub async fn run_heartbeats(plane: &Plane) {
 
 /// Writes this replica's presence record, which shows that it is alive and lists its agents, to the
 /// store and reads the records of the other replicas.
-pub async fn heartbeat(plane: &Plane) {
-    let now = plane.clock.now();
+pub(crate) async fn heartbeat(ctx: &dyn RecoveryContext) {
+    let now = ctx.clock().now();
     let presence = Presence {
         version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
-        agents: plane.agents.presence(now),
-        file: plane.config_file.borrow().clone(),
-        authority: match &plane.access.pki {
+        agents: ctx.sessions().presence(now),
+        file: ctx.config_file().borrow().clone(),
+        authority: match &ctx.access().pki {
             Some(pki) => pki.current().authority(),
             None => String::new(),
         },
     };
-    startup::remember_identity(plane).await;
+    startup::remember_identity(ctx).await;
     // If the store is unreachable, keep the last known list of replicas and their agents. The error
-    // can be ignored here because `ask` logs it.
-    if let Ok(replicas) = plane
-        .ask("heartbeat", plane.store.heartbeat(presence))
-        .await
+    // can be ignored here because `write` logs it.
+    if let Ok(replicas) =
+        store_calls::write(ctx, "heartbeat", ctx.store().heartbeat(presence)).await
     {
-        let has_others = replicas.iter().any(|(name, _)| *name != plane.name);
-        plane.peers.learn(replicas, now);
+        let has_others = replicas.iter().any(|(name, _)| *name != *ctx.name());
+        ctx.peers().learn(replicas, now);
         if has_others {
-            settle_moved(plane);
-            forget_moved(plane);
+            settle_moved(ctx);
+            forget_moved(ctx);
         }
-        share_diversions(plane, has_others, now).await;
-        report_lost(plane, now).await;
+        share_diversions(ctx, has_others, now).await;
+        report_lost(ctx, now).await;
     }
 }
 
 /// Exchanges with other replicas the counts of requests that agents reroute or reject on their own.
-async fn share_diversions(plane: &Plane, has_others: bool, now: Timestamp) {
-    let diversions = &plane.figures.diversions;
+async fn share_diversions(ctx: &dyn RecoveryContext, has_others: bool, now: Timestamp) {
+    let diversions = &ctx.statistics().diversions;
     let own = diversions.own(now);
     if has_others
-        && let Ok(others) = plane
-            .look("diversions", plane.store.share_diversions(own))
-            .await
+        && let Ok(others) =
+            store_calls::read(ctx, "diversions", ctx.store().share_diversions(own)).await
     {
         diversions.set_others(others, now);
     }
@@ -82,28 +80,28 @@ const WITH_BACKLOG: Duration = Duration::from_millis(20);
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
 
 /// Exchanges journal entries with the store and removes old records, until the process exits.
-pub(crate) async fn run_journal(plane: Arc<Plane>) {
+pub(crate) async fn run_journal(ctx: Arc<dyn RecoveryContext>) {
     let mut swept = Instant::now();
     loop {
         // A failed sync of the journal needs no handling, because the changes stay in memory until
         // the store is reachable again.
-        let exchanged = exchange(&plane).await;
+        let exchanged = exchange(ctx.as_ref()).await;
         if exchanged.is_ok() {
-            endpoint_drains::report_expired(&plane).await;
-            splits::forget_removed(&plane).await;
+            endpoint_drains::report_expired(ctx.as_ref()).await;
+            splits::forget_removed(ctx.as_ref()).await;
         }
         if swept.elapsed() >= SWEEP_EVERY {
             swept = Instant::now();
-            hosts::refresh(&plane);
-            for table in plane.journal.lock().all() {
-                table.sweep(plane.clock.now());
+            hosts::refresh(ctx.as_ref());
+            for table in ctx.journal().lock().all() {
+                table.sweep(ctx.clock().now());
             }
         }
         let wait = match exchanged {
             Ok(true) => WITH_BACKLOG,
             Ok(false) | Err(_) => EVERY,
         };
-        if !pause(&plane, wait).await {
+        if !pause(ctx.as_ref(), wait).await {
             return;
         }
     }

@@ -10,6 +10,7 @@ pub mod config;
 pub mod decide;
 pub mod events;
 pub mod figures;
+mod methods;
 pub mod metrics;
 pub(crate) mod metrics_page;
 pub mod peers;
@@ -17,16 +18,16 @@ pub(crate) mod plane;
 pub mod quota;
 pub mod status;
 
-use breaker_core::{BackendName, Timestamp};
+use breaker_core::Timestamp;
 use bytes::Bytes;
+
+use crate::decisions::published;
 
 pub use self::{
     agents::{accept, adoption, stream, table, wire},
     decide::{candidate, commit, coordinator, drills, probes, settle},
 };
 pub use crate::api::{health, http, services};
-
-use crate::decisions::published;
 
 impl published::PublishedDecisions {
     /// Returns the encoded decisions that have changed after sequence number `since`, and the new
@@ -42,8 +43,9 @@ impl published::PublishedDecisions {
 /// Compatibility wrappers for functions that have moved to [`crate::aggregation::snapshots::Snapshots`].
 pub mod budget {
 
-    use crate::aggregation::snapshots;
     use breaker_core::{BackendName, Timestamp};
+
+    use crate::aggregation::snapshots;
 
     /// Returns whether the breaker of the backend `name` may open. This is a compatibility wrapper
     /// for [`board::Board::may_open`], which new code should use.

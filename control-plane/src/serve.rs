@@ -14,7 +14,6 @@ use crate::{
     aggregation::route_usage,
     api::{
         agent_service::AgentServer,
-        dashboard::Link,
         families,
         guard::{Guard, LearnKeys},
         health::{self, Health},
@@ -28,7 +27,7 @@ use crate::{
     housekeeping,
     plane::Plane,
     recovery::{backup, empty_store, overrides, startup},
-    reporting::{graphs, outages, what_if},
+    reporting::{graphs, links::Link, outages, what_if},
     state::shutdown::until_set,
     store::{ReplicaId, Store},
 };
@@ -139,7 +138,7 @@ pub async fn serve_adapters(
     listeners: Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let plane = Plane::new(options.name, options.store, options.store_name);
+    let plane = Plane::unstarted(options.name, options.store, options.store_name);
     let mut plane = plane.with(access);
     plane.links = beside.links;
     plane.adapters.envoys.report_interval = adapters.envoy_report_interval;
@@ -191,7 +190,7 @@ pub async fn serve_adapters(
     }
     // Wait until this replica has released its share of the fleet-wide concurrency limits, so that
     // the other replicas need not wait for that share to expire.
-    let _ = tokio::time::timeout(DRAIN, until_set(&plane.usage.has_left)).await;
+    let _ = tokio::time::timeout(DRAIN, until_set(&plane.shared_resources.has_left)).await;
     exports.join_next().await;
     tasks.shutdown().await;
     Ok(())
@@ -204,7 +203,7 @@ pub(crate) fn spawn(
     plane: &Arc<Plane>,
     file: Option<config_changes::ConfigFile>,
 ) {
-    tasks.spawn(Coordinator::new(plane.clone()).run());
+    tasks.spawn(Coordinator::with_context(plane.clone()).run());
     let of = |plane: &Arc<Plane>| plane.clone();
     let shared = of(plane);
     tasks.spawn(async move {
@@ -214,15 +213,15 @@ pub(crate) fn spawn(
         }
     });
     let shared = of(plane);
-    tasks.spawn(async move { housekeeping::run_heartbeats(&shared).await });
+    tasks.spawn(async move { housekeeping::run_heartbeats(shared.as_ref()).await });
     let shared = of(plane);
-    tasks.spawn(async move { config_changes::watch(&shared, file).await });
+    tasks.spawn(async move { config_changes::watch(shared.as_ref(), file).await });
     let shared = of(plane);
-    tasks.spawn(async move { startup::run(&shared).await });
+    tasks.spawn(async move { startup::run(shared.as_ref()).await });
     let shared = of(plane);
-    tasks.spawn(async move { health_checks::run(&shared).await });
+    tasks.spawn(async move { health_checks::run(shared.as_ref()).await });
     let shared = of(plane);
-    tasks.spawn(async move { auth::run(&shared).await });
+    tasks.spawn(async move { auth::run(shared.as_ref()).await });
     tasks.spawn(quotas::run(of(plane)));
     tasks.spawn(shared_resources::run(of(plane)));
     tasks.spawn(concurrency_limits::run(of(plane)));

@@ -23,9 +23,9 @@ use crate::{
     },
     api::services::fleet::Reader,
     decisions::config_changes,
-    plane::Plane,
+    plane::{Plane, released::Fleet},
     serve,
-    state::config::Fleet,
+    state::StateContext,
     store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
 };
 
@@ -63,9 +63,9 @@ impl Replica {
         name: ReplicaId,
         store: Arc<dyn Store>,
     ) -> anyhow::Result<Self> {
-        let plane = Arc::new(Plane::new(name, store, "memory".to_owned()));
+        let plane = Arc::new(Plane::unstarted(name, store, "memory".to_owned()));
         plane.clock.set(unix, Duration::ZERO);
-        config_changes::apply(&plane, yaml, "fleet.yaml", "", 0, false).await?;
+        config_changes::apply(plane.as_ref(), yaml, "fleet.yaml", "", 0, false).await?;
         let mut tasks = JoinSet::new();
         serve::spawn(&mut tasks, &plane, None);
         Ok(Self {
@@ -76,7 +76,9 @@ impl Replica {
 
     /// Returns the active configuration.
     pub fn fleet(&self) -> Option<Arc<Fleet>> {
-        self.plane.fleet()
+        self.plane
+            .config()
+            .map(|config| Arc::new(Fleet::of(&config)))
     }
 
     /// Returns the replica's `FleetService`, the read-only API.

@@ -18,13 +18,14 @@ pub(crate) mod weights;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName, weights::Recent};
+use breaker_core::ids::ServiceName;
 use fleet_config::Kind;
 use parking_lot::Mutex;
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
-use crate::{plane::Plane, state::metrics::Counter};
+use super::StreamContext;
+use crate::state::metrics::Counter;
 
 pub use self::haproxy::{HaProxyOptions, Sender};
 
@@ -42,9 +43,6 @@ pub struct AdapterOptions {
 #[derive(Debug, Default)]
 pub(crate) struct Adapters {
     pub(crate) envoys: envoy::Envoys,
-    /// The recent request outcomes of each backend, summed over all Envoys and HAProxys connected
-    /// to this replica. They show whether the backend is saturated.
-    recent: Mutex<BTreeMap<BackendName, Recent>>,
     /// The number of requests that Envoys and HAProxys have reported for each service, indexed by
     /// outcome as in [`FATES`].
     requests: Mutex<BTreeMap<ServiceName, [u64; FATES.len()]>>,
@@ -101,18 +99,10 @@ impl Adapters {
             *sum += more;
         }
     }
-
-    /// Returns whether recent outcomes from Envoys and HAProxys show that the backend is saturated.
-    pub(crate) fn is_full(&self, name: &BackendName, now: Timestamp) -> bool {
-        self.recent
-            .lock()
-            .get(name)
-            .is_some_and(|recent| recent.is_full(now))
-    }
 }
 
-pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
-    let sessions = plane.agents.connected();
+pub(crate) fn add_metrics(ctx: &dyn StreamContext, all: &mut Families) {
+    let sessions = ctx.sessions().connected();
     let agents = Kind::ALL.iter().map(|kind| {
         let count = sessions
             .iter()
@@ -125,7 +115,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
         .by(&["kind"], agents);
     let messages = KINDS
         .iter()
-        .zip(&plane.adapters.messages)
+        .zip(&ctx.adapters().messages)
         .flat_map(|(kind, counts)| {
             Message::ALL.map(|(message, word)| {
                 (
@@ -138,10 +128,10 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
          HAProxy log line or an HAProxy agent check.";
     all.counter("rampmeter_control_proxy_messages_total", help)
         .by(&["kind", "result"], messages);
-    let fleet = plane.fleet();
+    let fleet = ctx.config();
     let proxies = fleet
         .iter()
-        .flat_map(|fleet| fleet.config.pops.keys())
+        .flat_map(|fleet| fleet.file.pops.keys())
         .map(|pop| {
             (
                 Labels::of([pop.as_str()]),
@@ -159,11 +149,11 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
 
     // Export the request counts of Envoys and HAProxys under the same metric name that Rampmeter's
     // own agents use, so that existing alerts and dashboards also cover these proxies.
-    let mut requests = plane.adapters.requests.lock();
+    let mut requests = ctx.adapters().requests.lock();
     requests.retain(|service, _| {
         fleet
             .as_ref()
-            .is_some_and(|fleet| fleet.config.services.contains_key(service))
+            .is_some_and(|fleet| fleet.file.services.contains_key(service))
     });
     if !requests.is_empty() {
         let counts = requests.iter().flat_map(|(service, counts)| {

@@ -14,23 +14,24 @@ use tonic::{Extensions, Response, Status, Streaming};
 use tonic_types::StatusExt;
 
 use super::{
+    StreamContext,
     grpc::{self, Inbound, Outbound},
     handshake, receive_reports,
     send_decisions::Writer,
 };
 use crate::{
     auth::{Peer, Who},
-    plane::Plane,
+    decisions::DecisionContext,
     recovery::backup::stream::Exchange,
     state::{hosts, sessions::Session},
 };
 
 /// Opens an agent's stream for a gRPC `Connect` call, without checking the agent's credentials.
-pub async fn connect(
-    plane: Arc<Plane>,
+pub(crate) async fn connect(
+    ctx: Arc<dyn StreamContext>,
     inbound: Streaming<Inbound>,
 ) -> Result<Response<ReceiverStream<Outbound>>, Status> {
-    let mut writer = connect_from(plane, &Extensions::new(), inbound).await?;
+    let mut writer = connect_from(ctx, &Extensions::new(), inbound).await?;
     let (outbound, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Ok(place) = outbound.reserve().await
@@ -45,7 +46,7 @@ pub async fn connect(
 /// Opens an agent's stream for a gRPC `Connect` call, and returns the messages to send to the
 /// agent. The agent's address and authenticated identity are taken from the request's `extensions`.
 pub(crate) async fn connect_from(
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     extensions: &Extensions,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,
 ) -> Result<Writer, Status> {
@@ -53,12 +54,12 @@ pub(crate) async fn connect_from(
     let digest = first.backup.take().map(|backup| backup.digest);
     let name = hello.agent.clone();
     let known = extensions.get::<Who>().and_then(Who::known);
-    let accepted = handshake::accept(&plane, hello, first, known).await;
+    let accepted = handshake::accept(&ctx, hello, first, known).await;
     if let (Err(status), Some(peer)) = (&accepted, extensions.get::<Peer>()) {
         // Add the agent to the list of rejected agents, unless the error only tells it to retry
         // later.
         if status.get_details_retry_info().is_none() {
-            let refusals = &plane.access.refusals;
+            let refusals = &ctx.access().refusals;
             refusals.note(
                 peer,
                 grpc::CONNECT,
@@ -70,22 +71,22 @@ pub(crate) async fn connect_from(
     let accepted = accepted?;
     let session = accepted.session.clone();
     let peer = extensions.get::<Peer>().and_then(Peer::ip);
-    hosts::connected(&plane, &session.who.agent, peer);
+    hosts::connected(ctx.as_ref(), &session.who.agent, peer);
     // This channel holds the agent's heartbeats until they are responded to. A capacity of one is
     // enough: if a second heartbeat is dropped, the response to the first still shows the agent
     // that this replica is alive.
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
     let (backup, handed_in) = oneshot::channel();
-    let backups = Exchange::new(&plane, &session.who.agent, digest, handed_in);
-    let writer = Writer::new(plane.clone(), accepted, to_answer, refused, backups);
+    let backups = Exchange::new(ctx.clone(), &session.who.agent, digest, handed_in);
+    let writer = Writer::new(ctx.clone(), accepted, to_answer, refused, backups);
     tokio::spawn(async move {
         let end = tokio::select! {
             biased;
-            end = receive_reports::run(&plane, &session, inbound, heartbeats, backup) => end,
+            end = receive_reports::run(&ctx, &session, inbound, heartbeats, backup) => end,
             () = refusal.closed() => receive_reports::End::Lost,
         };
-        leave(&plane, &session, &end);
+        leave(ctx.as_ref(), &session, &end);
         if let receive_reports::End::Refused(status) = end {
             // Pass the error to the stream's writing half, which sends it to the agent. A failure
             // is ignored, because it means that the agent has already disconnected.
@@ -95,22 +96,22 @@ pub(crate) async fn connect_from(
     Ok(writer)
 }
 
-fn leave(plane: &Plane, session: &Session, end: &receive_reports::End) {
+fn leave(ctx: &dyn DecisionContext, session: &Session, end: &receive_reports::End) {
     if matches!(end, receive_reports::End::Silent) {
         session.lose();
     }
-    forget(plane, session, matches!(end, receive_reports::End::Goodbye));
+    forget(ctx, session, matches!(end, receive_reports::End::Goodbye));
     tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent disconnected");
 }
 
 /// Removes an agent whose stream has ended, and discards its statistics.
-pub(crate) fn forget(plane: &Plane, session: &Session, goodbye: bool) {
-    plane.agents.leave(session, goodbye);
+pub(crate) fn forget(ctx: &dyn DecisionContext, session: &Session, goodbye: bool) {
+    ctx.sessions().leave(session, goodbye);
     if goodbye {
-        plane.rollouts.note_goodbye(session);
+        ctx.rollouts().note_goodbye(session);
     }
     // Discard the agent's statistics, unless the agent has already reconnected on a newer stream.
-    if plane.agents.get(&session.who.agent).is_none() {
-        plane.figures.forget(&session.who.agent);
+    if ctx.sessions().get(&session.who.agent).is_none() {
+        ctx.statistics().forget(&session.who.agent);
     }
 }

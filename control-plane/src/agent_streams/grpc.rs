@@ -12,16 +12,14 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body, Frame};
 use prost::Message;
 use rampmeter_api::{AgentMessage, v1};
 use tokio_stream::Stream;
-use tonic::{Code, Status, server::NamedService};
+use tonic::{Code, Status};
 
-use super::connection;
-use crate::plane::Plane;
+use super::{StreamContext, connection};
 
 pub(crate) use self::requests::Messages;
 
@@ -176,7 +174,7 @@ impl From<SmallHello> for v1::Hello {
 pub type Outbound = Result<Bytes, Status>;
 
 pub(crate) async fn connect(
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     request: http::Request<tonic::body::Body>,
 ) -> Result<http::Response<tonic::body::Body>, Status> {
     if request.uri().path() != CONNECT {
@@ -186,7 +184,7 @@ pub(crate) async fn connect(
     check_encoding(request.headers())?;
     let (head, body) = request.into_parts();
     let inbound = requests::of_agent(body);
-    let outbound = connection::connect_from(plane, &head.extensions, inbound).await?;
+    let outbound = connection::connect_from(ctx, &head.extensions, inbound).await?;
     Ok(response(outbound))
 }
 

@@ -20,15 +20,19 @@ use rampmeter_api::{
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::grpc::{HeldDecisions, Inbound};
+use super::{
+    StreamContext,
+    grpc::{HeldDecisions, Inbound},
+};
 use crate::{
     auth::Known,
+    decisions::DecisionContext,
     grpc_errors,
-    plane::Plane,
     recovery::adoption,
     state::{
+        StateContext,
         agent_copies::gathering::AgentDecisions,
-        config::Fleet,
+        config::ActiveConfig,
         sessions::{AgentIdentity, DeliveryStatus, Duplicate, SILENCE, Session, TrialGrant},
     },
 };
@@ -87,45 +91,43 @@ pub(super) async fn receive(
 /// Validates and registers an agent, or rejects it with a reason. `known` is the identity from the
 /// connection's certificate.
 pub(super) async fn accept(
-    plane: &Arc<Plane>,
+    ctx: &Arc<dyn StreamContext>,
     hello: v1::Hello,
     first: Inbound,
     known: Option<&Known>,
 ) -> Result<Accepted, Status> {
-    let fleet = plane.fleet();
+    let fleet = ctx.config();
     let identity = read_identity(&hello, fleet.as_deref())?;
     if let Some(known) = known {
         check_holder(&identity, &known.holder)?;
     }
-    let backends = fleet
-        .as_ref()
-        .map_or(0, |fleet| fleet.config.backends().count());
-    let wait = plane.hellos.admit(&identity.agent, backends)?;
+    let backends = fleet.as_ref().map_or(0, |fleet| fleet.backends().count());
+    let wait = ctx.hello_limit().admit(&identity.agent, backends)?;
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
-    wait_for_id(plane, &identity, LISTED_FOR.saturating_sub(wait)).await?;
+    wait_for_id(ctx.as_ref(), &identity, LISTED_FOR.saturating_sub(wait)).await?;
     let held = first.held()?;
     drop(first);
     let count = held.backends.len();
     let holds = !(held.backends.is_empty() && held.services.is_empty());
-    let brought = brought(plane, &identity, &hello.fleet, held);
-    adoption::take(plane, &identity.agent, brought).await;
+    let brought = brought(ctx.as_ref(), &identity, &hello.fleet, held);
+    adoption::take(ctx.as_ref(), &identity.agent, brought).await;
     // The agent is registered next. Do not await between here and the start of its stream, because
     // cancelling the call at such an await would leave the agent registered forever.
     let reported = DeliveryStatus {
         config_revision: hello.config_revision,
         ..DeliveryStatus::default()
     };
-    let joined = plane
-        .agents
-        .join(identity.clone(), reported, plane.clock.now());
+    let joined = ctx
+        .sessions()
+        .join(identity.clone(), reported, ctx.clock().now());
     let (session, granted) = joined.map_err(|other| duplicate(&identity, &other))?;
     // Check the agent's certificate again, because it may have been revoked after the call was
     // authorised. From now on, the agent is registered, so a revocation closes its session
     // directly.
     let counts = known.map_or(Ok(()), |known| {
-        plane.access.still_counts(known, SystemTime::now())
+        ctx.access().still_counts(known, SystemTime::now())
     });
     if let Err(why) = counts {
         session.dismiss(&why);
@@ -146,14 +148,14 @@ pub(super) async fn accept(
 /// Waits while another replica lists an agent with the same ID. The entry may be left over from
 /// before this agent restarted, in which case it disappears soon.
 async fn wait_for_id(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     identity: &AgentIdentity,
     longest: Duration,
 ) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
-    while let Some(other) = plane
-        .peers
-        .duplicate(&plane.name, identity, plane.clock.now())
+    while let Some(other) = ctx
+        .peers()
+        .duplicate(ctx.name(), identity, ctx.clock().now())
     {
         if started.elapsed() >= longest {
             return Err(duplicate(identity, &other));
@@ -186,7 +188,7 @@ pub(super) fn shown(name: &str) -> String {
     name.chars().take(80).collect()
 }
 
-fn read_identity(hello: &v1::Hello, fleet: Option<&Fleet>) -> Result<AgentIdentity, Status> {
+fn read_identity(hello: &v1::Hello, fleet: Option<&ActiveConfig>) -> Result<AgentIdentity, Status> {
     let name_error = |field: &'static str| {
         move |error: breaker_core::ids::NameError| grpc_errors::invalid(field, error.to_string())
     };
@@ -217,11 +219,11 @@ fn read_identity(hello: &v1::Hello, fleet: Option<&Fleet>) -> Result<AgentIdenti
 
 /// Looks up `pop` in the configuration, and returns the configuration's copy of the name. All
 /// agents of a POP share that copy, which makes comparisons cheap.
-fn known_pop(pop: &PopId, fleet: &Fleet) -> Result<PopId, Status> {
-    if let Some((known, _)) = fleet.config.pops.get_key_value(pop) {
+fn known_pop(pop: &PopId, fleet: &ActiveConfig) -> Result<PopId, Status> {
+    if let Some((known, _)) = fleet.file.pops.get_key_value(pop) {
         return Ok(known.clone());
     }
-    let known = fleet.config.pops.keys().map(PopId::as_str);
+    let known = fleet.file.pops.keys().map(PopId::as_str);
     let message = format!(
         "POP {pop} is not in the configuration (revision {}); the POPs are {}",
         fleet.revision,
@@ -259,36 +261,36 @@ fn duplicate(identity: &AgentIdentity, other: &Duplicate) -> Status {
 /// already known ones. The returned decisions are written to the store before the agent gets a
 /// response.
 fn brought(
-    plane: &Plane,
+    ctx: &dyn DecisionContext,
     identity: &AgentIdentity,
     fleet: &str,
     held: HeldDecisions,
 ) -> AgentDecisions {
-    let now = plane.clock.now();
+    let now = ctx.clock().now();
     let version = |wire: Option<v1::Version>| wire.map(Version::from).unwrap_or_default();
     let backend = |wire: v1::Decision| {
         let version = version(wire.version);
-        let known = plane.table.has(&wire.backend, version);
-        let known = known || plane.held.has_seen(&wire.backend, version);
+        let known = ctx.published().has(&wire.backend, version);
+        let known = known || ctx.agent_copies().has_seen(&wire.backend, version);
         (known, decision::from_decision(&wire, now))
     };
     let service = |wire: v1::ServiceDecision| {
         let version = version(wire.version);
-        let known = plane.table.has_service(&wire.service, version);
-        let known = known || plane.held.has_seen(&wire.service, version);
+        let known = ctx.published().has_service(&wire.service, version);
+        let known = known || ctx.agent_copies().has_seen(&wire.service, version);
         (known, steering::from_service_decision(&wire, now))
     };
     AgentDecisions {
         fleet: fleet.to_owned(),
-        backends: news(plane, identity, held.backends, backend),
-        services: news(plane, identity, held.services, service),
+        backends: news(ctx, identity, held.backends, backend),
+        services: news(ctx, identity, held.services, service),
     }
 }
 
 /// Decodes the decisions that a connecting agent sent (`held`), and returns those that the control
 /// plane does not have yet.
 fn news<Wire: prost::Message + Default, Decision>(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     identity: &AgentIdentity,
     held: Vec<Bytes>,
     read: impl Fn(Wire) -> (bool, Result<Decision, WireError>),
@@ -296,12 +298,12 @@ fn news<Wire: prost::Message + Default, Decision>(
     // While this replica does not know its fleet's ID, do not skip already known decisions. In that
     // phase, the decisions of all agents are compared with each other to determine which ones to
     // restore.
-    let compares = plane.identity.borrow().is_none();
-    let revision = plane.fleet().map_or(0, |fleet| fleet.revision);
+    let compares = ctx.fleet_identity().borrow().is_none();
+    let revision = ctx.config().map_or(0, |fleet| fleet.revision);
     let held = if compares {
         held
     } else {
-        plane.held.known.without(revision, held)
+        ctx.agent_copies().known.without(revision, held)
     };
     let unread = |error: &dyn fmt::Display| {
         tracing::warn!(agent = %identity.agent, %error, "cannot decode a saved decision that an agent sent when it connected");
@@ -316,6 +318,6 @@ fn news<Wire: prost::Message + Default, Decision>(
             Err(error) => unread(&error),
         }
     }
-    plane.held.known.add(revision, &known);
+    ctx.agent_copies().known.add(revision, &known);
     news
 }

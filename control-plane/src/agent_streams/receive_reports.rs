@@ -19,13 +19,13 @@ use tonic::Status;
 
 use self::ingest::Ingest;
 use super::{
+    StreamContext,
     grpc::{Inbound, REPORT_LIMIT},
     send_decisions,
 };
 use crate::{
     aggregation::evaluation_queue::TrialReport,
     grpc_errors,
-    plane::Plane,
     state::{
         hosts,
         sessions::{SILENCE, Session},
@@ -65,7 +65,7 @@ impl fmt::Display for End {
 }
 
 struct Reader<'a> {
-    plane: &'a Arc<Plane>,
+    ctx: &'a Arc<dyn StreamContext>,
     session: &'a Session,
     answers: mpsc::Sender<u64>,
     /// The channel for passing on the backup of control plane state that the agent sends. It is
@@ -76,14 +76,14 @@ struct Reader<'a> {
 
 /// Processes the agent's messages until the stream ends, and returns why it ended.
 pub(super) async fn run(
-    plane: &Arc<Plane>,
+    ctx: &Arc<dyn StreamContext>,
     session: &Session,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin,
     answers: mpsc::Sender<u64>,
     backup: oneshot::Sender<Box<v1::Backup>>,
 ) -> End {
     let mut reader = Reader {
-        plane,
+        ctx,
         session,
         answers,
         backup: Some(backup),
@@ -123,7 +123,7 @@ pub(super) async fn run(
             // End the stream as if the agent had gone silent.
             return End::Silent;
         }
-        session.hear(plane.clock.now());
+        session.hear(ctx.clock().now());
         if let Some(end) = reader.take_in(message) {
             return end;
         }
@@ -140,13 +140,16 @@ impl Reader<'_> {
             return Some(End::Refused(grpc_errors::invalid("report", allowed)));
         }
         if let Some(report) = &inbound.diversions {
-            self.ingest.diversions(self.plane, self.session, report);
+            self.ingest
+                .diversions(self.ctx.as_ref(), self.session, report);
         }
         if let Some(report) = &inbound.usage {
-            self.plane.usage.record(self.plane, self.session, report);
+            self.ctx
+                .shared_resources()
+                .record(self.ctx.as_ref(), self.session, report);
         }
         if let Some(report) = &inbound.host {
-            hosts::record(self.plane, &self.session.who.agent, report);
+            hosts::record(self.ctx.as_ref(), &self.session.who.agent, report);
         }
         if let Some(backup) = inbound.backup
             && let Some(asked) = self.backup.take()
@@ -158,7 +161,7 @@ impl Reader<'_> {
         match inbound.message {
             Some(Message::Report(report)) => {
                 self.ingest
-                    .report(self.plane, self.session, &report, Some(&inbound.waits));
+                    .report(self.ctx, self.session, &report, Some(&inbound.waits));
             }
             Some(Message::Acknowledge(ack)) => self.acknowledge(ack),
             Some(Message::TrialResult(result)) => self.trial(result),
@@ -181,14 +184,14 @@ impl Reader<'_> {
             // decisions. It covers the initial full set of decisions, which includes changes made
             // before the agent connected.
             let snapshot = reported.acknowledged == 0;
-            let lag = self.plane.table.age(ack.decisions_sequence);
+            let lag = self.ctx.published().age(ack.decisions_sequence);
             let ago = ack.applied_ago.as_ref();
             let ago = ago.map_or(Ok(Duration::ZERO), |ago| {
                 duration_up_to("applied_ago", Some(ago), SILENCE)
             });
             if let (Some(lag), Ok(ago), false) = (lag, ago, snapshot) {
                 let lag = lag.saturating_sub(ago);
-                self.plane.metrics.convergence.observe(lag);
+                self.ctx.metrics().convergence.observe(lag);
             }
             reported.acknowledge(ack.decisions_sequence);
         }
@@ -213,7 +216,7 @@ impl Reader<'_> {
                     outcome,
                     slow: result.slow,
                 };
-                if !self.plane.mailbox.trial(answer) {
+                if !self.ctx.evaluation_queue().trial(answer) {
                     tracing::warn!(%agent, "dropped a trial result, because too many arrived at once");
                 }
             }

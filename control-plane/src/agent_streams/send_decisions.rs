@@ -27,15 +27,16 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::Status;
 
 use self::triggers::{Trigger, Triggers};
-use super::{grpc::Outbound, handshake::Accepted};
+use super::{StreamContext, grpc::Outbound, handshake::Accepted};
 use crate::{
     decisions::{
         published::{Changes, Position},
         splits,
     },
-    plane::Plane,
     recovery::backup::stream::{Exchange, Step},
-    state::{clock::jitter, config::Fleet, endpoint_drains, sessions::Session},
+    state::{
+        StateContext, clock::jitter, config::ActiveConfig, endpoint_drains, sessions::Session,
+    },
 };
 
 /// The first nonce of the control plane's heartbeats. Agents use lower nonces, so their own
@@ -50,7 +51,7 @@ const COME_BACK_WITHIN: Duration = Duration::from_secs(2);
 
 /// The stream of messages to one agent.
 pub(crate) struct Writer {
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     session: Arc<Session>,
     table: WatchStream<u64>,
     triggers: Triggers,
@@ -117,21 +118,21 @@ impl Writer {
     /// agent's messages forwards the agent's heartbeats through `heartbeats`, and uses `refused` to
     /// close the stream.
     pub(super) fn new(
-        plane: Arc<Plane>,
+        ctx: Arc<dyn StreamContext>,
         accepted: Accepted,
         heartbeats: mpsc::Receiver<u64>,
         refused: oneshot::Receiver<Status>,
         backups: Exchange,
     ) -> Self {
         let session = accepted.session;
-        session.told().acknowledges_within = pace::acknowledge_within(plane.agents.count());
+        session.told().acknowledges_within = pace::acknowledge_within(ctx.sessions().count());
         let mut writer = Self {
             // Subscribe to the decision table before reading it for the first time, so that no
             // change is missed.
-            table: WatchStream::from_changes(plane.table.watch()),
-            triggers: triggers::all(&plane, &session, accepted.granted, heartbeats, refused),
-            fleet: identity_of(&plane),
-            plane,
+            table: WatchStream::from_changes(ctx.published().watch()),
+            triggers: triggers::all(&ctx, &session, accepted.granted, heartbeats, refused),
+            fleet: identity_of(ctx.as_ref()),
+            ctx,
             session,
             waiting: VecDeque::new(),
             end: None,
@@ -157,7 +158,7 @@ impl Writer {
     }
 
     fn handle(&mut self, trigger: Trigger) {
-        let now = self.plane.clock.now();
+        let now = self.ctx.clock().now();
         let message = match trigger {
             Trigger::State => return self.follow_state(),
             // Send a new `Welcome`, which lists the trusted CAs. The agent must trust a new CA
@@ -195,7 +196,7 @@ impl Writer {
         if !std::mem::take(&mut self.holds_back) {
             return;
         }
-        if self.plane.journal.lock().is_read {
+        if self.ctx.journal().lock().is_read {
             self.send_drained_endpoints();
             self.send_rollbacks();
         }
@@ -203,7 +204,7 @@ impl Writer {
     }
 
     fn follow_state(&mut self) {
-        if *self.plane.ending.borrow() {
+        if *self.ctx.shutting_down().borrow() {
             return self.go_away("this replica is shutting down");
         }
         let dismissed = self.session.dismissed.borrow().clone();
@@ -213,8 +214,8 @@ impl Writer {
         if self.holds_back {
             return;
         }
-        let fleet = self.plane.fleet();
-        let in_force = self.plane.in_force();
+        let fleet = self.ctx.config();
+        let in_force = self.ctx.config();
         let reduced = in_force
             .as_ref()
             .and_then(|f| f.file_for(&self.session.who.version));
@@ -224,18 +225,18 @@ impl Writer {
         self.send_stage();
         self.send_identity();
         let identified = !self.returns || !self.fleet.is_empty();
-        self.is_settled = identified && fleet.is_some() && *self.plane.settled.borrow();
+        self.is_settled = identified && fleet.is_some() && *self.ctx.settled().borrow();
     }
 
     fn welcome(&self) -> v1::Welcome {
-        let agents = self.plane.agents.count();
+        let agents = self.ctx.sessions().count();
         v1::Welcome {
-            replica: self.plane.name.as_str().to_owned(),
+            replica: self.ctx.name().as_str().to_owned(),
             calm_interval: Some(duration(pace::CALM_REPORTS)),
             hot_interval: Some(duration(pace::hot_reports(agents))),
             valid_for: Some(duration(VALID_FOR)),
             fleet: self.fleet.clone(),
-            authorities: match &self.plane.access.pki {
+            authorities: match &self.ctx.access().pki {
                 Some(pki) => pki.current().roots.pem().to_owned(),
                 None => String::new(),
             },
@@ -248,7 +249,7 @@ impl Writer {
     /// identity must come first, because the agent may hold decisions from another fleet, whose
     /// version numbers cannot be compared with ours.
     fn send_identity(&mut self) {
-        let now = identity_of(&self.plane);
+        let now = identity_of(self.ctx.as_ref());
         if now != self.fleet {
             self.fleet = now;
             self.sent = None;
@@ -258,8 +259,8 @@ impl Writer {
 
     /// Sends the fleet file to the agent if the file has changed. If `reduced` is given, it is sent
     /// instead. It is a copy of the file without the services that need a newer agent version.
-    fn send_config(&mut self, current: &Fleet, reduced: Option<&str>) {
-        if !current.config.pops.contains_key(&self.session.who.pop) {
+    fn send_config(&mut self, current: &ActiveConfig, reduced: Option<&str>) {
+        if !current.file.pops.contains_key(&self.session.who.pop) {
             let pop = &self.session.who.pop;
             self.session
                 .dismiss(&format!("POP {pop} is no longer in the configuration"));
@@ -289,8 +290,8 @@ impl Writer {
     /// or `None` if there is nothing to send now.
     fn decisions(&mut self) -> Option<Bytes> {
         let changes = self.due.take().filter(|_| self.is_settled)?;
-        let now = self.plane.clock.now();
-        let (message, sent) = self.plane.table.news(self.sent, changes, now)?;
+        let now = self.ctx.clock().now();
+        let (message, sent) = self.ctx.published().news(self.sent, changes, now)?;
         self.sent = Some(sent);
         self.session.told().send(sent.sequence());
         Some(message)
@@ -300,9 +301,9 @@ impl Writer {
         let mut message = PlaneMessage::default();
         let (_, base) = self.config_sent;
         message.stage = self
-            .plane
-            .rollouts
-            .news(&self.plane, &self.session, base, &mut self.stage)
+            .ctx
+            .rollouts()
+            .news(self.ctx.as_ref(), &self.session, base, &mut self.stage)
             .map(Box::new);
         if message.stage.is_some() {
             self.waiting.push_back(message.encode_to_vec().into());
@@ -322,7 +323,7 @@ impl Writer {
             return;
         }
         let mut message = PlaneMessage::default();
-        message.drained_endpoints = Some(endpoint_drains::for_agents(&self.plane));
+        message.drained_endpoints = Some(endpoint_drains::for_agents(self.ctx.as_ref()));
         self.waiting.push_back(message.encode_to_vec().into());
     }
 
@@ -331,7 +332,7 @@ impl Writer {
             return;
         }
         let mut message = PlaneMessage::default();
-        message.rolled_back_splits = Some(splits::for_agents(&self.plane));
+        message.rolled_back_splits = Some(splits::for_agents(self.ctx.journal()));
         self.waiting.push_back(message.encode_to_vec().into());
     }
 
@@ -355,8 +356,8 @@ impl Writer {
     }
 }
 
-fn identity_of(plane: &Plane) -> String {
-    let identity = plane.identity.borrow();
+fn identity_of(ctx: &dyn StateContext) -> String {
+    let identity = ctx.fleet_identity().borrow();
     identity
         .as_ref()
         .map_or_else(String::new, |i| i.fleet.clone())

@@ -1,11 +1,7 @@
 //! Asks agents to report a backend's request outcomes immediately, instead of waiting for their
 //! next regular report. [`breaker_core::asking`] decides when to ask, and which agents.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    slice,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, slice, sync::Arc};
 
 use breaker_core::{
     AgentId, BackendName, Timestamp,
@@ -13,54 +9,54 @@ use breaker_core::{
     breaker::StateName,
 };
 use parking_lot::Mutex;
-use rampmeter_api::v1;
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
-use crate::plane::Plane;
+use super::AggregationContext;
+use crate::state::StateContext;
 
 /// Asks agents to report immediately on backends that are sending overload responses. The control
 /// plane needs to know how many requests those backends still serve in order to throttle their
 /// traffic.
-pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
-    for name in plane.asked.due(backends) {
-        let users = plane.figures.users(&name);
-        let turns = plane
-            .asked
+pub(crate) fn for_throttle(ctx: Arc<dyn AggregationContext>, backends: &[BackendName]) {
+    for name in ctx.report_requests().due(backends) {
+        let users = ctx.statistics().users(&name);
+        let turns = ctx
+            .report_requests()
             .with(&name, |asking, now| asking.for_throttle(users, now));
-        ask_in_turns(plane, &name, turns);
+        ask_in_turns(&ctx, &name, turns);
     }
 }
 
 /// Asks agents to report immediately on a backend whose breaker is about to open. The breaker stays
 /// closed only if the new reports show that a request has succeeded after the agents' previous
 /// reports.
-pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
-    let users = || plane.figures.users(name);
-    let turns = plane
-        .asked
+pub(crate) fn for_verdict(ctx: Arc<dyn AggregationContext>, name: &BackendName) {
+    let users = || ctx.statistics().users(name);
+    let turns = ctx
+        .report_requests()
         .with(name, |asking, now| asking.for_verdict(users, now));
-    ask_in_turns(plane, name, turns);
+    ask_in_turns(&ctx, name, turns);
 }
 
-fn ask_in_turns(plane: &Arc<Plane>, name: &BackendName, turns: Turns<AgentId>) {
-    ask(plane, name, &turns.first);
+fn ask_in_turns(ctx: &Arc<dyn AggregationContext>, name: &BackendName, turns: Turns<AgentId>) {
+    ask(ctx.as_ref(), name, &turns.first);
     let Some(second) = turns.second else { return };
-    let plane = plane.clone();
+    let ctx = ctx.clone();
     let name = name.clone();
     tokio::spawn(async move {
         tokio::time::sleep(OTHERS_AFTER).await;
-        let seen = plane.board.get(&name);
+        let seen = ctx.snapshots().get(&name);
         let state = seen.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
-        let users = || plane.figures.users(&name);
-        let others = plane.asked.with(&name, |asking, now| {
+        let users = || ctx.statistics().users(&name);
+        let others = ctx.report_requests().with(&name, |asking, now| {
             asking.second_turn(second, state, users, now)
         });
-        ask(&plane, &name, &others);
+        ask(ctx.as_ref(), &name, &others);
     });
 }
 
-fn ask(plane: &Plane, name: &BackendName, agents: &[AgentId]) {
-    let sessions = agents.iter().filter_map(|id| plane.agents.get(id));
+fn ask(ctx: &dyn StateContext, name: &BackendName, agents: &[AgentId]) {
+    let sessions = agents.iter().filter_map(|id| ctx.sessions().get(id));
     for session in sessions.filter(|session| session.kind.can().reports_on_request) {
         session.asking.put(slice::from_ref(name));
     }

@@ -9,9 +9,10 @@ use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;
 
+use super::AggregationContext;
 use crate::{
-    plane::Plane,
-    state::{config::InForce, journal::Record, sessions::Session, shutdown::pause},
+    state::{config::ActiveConfig, sessions::Session, shutdown::pause},
+    store::ReplicaId,
 };
 
 /// The time constant, in seconds, with which each route's request count decays exponentially, so
@@ -94,7 +95,7 @@ impl RouteUsage {
     /// route.
     pub(crate) fn record(
         &self,
-        live: &InForce,
+        live: &ActiveConfig,
         session: &Session,
         report: &v1::TrafficReport,
         now: Timestamp,
@@ -167,18 +168,21 @@ impl RouteUsage {
 
 /// Returns the traffic of every route in use across all replicas, keyed by route. If agents are too
 /// old to report traffic per route, a service's demand is divided evenly among its routes.
-pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::RouteTraffic> {
+pub(crate) fn by_route(
+    ctx: &dyn AggregationContext,
+    live: &ActiveConfig,
+    others: &[ReplicaId],
+) -> BTreeMap<u64, v1::RouteTraffic> {
     let mut all = BTreeMap::from_iter(
-        plane
-            .traffic
-            .routes(plane.clock.now())
+        ctx.route_usage()
+            .routes(ctx.clock().now())
             .into_iter()
             .map(|route| (route.route, route)),
     );
-    let replicas = plane.usage.of_others(|_| Some(()));
-    for (replica, ()) in replicas {
-        for route in plane
-            .journal
+
+    for replica in others {
+        for route in ctx
+            .journal()
             .lock()
             .traffic
             .get(replica.as_str())
@@ -188,7 +192,7 @@ pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::Route
             add(all.entry(route.route).or_default(), 1.0, route);
         }
     }
-    for (name, seen) in plane.board.services.all() {
+    for (name, seen) in ctx.snapshots().services.all() {
         let routes = &live.file.service(name.as_str()).routes;
         let demand = seen.figures.demand().total();
         if demand > 0.0 && routes.iter().all(|route| !all.contains_key(&route.key())) {
@@ -202,19 +206,19 @@ pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::Route
 
 /// Periodically shares this replica's route traffic with the other replicas, until the process
 /// exits.
-pub(crate) async fn run(plane: Arc<Plane>) {
+pub(crate) async fn run(ctx: Arc<dyn AggregationContext>) {
     let mut size = 0;
     while pause(
-        &plane,
+        ctx.as_ref(),
         SHARED_EVERY + Duration::from_secs((size / BYTES_A_SECOND).min(240) as u64),
     )
     .await
     {
         let mut own = v1::ReplicaTraffic::default();
-        let now = plane.clock.now();
-        own.replica = plane.name.to_string();
+        let now = ctx.clock().now();
+        own.replica = ctx.name().to_string();
         own.time_ms = now.as_millis();
-        own.routes = plane.traffic.routes(now);
+        own.routes = ctx.route_usage().routes(now);
         // Keep fewer sample requests per route when there are many routes, to bound the size of the
         // data that is shared with other replicas.
         let each = (200 * SAMPLES / own.routes.len().max(1)).max(1);
@@ -222,8 +226,8 @@ pub(crate) async fn run(plane: Arc<Plane>) {
             .iter_mut()
             .for_each(|route| route.samples.truncate(each));
         size = own.encoded_len();
-        if !own.routes.is_empty() && plane.peers.has_others(&plane.name) {
-            plane.journal.lock().traffic.put(own);
+        if !own.routes.is_empty() && ctx.peers().has_others(ctx.name()) {
+            ctx.journal().lock().traffic.put(own);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Caches the fleet-wide state of each backend and service as the coordinator last evaluated it.
 //! The API, dashboard and metrics read this cache, so they never query the store.
 
-pub mod services;
+pub(crate) mod services;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -265,23 +265,4 @@ pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
         retries_per_second: figures.retries_milli as f64 / 1000.0,
         client_gone_per_second: figures.client_gone_milli as f64 / 1000.0,
     }
-}
-
-/// Adds up several replicas' statistics for a backend. Kept only for compatibility: use
-/// `views.into_iter().sum()` instead.
-#[doc(hidden)]
-pub fn merge(views: impl IntoIterator<Item = ReplicaView>) -> ReplicaView {
-    views.into_iter().sum()
-}
-
-/// Returns a backend's load, computed from its statistics. Kept only for compatibility: use
-/// [`ReplicaView::load`] instead.
-#[doc(hidden)]
-pub fn load(
-    figures: &ReplicaView,
-    suspects: &[breaker_core::evidence::Suspect],
-    since: Timestamp,
-    now: Timestamp,
-) -> breaker_core::Load {
-    figures.load(suspects, since, now)
 }

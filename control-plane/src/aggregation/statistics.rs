@@ -10,7 +10,7 @@ pub(crate) mod health_checks;
 mod intake;
 mod latency;
 mod load;
-pub mod quotas;
+pub(crate) mod quotas;
 mod rates;
 pub(crate) mod services;
 mod waits;
@@ -24,7 +24,7 @@ use breaker_core::{
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 
-use self::backend::{AgentFigures, BackendStatistics};
+use self::backend::BackendStatistics;
 use crate::store::ReplicaView;
 
 pub(crate) use self::intake::Reporter;

@@ -7,7 +7,7 @@
 mod calls;
 mod feed;
 mod files;
-mod links;
+
 mod origin;
 mod picture;
 
@@ -25,11 +25,12 @@ use super::{
     services,
 };
 use crate::{
-    auth::{Peer, aliases, bearer},
+    auth::{AuthContext, Peer, aliases, bearer},
     plane::Plane,
 };
 
-pub use self::{feed::READERS, links::Link};
+pub use self::feed::READERS;
+pub use crate::reporting::links::Link;
 
 /// The path of the event stream from which the page reads updates.
 const FEED: &str = "/dashboard/feed";
@@ -78,11 +79,11 @@ impl Dashboard {
         lease: &Arc<Lease>,
     ) -> Response<Body> {
         let path = request.uri().path();
-        let mut answer = if let Err(why) = self.plane.access.check_tls(peer) {
-            self.plane.access.refusals.note(peer, path, "", &why);
+        let mut answer = if let Err(why) = self.plane.access().check_tls(peer) {
+            self.plane.access().refusals.note(peer, path, "", &why);
             calls::refused(&Status::unauthenticated(why))
         } else if path.starts_with("/rampmeter.") {
-            calls::answer(self.services.clone(), &self.plane.access, request, peer).await
+            calls::answer(self.services.clone(), self.plane.access(), request, peer).await
         } else if request.method() != Method::GET && request.method() != Method::HEAD {
             let status = Status::unimplemented("only GET and HEAD are allowed here");
             let mut refusal = calls::failed(StatusCode::METHOD_NOT_ALLOWED, &status);
@@ -106,7 +107,7 @@ impl Dashboard {
         peer: &Peer,
         lease: &Arc<Lease>,
     ) -> Result<Response<Body>, Status> {
-        let access = &self.plane.access;
+        let access = self.plane.access();
         origin::check(headers, access, peer)?;
         if !accepts(headers, "text/event-stream") {
             let message =

@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt};
 
 use crate::{
-    auth::{Peer, Proof, Who, aliases, bearer, stream_expiry::until_revoked},
+    auth::{AuthContext, Peer, Proof, Who, aliases, bearer, stream_expiry::until_revoked},
     plane::Plane,
 };
 
@@ -63,7 +63,7 @@ where
             proof: Proof::Plain,
         });
         let path = request.uri().path();
-        let access = &self.plane.access;
+        let access = self.plane.access();
         match access.authorise_with_owners(path, request.headers(), &peer, SystemTime::now()) {
             Ok((who, roles, only)) => {
                 request.extensions_mut().insert(roles);
@@ -122,7 +122,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let guarded = self.0.clone();
         Box::pin(async move {
-            guarded.plane.access.learn_key(request.headers()).await;
+            guarded.plane.access().learn_key(request.headers()).await;
             guarded.oneshot(request).await
         })
     }

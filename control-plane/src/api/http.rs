@@ -24,9 +24,11 @@ use super::{
     families,
 };
 use crate::{
-    auth::{Peer, Proof},
+    aggregation::AggregationContext,
+    auth::{AuthContext, Peer, Proof},
+    decisions::DecisionContext,
     plane::Plane,
-    state::shutdown::until_set,
+    state::{StateContext, shutdown::until_set},
 };
 
 pub use self::lease::Lease;
@@ -52,7 +54,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = until_set(&plane.ending) => return,
+            () = until_set(plane.shutting_down()) => return,
         };
         let (Ok((stream, address)), Ok(permit)) = (accepted, room.clone().try_acquire_owned())
         else {
@@ -67,7 +69,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             let _permit = permit;
             let tls = || {
                 plane
-                    .access
+                    .access()
                     .pki
                     .as_ref()
                     .map(|pki| pki.current().pages.clone())
@@ -78,7 +80,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             };
             let peer = Peer {
                 address: Some(address),
-                proof: match &plane.access.pki {
+                proof: match &plane.access().pki {
                     Some(pki) if stream.is_tls() => Proof::of(
                         stream.client_certificates(),
                         &pki.current().roots,
@@ -93,7 +95,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             let peer = &peer;
             let of = &lease;
             let service = service_fn(move |request: Request<Incoming>| async move {
-                plane.access.learn_key(request.headers()).await;
+                plane.access().learn_key(request.headers()).await;
                 Ok::<_, Infallible>(if dashboard.takes(&request) {
                     dashboard.answer(request, peer, of).await
                 } else {
@@ -122,10 +124,10 @@ fn answer(plane: &Plane, peer: &Peer, request: &Request<Incoming>) -> Response<F
     let path = request.uri().path();
     let now = SystemTime::now();
     if let Err(why) = plane
-        .access
+        .access()
         .authorise_page(path, request.headers(), peer, now)
     {
-        plane.access.refusals.note(peer, path, "", &why);
+        plane.access().refusals.note(peer, path, "", &why);
         let mut refusal = text(StatusCode::UNAUTHORIZED, format!("{why}\n"));
         let scheme = header::HeaderValue::from_static("Bearer");
         refusal
@@ -156,9 +158,9 @@ fn answer(plane: &Plane, peer: &Peer, request: &Request<Incoming>) -> Response<F
 /// agents. It stays ready while the store is unreachable, because agents are better off with its
 /// last decisions than with no decisions.
 fn ready(plane: &Plane) -> Response<Full<Bytes>> {
-    let configured = plane.fleet().is_some();
-    let settled = *plane.settled.borrow();
-    let store = if *plane.store_up.borrow() {
+    let configured = plane.config().is_some();
+    let settled = *plane.settled().borrow();
+    let store = if *plane.store_up().borrow() {
         "ok"
     } else {
         "unavailable, so the last decisions stay active"
@@ -182,17 +184,17 @@ fn ready(plane: &Plane) -> Response<Full<Bytes>> {
 }
 
 fn index(plane: &Plane) -> String {
-    let revision = plane.fleet().map_or(0, |f| f.revision);
+    let revision = plane.config().map_or(0, |f| f.revision);
     format!(
         "Rampmeter control plane {} {}\n\n\
          configuration revision {revision}, {} agents connected, {} backends OPEN, store {}\n\n\
          /         the dashboard, in a browser\n/metrics  Prometheus\n/healthz  alive\n\
          /readyz   ready to serve agents\n",
-        plane.name,
+        *plane.name(),
         env!("CARGO_PKG_VERSION"),
-        plane.agents.connected().len(),
-        plane.board.count(StateName::Open),
-        plane.store_name,
+        plane.sessions().connected().len(),
+        plane.snapshots().count(StateName::Open),
+        plane.store_name(),
     )
 }
 

@@ -6,7 +6,8 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use fleet_config::features;
 
-use crate::{plane::Plane, state::shutdown::pause};
+use super::AuthContext;
+use crate::state::{StateContext, shutdown::pause};
 
 /// How often to check whether the list of revoked credentials would survive a restart. The check
 /// repeats because the store can be reconfigured or get a new master.
@@ -23,19 +24,19 @@ const WARNING: &str = "revocations will be lost if the store and the control pla
 
 /// Checks periodically whether the list of revoked credentials would survive a restart, and logs a
 /// warning if not. Runs until the process shuts down.
-pub(super) async fn run(plane: &Plane) {
-    check(plane).await;
-    while pause(plane, EVERY).await {
-        check(plane).await;
+pub(super) async fn run(ctx: &dyn AuthContext) {
+    check(ctx).await;
+    while pause(ctx, EVERY).await {
+        check(ctx).await;
     }
 }
 
 /// Returns a warning if a restart would lose the list of revoked credentials. Also logs the
 /// warning, unless the previous check had the same result.
-pub(crate) async fn check(plane: &Plane) -> Option<String> {
-    let pki = plane.access.pki.as_ref()?;
-    let forgets = !plane.store.is_durable().await.ok()? && !pki.is_writable();
-    if !plane.access.forgets.swap(forgets, Relaxed) && forgets {
+pub(crate) async fn check(ctx: &dyn AuthContext) -> Option<String> {
+    let pki = ctx.access().pki.as_ref()?;
+    let forgets = !ctx.store().is_durable().await.ok()? && !pki.is_writable();
+    if !ctx.access().forgets.swap(forgets, Relaxed) && forgets {
         tracing::warn!("{WARNING}");
     }
     forgets.then(|| WARNING.to_owned())
@@ -44,18 +45,18 @@ pub(crate) async fn check(plane: &Plane) -> Option<String> {
 /// Returns a warning if the last check found that a restart would lose the list of revoked
 /// credentials. Returns `None` if the list is empty, or if an agent keeps a backup of it. Such a
 /// backup is considered sufficient because managed Redis services often have no append-only file.
-pub(crate) fn problem(plane: &Plane) -> Option<String> {
-    let has_revoked = !plane.access.record.borrow().revocations.is_empty();
-    let is_at_risk = has_revoked && plane.access.forgets.load(Relaxed) && !has_backup(plane);
+pub(crate) fn problem(ctx: &dyn AuthContext) -> Option<String> {
+    let has_revoked = !ctx.access().record.borrow().revocations.is_empty();
+    let is_at_risk = has_revoked && ctx.access().forgets.load(Relaxed) && !has_backup(ctx);
     is_at_risk.then(|| format!("no connected agent keeps a backup, and {WARNING}"))
 }
 
 /// Returns whether any replica has a connected agent that is new enough to keep a backup of the
 /// list of revoked credentials.
-fn has_backup(plane: &Plane) -> bool {
+fn has_backup(ctx: &dyn StateContext) -> bool {
     let keeps = |version: &str| features::level_of(version) >= BACKUP_LEVEL;
-    let own = plane.agents.connected();
-    let all = plane.peers.agents();
+    let own = ctx.sessions().connected();
+    let all = ctx.peers().agents();
     own.iter().any(|session| keeps(&session.who.version))
         || all.iter().any(|(_, agent)| keeps(&agent.version))
 }

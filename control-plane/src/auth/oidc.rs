@@ -15,8 +15,7 @@ use serde_json::Value;
 
 use super::Known;
 
-pub(crate) use self::claims::MAX_NAME;
-pub use self::roles::RoleRule;
+pub(crate) use self::roles::RoleRule;
 
 /// The clock difference between the identity provider and this host that is tolerated when checking
 /// a token's validity period.

@@ -25,8 +25,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    plane::Plane,
-    state::shutdown::pause,
+    state::{StateContext, shutdown::pause},
     store::{AccessRecord, codec},
 };
 
@@ -203,9 +202,9 @@ impl Pki {
 
     /// Reloads the PKI files when they change, and renews this replica's certificate. Runs until
     /// shutdown.
-    pub async fn keep_current(&self, plane: &Plane) {
+    pub(crate) async fn keep_reloading(&self, ctx: &dyn StateContext) {
         let mut failed = None;
-        while pause(plane, CURRENT_EVERY).await {
+        while pause(ctx, CURRENT_EVERY).await {
             match self.renew() {
                 Ok(()) => failed = None,
                 Err(error) => {

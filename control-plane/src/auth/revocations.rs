@@ -13,11 +13,13 @@ use futures_util::future::join_all;
 use identity::Holder;
 use tonic::Status;
 
-use super::{Oidc, durability, token_creators};
+use super::{AuthContext, Oidc, durability, token_creators};
 use crate::{
     grpc_errors,
-    plane::Plane,
-    state::shutdown::{pause, until_set},
+    state::{
+        shutdown::{pause, until_set},
+        store_calls,
+    },
     store::{AccessRecord, Revocation, codec},
 };
 
@@ -117,33 +119,33 @@ impl fmt::Display for Subject<'_> {
 }
 
 /// Keeps certificates, provider keys and revocations up to date until the process shuts down.
-pub async fn run(plane: &Plane) {
-    if let Some(pki) = &plane.access.pki {
+pub(crate) async fn run(ctx: &dyn AuthContext) {
+    if let Some(pki) = &ctx.access().pki {
         let provider = async {
             tokio::select! {
-                _ = join_all(plane.access.providers.iter().map(Oidc::keep_current)) => {}
-                () = until_set(&plane.ending) => {}
+                _ = join_all(ctx.access().providers.iter().map(Oidc::keep_current)) => {}
+                () = until_set(ctx.shutting_down()) => {}
             }
         };
         tokio::join!(
-            pki.keep_current(plane),
-            follow(plane),
-            durability::run(plane),
+            pki.keep_reloading(ctx),
+            follow(ctx),
+            durability::run(ctx),
             provider
         );
     }
 }
 
 /// Polls the store for other replicas' revocations, and writes back any that the store has lost.
-async fn follow(plane: &Plane) {
+async fn follow(ctx: &dyn AuthContext) {
     loop {
-        sync(plane).await;
-        let wait = if plane.access.has_synced() {
+        sync(ctx).await;
+        let wait = if ctx.access().has_synced() {
             LOOK_EVERY
         } else {
             LOOK_EVERY / 20
         };
-        if !pause(plane, wait).await {
+        if !pause(ctx, wait).await {
             return;
         }
     }
@@ -151,23 +153,23 @@ async fn follow(plane: &Plane) {
 
 /// Synchronises the list of revoked credentials with the store. Revocations that only the store has
 /// are applied on this replica, and those that only this replica has are written to the store.
-pub(crate) async fn sync(plane: &Plane) {
-    let Ok(stored) = plane.look("access", plane.store.access()).await else {
+pub(crate) async fn sync(ctx: &dyn AuthContext) {
+    let Ok(stored) = store_calls::read(ctx, "access", ctx.store().access()).await else {
         return;
     };
-    let synced = &plane.access.synced;
+    let synced = &ctx.access().synced;
     *synced.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     let mut stored = stored.unwrap_or_default();
-    let mut ours = (**plane.access.record.borrow()).clone();
+    let mut ours = (**ctx.access().record.borrow()).clone();
     ours.expire(SystemTime::now());
     ours.merge(&stored);
     token_creators::revoke_made(&mut ours);
     if stored.merge(&ours) {
         // Write the revocations that the store lacks, by making an empty change. A failure is
         // ignored, because the next sync tries again.
-        let _ = change(plane, |_| Ok(())).await;
+        let _ = change(ctx, |_| Ok(())).await;
     } else {
-        take(plane, ours);
+        take(ctx, ours);
     }
 }
 
@@ -177,15 +179,15 @@ pub(crate) async fn sync(plane: &Plane) {
 /// # Errors
 ///
 /// Fails if the store is unreachable or `edit` returns an error.
-pub async fn change<T>(
-    plane: &Plane,
+pub(crate) async fn change<T>(
+    ctx: &dyn AuthContext,
     mut edit: impl FnMut(&mut AccessRecord) -> Result<T, Status>,
 ) -> Result<T, Status> {
     for _ in 0..ATTEMPTS {
-        let stored = plane.look("access", plane.store.access()).await;
+        let stored = store_calls::read(ctx, "access", ctx.store().access()).await;
         let stored = stored.map_err(|error| grpc_errors::of_store(&error))?;
         let stored = stored.unwrap_or_default();
-        let mut next = (**plane.access.record.borrow()).clone();
+        let mut next = (**ctx.access().record.borrow()).clone();
         next.merge(&stored);
         next.expire(SystemTime::now());
         let edited = edit(&mut next)?;
@@ -194,10 +196,10 @@ pub async fn change<T>(
         // Encode and decode the record so that its times are rounded to milliseconds, as in the
         // store.
         let next = codec::decode_access(&codec::encode_access(&next)).unwrap_or(next);
-        let put = plane.store.put_access(stored.revision, next.clone());
-        let put = plane.ask("put_access", put).await;
+        let put = ctx.store().put_access(stored.revision, next.clone());
+        let put = store_calls::write(ctx, "put_access", put).await;
         if put.map_err(|error| grpc_errors::of_store(&error))? {
-            take(plane, next);
+            take(ctx, next);
             return Ok(edited);
         }
     }
@@ -208,30 +210,30 @@ pub async fn change<T>(
 /// credentials), for use while the store is unreachable. The change is written to the store when
 /// the store is reachable again.
 pub(crate) fn change_here(
-    plane: &Plane,
+    ctx: &dyn AuthContext,
     edit: impl FnOnce(&mut AccessRecord) -> Result<(), Status>,
 ) -> Result<(), Status> {
-    let mut next = (**plane.access.record.borrow()).clone();
+    let mut next = (**ctx.access().record.borrow()).clone();
     edit(&mut next)?;
-    take(plane, next);
+    take(ctx, next);
     Ok(())
 }
 
 /// Restores revocations from an agent's backup, by merging the backed-up access record `copy` into
 /// this replica's record.
-pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
-    let mut next = (**plane.access.record.borrow()).clone();
+pub(crate) async fn restore(ctx: &dyn AuthContext, copy: &AccessRecord) {
+    let mut next = (**ctx.access().record.borrow()).clone();
     if next.merge(copy) {
         token_creators::revoke_made(&mut next);
-        take(plane, next);
-        sync(plane).await;
+        take(ctx, next);
+        sync(ctx).await;
     }
 }
 
 /// Makes `next` this replica's active access record (the list of revoked credentials), and
 /// disconnects any agents that are newly revoked in it.
-fn take(plane: &Plane, mut next: AccessRecord) {
-    let access = &plane.access;
+fn take(ctx: &dyn AuthContext, mut next: AccessRecord) {
+    let access = ctx.access();
     let mut revoked = BTreeSet::new();
     let changed = access.record.send_if_modified(|record| {
         // Merge the active record into the new one, so that no revocation is lost if another change
@@ -253,7 +255,7 @@ fn take(plane: &Plane, mut next: AccessRecord) {
     if let Some(Err(error)) = access.pki.as_ref().map(|pki| pki.keep(&next)) {
         tracing::debug!(%error, "cannot save revocations in the --pki directory; only the store keeps them");
     }
-    for session in plane.agents.connected() {
+    for session in ctx.sessions().connected() {
         if revoked.contains(&Subject::Agent(session.who.agent.as_str()).to_string()) {
             session.dismiss("the agent's certificate was revoked");
         }

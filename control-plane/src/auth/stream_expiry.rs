@@ -14,8 +14,7 @@ use http::HeaderMap;
 use http_body::{Body as _, Frame, SizeHint};
 use tonic::{Status, body::Body};
 
-use super::Known;
-use crate::plane::Plane;
+use super::{Access, AuthContext, Known};
 
 /// A response body that is cut off when the client's credential becomes invalid.
 struct Ending {
@@ -26,11 +25,11 @@ struct Ending {
 
 /// Wraps `body` so that it ends with an error status when the credential in `who` expires or is
 /// revoked.
-pub(crate) fn until_revoked(body: Body, plane: Arc<Plane>, who: Vec<Known>) -> Body {
+pub(crate) fn until_revoked(body: Body, ctx: Arc<dyn AuthContext>, who: Vec<Known>) -> Body {
     if body.is_end_stream() {
         return body;
     }
-    let end = Box::pin(async move { until_ended(&plane, &who).await });
+    let end = Box::pin(async move { until_ended(ctx.access(), &who).await });
     Body::new(Ending {
         body,
         end: Some(end),
@@ -40,13 +39,13 @@ pub(crate) fn until_revoked(body: Body, plane: Arc<Plane>, who: Vec<Known>) -> B
 /// Waits until a client's token or certificate expires or is revoked, and returns an
 /// `UNAUTHENTICATED` status with the reason. `aliases` holds the credential once for each name that
 /// the client has.
-pub(crate) async fn until_ended(plane: &Plane, aliases: &[Known]) -> Status {
-    let mut record = plane.access.record.subscribe();
+pub(crate) async fn until_ended(access: &Access, aliases: &[Known]) -> Status {
+    let mut record = access.record.subscribe();
     loop {
         let now = SystemTime::now();
         if let Err(why) = aliases
             .iter()
-            .try_for_each(|who| plane.access.still_counts(who, now))
+            .try_for_each(|who| access.still_counts(who, now))
         {
             return Status::unauthenticated(why);
         }
@@ -95,6 +94,7 @@ impl http_body::Body for Ending {
 
 #[cfg(test)]
 mod tests {
+
     use futures_util::stream;
     use http_body_util::{BodyExt, StreamBody};
     use identity::{Holder, Role};
@@ -102,6 +102,7 @@ mod tests {
     use super::*;
     use crate::{
         auth::Subject,
+        plane::Plane,
         store::{AccessRecord, ReplicaId, Revocation, memory::MemoryStore},
     };
 

@@ -18,16 +18,13 @@ use breaker_core::{
 };
 use parking_lot::Mutex;
 
+use super::DecisionContext;
 use crate::{
-    plane::Plane,
-    state::{
-        clock::jitter,
-        config::{Fleet, InForce},
-    },
+    state::{clock::jitter, config::ActiveConfig},
     store::ReplicaView,
 };
 
-pub use self::spare_capacity::room;
+pub(crate) use self::spare_capacity::room;
 
 /// The maximum number of episodes that are kept for each backend. An episode is a period in which
 /// the breaker would have been open under the candidate (proposed) configuration. Older episodes
@@ -99,22 +96,27 @@ pub struct Samples<'a> {
 impl Candidates {
     /// Advances the simulation of one backend's breaker under the candidate configuration. Does
     /// nothing if the candidate has the same breaker settings as the active configuration.
-    pub fn look(&self, plane: &Plane, live: &Breaker, name: &BackendName, figures: &ReplicaView) {
-        let Some(fleet) = plane.in_force() else {
+    pub(crate) fn evaluate(
+        &self,
+        ctx: &dyn DecisionContext,
+        live: &Breaker,
+        name: &BackendName,
+        figures: &ReplicaView,
+    ) {
+        let Some(fleet) = ctx.config() else {
             return;
         };
         let Some((set, policy)) = judged_by(&fleet, name) else {
             return;
         };
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let flowing = fleet
-            .config
             .policy(name)
             .is_some_and(|policy| live.admission(policy, None, now) > 0.0);
         let samples = Samples {
             figures,
             flowing,
-            room: room(plane, &fleet, name, now),
+            room: room(ctx, &fleet, name, now),
             jitter: jitter(),
         };
         let mut state = self.0.lock();
@@ -127,11 +129,11 @@ impl Candidates {
         let beside = state.backends.entry(name.clone());
         let beside = beside.or_insert_with(|| CandidateBreaker::new(now));
         let configured = (&policy, fleet.candidate_tuning(name));
-        let is_alone = plane.table.is_alone(name);
+        let is_alone = ctx.published().is_alone(name);
         let policy = beside
             .controller
             .policy(configured, is_alone, &beside.breaker, now);
-        beside.queue = plane.board.queue(name);
+        beside.queue = ctx.snapshots().queue(name);
         beside.look(&samples, &policy, now);
     }
 
@@ -153,24 +155,30 @@ impl Candidates {
 /// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
 /// for the backend `name`. Returns `None` if there is nothing to simulate, because that policy
 /// equals the live policy or disables the breaker.
-pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
-    let differs = fleet.candidate.as_ref()?.config.policy(name) != fleet.config.policy(name);
+pub(crate) fn policies(
+    fleet: &ActiveConfig,
+    name: &BackendName,
+) -> Option<(Timestamp, BreakerPolicy)> {
+    let differs = fleet.candidate.as_ref()?.policy(name) != fleet.policy(name);
     differs.then(|| in_shadow(fleet, name))?
 }
 
 /// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
 /// for the backend `name`. Unlike [`policies`], this also returns the policy if the candidate
 /// differs from the live configuration only in the breaker's tuning settings.
-pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
+pub(crate) fn judged_by(
+    fleet: &ActiveConfig,
+    name: &BackendName,
+) -> Option<(Timestamp, BreakerPolicy)> {
     fleet
         .candidate_differs(name)
         .then(|| in_shadow(fleet, name))?
 }
 
-fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
+fn in_shadow(fleet: &ActiveConfig, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     let candidate = fleet.candidate.as_ref()?;
-    let live = fleet.config.policy(name)?;
-    let policy = candidate.config.policy(name)?;
+    let live = fleet.policy(name)?;
+    let policy = candidate.policy(name)?;
     (policy.mode != Mode::Disabled).then(|| {
         let policy = BreakerPolicy {
             mode: Mode::Shadow,
@@ -185,8 +193,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
 
 /// Returns the `live` breaker policy, with its statistics window extended if the candidate
 /// configuration uses a longer window. Enough samples are then kept to evaluate both policies.
-pub fn widened<'a>(
-    fleet: &Fleet,
+pub(crate) fn widened<'a>(
+    fleet: &ActiveConfig,
     name: &BackendName,
     live: &'a BreakerPolicy,
 ) -> Cow<'a, BreakerPolicy> {

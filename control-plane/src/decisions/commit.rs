@@ -9,9 +9,12 @@ use breaker_core::{
 };
 use bytes::Bytes;
 
+use super::DecisionContext;
 use crate::{
-    plane::Plane,
-    state::events::{self, Caller},
+    state::{
+        events::{self, Caller},
+        store_calls,
+    },
     store::{BackendState, Commit, Record, ServiceState, StoreError},
 };
 
@@ -90,32 +93,31 @@ impl BackendRecord {
     }
 
     /// Publishes the backend's breaker state to agents and to the API.
-    pub fn publish(&self, plane: &Plane, policy: &BreakerPolicy) {
+    pub(crate) fn announce(&self, ctx: &dyn DecisionContext, policy: &BreakerPolicy) {
         // Update the API's cache (`board`) before publishing the breaker state. Publishing wakes
         // the API's watch streams, which must find the new state in that cache.
-        plane
-            .board
+        ctx.snapshots()
             .show_breaker(&self.name, &self.breaker, &self.last_transition);
-        plane.table.publish(&self.name, &self.breaker, policy);
+        ctx.published().publish(&self.name, &self.breaker, policy);
     }
 
     /// Applies `input` to the breaker once, and commits and publishes any change.
-    pub async fn attempt(
+    pub(crate) async fn try_commit(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn DecisionContext,
         policy: &BreakerPolicy,
         input: Input<'_>,
         now: Timestamp,
     ) -> Result<Attempt, StoreError> {
-        self.attempt_by(plane, policy, input, now, None).await
+        self.try_commit_by(ctx, policy, input, now, None).await
     }
 
     /// Applies `input` to the breaker once, and commits and publishes any change, as
     /// [`attempt`](Self::attempt) does. The resulting events also name `caller`, the operator who
     /// requested the change.
-    pub async fn attempt_by(
+    pub(crate) async fn try_commit_by(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn DecisionContext,
         policy: &BreakerPolicy,
         input: Input<'_>,
         now: Timestamp,
@@ -125,29 +127,28 @@ impl BackendRecord {
         let Some(next) = step.next.clone() else {
             return Ok(Attempt::Unchanged(step));
         };
-        let (news, transition) =
-            events::of_step(plane, &self.name, &next, &step.happenings, caller);
+        let (news, transition) = events::of_step(ctx, &self.name, &next, &step.happenings, caller);
         let record = Record {
             breaker: next,
             last_transition: transition.unwrap_or_else(|| self.last_transition.clone()),
         };
-        let commit = plane
-            .store
+        let commit = ctx
+            .store()
             .commit(self.name.clone(), self.version, record.clone(), news);
-        match plane.ask("commit", commit).await? {
+        match store_calls::write(ctx, "commit", commit).await? {
             Commit::Done(version) => {
                 self.version = Some(version);
                 self.take(Some(record));
                 self.breaker.version = version;
-                self.publish(plane, policy);
-                events::tell(plane, &self.name, version, &step.happenings);
+                self.announce(ctx, policy);
+                events::tell(ctx, &self.name, version, &step.happenings);
                 Ok(Attempt::Done(step))
             }
             Commit::Lost(other) => {
-                plane.metrics.commits_lost.add(1);
+                ctx.metrics().commits_lost.add(1);
                 self.version = other.as_ref().map(|o| o.breaker.version);
                 self.take(other.map(|o| *o));
-                self.publish(plane, policy);
+                self.announce(ctx, policy);
                 Ok(Attempt::Lost)
             }
         }
@@ -178,16 +179,16 @@ impl ServiceRecord {
     }
 
     /// Publishes the service's failover state to agents and to the API.
-    pub fn publish(&self, plane: &Plane) {
-        plane.board.services.show(&self.name, &self.steering);
-        plane.table.publish_service(&self.name, &self.steering);
+    pub(crate) fn announce(&self, ctx: &dyn DecisionContext) {
+        ctx.snapshots().services.show(&self.name, &self.steering);
+        ctx.published().publish_service(&self.name, &self.steering);
     }
 
     /// Applies `input` to the service's failover state once, and commits and publishes any change.
     /// `caller` is the operator who requested the change, if any.
-    pub async fn attempt(
+    pub(crate) async fn try_commit(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn DecisionContext,
         settings: &SteeringSettings,
         input: SteeringInput<'_>,
         now: Timestamp,
@@ -197,24 +198,24 @@ impl ServiceRecord {
         let Some(next) = step.next.clone() else {
             return Ok(Attempt::Unchanged(step));
         };
-        let news = events::of_steering(plane, &self.name, &next, &step.happenings, caller);
+        let news = events::of_steering(ctx, &self.name, &next, &step.happenings, caller);
         let name = self.name.clone();
-        let commit = plane
-            .store
+        let commit = ctx
+            .store()
             .commit_service(name, self.version, next.clone(), news);
-        match plane.ask("commit_service", commit).await? {
+        match store_calls::write(ctx, "commit_service", commit).await? {
             Commit::Done(version) => {
                 self.version = Some(version);
                 self.take(Some(Steering { version, ..next }));
-                self.publish(plane);
-                events::tell_steering(plane, &self.name, version, &step.happenings);
+                self.announce(ctx);
+                events::tell_steering(ctx, &self.name, version, &step.happenings);
                 Ok(Attempt::Done(step))
             }
             Commit::Lost(other) => {
-                plane.metrics.commits_lost.add(1);
+                ctx.metrics().commits_lost.add(1);
                 self.version = other.as_ref().map(|other| other.version);
                 self.take(other.map(|other| *other));
-                self.publish(plane);
+                self.announce(ctx);
                 Ok(Attempt::Lost)
             }
         }

@@ -21,13 +21,15 @@ use prost::Message;
 use rampmeter_api::v1;
 
 use self::pool::Pool;
-use super::shared_resources::{
-    Others,
-    exchange::{FOR_EACH_AGENT, QUICK},
+use super::{
+    DecisionContext,
+    shared_resources::{
+        Others,
+        exchange::{FOR_EACH_AGENT, QUICK},
+    },
 };
 use crate::{
-    plane::Plane,
-    state::{config::Fleet, sessions::Session, shutdown::pause},
+    state::{config::ActiveConfig, sessions::Session, shutdown::pause},
     store::ReplicaId,
 };
 
@@ -53,7 +55,7 @@ impl ConcurrencyLimits {
     /// Records the concurrency measurements in one agent's report.
     pub(crate) fn record(
         &self,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
         session: &Session,
         report: &v1::Report,
         waits: &[v1::WaitsReport],
@@ -63,7 +65,7 @@ impl ConcurrencyLimits {
         for (at, wire) in report.backends.iter().enumerate() {
             let index = state.pools.get_index_of(wire.backend.as_str()).or_else(|| {
                 let name = BackendName::parse(&wire.backend).ok()?;
-                fleet.config.backend(&name)?;
+                fleet.backend(&name)?;
                 Some(state.pools.insert_full(name, Pool::new(now)).0)
             });
             let Some(pool) = index.map(|index| &mut state.pools[index]) else {
@@ -159,12 +161,10 @@ impl ConcurrencyLimits {
         }
     }
 
-    fn pass(&self, plane: &Plane, fleet: &Fleet) {
+    fn pass(&self, ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
         let state = &mut *self.0.lock();
-        let now = plane.clock.now();
-        state
-            .pools
-            .retain(|name, _| fleet.config.backend(name).is_some());
+        let now = ctx.clock().now();
+        state.pools.retain(|name, _| fleet.backend(name).is_some());
         let mut sessions = None;
         for (name, pool) in &mut state.pools {
             let others = state.others.get(name).into_iter().flatten();
@@ -172,18 +172,18 @@ impl ConcurrencyLimits {
                 others.filter(|(_, (_, changed))| now.since(*changed) < REGISTER_COUNTS_FOR);
             let others = Vec::from_iter(others.map(|(replica, (register, _))| (replica, register)));
             let before = pool.limit;
-            pool.decide(plane, name, &others, now);
+            pool.decide(ctx, name, &others, now);
             if before.is_some() || pool.limit.is_some() {
                 pool.grant(
-                    plane,
+                    ctx.snapshots(),
                     name,
-                    sessions.get_or_insert_with(|| plane.agents.connected()),
+                    sessions.get_or_insert_with(|| ctx.sessions().connected()),
                     now,
                 );
             }
             if before.map(|limit| limit.share < 1.0) != pool.limit.map(|limit| limit.share < 1.0) {
-                plane.mailbox.urge([name.clone()]);
-                plane.usage.hurry();
+                ctx.evaluation_queue().urge([name.clone()]);
+                ctx.shared_resources().hurry();
             }
         }
         // Tell newly connected agents that this replica manages concurrency limits. Their first
@@ -191,7 +191,7 @@ impl ConcurrencyLimits {
         // stop using their local limits.
         for session in std::mem::take(&mut state.new)
             .iter()
-            .filter_map(|agent| plane.agents.get(agent))
+            .filter_map(|agent| ctx.sessions().get(agent))
         {
             session.allowances.put_limit(None);
         }
@@ -200,15 +200,15 @@ impl ConcurrencyLimits {
 
 /// Periodically updates each backend's concurrency limit and each agent's share of that limit,
 /// until the process exits. This loop never waits for the store.
-pub(crate) async fn run(plane: Arc<Plane>) {
+pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     while pause(
-        &plane,
-        QUICK + FOR_EACH_AGENT.mul_f64(plane.agents.count() as f64),
+        ctx.as_ref(),
+        QUICK + FOR_EACH_AGENT.mul_f64(ctx.sessions().count() as f64),
     )
     .await
     {
-        if let Some(fleet) = plane.fleet() {
-            plane.usage.limits.pass(&plane, &fleet);
+        if let Some(fleet) = ctx.config() {
+            ctx.concurrency_limits().pass(ctx.as_ref(), &fleet);
         }
     }
 }

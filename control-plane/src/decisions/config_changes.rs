@@ -13,18 +13,21 @@ mod warnings;
 
 use fleet_config::{ConfigErrors, files::File};
 
-use crate::{plane::Plane, state::events::Caller, store::StoreError};
+use super::DecisionContext;
+use crate::{state::events::Caller, store::StoreError};
+
+pub(crate) use self::file::watch;
+
+pub(crate) use self::candidate::set_candidate;
+
+pub(crate) use self::candidate::drop_candidate;
 
 pub(crate) use self::{
     candidate::not_judged,
     change::{Change, ChangeError},
     commit::Revision,
 };
-pub use self::{
-    candidate::{drop_candidate, set_candidate},
-    file::{ConfigFile, watch},
-    removed_services::InUse,
-};
+pub use self::{file::ConfigFile, removed_services::InUse};
 
 /// The reason why a configuration was not applied.
 #[derive(Debug, thiserror::Error)]
@@ -81,8 +84,8 @@ pub struct Applied {
 /// Applies a fleet file, or starts a staged rollout of it. The change fails unless revision
 /// `expected` is active; pass 0 to skip that check. `caller` says who makes the change, and is
 /// empty for a file from a control plane's disk.
-pub async fn apply(
-    plane: &Plane,
+pub(crate) async fn apply(
+    ctx: &dyn DecisionContext,
     yaml: &str,
     source: &str,
     caller: impl Into<Caller>,
@@ -103,7 +106,7 @@ pub async fn apply(
         is_dry_run: validate_only,
         ..Change::default()
     };
-    let mut changed = change.make(plane).await.map_err(|error| match error {
+    let mut changed = change.make(ctx).await.map_err(|error| match error {
         ChangeError::Apply(error) => error,
         other => ConfigErrors::of(name, other.to_string()).into(),
     })?;

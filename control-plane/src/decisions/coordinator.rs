@@ -32,14 +32,14 @@ use self::{
     breakers::surroundings::Population, failover::ServiceSteering, memory::BackendMemory,
     schedule::Schedule,
 };
-use super::candidate;
+use super::{DecisionContext, candidate};
 use crate::{
     aggregation::evaluation_queue::TrialReport,
-    plane::Plane,
     state::{
-        config::{self, Fleet},
+        config::{self, ActiveConfig},
         events,
         shutdown::until_set,
+        store_calls,
     },
     store::{
         About, Hint, REPAIR_GRACE, ReplicaId, ServiceView, StoreError, SyncReply, SyncRequest,
@@ -81,7 +81,7 @@ const AWAY: Duration = Duration::from_millis(250);
 
 /// The decision loop of one replica, and the state that it keeps between evaluations.
 pub struct Coordinator {
-    plane: Arc<Plane>,
+    ctx: Arc<dyn DecisionContext>,
     due: Schedule<BackendName>,
     due_services: Schedule<ServiceName>,
     memory: BTreeMap<BackendName, BackendMemory>,
@@ -110,9 +110,9 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Creates a coordinator with an empty schedule.
-    pub fn new(plane: Arc<Plane>) -> Self {
+    pub(crate) fn with_context(ctx: Arc<dyn DecisionContext>) -> Self {
         Self {
-            plane,
+            ctx,
             due: Schedule::default(),
             due_services: Schedule::default(),
             memory: BTreeMap::new(),
@@ -129,8 +129,8 @@ impl Coordinator {
 
     /// Runs the decision loop until the process shuts down.
     pub async fn run(mut self) {
-        let plane = self.plane.clone();
-        let mut hints = plane.store.hints();
+        let ctx = self.ctx.clone();
+        let mut hints = ctx.store().hints();
         loop {
             self.open_mail();
             let due = [self.due.next(), self.due_services.next()];
@@ -138,16 +138,16 @@ impl Coordinator {
             let wake = first.unwrap_or_else(|| Instant::now() + CALM);
             tokio::select! {
                 biased;
-                () = until_set(&plane.ending) => return,
+                () = until_set(ctx.shutting_down()) => return,
                 hint = hints.next() => self.hinted(hint).await,
                 () = reach(wake) => self.round().await,
-                () = plane.mailbox.arrived() => {}
+                () = ctx.evaluation_queue().arrived() => {}
             }
         }
     }
 
     fn open_mail(&mut self) {
-        let letters = self.plane.mailbox.take();
+        let letters = self.ctx.evaluation_queue().take();
         let now = Instant::now();
         for name in letters.urgent {
             self.due.urge(name, now);
@@ -163,8 +163,8 @@ impl Coordinator {
     fn trial_ended(&mut self, answer: TrialReport, now: Instant) {
         // Ignore the result of a trial request if its backend is not configured. This check is
         // needed because an agent can send any backend name.
-        let fleet = self.plane.fleet();
-        if fleet.is_none_or(|fleet| fleet.config.backend(&answer.backend).is_none()) {
+        let fleet = self.ctx.config();
+        if fleet.is_none_or(|fleet| fleet.backend(&answer.backend).is_none()) {
             return;
         }
         self.due.urge(answer.backend.clone(), now);
@@ -175,7 +175,7 @@ impl Coordinator {
 
     async fn hinted(&mut self, hint: Hint) {
         let now = Instant::now();
-        self.plane.news.send_modify(|news| *news += 1);
+        self.ctx.new_events().send_modify(|news| *news += 1);
         match hint {
             Hint::Backend(name) => self.due.urge(name, now),
             Hint::Service(name) => self.due_services.urge(name, now),
@@ -183,14 +183,14 @@ impl Coordinator {
             Hint::Config => {
                 // Reload the configuration from the store. An error is ignored, because the
                 // configuration watcher tries again.
-                let _ = config::refresh(&self.plane).await;
+                let _ = config::refresh(self.ctx.as_ref()).await;
             }
             Hint::Everything => {
-                if let Some(fleet) = self.plane.fleet() {
-                    for (name, ..) in fleet.config.backends() {
+                if let Some(fleet) = self.ctx.config() {
+                    for (name, ..) in fleet.backends() {
                         self.due.urge(name.clone(), now);
                     }
-                    for name in fleet.config.services.keys() {
+                    for name in fleet.file.services.keys() {
                         self.due_services.urge(name.clone(), now);
                     }
                 }
@@ -200,7 +200,7 @@ impl Coordinator {
 
     async fn round(&mut self) {
         let start = Instant::now();
-        let Some(fleet) = self.plane.fleet() else {
+        let Some(fleet) = self.ctx.config() else {
             self.due.clear();
             self.due_services.clear();
             return;
@@ -209,7 +209,7 @@ impl Coordinator {
         // Skip backends that are not in this replica's configuration. They can become due through a
         // notification from a replica that has a different revision.
         let due = self.due.take(start, ROUND).into_iter();
-        let due = due.filter(|name| fleet.config.backend(name).is_some());
+        let due = due.filter(|name| fleet.backend(name).is_some());
         let due: BTreeSet<_> = due.collect();
         let services = self.take_services(&due, start, &fleet);
         if due.is_empty() && services.is_empty() {
@@ -218,7 +218,7 @@ impl Coordinator {
         let mut request = self.request(&due, &fleet);
         request.services = self.request_services(&services, &fleet);
         let asked = Instant::now();
-        let synced = self.plane.sync(request).await;
+        let synced = store_calls::sync(self.ctx.as_ref(), request).await;
         let waited = asked.elapsed();
         match synced {
             Ok(reply) => {
@@ -237,7 +237,7 @@ impl Coordinator {
         }
         let took = start.elapsed();
         self.due.space(took.saturating_sub(waited));
-        self.plane.metrics.decide.observe(took);
+        self.ctx.metrics().decide.observe(took);
     }
 
     /// Schedules a later retry for the requested backends and services that the store left out of
@@ -268,11 +268,11 @@ impl Coordinator {
         &mut self,
         due: &BTreeSet<BackendName>,
         start: Instant,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
     ) -> Vec<ServiceName> {
         let mut taken = self.due_services.take(start, ROUND);
         for backend in due {
-            let found = fleet.config.services.get_key_value(backend.service());
+            let found = fleet.file.services.get_key_value(backend.service());
             if let Some((name, _)) = found
                 && self.due_services.take_along(name, ALONG, start)
             {
@@ -283,35 +283,35 @@ impl Coordinator {
     }
 
     /// Forgets backends and services that are no longer configured.
-    fn forget_others_than(&mut self, fleet: &Fleet) {
+    fn forget_others_than(&mut self, fleet: &ActiveConfig) {
         let (revision, at) = self.cleaned;
         if revision == fleet.revision && at.elapsed() < IDLE {
             return;
         }
         self.cleaned = (fleet.revision, Instant::now());
-        let backends = fleet.config.backends().count();
+        let backends = fleet.backends().count();
         let of_many = IDLE_FOR_EACH * u32::try_from(backends).unwrap_or(u32::MAX);
         self.idle = of_many.clamp(IDLE, LONGEST_IDLE);
-        let configured = |name: &BackendName| fleet.config.backend(name).is_some();
+        let configured = |name: &BackendName| fleet.backend(name).is_some();
         self.due.retain(configured);
         self.memory.retain(|name, _| configured(name));
         self.unread.retain(configured);
-        let configured = |name: &ServiceName| fleet.config.services.contains_key(name);
+        let configured = |name: &ServiceName| fleet.file.services.contains_key(name);
         self.due_services.retain(configured);
         self.services.retain(|name, _| configured(name));
     }
 
-    fn request(&mut self, due: &BTreeSet<BackendName>, fleet: &Fleet) -> SyncRequest {
-        let now = self.plane.clock.now();
-        let (known, reporting) = self.plane.peers.coverage(now);
+    fn request(&mut self, due: &BTreeSet<BackendName>, fleet: &ActiveConfig) -> SyncRequest {
+        let now = self.ctx.clock().now();
+        let (known, reporting) = self.ctx.peers().coverage(now);
         let mut request = SyncRequest::default();
         for name in due {
             let policy = policy(fleet, name);
             let memory = self.memory.entry(name.clone()).or_default();
-            let seen = self.plane.board.get(name);
+            let seen = self.ctx.snapshots().get(name);
             let since = seen.map_or_else(Timestamp::default, |s| s.breaker.evidence_since());
             let kept = candidate::widened(fleet, name, policy);
-            let figures = &self.plane.figures;
+            let figures = self.ctx.statistics();
             let view = figures.view_keeping(
                 name,
                 policy,
@@ -357,16 +357,16 @@ impl Coordinator {
             epoch = newest,
             "the store lost or changed its history, so a new history (epoch) began"
         );
-        if self.plane.peers.is_first(&self.plane.name) {
-            let news = vec![events::of_epoch(&self.plane, newest)];
-            self.plane.append(About::Fleet, news).await;
+        if self.ctx.peers().is_first(self.ctx.name()) {
+            let news = vec![events::of_epoch(self.ctx.as_ref(), newest)];
+            events::append(self.ctx.as_ref(), About::Fleet, news).await;
         }
     }
 
     /// Evaluates every backend and service in the store's `reply`. Their next evaluations are all
     /// scheduled relative to `start`, so that backends that were evaluated together fall due
     /// together again and share one store call.
-    async fn decide_all(&mut self, reply: SyncReply, fleet: &Fleet, start: Instant) {
+    async fn decide_all(&mut self, reply: SyncReply, fleet: &ActiveConfig, start: Instant) {
         self.notice_epoch(&reply).await;
         self.count_moved();
         let mut services: BTreeSet<_> = reply.services.iter().map(|s| s.name.clone()).collect();
@@ -375,7 +375,7 @@ impl Coordinator {
         }
         for state in reply.backends {
             let name = state.name.clone();
-            if fleet.config.backend(&name).is_none() {
+            if fleet.backend(&name).is_none() {
                 continue;
             }
             let decided = self.decide(state, fleet).await;
@@ -402,7 +402,7 @@ impl Coordinator {
         }
     }
 
-    async fn steer_at(&mut self, service: ServiceName, fleet: &Fleet, start: Instant) {
+    async fn steer_at(&mut self, service: ServiceName, fleet: &ActiveConfig, start: Instant) {
         let decided = self.steer(&service, fleet).await;
         let next = decided.unwrap_or_else(|error| {
             tracing::debug!(%service, %error, "could not commit a decision");
@@ -415,15 +415,15 @@ impl Coordinator {
         if self.moved.0.elapsed() < HOT {
             return;
         }
-        let plane = &self.plane;
-        let is_here = |agent: &AgentId| plane.agents.get(agent).is_some();
-        let moved = plane.peers.moved(&plane.name, is_here, plane.clock.now());
+        let ctx = &self.ctx;
+        let is_here = |agent: &AgentId| ctx.sessions().get(agent).is_some();
+        let moved = ctx.peers().moved(ctx.name(), is_here, ctx.clock().now());
         self.moved = (Instant::now(), moved);
     }
 
     /// Returns the time remaining until `at` on the store's clock.
     fn until(&self, at: Timestamp) -> Duration {
-        self.plane.clock.now().until(at)
+        self.ctx.clock().now().until(at)
     }
 }
 
@@ -437,10 +437,9 @@ async fn reach(at: Instant) {
     }
 }
 
-fn policy<'a>(fleet: &'a Fleet, name: &BackendName) -> &'a BreakerPolicy {
+fn policy<'a>(fleet: &'a ActiveConfig, name: &BackendName) -> &'a BreakerPolicy {
     // The policy lookup cannot fail, because this function is only called for configured backends.
     fleet
-        .config
         .policy(name)
         .expect("a configured backend has a policy")
 }

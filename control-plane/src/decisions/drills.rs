@@ -13,9 +13,11 @@ use breaker_core::{
 use rampmeter_api::convert::histogram::{self, Buckets};
 
 use crate::{
-    aggregation::snapshots::services::ServiceSnapshot,
-    plane::Plane,
-    state::config::Fleet,
+    aggregation::{
+        AggregationContext,
+        snapshots::{Snapshots, services::ServiceSnapshot},
+    },
+    state::config::ActiveConfig,
     store::{CallerView, ServiceView},
 };
 
@@ -42,9 +44,9 @@ const STRAGGLERS: Duration = Duration::from_secs(2);
 
 /// Measures the current effect of a running drill. `figures` are the service's statistics, summed
 /// over all replicas.
-pub fn observe(
-    plane: &Plane,
-    fleet: &Fleet,
+pub(crate) fn observe(
+    ctx: &dyn AggregationContext,
+    fleet: &ActiveConfig,
     drill: &Drill,
     figures: &ServiceView,
 ) -> DrillObservation {
@@ -52,30 +54,34 @@ pub fn observe(
     let delay = if drill.report.before.is_empty() {
         CALM_DELAY
     } else {
-        HOT_DELAY + pace::hot_reports(plane.agents.count())
+        HOT_DELAY + pace::hot_reports(ctx.sessions().count())
     };
-    let from = plane.clock.now() - delay - SECOND;
+    let from = ctx.clock().now() - delay - SECOND;
     DrillObservation {
-        open: is_open(plane, fleet, drill),
+        open: is_open(ctx, fleet, drill),
         recent: callers(&figures.recent),
         total: counts
             .map(|(_, counts)| callers(counts))
             .unwrap_or_default(),
         latency_p99: latency_p99(&figures.latency),
-        rates: rates(plane, fleet, drill, from),
+        rates: rates(ctx.snapshots(), fleet, drill, from),
         rates_since: Some(from),
     }
 }
 
 /// Returns a service's most recent failover drill. If the drill is still running, its report is
 /// updated with the current measurements.
-pub fn shown(plane: &Plane, fleet: &Fleet, seen: &ServiceSnapshot) -> Option<Drill> {
+pub(crate) fn shown(
+    ctx: &dyn AggregationContext,
+    fleet: &ActiveConfig,
+    seen: &ServiceSnapshot,
+) -> Option<Drill> {
     let steering = &seen.steering;
     let Some(drill) = steering.running_drill() else {
         return steering.drill.clone();
     };
-    let now = plane.clock.now();
-    let seen = observe(plane, fleet, drill, &seen.figures);
+    let now = ctx.clock().now();
+    let seen = observe(ctx, fleet, drill, &seen.figures);
     let mut drill = drill.clone();
     drill.report = drill.report_with(&seen, steering.plan.as_ref(), now);
     drill.report.summary = in_words(&drill, "");
@@ -98,17 +104,17 @@ pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
 
 /// Returns whether the breaker of the drill's backend rejects all requests from every POP that the
 /// drill covers.
-fn is_open(plane: &Plane, fleet: &Fleet, drill: &Drill) -> bool {
+fn is_open(ctx: &dyn AggregationContext, fleet: &ActiveConfig, drill: &Drill) -> bool {
     let (Some(seen), Some(policy)) = (
-        plane.board.get(&drill.backend),
-        fleet.config.policy(&drill.backend),
+        ctx.snapshots().get(&drill.backend),
+        fleet.policy(&drill.backend),
     ) else {
         return false;
     };
-    let now = plane.clock.now();
+    let now = ctx.clock().now();
     let closed = |pop: &PopId| seen.breaker.admission(policy, Some(pop), now) > 0.0;
     if drill.pops.is_empty() {
-        !fleet.config.pops.keys().any(closed)
+        !fleet.file.pops.keys().any(closed)
     } else {
         !drill.pops.iter().any(closed)
     }
@@ -133,15 +139,15 @@ fn latency_p99(latency: &[(u32, u32)]) -> Option<Duration> {
 /// Returns how many requests each region of the drill's service received in the second that starts
 /// at `from`. Requests that the drill deliberately made fail are included.
 fn rates(
-    plane: &Plane,
-    fleet: &Fleet,
+    snapshots: &Snapshots,
+    fleet: &ActiveConfig,
     drill: &Drill,
     from: Timestamp,
 ) -> BTreeMap<RegionName, f64> {
-    let service = fleet.config.services.get(drill.backend.service());
+    let service = fleet.file.services.get(drill.backend.service());
     let backends = service.into_iter().flat_map(|service| &service.backends);
-    let rate = |(region, backend): (&RegionName, &fleet_config::Backend)| {
-        let seen = plane.board.get(&backend.name)?;
+    let rate = |(region, backend): (&RegionName, &fleet_config::model::Backend)| {
+        let seen = snapshots.get(&backend.name)?;
         let pops = seen.figures.fleet.pops.iter();
         let requests: u64 = pops
             .map(|pop| {

@@ -17,13 +17,13 @@ use breaker_core::{
     AgentId, BackendName, PopId,
     probing::{Finding, Probed, Unhealthy, assign, merge},
 };
-use fleet_config::{FleetConfig, Kind};
+use fleet_config::{Kind, model};
 use rampmeter_api::v1;
 
 use crate::{
-    plane::Plane,
     state::{
-        sessions::{SILENCE, health_checks::Assignment},
+        StateContext,
+        sessions::{SILENCE, Sessions, health_checks::Assignment},
         shutdown::pause,
     },
     store::{EndpointView, ReplicaView},
@@ -41,11 +41,11 @@ struct Survey {
 }
 
 /// Keeps the agents' health check assignments up to date until the process exits.
-pub async fn run(plane: &Plane) {
+pub(crate) async fn run(ctx: &dyn StateContext) {
     let mut survey = Survey::default();
     let mut assigned = BTreeMap::<AgentId, Arc<Assignment>>::new();
     loop {
-        let latest = look(plane);
+        let latest = look(ctx);
         let changed = latest != survey;
         if changed {
             survey = latest;
@@ -55,19 +55,19 @@ pub async fn run(plane: &Plane) {
                 .collect();
         }
         if changed || !assigned.is_empty() {
-            send(plane, &assigned);
+            send(ctx.sessions(), &assigned);
         }
-        if !pause(plane, LOOK).await {
+        if !pause(ctx, LOOK).await {
             return;
         }
     }
 }
 
-fn look(plane: &Plane) -> Survey {
-    let Some(fleet) = plane.fleet() else {
+fn look(ctx: &dyn StateContext) -> Survey {
+    let Some(fleet) = ctx.config() else {
         return Survey::default();
     };
-    let backends = fleet.config.backends();
+    let backends = fleet.backends();
     let endpoints = backends.flat_map(|(name, service, backend)| {
         let check = service.health_check.as_ref();
         let endpoints = check.map(|_| &backend.endpoints).into_iter().flatten();
@@ -81,24 +81,24 @@ fn look(plane: &Plane) -> Survey {
     let agents = if endpoints.is_empty() {
         BTreeMap::new()
     } else {
-        live(plane)
+        live(ctx)
     };
     Survey { endpoints, agents }
 }
 
 /// Returns the agents that can run health checks, grouped by POP. An agent must be connected to
 /// some replica and have been heard from recently.
-fn live(plane: &Plane) -> BTreeMap<PopId, BTreeSet<AgentId>> {
-    let now = plane.clock.now();
+fn live(ctx: &dyn StateContext) -> BTreeMap<PopId, BTreeSet<AgentId>> {
+    let now = ctx.clock().now();
     let mut pops = BTreeMap::<PopId, BTreeSet<AgentId>>::new();
-    for session in plane.agents.connected() {
+    for session in ctx.sessions().connected() {
         if session.kind.can().probes && now.since(session.heard()) < SILENCE {
             let pop = pops.entry(session.who.pop.clone()).or_default();
             pop.insert(session.who.agent.clone());
         }
     }
-    for (replica, agent) in plane.peers.agents() {
-        if replica != plane.name
+    for (replica, agent) in ctx.peers().agents() {
+        if replica != *ctx.name()
             && Kind::of(&agent.version).can().probes
             && now.since(agent.heard) < SILENCE
         {
@@ -111,8 +111,8 @@ fn live(plane: &Plane) -> BTreeMap<PopId, BTreeSet<AgentId>> {
 /// Tells each connected agent which endpoints to health-check, if its list has changed or its
 /// stream is new. An empty list is also sent, so that the agent stops any checks that it was
 /// assigned earlier.
-fn send(plane: &Plane, assigned: &BTreeMap<AgentId, Arc<Assignment>>) {
-    for session in plane.agents.connected() {
+fn send(sessions: &Sessions, assigned: &BTreeMap<AgentId, Arc<Assignment>>) {
+    for session in sessions.connected() {
         let theirs = assigned.get(&session.who.agent).cloned();
         session.probes.send_if_modified(|held| {
             let theirs = match (&held, theirs) {
@@ -129,22 +129,20 @@ fn send(plane: &Plane, assigned: &BTreeMap<AgentId, Arc<Assignment>>) {
 }
 
 /// Returns the configured endpoints of a backend, or nothing if its service has no health check.
-pub fn configured<'a>(
-    config: &'a FleetConfig,
+pub(crate) fn configured<'a>(
+    config: &'a model::Fleet,
     name: &BackendName,
 ) -> impl Iterator<Item = String> + 'a {
-    let backend = config.backend(name);
-    let checked = backend.filter(|(service, _)| service.health_check.is_some());
-    let endpoints = checked
-        .into_iter()
-        .flat_map(|(_, backend)| &backend.endpoints);
+    let is_checked = config.service(name.service()).health_check.is_some();
+    let checked = config.backend(name).filter(|_| is_checked);
+    let endpoints = checked.into_iter().flat_map(|backend| &backend.endpoints);
     endpoints.map(ToString::to_string)
 }
 
 /// Combines all agents' health check results and returns the configured endpoints that are
 /// unhealthy.
-pub fn unhealthy(
-    config: &FleetConfig,
+pub(crate) fn unhealthy(
+    config: &model::Fleet,
     name: &BackendName,
     figures: &ReplicaView,
 ) -> BTreeMap<String, Unhealthy> {
@@ -173,15 +171,19 @@ pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
 }
 
 /// Returns whether every endpoint of the backend has a recent health check result.
-pub fn is_complete(config: &FleetConfig, name: &BackendName, figures: &ReplicaView) -> bool {
+pub(crate) fn is_complete(
+    config: &model::Fleet,
+    name: &BackendName,
+    figures: &ReplicaView,
+) -> bool {
     let probed: BTreeSet<&str> = figures.endpoints.iter().map(|v| &*v.endpoint).collect();
     !probed.is_empty() && configured(config, name).all(|endpoint| probed.contains(&*endpoint))
 }
 
 /// Returns whether every endpoint of the backend is unhealthy, either as seen from `pop` or, if
 /// `pop` is `None`, from all POPs.
-pub fn is_hopeless(
-    config: &FleetConfig,
+pub(crate) fn is_hopeless(
+    config: &model::Fleet,
     name: &BackendName,
     unhealthy: &BTreeMap<String, Unhealthy>,
     pop: Option<&PopId>,
@@ -207,8 +209,8 @@ pub fn wire(name: &BackendName, unhealthy: &BTreeMap<String, Unhealthy>) -> v1::
 }
 
 /// Returns every configured endpoint with its health check results, for the status API.
-pub fn status(
-    config: &FleetConfig,
+pub(crate) fn status(
+    config: &model::Fleet,
     name: &BackendName,
     figures: &ReplicaView,
 ) -> Vec<v1::EndpointStatus> {

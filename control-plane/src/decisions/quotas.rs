@@ -28,6 +28,7 @@ mod late;
 mod participants;
 
 pub(crate) use self::demand::add_metrics;
-pub use self::demand::{Quotas, Views, status, write};
+pub(crate) use self::demand::status;
+pub use self::demand::{Quotas, Views};
 pub use self::exhaustion::QuotaEvent;
-pub use self::granting::run;
+pub(crate) use self::granting::run;

@@ -19,7 +19,7 @@ mod stage;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use breaker_core::{Timestamp, shed::ShedKey};
+use breaker_core::shed::ShedKey;
 use fleet_config::model;
 use prost::Message;
 use rampmeter_api::{
@@ -28,14 +28,17 @@ use rampmeter_api::{
 };
 use tokio::sync::MutexGuard;
 
-use super::config_changes::{ApplyError, ChangeError, Revision};
+use super::{
+    DecisionContext,
+    config_changes::{ApplyError, ChangeError, Revision},
+};
 use crate::{
     grpc_errors::shorten,
-    plane::Plane,
     state::{
-        config::{self, InForce},
+        StateContext,
+        config::{self, ActiveConfig},
         events::{self, Caller},
-        journal::{self, Record, time},
+        journal::{self, Journal, Record, time},
     },
     store::About,
 };
@@ -51,10 +54,9 @@ pub(crate) use self::{
 const LONGEST: usize = 400;
 
 /// Returns the rollouts that match `is_meant`, oldest first.
-fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
+fn all(journal: &Journal, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
     let mut all = Vec::from_iter(
-        plane
-            .journal
+        journal
             .lock()
             .rollouts
             .all()
@@ -67,13 +69,13 @@ fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollou
 
 /// Returns the rollouts that are running or paused, oldest first. There is more than one only if
 /// several were started concurrently, and then only the oldest is carried out.
-pub(crate) fn open(plane: &Plane) -> Vec<v1::Rollout> {
-    all(plane, v1::Rollout::is_open)
+pub(crate) fn open(ctx: &dyn StateContext) -> Vec<v1::Rollout> {
+    all(ctx.journal(), v1::Rollout::is_open)
 }
 
 /// Returns the most recent rollout whose input files have the given digest.
-pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
-    all(plane, |one| one.input_digest == digest).pop()
+pub(crate) fn of_input(ctx: &dyn StateContext, digest: &str) -> Option<v1::Rollout> {
+    all(ctx.journal(), |one| one.input_digest == digest).pop()
 }
 
 /// Returns whether a rollout has owners (teams) and all of them are in `owners`. Only then may a
@@ -86,12 +88,12 @@ pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bo
 /// configuration revision would end that rollout, and one team must not end another team's rollout.
 /// On success, returns a lock guard; this replica starts no rollout until the guard is dropped.
 pub(crate) async fn exclude_others<'p>(
-    plane: &'p Plane,
+    ctx: &'p dyn DecisionContext,
     owners: &BTreeSet<String>,
 ) -> Result<MutexGuard<'p, ()>, ChangeError> {
-    let turn = plane.rollouts.turn.lock().await;
-    while journal::exchange(plane).await? {}
-    match open(plane).into_iter().find(|one| !belongs_to(one, owners)) {
+    let turn = ctx.rollouts().turn.lock().await;
+    while journal::exchange(ctx).await? {}
+    match open(ctx).into_iter().find(|one| !belongs_to(one, owners)) {
         Some(other) => Err(ChangeError::Forbidden(vec![format!(
             "this change would end rollout {}, which is not limited to your team's services: \
              wait for the rollout to finish, or ask an admin",
@@ -105,30 +107,30 @@ pub(crate) async fn exclude_others<'p>(
 /// for that file. If the file comes from a replica's disk and its last rollout ended without
 /// success, returns that rollout instead of trying again.
 pub(crate) async fn begin(
-    plane: &Plane,
-    live: &InForce,
+    ctx: &dyn DecisionContext,
+    live: &ActiveConfig,
     next: Revision,
     teams: Option<BTreeSet<String>>,
     warnings: &[String],
 ) -> Result<v1::Rollout, ChangeError> {
-    let _turn = plane.rollouts.turn.lock().await;
-    while journal::exchange(plane).await? {}
+    let _turn = ctx.rollouts().turn.lock().await;
+    while journal::exchange(ctx).await? {}
     let digest = config::digest(&next.text);
-    let now = plane.clock.now();
-    let tried = of_input(plane, &next.input_digest)
+    let now = ctx.clock().now();
+    let tried = of_input(ctx, &next.input_digest)
         .filter(|last| next.is_on_disk() && !last.is_open() && last.state() != RolloutState::Done);
-    match (open(plane).into_iter().next(), tried) {
+    match (open(ctx).into_iter().next(), tried) {
         (_, Some(ended)) => return Ok(ended),
         (Some(other), _) if other.digest != digest => return Err(ChangeError::Busy(other.id)),
         (Some(same), _) => {
-            keep_file(plane, &same, &next);
-            return Ok(describe::with_summary(plane, same));
+            keep_file(ctx, &same, &next);
+            return Ok(describe::with_summary(ctx, same));
         }
         (None, None) => {}
     }
     // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
     // file on their disks start the same rollout.
-    let last = all(plane, |_| true).pop().unwrap_or_default();
+    let last = all(ctx.journal(), |_| true).pop().unwrap_or_default();
     let hash = ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits();
     let mut rollout = v1::Rollout::default();
     rollout.revision = live.revision + 1;
@@ -142,7 +144,7 @@ pub(crate) async fn begin(
     rollout.owners.extend(teams.into_iter().flatten());
     rollout
         .notes
-        .extend(scope::unstaged(plane, &live.file, &next.file));
+        .extend(scope::unstaged(ctx.peers(), &live.file, &next.file));
     rollout.stage_time = Some(duration(next.file.rollout.unwrap_or_default().stage_time));
     [
         rollout.start_time,
@@ -150,7 +152,7 @@ pub(crate) async fn begin(
         rollout.update_time,
     ] = [Some(timestamp(now)); 3];
     rollout.set_state(RolloutState::Running);
-    keep_file(plane, &rollout, &next);
+    keep_file(ctx, &rollout, &next);
     let warned = if warnings.is_empty() {
         String::new()
     } else {
@@ -161,20 +163,20 @@ pub(crate) async fn begin(
         rollout.id, next.source, next.changes
     );
     store(
-        plane,
+        ctx,
         &rollout,
         said,
         (!next.is_on_disk()).then_some(&next.caller),
     )
     .await;
-    Ok(describe::with_summary(plane, rollout))
+    Ok(describe::with_summary(ctx, rollout))
 }
 
-fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
+fn keep_file(ctx: &dyn StateContext, rollout: &v1::Rollout, next: &Revision) {
     let mut file = v1::StagedFile::default();
     let caller = next.caller.clone();
     file.rollout = rollout.id.clone();
-    file.time_ms = plane.clock.now().as_millis();
+    file.time_ms = ctx.clock().now().as_millis();
     file.yaml = next.text.clone();
     if !next.is_on_disk() {
         (
@@ -189,7 +191,7 @@ fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
             caller.broke_glass,
         );
     }
-    let files = &mut plane.journal.lock().staged_files;
+    let files = &mut ctx.journal().lock().staged_files;
     if files.get(&rollout.id).is_none() {
         files.put(file);
     }
@@ -197,7 +199,7 @@ fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
 
 /// Returns a rollout's fleet file as a configuration revision, or `None` if this replica does not
 /// have the file or cannot parse it.
-async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
+async fn revision_of(journal: &Journal, rollout: &v1::Rollout) -> Option<Revision> {
     let v1::StagedFile {
         yaml,
         reason,
@@ -205,7 +207,7 @@ async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
         is_verified,
         broke_glass,
         ..
-    } = plane.journal.lock().staged_files.get(&rollout.id)?.clone();
+    } = journal.lock().staged_files.get(&rollout.id)?.clone();
     let (file, text) = config::off_runtime(yaml.len(), move || {
         (model::Fleet::parse_lenient(&yaml, ""), yaml)
     })
@@ -236,32 +238,31 @@ async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
 /// Completes a rollout by making its fleet file the active configuration. The calling code must
 /// hold [`Rollouts::turn`].
 pub(crate) async fn finish(
-    plane: &Plane,
+    ctx: &dyn DecisionContext,
     mut rollout: v1::Rollout,
     why: String,
     caller: Option<&Caller>,
 ) -> Result<v1::Rollout, ApplyError> {
-    let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
-    let next = revision_of(plane, &rollout)
+    let live = ctx.config().ok_or(ApplyError::NothingLive)?;
+    let next = revision_of(ctx.journal(), &rollout)
         .await
         .filter(|_| config::digest(&live.yaml) == rollout.base_digest);
     let next = next.ok_or(ApplyError::Conflict {
         current: live.revision,
         expected: rollout.revision.saturating_sub(1),
     })?;
-    rollout.revision = next.commit(plane, Some(&live), &[]).await?;
-    Ok(set_state(plane, rollout, RolloutState::Done, why, caller).await)
+    rollout.revision = next.commit(ctx, Some(&live), &[]).await?;
+    Ok(set_state(ctx, rollout, RolloutState::Done, why, caller).await)
 }
 
 /// Aborts the rollout of a fleet file on this replica's disk, because the file has changed since
 /// the rollout started.
-pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
-    let _turn = plane.rollouts.turn.lock().await;
-    if let Some(rollout) =
-        of_input(plane, digest).filter(|one| one.is_open() && one.actor.is_empty())
+pub(crate) async fn abort_file(ctx: &dyn DecisionContext, digest: &str) {
+    let _turn = ctx.rollouts().turn.lock().await;
+    if let Some(rollout) = of_input(ctx, digest).filter(|one| one.is_open() && one.actor.is_empty())
     {
         set_state(
-            plane,
+            ctx,
             rollout,
             RolloutState::Aborted,
             "because its fleet file changed on disk".to_owned(),
@@ -274,13 +275,13 @@ pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
 /// Changes a rollout's state, stores it and records an event. The calling code must hold
 /// [`Rollouts::turn`].
 pub(crate) async fn set_state(
-    plane: &Plane,
+    ctx: &dyn DecisionContext,
     mut rollout: v1::Rollout,
     state: RolloutState,
     why: String,
     caller: Option<&Caller>,
 ) -> v1::Rollout {
-    plane.rollouts.add_counts(&mut rollout);
+    ctx.rollouts().add_counts(&mut rollout);
     rollout.set_state(state);
     rollout.reason = if state == RolloutState::Running {
         String::new()
@@ -290,43 +291,47 @@ pub(crate) async fn set_state(
     // Make the update time later than the rollout's previous one, even if the replicas' clocks
     // disagree, because the newer copy wins when replicas merge their copies of the record.
     rollout.update_time = Some(timestamp(
-        plane
-            .clock
+        ctx.clock()
             .now()
             .max(rollout.time() + Duration::from_millis(1)),
     ));
-    store(plane, &rollout, describe::sentence(&rollout), caller).await;
-    describe::with_summary(plane, rollout)
+    store(ctx, &rollout, describe::sentence(&rollout), caller).await;
+    describe::with_summary(ctx, rollout)
 }
 
 /// Saves a changed rollout, notifies this replica's agents and the other replicas, and records an
 /// event. The event borrows one of the configuration event kinds, because already released API
 /// clients know no event kinds for rollouts.
-async fn store(plane: &Plane, rollout: &v1::Rollout, said: String, caller: Option<&Caller>) {
-    plane.journal.lock().rollouts.merge(rollout.clone());
-    journal::announce(plane);
-    plane.rollouts.follow(plane);
+async fn store(
+    ctx: &dyn DecisionContext,
+    rollout: &v1::Rollout,
+    said: String,
+    caller: Option<&Caller>,
+) {
+    ctx.journal().lock().rollouts.merge(rollout.clone());
+    journal::announce(ctx);
+    ctx.rollouts().follow(ctx);
     // Write the rollout record to the store. An error can be ignored, because the record stays in
     // memory until a later exchange with the store succeeds.
-    let _ = journal::exchange(plane).await;
+    let _ = journal::exchange(ctx).await;
     let kind = match rollout.state() {
         RolloutState::TakenBack => v1::EventKind::ConfigRefused,
         RolloutState::Aborted | RolloutState::Superseded => v1::EventKind::CandidateDropped,
         _ => v1::EventKind::CandidateSet,
     };
     tracing::warn!("{said}");
-    let mut event = events::of_config(plane, kind, said, plane.name.as_str());
+    let mut event = events::of_config(ctx, kind, said, ctx.name().as_str());
     if let Some(caller) = caller {
         caller.sign(&mut event);
     }
-    plane
-        .append(About::Fleet, vec![event.encode_to_vec().into()])
-        .await;
+    events::append(ctx, About::Fleet, vec![event.encode_to_vec().into()]).await;
 }
 
 #[cfg(test)]
 mod tests {
+
     use RolloutState::{Aborted, Done, Paused, Running, TakenBack};
+    use breaker_core::Timestamp;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Tracks how agents use the resources that the whole fleet shares, and grants each agent its
 //! share. This module tracks:
 //!
-//! * adaptive and fixed limits on concurrent requests, and rate quotas;
+//! * fixed limits on concurrent requests, and rate quotas;
 //! * the heaviest clients of a service that sheds load;
 //! * the load that backends report, and their ready endpoints;
 //! * the connections that remain to a drained region;
@@ -31,10 +31,9 @@ use parking_lot::Mutex;
 use rampmeter_api::{store::UsageRegister, v1};
 use tokio::sync::{Notify, watch};
 
-use super::{concurrency_limits, splits::SplitName};
+use super::{DecisionContext, splits::SplitName};
 use crate::{
     aggregation::statistics::quotas::QuotaCounts,
-    plane::Plane,
     state::sessions::Session,
     store::{REPLICA_TTL, ReplicaId},
 };
@@ -56,7 +55,6 @@ pub(super) type Others = [(ReplicaId, UsageRegister)];
 #[derive(Debug, Default)]
 pub(crate) struct SharedResources {
     state: Mutex<State>,
-    pub(crate) limits: concurrency_limits::ConcurrencyLimits,
     /// The capacity, in requests per second, of each backend that sets `capacity_rps_per_endpoint`.
     /// It is recomputed from the number of ready endpoints after each exchange of usage data
     /// between replicas.
@@ -111,21 +109,26 @@ impl State {
 impl SharedResources {
     /// Records one agent's usage report. Entries for backends or services that are not in the fleet
     /// file are ignored.
-    pub(crate) fn record(&self, plane: &Plane, session: &Session, report: &v1::UsageReport) {
-        let Some(fleet) = plane.in_force() else {
+    pub(crate) fn record(
+        &self,
+        ctx: &dyn DecisionContext,
+        session: &Session,
+        report: &v1::UsageReport,
+    ) {
+        let Some(fleet) = ctx.config() else {
             return;
         };
         let agent = &session.who.agent;
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let backend = |name: &str| {
             let name = BackendName::parse(name).ok()?;
-            fleet.config.backend(&name).is_some().then_some(name)
+            fleet.backend(&name).is_some().then_some(name)
         };
         for wire in &report.traffic {
-            plane.traffic.record(&fleet, session, wire, now);
+            ctx.route_usage().record(&fleet, session, wire, now);
         }
         for wire in &report.stages {
-            plane.rollouts.record(&fleet, session, wire);
+            ctx.rollouts().record(&fleet, session, wire);
         }
         let mut state = self.state.lock();
         for wire in &report.slots {
@@ -145,7 +148,7 @@ impl SharedResources {
                 state.drains.record(name, agent, wire.remaining, now);
             }
         }
-        let service = |name: &str| Some(fleet.config.services.get_key_value(name)?.0.clone());
+        let service = |name: &str| Some(fleet.file.services.get_key_value(name)?.0.clone());
         for wire in &report.splits {
             if let Some(name) = service(&wire.service).zip(service(&wire.target))
                 && state.splits.record(&name, agent, wire, now)
@@ -166,9 +169,9 @@ impl SharedResources {
         // and the code that processes demand reports takes the two locks in the opposite order.
         drop(state);
         for wire in &report.callers {
-            if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
+            if let Some((name, _)) = fleet.file.services.get_key_value(wire.service.as_str()) {
                 let origin = (name.clone(), fleet.order(&session.who.pop, name));
-                let believed = plane.figures.services.believed(name, agent);
+                let believed = ctx.statistics().services.believed(name, agent);
                 let heavy = self
                     .state
                     .lock()
@@ -193,6 +196,16 @@ impl SharedResources {
             .collect()
     }
 
+    /// Returns the other replicas that currently share their usage.
+    pub(crate) fn other_replicas(&self) -> Vec<ReplicaId> {
+        self.state
+            .lock()
+            .others
+            .iter()
+            .map(|(replica, _)| replica.clone())
+            .collect()
+    }
+
     /// Makes this replica exchange usage data with the other replicas earlier than scheduled, so
     /// that a change takes effect sooner.
     pub(crate) fn hurry(&self) {
@@ -201,7 +214,7 @@ impl SharedResources {
 
     /// Returns a backend's capacity in requests per second, either as configured or as computed
     /// from its ready endpoints.
-    pub(crate) fn capacity(&self, backend: &fleet_config::Backend) -> Option<f64> {
+    pub(crate) fn capacity(&self, backend: &fleet_config::model::Backend) -> Option<f64> {
         let by_endpoints = || self.capacities.lock().get(&backend.name).copied();
         backend.capacity_rps.or_else(by_endpoints)
     }

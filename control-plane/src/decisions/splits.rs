@@ -5,17 +5,15 @@
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, ids::ServiceName};
+use breaker_core::ids::ServiceName;
 use prost::Message;
 use rampmeter_api::{convert::timestamp, v1};
 
-use crate::{
-    plane::Plane,
-    state::{
-        config,
-        events::{self, Caller},
-        journal::{self, Record, time},
-    },
+use super::DecisionContext;
+use crate::state::{
+    StateContext, config,
+    events::{self, Caller},
+    journal::{self, Journal, Record},
 };
 
 /// Identifies a split by the service whose traffic is split and the target service that receives a
@@ -33,19 +31,19 @@ const CONFIG_LAG: Duration = Duration::from_secs(5);
 
 /// Returns the stored record of a traffic split's rollback state, or a blank record if the split
 /// was never rolled back.
-pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
+pub(crate) fn get(journal: &Journal, (service, target): &SplitName) -> v1::Split {
     let mut blank = v1::Split::default();
     blank.service = service.to_string();
     blank.target = target.to_string();
-    let stored = plane.journal.lock().splits.get(&blank.key()).cloned();
+    let stored = journal.lock().splits.get(&blank.key()).cloned();
     stored.unwrap_or(blank)
 }
 
 /// Returns all splits in the fleet file, with their configured shares.
-pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
-    let configured = plane.in_force().map(|fleet| fleet.file.splits());
+pub(crate) fn all(ctx: &dyn StateContext) -> Vec<(SplitName, v1::Split)> {
+    let configured = ctx.config().map(|fleet| fleet.file.splits());
     let with_share = |(name, share)| {
-        let mut split = get(plane, &name);
+        let mut split = get(ctx.journal(), &name);
         split.share = share;
         (name, split)
     };
@@ -54,10 +52,12 @@ pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
 
 /// Returns all traffic splits in the fleet file, each with the recent request outcomes of the
 /// original service and of the target service that receives a share of its traffic.
-pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
+pub(crate) fn with_outcomes(ctx: &dyn DecisionContext) -> Vec<v1::Split> {
     let mut splits = Vec::new();
-    for (name, mut split) in all(plane) {
-        let outcomes = plane.usage.split_outcomes(&name, plane.clock.now());
+    for (name, mut split) in all(ctx) {
+        let outcomes = ctx
+            .shared_resources()
+            .split_outcomes(&name, ctx.clock().now());
         [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
             let mut wire = v1::SplitOutcomes::default();
             wire.requests = outcomes.requests.round();
@@ -71,10 +71,9 @@ pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
 }
 
 /// Builds the message that lists the rolled-back splits for agents.
-pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
+pub(crate) fn for_agents(journal: &Journal) -> v1::RolledBackSplits {
     let mut message = v1::RolledBackSplits::default();
-    for stored in plane
-        .journal
+    for stored in journal
         .lock()
         .splits
         .all()
@@ -90,8 +89,8 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
 
 /// Describes each rolled-back split in one sentence. If `about` is given, only splits that involve
 /// that service are included.
-pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
-    let tables = plane.journal.lock();
+pub(crate) fn sentences(journal: &Journal, about: Option<&str>) -> Vec<String> {
+    let tables = journal.lock();
     let involves =
         |split: &v1::Split| about.is_none_or(|name| name == split.service || name == split.target);
     let rolled_back = tables
@@ -115,43 +114,43 @@ pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
 /// Rolls back or resumes a split, and notifies this replica's agents. `caller` is `None` if the
 /// replica made the decision automatically.
 pub(crate) fn change(
-    plane: &Plane,
+    ctx: &dyn DecisionContext,
     name: &SplitName,
     rolled_back: bool,
     reason: String,
     caller: Option<&Caller>,
 ) -> v1::Split {
-    let mut split = get(plane, name);
+    let mut split = get(ctx.journal(), name);
     // Make the update time later than the split's previous one, even if the replicas' clocks
     // disagree, because the newer copy wins when replicas merge their copies of the record.
-    let at = plane
-        .clock
+    let at = ctx
+        .clock()
         .now()
         .max(split.time() + Duration::from_millis(1));
     split.rolled_back = rolled_back;
     split.reason = reason;
     split.update_time = Some(timestamp(at));
-    split.actor = caller.map_or_else(|| plane.name.to_string(), |caller| caller.actor.clone());
-    plane.journal.lock().splits.put(split.clone());
-    journal::announce(plane);
-    plane.usage.hurry();
+    split.actor = caller.map_or_else(|| ctx.name().to_string(), |caller| caller.actor.clone());
+    ctx.journal().lock().splits.put(split.clone());
+    journal::announce(ctx);
+    ctx.shared_resources().hurry();
     split
 }
 
 /// Sets the timestamp of a traffic split's rollback to the present, so that the split stays rolled
 /// back. An agent's backup may still hold a record that resumes the split, even though the store
 /// has lost that record. When the two records are merged, the later timestamp wins.
-pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
-    let mut split = get(plane, name);
-    split.update_time = Some(timestamp(plane.clock.now()));
-    plane.journal.lock().splits.merge(split);
+pub(crate) fn repeat(ctx: &dyn StateContext, name: &SplitName) {
+    let mut split = get(ctx.journal(), name);
+    split.update_time = Some(timestamp(ctx.clock().now()));
+    ctx.journal().lock().splits.merge(split);
 }
 
 /// Logs and stores the event for a traffic split that was rolled back or resumed. The event borrows
 /// the kinds `DrainSet` and `DrainCleared`, because already released API clients know no event kind
 /// for splits.
 pub(crate) async fn report(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     name: &SplitName,
     split: &v1::Split,
     caller: Option<&Caller>,
@@ -168,21 +167,19 @@ pub(crate) async fn report(
     };
     let summary = format!("the split of {service} to {target} was {what}{by}: {reason}");
     tracing::warn!(%service, %target, "{summary}");
-    let mut event = events::stamp(plane, None, None).event(kind, summary);
+    let mut event = events::stamp(ctx, None, None).event(kind, summary);
     event.service = service.to_string();
     if let Some(caller) = caller {
         caller.sign(&mut event);
     }
-    plane
-        .append(service.clone(), vec![event.encode_to_vec().into()])
-        .await;
+    events::append(ctx, service.clone(), vec![event.encode_to_vec().into()]).await;
 }
 
 /// Returns the records of the traffic splits that were rolled back or resumed in the last few
 /// seconds, encoded for sending to other replicas.
-pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
-    let now = plane.clock.now();
-    let tables = plane.journal.lock();
+pub(crate) fn urgent_changes(ctx: &dyn StateContext) -> Vec<Vec<u8>> {
+    let now = ctx.clock().now();
+    let tables = ctx.journal().lock();
     let recent = tables
         .splits
         .all()
@@ -192,28 +189,28 @@ pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
 
 /// Merges the records of traffic splits that another replica has just rolled back or resumed into
 /// this replica's records.
-pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
+pub(crate) fn learn(ctx: &dyn StateContext, changes: &[Vec<u8>]) {
     for split in changes
         .iter()
         .filter_map(|bytes| v1::Split::decode(&bytes[..]).ok())
     {
-        plane.journal.lock().splits.merge(split);
+        ctx.journal().lock().splits.merge(split);
     }
-    journal::announce(plane);
+    journal::announce(ctx);
 }
 
 /// Clears the rollbacks of traffic splits that have been removed from the fleet file, because a
 /// later canary may reuse the split's name. Only the replica whose name sorts first does this.
-pub(crate) async fn forget_removed(plane: &Plane) {
+pub(crate) async fn forget_removed(ctx: &dyn DecisionContext) {
     // Reload the configuration from the store before clearing any rollback, because this replica's
     // fleet file may be outdated. It may even have written that outdated file to a store that lost
     // its data.
-    if removed(plane).is_empty() || config::refresh(plane).await.is_err() {
+    if removed(ctx).is_empty() || config::refresh(ctx).await.is_err() {
         return;
     }
-    for name in &removed(plane) {
+    for name in &removed(ctx) {
         change(
-            plane,
+            ctx,
             name,
             false,
             "it was removed from the fleet file".to_owned(),
@@ -222,8 +219,8 @@ pub(crate) async fn forget_removed(plane: &Plane) {
     }
 }
 
-fn removed(plane: &Plane) -> Vec<SplitName> {
-    let now = plane.clock.now();
+fn removed(ctx: &dyn StateContext) -> Vec<SplitName> {
+    let now = ctx.clock().now();
     let is_due = |split: &&v1::Split| split.rolled_back && now.since(split.time()) > CONFIG_LAG;
     let name = |split: &v1::Split| {
         ServiceName::new(&split.service)
@@ -231,17 +228,16 @@ fn removed(plane: &Plane) -> Vec<SplitName> {
             .zip(ServiceName::new(&split.target).ok())
     };
     let mut names = Vec::from_iter(
-        plane
-            .journal
+        ctx.journal()
             .lock()
             .splits
             .all()
             .filter(is_due)
             .filter_map(name),
     );
-    let Some(fleet) = plane
-        .in_force()
-        .filter(|_| !names.is_empty() && plane.peers.is_first(&plane.name))
+    let Some(fleet) = ctx
+        .config()
+        .filter(|_| !names.is_empty() && ctx.peers().is_first(ctx.name()))
     else {
         return Vec::new();
     };

@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use breaker_core::{AgentId, Version};
 
 use crate::{
-    plane::Plane,
-    state::agent_copies::gathering::AgentDecisions,
+    aggregation::AggregationContext,
+    decisions::DecisionContext,
+    state::{StateContext, agent_copies::gathering::AgentDecisions, store_calls},
     store::{About, Current, Identify, Identity, SyncRequest},
 };
 
@@ -20,15 +21,15 @@ const AHEAD: Duration = Duration::from_secs(24 * 3600);
 /// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
 /// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
 /// successful sync.
-pub async fn take(plane: &Plane, agent: &AgentId, brought: AgentDecisions) {
-    let identity = plane.identity.borrow().clone();
+pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: AgentDecisions) {
+    let identity = ctx.fleet_identity().borrow().clone();
     let Some(identity) = identity else {
-        plane.held.gathering.add(agent, brought);
+        ctx.agent_copies().gathering.add(agent, brought);
         // Read the fleet's ID again. If the ID was determined just before this agent's decisions
         // were buffered, they missed the restore that ran then, so restore them now.
-        let decided = plane.identity.borrow().clone();
+        let decided = ctx.fleet_identity().borrow().clone();
         if let Some(identity) = decided {
-            adopt(plane, &identity).await;
+            adopt(ctx, &identity).await;
         }
         return;
     };
@@ -36,9 +37,9 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: AgentDecisions) {
         return;
     }
     if brought.fleet == identity.fleet {
-        keep(plane, brought).await;
+        keep(ctx, brought).await;
     } else if brought.fleet.is_empty() {
-        outdo(plane, &brought).await;
+        outdo(ctx, &brought).await;
     } else {
         tracing::warn!(
             %agent, fleet = %brought.fleet, own = %identity.fleet,
@@ -50,26 +51,26 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: AgentDecisions) {
 /// Reads the fleet identity (the ID that distinguishes this fleet from others) from the store. If
 /// `decide` is set and the store has no identity, one may be assigned. Set `decide` only after
 /// agents have had time to connect and report the identity that they know.
-pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
-    let known = plane.identity.borrow().clone();
+pub(crate) async fn identify(ctx: &dyn StateContext, decide: bool) -> Option<Arc<Identity>> {
+    let known = ctx.fleet_identity().borrow().clone();
     let ask = Identify {
         known: known.as_ref().map(|known| known.fleet.clone()),
-        votes: plane.held.gathering.votes(),
+        votes: ctx.agent_copies().gathering.votes(),
         fresh: decide.then(|| uuid::Uuid::new_v4().simple().to_string()),
     };
     // Return `None` if the store is unreachable. The caller then keeps using the fleet identity
     // that it already has.
-    let answer = plane.look("identify", plane.store.identify(ask)).await;
+    let answer = store_calls::read(ctx, "identify", ctx.store().identify(ask)).await;
     answer.ok().flatten().map(Arc::new)
 }
 
 /// Restores the decisions that were gathered from agents before the fleet's identity was known.
-pub async fn adopt(plane: &Plane, identity: &Identity) {
+pub(crate) async fn adopt(ctx: &dyn AggregationContext, identity: &Identity) {
     // Choose which agents' decisions to restore. If the fleet's ID was newly generated, most agents
     // reported no ID, so restore the decisions that came without one. If the ID already existed,
     // restore only the decisions that came with that ID.
     let fleet = if identity.made { "" } else { &identity.fleet };
-    let (brought, others) = plane.held.gathering.take(fleet);
+    let (brought, others) = ctx.agent_copies().gathering.take(fleet);
     if others > 0 {
         tracing::warn!(
             agents = others, own = %identity.fleet,
@@ -78,22 +79,22 @@ pub async fn adopt(plane: &Plane, identity: &Identity) {
         );
     }
     if !(brought.backends.is_empty() && brought.services.is_empty()) {
-        keep(plane, brought).await;
+        keep(ctx, brought).await;
     }
 }
 
-pub(crate) async fn keep(plane: &Plane, brought: AgentDecisions) {
+pub(crate) async fn keep(ctx: &dyn AggregationContext, brought: AgentDecisions) {
     let backends: Vec<_> = brought.backends.iter().map(|d| d.backend.clone()).collect();
     let services: Vec<_> = brought.services.iter().map(|(n, _)| n.clone()).collect();
     for decision in brought.backends {
-        plane.held.keep(decision);
+        ctx.agent_copies().keep(decision);
     }
     for (name, steering) in brought.services {
-        plane.held.keep_service(name, steering);
+        ctx.agent_copies().keep_service(name, steering);
     }
-    if plane.fleet().is_some() && plane.sync(SyncRequest::default()).await.is_ok() {
-        plane.mailbox.urge(backends);
-        plane.mailbox.urge_services(services);
+    if ctx.config().is_some() && store_calls::sync(ctx, SyncRequest::default()).await.is_ok() {
+        ctx.evaluation_queue().urge(backends);
+        ctx.evaluation_queue().urge_services(services);
     }
 }
 
@@ -103,20 +104,20 @@ pub(crate) async fn keep(plane: &Plane, brought: AgentDecisions) {
 /// If the agent's decisions have higher versions than the store's, they come from another fleet and
 /// are not restored. However, the agent would ignore this fleet's decisions because of their lower
 /// versions. The store's versions are therefore raised above the agent's.
-async fn outdo(plane: &Plane, brought: &AgentDecisions) {
-    let latest = (plane.clock.now() + AHEAD).as_millis();
+async fn outdo(ctx: &dyn DecisionContext, brought: &AgentDecisions) {
+    let latest = (ctx.clock().now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
         ours.is_some_and(|ours| ours < held) && held.epoch <= latest
     };
     let backends = brought.backends.iter();
     let backends = backends.map(|decision| (decision.backend.clone(), decision.version));
     let backends: BTreeMap<_, _> = backends
-        .filter(|(name, held)| is_ahead(plane.table.version(name), *held))
+        .filter(|(name, held)| is_ahead(ctx.published().version(name), *held))
         .collect();
     let services = brought.services.iter();
     let services = services.map(|(name, steering)| (name.clone(), steering.version));
     let services: BTreeMap<_, _> = services
-        .filter(|(name, held)| is_ahead(plane.table.service_version(name), *held))
+        .filter(|(name, held)| is_ahead(ctx.published().service_version(name), *held))
         .collect();
     if backends.is_empty() && services.is_empty() {
         return;
@@ -128,7 +129,7 @@ async fn outdo(plane: &Plane, brought: &AgentDecisions) {
         services: services.keys().map(|name| (name.clone(), None)).collect(),
         ..SyncRequest::default()
     };
-    let Ok(stored) = plane.sync(request).await else {
+    let Ok(stored) = store_calls::sync(ctx, request).await else {
         return;
     };
     let outdo = ahead(&stored.backends, &backends).chain(ahead(&stored.services, &services));
@@ -142,7 +143,7 @@ async fn outdo(plane: &Plane, brought: &AgentDecisions) {
     };
     // Raise the decision versions in the store. The result is not needed, because the store's
     // change notification causes every backend to be re-evaluated.
-    let _ = plane.sync(request).await;
+    let _ = store_calls::sync(ctx, request).await;
 }
 
 /// Returns each backend or service for which an agent holds a newer decision version (`held`) than

@@ -13,7 +13,7 @@ pub(crate) mod stream;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use breaker_core::{AgentId, Timestamp};
+use breaker_core::AgentId;
 use futures_util::{
     StreamExt,
     stream::{BoxStream, select_all},
@@ -25,12 +25,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::WatchStream;
 
 use self::kinds::Kind;
-use super::overrides;
+use super::{RecoveryContext, overrides};
 use crate::{
     auth,
-    plane::Plane,
     state::{config, events::report_recovery, journal, lost_decisions, shutdown::pause},
-    store::About,
 };
 
 /// The maximum total size of a backup's contents, in bytes. It leaves room for the signer's
@@ -137,34 +135,34 @@ impl State {
 
 /// Creates a new backup for agents whenever the fleet's decisions change, until the process shuts
 /// down.
-pub(crate) async fn run(plane: Arc<Plane>) {
+pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
     fn changes<T: Clone + Send + Sync + 'static>(of: watch::Receiver<T>) -> BoxStream<'static, ()> {
         WatchStream::new(of).map(drop).boxed()
     }
     let mut all = select_all([
-        changes(plane.identity.subscribe()),
-        changes(plane.fleet.subscribe()),
-        changes(plane.access.record.subscribe()),
-        changes(plane.journal.decisions_changed.subscribe()),
+        changes(ctx.fleet_identity().subscribe()),
+        changes(ctx.active_config().subscribe()),
+        changes(ctx.access().record.subscribe()),
+        changes(ctx.journal().decisions_changed.subscribe()),
     ]);
-    all.extend(plane.access.pki.as_ref().map(|pki| changes(pki.changes())));
+    all.extend(ctx.access().pki.as_ref().map(|pki| changes(pki.changes())));
     let sources = all.len();
     let mut all = all.ready_chunks(sources);
     while all.next().await.is_some() {
         // Create the first backup without delay, because reconnecting agents wait for it.
-        let is_first = plane.backups.newest.borrow().is_none();
-        if !is_first && !pause(&plane, DELAY).await {
+        let is_first = ctx.backups().newest.borrow().is_none();
+        if !is_first && !pause(ctx.as_ref(), DELAY).await {
             return;
         }
-        make(&plane);
+        make(ctx.as_ref());
     }
 }
 
 /// Creates a backup of this replica's current decisions, and publishes it to all its agents.
-fn make(plane: &Plane) {
-    let mut state = plane.backups.state.lock();
-    let identity = plane.identity.borrow().clone();
-    let Some(identity) = identity.filter(|_| plane.journal.lock().is_read) else {
+fn make(ctx: &dyn RecoveryContext) {
+    let mut state = ctx.backups().state.lock();
+    let identity = ctx.fleet_identity().borrow().clone();
+    let Some(identity) = identity.filter(|_| ctx.journal().lock().is_read) else {
         return;
     };
     let mut backup = v1::Backup::default();
@@ -172,17 +170,17 @@ fn make(plane: &Plane) {
     state.left_out.clear();
     // Add the parts in reverse order, so that the configuration comes last. The configuration is
     // the largest part, so it is the first to be left out if the backup gets too large.
-    for kind in Kind::all(plane).into_iter().rev() {
-        let part = kind.save(plane);
+    for kind in Kind::all(ctx.journal()).into_iter().rev() {
+        let part = kind.save(ctx);
         if backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
             backup.parts.push(part)
         } else {
             state.left_out.push(kind)
         }
     }
-    signing::sign(&plane.access, &mut backup);
+    signing::sign(ctx.access(), &mut backup);
     state.remember(&backup);
-    plane.backups.newest.send_if_modified(|newest| {
+    ctx.backups().newest.send_if_modified(|newest| {
         let is_same = |newest: &Arc<v1::Backup>| {
             (&newest.digest, &newest.certificate) == (&backup.digest, &backup.certificate)
         };
@@ -193,36 +191,35 @@ fn make(plane: &Plane) {
 }
 
 /// Verifies and merges a backup that an agent uploaded, and reports what was restored or lost.
-async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
+async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup) {
     // Sync with the store first, so that changes that this replica has not read yet are not
     // mistaken for lost ones. If the store is unreachable, compare the backup with what this
     // replica already has.
     let _ = tokio::join!(
-        config::refresh(plane),
-        auth::sync(plane),
-        journal::catch_up(plane)
+        config::refresh(ctx),
+        auth::sync(ctx),
+        journal::catch_up(ctx)
     );
-    let is_named = plane
-        .identity
+    let is_named = ctx
+        .fleet_identity()
         .borrow()
         .as_ref()
         .is_some_and(|own| own.fleet == backup.fleet);
     if !is_named
-        && !kinds::config_with_staged(backup)
-            .is_some_and(|copy| config::is_same_fleet(plane, &copy))
+        && !kinds::config_with_staged(backup).is_some_and(|copy| config::is_same_fleet(ctx, &copy))
     {
         return;
     }
     let lacking = || {
         Vec::from_iter(
-            Kind::all(plane)
+            Kind::all(ctx.journal())
                 .into_iter()
-                .filter(|kind| kind.lacks(plane, backup)),
+                .filter(|kind| kind.lacks(ctx, backup)),
         )
     };
     let mut lost = lacking();
-    let checked = if is_named || plane.access.pki.is_some() {
-        signing::check(&plane.access, backup)
+    let checked = if is_named || ctx.access().pki.is_some() {
+        signing::check(ctx.access(), backup)
     } else {
         Err(
             "the backup has another fleet's identity, and without --pki it cannot be verified as \
@@ -231,18 +228,18 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
         )
     };
     if checked.is_ok() {
-        for kind in Kind::all(plane) {
-            kind.restore(plane, backup).await;
+        for kind in Kind::all(ctx.journal()) {
+            kind.restore(ctx, backup).await;
         }
-        journal::announce(plane);
-        overrides::reconcile(plane).await;
-        make(plane);
-        plane.backups.state.lock().remember(backup);
+        journal::announce(ctx);
+        overrides::reconcile(ctx).await;
+        make(ctx);
+        ctx.backups().state.lock().remember(backup);
         let remaining = lacking();
         let restored = Vec::from_iter(lost.extract_if(.., |kind| !remaining.contains(kind)));
         if !restored.is_empty() {
             report_recovery(
-                plane,
+                ctx,
                 format!(
                     "restored from the backup of agent {agent}: {}",
                     kinds::in_words(&restored)
@@ -259,7 +256,7 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
             "the store has lost changes to {kind}, and the backup of agent {agent} cannot \
              restore them ({why}): repeat those changes"
         );
-        lost_decisions::report(plane, kind.name(), text).await;
+        lost_decisions::report(ctx, kind.name(), text).await;
     }
 }
 

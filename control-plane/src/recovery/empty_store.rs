@@ -3,10 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    auth::Pki,
-    plane::Plane,
+    auth::{AuthContext, Pki},
     state::{
-        journal,
+        StateContext, journal,
         lost_decisions::{report, set},
         shutdown::pause,
     },
@@ -25,20 +24,20 @@ const EVERYTHING: &str = "everything";
 
 /// Reports data loss if the store started empty and no agent or replica has restored its contents.
 /// Clears the report if the contents are restored later.
-pub(crate) async fn run(plane: Arc<Plane>) {
-    let has_old_authority = plane.access.pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
+pub(crate) async fn run(ctx: Arc<dyn AuthContext>) {
+    let has_old_authority = ctx.access().pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
     let mut is_reported = false;
-    while pause(&plane, journal::EVERY).await {
+    while pause(ctx.as_ref(), journal::EVERY).await {
         // If the fleet's identity came from agents instead of being newly created, the fleet
         // existed before, so its store should not have been empty.
-        let is_remembered = plane
-            .identity
+        let is_remembered = ctx
+            .fleet_identity()
             .borrow()
             .as_ref()
             .is_some_and(|identity| !identity.made);
-        let Some(age) = age_of_new_history(&plane) else {
+        let Some(age) = age_of_new_history(ctx.as_ref()) else {
             if std::mem::take(&mut is_reported) {
-                set(&plane, EVERYTHING, "");
+                set(ctx.as_ref(), EVERYTHING, "");
             }
             continue;
         };
@@ -46,7 +45,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
             is_reported = true;
             let text = "the store was empty, and no replica or agent had a backup: unless this fleet is \
                  new, repeat its revocations, rollbacks, drains and configuration changes";
-            report(&plane, EVERYTHING, text.to_owned()).await;
+            report(ctx.as_ref(), EVERYTHING, text.to_owned()).await;
         }
     }
 }
@@ -56,7 +55,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
 ///
 /// - This replica did not write the first configuration.
 /// - The configuration history no longer starts with that write, which happens after any restore.
-fn age_of_new_history(plane: &Plane) -> Option<Duration> {
-    let began = (*plane.config_work.history_began.lock())?;
-    (plane.fleet()?.changes.last()?.applied == began).then(|| plane.clock.now().since(began))
+fn age_of_new_history(ctx: &dyn StateContext) -> Option<Duration> {
+    let began = (*ctx.config_locks().history_began.lock())?;
+    (ctx.config()?.changes.last()?.applied == began).then(|| ctx.clock().now().since(began))
 }

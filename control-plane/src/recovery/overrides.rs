@@ -14,7 +14,7 @@
 //!   record, which an older control plane may have changed.
 //! * If the epoch differs, the override or drain in the `Order` is committed again.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{
     BackendName, Breaker, Steering, Timestamp, Version,
@@ -25,13 +25,17 @@ use breaker_core::{
 use rampmeter_api::store::Order;
 
 use crate::{
-    decisions::commit::{ATTEMPTS, Attempt, BackendRecord, ServiceRecord},
-    plane::Plane,
+    decisions::{
+        DecisionContext,
+        commit::{ATTEMPTS, Attempt, BackendRecord, ServiceRecord},
+    },
     state::{
-        config::{self, Fleet},
+        StateContext,
+        config::{self, ActiveConfig},
         journal::{self, Record, records::key},
         lost_decisions,
         shutdown::pause,
+        store_calls,
     },
     store::{self, Commit, SyncRequest, codec},
 };
@@ -68,43 +72,43 @@ fn at_version(mut order: Order, version: Version) -> Order {
 }
 
 /// Saves to the journal an override or drain that an operator has just committed.
-pub(crate) fn note(plane: &Plane, mut order: Order) {
-    let orders = &mut plane.journal.lock().orders;
+pub(crate) fn note(ctx: &dyn StateContext, mut order: Order) {
+    let orders = &mut ctx.journal().lock().orders;
     // When replicas merge two copies of a journal record, the later timestamp wins. So give this
     // record a later timestamp than the one it replaces, even if clocks disagree. Add 2 ms rather
     // than 1, because another replica may be advancing the old record by 1 ms while reconciling it.
     let after = orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
-    order.time_ms = plane.clock.now().as_millis().max(after);
+    order.time_ms = ctx.clock().now().as_millis().max(after);
     orders.put(order);
 }
 
 /// Runs an operator's API call, keeping the journal's copies of overrides and drains in sync.
 /// Before the call, the overrides and drains in the journal are applied to the committed state of
 /// their backends and services. After the call, new journal records are written to the store.
-pub(crate) async fn around<T>(plane: &Plane, call: impl Future<Output = T>) -> T {
-    reconcile(plane).await;
+pub(crate) async fn around<T>(ctx: &dyn DecisionContext, call: impl Future<Output = T>) -> T {
+    reconcile(ctx).await;
     let answer = call.await;
     // If this write fails, the next periodic journal exchange stores the changes.
-    let _ = journal::exchange(plane).await;
+    let _ = journal::exchange(ctx).await;
     answer
 }
 
 /// Periodically reconciles the journal's overrides and drains with the committed records, until the
 /// process exits.
-pub(crate) async fn run(plane: Arc<Plane>) {
-    while pause(&plane, journal::EVERY).await {
-        reconcile(&plane).await;
+pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+    while pause(ctx.as_ref(), journal::EVERY).await {
+        reconcile(ctx.as_ref()).await;
     }
 }
 
 /// Makes the overrides and drains saved in the journal agree with the committed state of their
 /// backends and services. If the store is unreachable, the remaining differences are left for a
 /// later call.
-pub(crate) async fn reconcile(plane: &Plane) {
+pub(crate) async fn reconcile(ctx: &dyn DecisionContext) {
     for _ in 0..ATTEMPTS {
-        if reconcile_once(plane).await.is_none() {
+        if reconcile_once(ctx).await.is_none() {
             return;
         }
     }
@@ -113,29 +117,29 @@ pub(crate) async fn reconcile(plane: &Plane) {
 /// Makes one attempt to bring the journal's overrides and drains into agreement with the committed
 /// state of their backends and services. Returns `None` if there was nothing to do or nothing can
 /// be done at the moment.
-async fn reconcile_once(plane: &Plane) -> Option<()> {
-    let fleet = plane.fleet()?;
-    let orders = Vec::from_iter(plane.journal.lock().orders.all().cloned());
+async fn reconcile_once(ctx: &dyn DecisionContext) -> Option<()> {
+    let fleet = ctx.config()?;
+    let orders = Vec::from_iter(ctx.journal().lock().orders.all().cloned());
     let is_due = |order| {
         let place = Place::of(order, &fleet)?;
-        let agrees = |published| judge(order, &published, plane.clock.now()) == Verdict::Agrees;
-        (!place.published(plane).is_some_and(agrees)).then(|| (order.key(), place))
+        let agrees = |published| judge(order, &published, ctx.clock().now()) == Verdict::Agrees;
+        (!place.published(ctx).is_some_and(agrees)).then(|| (order.key(), place))
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
-    let mut records = Records::read(plane, &due).await?;
+    let mut records = Records::read(ctx, &due).await?;
     // Read the journal now, between reading the committed records and committing, so that an
     // outdated override or drain (an `Order`) is never committed. Replicas always write an `Order`
     // to the journal before they commit it again. So if another replica has a newer `Order`, this
     // replica either reads it here or fails its own compare-and-set.
-    journal::catch_up(plane).await.then_some(())?;
+    journal::catch_up(ctx).await.then_some(())?;
     for (key, place) in &due {
-        let order = plane.journal.lock().orders.get(key).cloned()?;
-        if let Some(mut next) = records.reconcile(plane, &fleet, place, &order).await {
+        let order = ctx.journal().lock().orders.get(key).cloned()?;
+        if let Some(mut next) = records.reconcile(ctx, &fleet, place, &order).await {
             // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
             // later timestamp wins, so any later change by an operator takes precedence over this
             // automatic update.
             next.time_ms = order.time_ms + 1;
-            plane.journal.lock().orders.merge(next);
+            ctx.journal().lock().orders.merge(next);
         }
     }
     Some(())
@@ -193,9 +197,9 @@ enum Place {
 impl Place {
     /// Returns where the override or drain in `order` is committed, or `None` if its backend is not
     /// configured.
-    fn of(order: &Order, fleet: &Fleet) -> Option<Self> {
+    fn of(order: &Order, fleet: &ActiveConfig) -> Option<Self> {
         let name = BackendName::parse(&order.backend).ok()?;
-        fleet.config.backend(&name)?;
+        fleet.backend(&name)?;
         Some(if order.is_drain {
             Self::Service(
                 ServiceName::new(name.service()).ok()?,
@@ -207,13 +211,13 @@ impl Place {
     }
 
     /// Returns the override or drain that this replica currently publishes to its agents.
-    fn published(&self, plane: &Plane) -> Option<Order> {
+    fn published(&self, ctx: &dyn DecisionContext) -> Option<Order> {
         match self {
-            Self::Backend(name) => plane
-                .table
+            Self::Backend(name) => ctx
+                .published()
                 .read(name, |breaker, _| of_breaker(name, breaker)),
             Self::Service(name, region) => {
-                Some(of_steering(name, region, &plane.table.steering(name)?))
+                Some(of_steering(name, region, &ctx.published().steering(name)?))
             }
         }
     }
@@ -227,7 +231,7 @@ struct Records {
 }
 
 impl Records {
-    async fn read(plane: &Plane, due: &[(String, Place)]) -> Option<Self> {
+    async fn read(ctx: &dyn StateContext, due: &[(String, Place)]) -> Option<Self> {
         let mut request = SyncRequest::default();
         for (_, place) in due {
             match place {
@@ -238,7 +242,7 @@ impl Records {
         if request.is_empty() {
             return None;
         }
-        let reply = plane.sync(request).await.ok()?;
+        let reply = store_calls::sync(ctx, request).await.ok()?;
         let backends = reply.backends.into_iter();
         let services = reply.services.into_iter();
         Some(Self {
@@ -256,22 +260,21 @@ impl Records {
     /// update.
     async fn reconcile(
         &mut self,
-        plane: &Plane,
-        fleet: &Fleet,
+        ctx: &dyn DecisionContext,
+        fleet: &ActiveConfig,
         place: &Place,
         order: &Order,
     ) -> Option<Order> {
         match place {
             Place::Backend(name) => {
-                let next =
-                    reconcile_override(plane, fleet, self.backends.remove(name)?, order).await;
-                plane.mailbox.urge([name.clone()]);
+                let next = reconcile_override(ctx, fleet, self.backends.remove(name)?, order).await;
+                ctx.evaluation_queue().urge([name.clone()]);
                 next
             }
             Place::Service(name, region) => {
                 let next =
-                    reconcile_drain(plane, fleet, self.services.remove(name)?, region, order).await;
-                plane.mailbox.urge_services([name.clone()]);
+                    reconcile_drain(ctx, fleet, self.services.remove(name)?, region, order).await;
+                ctx.evaluation_queue().urge_services([name.clone()]);
                 next
             }
         }
@@ -279,13 +282,13 @@ impl Records {
 }
 
 async fn reconcile_override(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
     mut known: BackendRecord,
     order: &Order,
 ) -> Option<Order> {
     let committed = of_breaker(&known.name, &known.breaker);
-    let now = plane.clock.now();
+    let now = ctx.clock().now();
     match judge(order, &committed, now) {
         Verdict::Agrees => None,
         Verdict::Follow => Some(committed),
@@ -294,10 +297,13 @@ async fn reconcile_override(
                 breaker: known.breaker,
                 last_transition: known.last_transition,
             };
-            let commit = plane
-                .store
+            let commit = ctx
+                .store()
                 .commit(known.name, known.version, same, Vec::new());
-            confirmed(committed, plane.ask("commit", commit).await.ok()?)
+            confirmed(
+                committed,
+                store_calls::write(ctx, "commit", commit).await.ok()?,
+            )
         }
         Verdict::Restore => {
             let over = lasting(order, now)
@@ -305,9 +311,9 @@ async fn reconcile_override(
                 .map(codec::read_over)
                 .transpose()
                 .ok()?;
-            let policy = fleet.config.policy(&known.name)?;
+            let policy = fleet.policy(&known.name)?;
             let attempt = known
-                .attempt(plane, policy, Input::Override(over), now)
+                .try_commit(ctx, policy, Input::Override(over), now)
                 .await;
             matches!(attempt, Ok(Attempt::Done(_))).then(|| of_breaker(&known.name, &known.breaker))
         }
@@ -315,34 +321,38 @@ async fn reconcile_override(
 }
 
 async fn reconcile_drain(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
     mut known: ServiceRecord,
     region: &RegionName,
     order: &Order,
 ) -> Option<Order> {
     let committed = of_steering(&known.name, region, &known.steering);
-    let now = plane.clock.now();
-    let service = fleet.config.services.get(&known.name)?;
+    let now = ctx.clock().now();
+    let service = fleet.file.services.get(&known.name)?;
     match judge(order, &committed, now) {
         Verdict::Agrees => None,
         Verdict::Follow => Some(committed),
         Verdict::Confirm => {
             let commit =
-                plane
-                    .store
+                ctx.store()
                     .commit_service(known.name, known.version, known.steering, Vec::new());
-            confirmed(committed, plane.ask("commit_service", commit).await.ok()?)
+            confirmed(
+                committed,
+                store_calls::write(ctx, "commit_service", commit)
+                    .await
+                    .ok()?,
+            )
         }
         Verdict::Restore
-            if committed.drain.is_none() && is_one_too_many(plane, order, &known.name, service) =>
+            if committed.drain.is_none() && is_one_too_many(ctx, order, &known.name, service) =>
         {
             let text = format!(
                 "the store lost the drain of {}; the drain was not restored, because all other \
                  regions are now drained",
                 order.backend
             );
-            lost_decisions::report(plane, &order.key(), text).await;
+            lost_decisions::report(ctx, &order.key(), text).await;
             Some(committed)
         }
         Verdict::Restore => {
@@ -353,7 +363,7 @@ async fn reconcile_drain(
                 .ok()?;
             let input = SteeringInput::Drain(region.clone(), drain.map(|(_, drain)| drain));
             let attempt = known
-                .attempt(plane, &config::settings(service), input, now, None)
+                .try_commit(ctx, &config::settings(service), input, now, None)
                 .await;
             matches!(attempt, Ok(Attempt::Done(_)))
                 .then(|| of_steering(&known.name, region, &known.steering))
@@ -372,13 +382,13 @@ fn confirmed<R>(order: Order, commit: Commit<R>) -> Option<Order> {
 /// every other region of the service has a more recent drain, and none of the drains was confirmed
 /// with `--break-glass`.
 fn is_one_too_many(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     order: &Order,
     name: &ServiceName,
-    service: &fleet_config::Service,
+    service: &fleet_config::model::Service,
 ) -> bool {
-    let orders = &plane.journal.lock().orders;
-    let now = plane.clock.now();
+    let orders = &ctx.journal().lock().orders;
+    let now = ctx.clock().now();
     service.backends.keys().all(|region| {
         let other = orders.get(&key(&format!("{name}/{region}"), true));
         let later = other.filter(|other| other.time_ms >= order.time_ms);

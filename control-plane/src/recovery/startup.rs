@@ -11,9 +11,11 @@ use tokio::time::{Instant, timeout};
 
 use super::adoption;
 use crate::{
-    decisions::commit::{BackendRecord, ServiceRecord},
-    plane::Plane,
-    state::shutdown::pause,
+    decisions::{
+        DecisionContext,
+        commit::{BackendRecord, ServiceRecord},
+    },
+    state::{StateContext, shutdown::pause, store_calls},
     store::SyncRequest,
 };
 
@@ -32,39 +34,39 @@ const RETRY: Duration = Duration::from_millis(250);
 
 /// Runs at startup, and lets the replica send decisions to agents as soon as the store's contents
 /// can be trusted.
-pub async fn run(plane: &Plane) {
+pub(crate) async fn run(ctx: &dyn DecisionContext) {
     let start = Instant::now();
-    until_configured(plane).await;
+    until_configured(ctx).await;
     loop {
         let waited = start.elapsed() >= WAIT_FOR_FIRST;
-        let first = plane.held.gathering.first();
+        let first = ctx.agent_copies().gathering.first();
         let waited_for_others = first.is_some_and(|first| first.elapsed() >= WAIT_FOR_OTHERS);
-        let known = plane.identity.borrow().clone();
+        let known = ctx.fleet_identity().borrow().clone();
         let identity = match known {
-            None => adoption::identify(plane, waited && waited_for_others).await,
+            None => adoption::identify(ctx, waited && waited_for_others).await,
             known => known,
         };
         if let Some(identity) = &identity {
-            adoption::adopt(plane, identity).await;
+            adoption::adopt(ctx, identity).await;
         }
         // Publish nothing yet if agents have sent their copies of earlier decisions, but this
         // replica does not yet know which fleet it belongs to. Wait for more agents to connect
         // instead.
-        let waiting = identity.is_none() && !plane.held.gathering.votes().is_empty();
-        let settled = *plane.settled.borrow();
-        if (!settled || identity.is_some()) && !waiting && publish(plane, waited).await {
-            plane.settled.send_replace(true);
+        let waiting = identity.is_none() && !ctx.agent_copies().gathering.votes().is_empty();
+        let settled = *ctx.settled().borrow();
+        if (!settled || identity.is_some()) && !waiting && publish(ctx, waited).await {
+            ctx.settled().send_replace(true);
             if let Some(identity) = identity {
-                plane.identity.send_replace(Some(identity.clone()));
+                ctx.fleet_identity().send_replace(Some(identity.clone()));
                 // Restore earlier decisions from the agents' copies a second time, because more
                 // agents may have connected after the first call to `adopt`.
-                adoption::adopt(plane, &identity).await;
+                adoption::adopt(ctx, &identity).await;
                 return;
             }
         }
         let rest = WAIT_FOR_FIRST.saturating_sub(start.elapsed());
         let wait = if rest.is_zero() { RETRY } else { rest };
-        if !pause(plane, wait.min(RETRY)).await {
+        if !pause(ctx, wait.min(RETRY)).await {
             return;
         }
     }
@@ -73,9 +75,9 @@ pub async fn run(plane: &Plane) {
 /// Waits until this replica has a configuration. The configuration may have to come from an agent's
 /// backup, which is accepted only once the fleet identity is known, so this function also
 /// determines the identity.
-async fn until_configured(plane: &Plane) {
-    let mut fleet = plane.fleet.subscribe();
-    let gathering = &plane.held.gathering;
+async fn until_configured(ctx: &dyn StateContext) {
+    let mut fleet = ctx.active_config().subscribe();
+    let gathering = &ctx.agent_copies().gathering;
     while timeout(RETRY, fleet.wait_for(Option::is_some))
         .await
         .is_err()
@@ -84,30 +86,30 @@ async fn until_configured(plane: &Plane) {
             .first()
             .is_some_and(|first| first.elapsed() >= WAIT_FOR_FIRST);
         let is_named = gathering.votes().keys().any(|fleet| !fleet.is_empty());
-        let is_known = plane.identity.borrow().is_some();
+        let is_known = ctx.fleet_identity().borrow().is_some();
         if is_named
             && !is_known
-            && let Some(identity) = adoption::identify(plane, waited).await
+            && let Some(identity) = adoption::identify(ctx, waited).await
         {
-            plane.identity.send_replace(Some(identity));
+            ctx.fleet_identity().send_replace(Some(identity));
         }
     }
 }
 
 /// Reads all records from the store and publishes them to agents. Returns `false` if the store is
 /// unreachable, or if it is empty and `believe_empty` is not set.
-async fn publish(plane: &Plane, believe_empty: bool) -> bool {
-    let Some(configured) = plane.fleet() else {
+async fn publish(ctx: &dyn DecisionContext, believe_empty: bool) -> bool {
+    let Some(configured) = ctx.config() else {
         return false;
     };
-    let backends = configured.config.backends();
-    let services = configured.config.services.keys();
+    let backends = configured.backends();
+    let services = configured.file.services.keys();
     let request = SyncRequest {
         read: backends.map(|(name, ..)| name.clone()).collect(),
         services: services.map(|name| (name.clone(), None)).collect(),
         ..SyncRequest::default()
     };
-    let Ok(reply) = plane.sync(request).await else {
+    let Ok(reply) = store_calls::sync(ctx, request).await else {
         return false;
     };
     let empty = reply.backends.iter().all(|b| b.record.is_none())
@@ -116,12 +118,12 @@ async fn publish(plane: &Plane, believe_empty: bool) -> bool {
         return false;
     }
     for state in reply.backends {
-        if let Some(policy) = configured.config.policy(&state.name) {
-            BackendRecord::of(state).publish(plane, policy);
+        if let Some(policy) = configured.policy(&state.name) {
+            BackendRecord::of(state).announce(ctx, policy);
         }
     }
     for state in reply.services {
-        ServiceRecord::of(state).publish(plane);
+        ServiceRecord::of(state).announce(ctx);
     }
     true
 }
@@ -129,13 +131,13 @@ async fn publish(plane: &Plane, believe_empty: bool) -> bool {
 /// Writes the fleet identity back to a store that has lost it. If the store already holds a
 /// different identity, this replica adopts the store's identity, because the other replicas agreed
 /// on it while this replica was cut off from the store.
-pub async fn remember_identity(plane: &Plane) {
-    let known = plane.identity.borrow().clone();
+pub(crate) async fn remember_identity(ctx: &dyn StateContext) {
+    let known = ctx.fleet_identity().borrow().clone();
     let Some(known) = known else { return };
-    if let Some(stored) = adoption::identify(plane, false).await
+    if let Some(stored) = adoption::identify(ctx, false).await
         && stored.fleet != known.fleet
     {
         tracing::warn!(was = %known.fleet, now = %stored.fleet, "the store has a different fleet identity; adopting it");
-        plane.identity.send_replace(Some(stored));
+        ctx.fleet_identity().send_replace(Some(stored));
     }
 }

@@ -10,18 +10,51 @@ pub mod accept {
 }
 
 pub mod adoption {
-    pub use crate::{
-        recovery::adoption::{adopt, identify, take},
-        state::agent_copies::{AgentCopies as Held, safe},
+
+    use std::sync::Arc;
+
+    use breaker_core::AgentId;
+
+    use crate::{
+        plane::Plane, recovery::adoption, state::agent_copies::gathering::AgentDecisions,
+        store::Identity,
     };
+
+    pub use crate::state::agent_copies::{AgentCopies as Held, safe};
 
     pub mod gathering {
         pub use crate::state::agent_copies::gathering::{AgentDecisions as Brought, Gathering};
     }
+
+    pub async fn adopt(plane: &Plane, identity: &Identity) {
+        adoption::adopt(plane, identity).await;
+    }
+
+    pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
+        adoption::identify(plane, decide).await
+    }
+
+    pub async fn take(plane: &Plane, agent: &AgentId, brought: AgentDecisions) {
+        adoption::take(plane, agent, brought).await;
+    }
 }
 
 pub mod stream {
-    pub use crate::agent_streams::{connection::connect, handshake::rate_limit::HelloLimit};
+
+    use std::sync::Arc;
+
+    use tokio_stream::wrappers::ReceiverStream;
+    use tonic::{Response, Status, Streaming};
+
+    use crate::{
+        agent_streams::{
+            connection,
+            grpc::{Inbound, Outbound},
+        },
+        plane::Plane,
+    };
+
+    pub use crate::agent_streams::handshake::rate_limit::HelloLimit;
 
     pub mod asking {
         pub use crate::{
@@ -32,6 +65,13 @@ pub mod stream {
 
     pub mod pace {
         pub use breaker_core::asking::pace::hot_reports;
+    }
+
+    pub async fn connect(
+        plane: Arc<Plane>,
+        inbound: Streaming<Inbound>,
+    ) -> Result<Response<ReceiverStream<Outbound>>, Status> {
+        connection::connect(plane, inbound).await
     }
 }
 

@@ -11,12 +11,13 @@ use breaker_core::{BackendName, BreakerPolicy, Timestamp};
 use parking_lot::Mutex;
 use rampmeter_api::{convert::timestamp, v1};
 
+use super::ReportingContext;
 use crate::{
     aggregation::{
+        AggregationContext,
         snapshots::{self, BackendSnapshot},
         statistics::SPAN,
     },
-    plane::Plane,
     state::shutdown::pause,
 };
 
@@ -125,35 +126,39 @@ fn push<T>(all: &mut VecDeque<T>, newest: T) {
 }
 
 /// Adds a point to every backend's graph at regular intervals, until the process exits.
-pub(crate) async fn run(plane: Arc<Plane>) {
-    while pause(&plane, SPAN).await {
+pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
+    while pause(ctx.as_ref(), SPAN).await {
         // Add no graph points while the store is unreachable, because the backends' statistics are
         // not updated then.
-        let Some(fleet) = plane.fleet().filter(|_| *plane.store_up.borrow()) else {
+        let Some(fleet) = ctx.config().filter(|_| *ctx.store_up().borrow()) else {
             continue;
         };
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let mut points = Vec::new();
-        for some in plane.board.all().chunks(AT_ONCE) {
+        for some in ctx.snapshots().all().chunks(AT_ONCE) {
             points.extend(some.iter().filter_map(|(name, seen)| {
-                let policy = fleet.config.policy(name)?;
-                Some((name.clone(), point(&plane, name, seen, policy, now)))
+                let policy = fleet.policy(name)?;
+                Some((name.clone(), point(ctx.as_ref(), name, seen, policy, now)))
             }));
             tokio::task::yield_now().await;
         }
-        plane.graphs.add(now, points);
+        ctx.graphs().add(now, points);
     }
 }
 
 fn point(
-    plane: &Plane,
+    ctx: &dyn AggregationContext,
     name: &BackendName,
     seen: &BackendSnapshot,
     policy: &BreakerPolicy,
     now: Timestamp,
 ) -> Point {
     let traffic = snapshots::traffic(&seen.figures, now);
-    let service = plane.board.services.get(name.service()).unwrap_or_default();
+    let service = ctx
+        .snapshots()
+        .services
+        .get(name.service())
+        .unwrap_or_default();
     let (moved, shed) = service.moved_and_shed(name.region());
     let seconds = |latency: Option<prost_types::Duration>| {
         let latency = latency.and_then(|latency| Duration::try_from(latency).ok());
@@ -163,7 +168,7 @@ fn point(
         traffic.requests_per_second,
         traffic.requests_per_second * traffic.failure_rate.unwrap_or_default(),
         traffic.rejected_per_second + shed,
-        plane.figures.diversions.moved(name, now) + moved,
+        ctx.statistics().diversions.moved(name, now) + moved,
         if service.steering.drains.contains_key(name.region()) {
             0.0
         } else {

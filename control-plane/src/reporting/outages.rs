@@ -11,14 +11,9 @@ mod record;
 pub(crate) mod region;
 mod situation;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, Timestamp};
-use parking_lot::Mutex;
 use rampmeter_api::{
     convert::{duration, timestamp},
     store::OutageRecord,
@@ -26,11 +21,13 @@ use rampmeter_api::{
 };
 
 use self::situation::Situation;
+use super::ReportingContext;
 use crate::{
-    plane::Plane,
+    aggregation::{AggregationContext, snapshots::Snapshots},
     state::{
-        config::{self, Fleet},
-        journal::{Record, Table},
+        StateContext,
+        config::{self, ActiveConfig},
+        journal::{Journal, Record, Table},
         shutdown::pause,
     },
 };
@@ -43,17 +40,17 @@ const EVERY: Duration = Duration::from_secs(1);
 const JUST_AFTER: Duration = Duration::from_mins(2);
 
 /// Opens, updates and closes outage records until the process exits.
-pub(crate) async fn run(plane: Arc<Plane>) {
-    while pause(&plane, EVERY).await {
-        let Some(fleet) = plane.fleet() else { continue };
-        let ongoing = ongoing_records(&plane).into_iter();
+pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
+    while pause(ctx.as_ref(), EVERY).await {
+        let Some(fleet) = ctx.config() else { continue };
+        let ongoing = ongoing_records(ctx.journal()).into_iter();
         let mut names = BTreeSet::from_iter(ongoing.flat_map(|o| BackendName::parse(&o.backend)));
-        for (name, seen) in plane.board.all() {
-            if situation::may_be_in_trouble(&seen) || situation::is_at_limit(&plane, &name) {
+        for (name, seen) in ctx.snapshots().all() {
+            if situation::may_be_in_trouble(&seen) || situation::is_at_limit(ctx.as_ref(), &name) {
                 names.insert(name);
             }
         }
-        for (_, service) in plane.board.services.all() {
+        for (_, service) in ctx.snapshots().services.all() {
             names.extend(
                 service
                     .steering
@@ -62,29 +59,29 @@ pub(crate) async fn run(plane: Arc<Plane>) {
             );
         }
         for name in &names {
-            observe(&plane, &fleet, name);
+            observe(ctx.as_ref(), &fleet, name);
             tokio::task::consume_budget().await;
         }
-        region::observe(&plane, &fleet).await;
+        region::observe(ctx.as_ref(), &fleet).await;
     }
 }
 
 /// Updates a backend's outage record from its current state, opening or closing the record if
 /// necessary.
-pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
+pub(crate) fn observe(ctx: &dyn AggregationContext, fleet: &ActiveConfig, name: &BackendName) {
     // Skip the update while the store is unreachable, because the backend's statistics are then
     // stale. Also skip it until the journal (the stored history) has been read, because the journal
     // may already contain a record of this outage.
-    if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
+    if !*ctx.store_up().borrow() || !ctx.journal().lock().is_read {
         return;
     }
-    let now = plane.clock.now();
-    let Some(situation) = Situation::of(plane, fleet, name, now) else {
+    let now = ctx.clock().now();
+    let Some(situation) = Situation::of(ctx, fleet, name, now) else {
         return;
     };
-    let trials = (plane.name.as_str(), plane.failed_trials.take(name));
-    let change = config::last_change(plane, name.service());
-    let outages = &mut plane.journal.lock().outages;
+    let trials = (ctx.name().as_str(), ctx.failed_trials().take(name));
+    let change = config::last_change(ctx.config_locks(), name.service());
+    let outages = &mut ctx.journal().lock().outages;
     let latest = latest(outages, name.as_str());
     for mut next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
         if let Some((revision, at)) = change.filter(|(_, at)| {
@@ -122,8 +119,8 @@ fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageReco
 }
 
 /// Returns the records of ongoing outages, oldest first and at most one per backend.
-pub(crate) fn ongoing_records(plane: &Plane) -> Vec<OutageRecord> {
-    let outages = &plane.journal.lock().outages;
+pub(crate) fn ongoing_records(journal: &Journal) -> Vec<OutageRecord> {
+    let outages = &journal.lock().outages;
     let mut ongoing: Vec<_> = outages.all().filter(|o| o.end_ms == 0).cloned().collect();
     ongoing.dedup_by(|later, first| later.backend == first.backend);
     ongoing.sort_by_key(|outage| outage.start_ms);
@@ -131,9 +128,9 @@ pub(crate) fn ongoing_records(plane: &Plane) -> Vec<OutageRecord> {
 }
 
 /// Returns the ongoing outages as API messages, oldest first.
-pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
-    let now = plane.clock.now();
-    ongoing_records(plane)
+pub(crate) fn ongoing(ctx: &dyn StateContext) -> Vec<v1::Outage> {
+    let now = ctx.clock().now();
+    ongoing_records(ctx.journal())
         .iter()
         .map(|outage| wire(outage, now))
         .collect()
@@ -141,12 +138,13 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
 
 /// Describes each ongoing outage in one sentence, starting with the one that affects the most
 /// requests. Backends that are already recovering are omitted.
-pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
-    let mut outages = ongoing_records(plane);
-    let now = plane.clock.now();
+pub(crate) fn sentences(ctx: &dyn AggregationContext) -> Vec<String> {
+    let mut outages = ongoing_records(ctx.journal());
+    let now = ctx.clock().now();
     outages.retain(|outage| state(outage.state) != OutageState::Recovering);
     let hurt = |outage: &OutageRecord| {
-        BackendName::parse(&outage.backend).map_or(0.0, |name| hurt_per_second(plane, &name))
+        BackendName::parse(&outage.backend)
+            .map_or(0.0, |name| hurt_per_second(ctx.snapshots(), &name))
     };
     outages.sort_by_cached_key(|outage| std::cmp::Reverse((1e3 * hurt(outage)) as u64));
     outages
@@ -157,9 +155,8 @@ pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
 
 /// Returns how many requests per second fail or are rejected across the whole service to which the
 /// backend `name` belongs. This rate ranks outages by their impact.
-fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
-    let rates = plane
-        .board
+fn hurt_per_second(snapshots: &Snapshots, name: &BackendName) -> f64 {
+    let rates = snapshots
         .services
         .get(name.service())
         .map(|seen| seen.figures.rates)
@@ -169,12 +166,12 @@ fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
 
 /// Describes a backend's ongoing outage in one sentence, or returns `None` if the backend has no
 /// ongoing outage.
-pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String> {
-    let outages = &plane.journal.lock().outages;
+pub(crate) fn sentence_about(ctx: &dyn StateContext, name: &BackendName) -> Option<String> {
+    let outages = &ctx.journal().lock().outages;
     let latest = outages.of(name.as_str()).next_back();
     Some(describe::sentence(
         latest.filter(|outage| outage.end_ms == 0)?,
-        plane.clock.now(),
+        ctx.clock().now(),
     ))
 }
 

@@ -3,13 +3,13 @@
 use prost::Message;
 use rampmeter_api::v1;
 
-use crate::plane::Plane;
+use crate::decisions::DecisionContext;
 
 /// Returns the rate of requests that match no route, summed over all replicas.
-pub(crate) fn unrouted(plane: &Plane) -> v1::Unrouted {
-    let mut all = plane.traffic.unrouted(plane.clock.now());
-    for (_, theirs) in plane
-        .usage
+pub(crate) fn unrouted(ctx: &dyn DecisionContext) -> v1::Unrouted {
+    let mut all = ctx.route_usage().unrouted(ctx.clock().now());
+    for (_, theirs) in ctx
+        .shared_resources()
         .of_others(|register| v1::Unrouted::decode(&*register.unrouted).ok())
     {
         all.requests_per_second += theirs.requests_per_second;
@@ -20,15 +20,15 @@ pub(crate) fn unrouted(plane: &Plane) -> v1::Unrouted {
 
 /// Returns a warning for `rampctl status` if more than 1% of requests match no route. Smaller
 /// amounts are normal, because scanners always request unknown paths.
-pub(crate) fn problem(plane: &Plane) -> Option<String> {
+pub(crate) fn problem(ctx: &dyn DecisionContext) -> Option<String> {
     let v1::Unrouted {
         requests_per_second: lost,
         example,
         ..
-    } = unrouted(plane);
+    } = unrouted(ctx);
     let all = lost
-        + plane
-            .board
+        + ctx
+            .snapshots()
             .services
             .all()
             .iter()

@@ -24,15 +24,16 @@ use breaker_core::{
     region::Sign,
     steering::FailoverMode,
 };
-use fleet_config::Service;
+use fleet_config::model::Service;
 use parking_lot::Mutex;
 use rampmeter_api::v1::{self, Fate};
 
 use self::demand::{Demand, MeanDemand};
+use super::ReportingContext;
 use crate::{
-    plane::Plane,
+    decisions::DecisionContext,
     state::{
-        config::{self, Fleet},
+        config::{self, ActiveConfig},
         shutdown::pause,
     },
 };
@@ -73,51 +74,51 @@ impl WhatIf {
 }
 
 /// Samples the demand of all services and refreshes the predictions, until the process exits.
-pub(crate) async fn run(plane: Arc<Plane>) {
+pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
     let mut looks = 0_u64;
     let mut estimator = shadow::Estimator::default();
-    while pause(&plane, EVERY).await {
+    while pause(ctx.as_ref(), EVERY).await {
         // Skip sampling the services' demand while the store is unreachable, because the fleet's
         // statistics are then not being updated.
-        let Some(fleet) = plane
-            .fleet()
-            .filter(|_| *plane.store_up.borrow() && plane.journal.lock().is_read)
+        let Some(fleet) = ctx
+            .config()
+            .filter(|_| *ctx.store_up().borrow() && ctx.journal().lock().is_read)
         else {
             continue;
         };
-        for (name, service) in &fleet.config.services {
-            demand::observe(&plane, name);
-            estimator.observe(&plane, &fleet, name, service);
+        for (name, service) in &fleet.file.services {
+            demand::observe(ctx.as_ref(), name);
+            estimator.observe(ctx.as_ref(), &fleet, name, service);
             tokio::task::consume_budget().await;
         }
         estimator.end_look();
         if looks.is_multiple_of(LOOKS_PER_PREDICTION) {
-            plane
-                .what_if
+            ctx.what_if()
                 .0
                 .lock()
                 .demand
-                .retain(|name, _| fleet.config.services.contains_key(name));
+                .retain(|name, _| fleet.file.services.contains_key(name));
             let mut losses = BTreeMap::new();
             for region in regions(&fleet) {
                 let used = fleet
-                    .config
+                    .file
                     .services
                     .keys()
-                    .filter(|name| !demand::peak(&plane, name).is_empty());
-                let mut loss = loss(&plane, &fleet, region, Vec::from_iter(used), false).await;
+                    .filter(|name| !demand::peak(ctx.journal(), name).is_empty());
+                let mut loss =
+                    loss(ctx.as_ref(), &fleet, region, Vec::from_iter(used), false).await;
                 loss.services = Vec::new();
                 losses.insert(region.clone(), loss);
             }
-            plane.what_if.0.lock().losses = losses;
+            ctx.what_if().0.lock().losses = losses;
         }
         looks += 1;
     }
 }
 
-pub(crate) fn regions(fleet: &Fleet) -> BTreeSet<&RegionName> {
+pub(crate) fn regions(fleet: &ActiveConfig) -> BTreeSet<&RegionName> {
     fleet
-        .config
+        .file
         .services
         .values()
         .flat_map(|service| service.backends.keys())
@@ -127,15 +128,15 @@ pub(crate) fn regions(fleet: &Fleet) -> BTreeSet<&RegionName> {
 /// Predicts the effect of losing `region` on each of the given `services`, and totals the results.
 /// Services that do not run in `region` are skipped.
 pub(crate) async fn loss(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn ReportingContext,
+    fleet: &ActiveConfig,
     region: &RegionName,
     services: Vec<&ServiceName>,
     is_drain: bool,
 ) -> v1::PredictLossResponse {
     let mut losses = Vec::new();
     for name in services {
-        losses.extend(service_loss(plane, fleet, name, region.as_str(), is_drain));
+        losses.extend(service_loss(ctx, fleet, name, region.as_str(), is_drain));
         tokio::task::consume_budget().await;
     }
     prediction::sum_up(losses)
@@ -144,19 +145,19 @@ pub(crate) async fn loss(
 /// Predicts the effect of losing `region` on one service. Returns `None` if the service does not
 /// run in that region.
 pub(crate) fn service_loss(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn ReportingContext,
+    fleet: &ActiveConfig,
     name: &ServiceName,
     region: &str,
     is_drain: bool,
 ) -> Option<v1::ServiceLoss> {
-    let service = fleet.config.services.get(name)?;
-    let seen = plane.board.get(&service.backends.get(region)?.name);
+    let service = fleet.file.services.get(name)?;
+    let seen = ctx.snapshots().get(&service.backends.get(region)?.name);
     let mode = seen.map_or(service.breaker.mode, |seen| {
         seen.breaker.mode(&service.breaker)
     });
-    let steering = &plane
-        .board
+    let steering = &ctx
+        .snapshots()
         .services
         .get(name.as_str())
         .unwrap_or_default()
@@ -175,11 +176,11 @@ pub(crate) fn service_loss(
                 .then_some(Fate::NeedsApproval)
         }
     };
-    let now = plane.what_if.demand(name);
-    let peak =
-        Some(demand::peak(plane, name)).filter(|peak| demand::total(peak) > demand::total(&now));
+    let now = ctx.what_if().demand(name);
+    let peak = Some(demand::peak(ctx.journal(), name))
+        .filter(|peak| demand::total(peak) > demand::total(&now));
     let predict = |demand: &Demand| {
-        prediction::predict(input(plane, fleet, name, service, demand), region, obstacle)
+        prediction::predict(input(ctx, fleet, name, service, demand), region, obstacle)
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();
@@ -191,32 +192,37 @@ pub(crate) fn service_loss(
 /// Builds the failover planner's input from a service's current state and the given demand. A
 /// region that is down or failing gets no traffic, whatever the breaker's mode.
 fn input(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
     name: &ServiceName,
     service: &Service,
     demand: &Demand,
 ) -> PlanInput {
-    let seen = plane.board.services.get(name.as_str()).unwrap_or_default();
-    let now = plane.clock.now();
+    let seen = ctx
+        .snapshots()
+        .services
+        .get(name.as_str())
+        .unwrap_or_default();
+    let now = ctx.clock().now();
     let regions = service.backends.iter().map(|(region, backend)| {
-        let by_load = plane
-            .usage
+        let by_load = ctx
+            .shared_resources()
             .load_limit(&backend.name)
             .map(|limit| limit.rate);
-        let limit = plane
-            .usage
+        let limit = ctx
+            .shared_resources()
             .capacity(backend)
             .into_iter()
             .chain(by_load)
             .reduce(f64::min);
-        let admission = plane
-            .board
-            .get(&backend.name)
-            .map_or(1.0, |seen| match seen.sign(now) {
-                Sign::Down | Sign::Failing => 0.0,
-                _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now).admission(),
-            });
+        let admission =
+            ctx.snapshots()
+                .get(&backend.name)
+                .map_or(1.0, |seen| match seen.sign(now) {
+                    Sign::Down | Sign::Failing => 0.0,
+                    _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now)
+                        .admission(),
+                });
         let input = RegionInput {
             capacity: limit.or_else(|| seen.steering.learned.get(region).copied()),
             configured: limit.is_some(),

@@ -2,29 +2,22 @@
 //! store's own fleet are restored, so that an agent that connects to the wrong control plane cannot
 //! bring in another fleet's state.
 
-pub mod gathering;
+pub(crate) mod gathering;
 mod known_bytes;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt};
 
 use breaker_core::{
-    AgentId, BackendName, Breaker, BreakerPolicy, Circuit, Steering, Throttle, Timestamp, Version,
+    BackendName, Breaker, BreakerPolicy, Circuit, Steering, Throttle, Timestamp, Version,
     breaker::Override, ids::ServiceName,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rampmeter_api::convert::{self, decision::Decision};
 
-use self::{
-    gathering::{AgentDecisions, Gathering},
-    known_bytes::KnownBytes,
-};
-use super::config::Fleet;
-use crate::{
-    plane::Plane,
-    recovery::adoption::keep,
-    store::{About, Current, Identify, Identity, Record, SyncRequest, plausible},
-};
+use self::{gathering::Gathering, known_bytes::KnownBytes};
+use super::config::ActiveConfig;
+use crate::store::{Record, plausible};
 
 /// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
@@ -114,11 +107,15 @@ impl AgentCopies {
 
     /// Returns the buffered backend decisions to write to the store. Decisions for backends that
     /// are not in the configuration are dropped.
-    pub fn records(&self, fleet: &Fleet, now: Timestamp) -> Vec<(BackendName, Record)> {
+    pub(crate) fn backend_records(
+        &self,
+        fleet: &ActiveConfig,
+        now: Timestamp,
+    ) -> Vec<(BackendName, Record)> {
         let mut held = self.backends.lock();
-        self.drop_others(&mut held, |name| fleet.config.policy(name).is_some());
+        self.drop_others(&mut held, |name| fleet.policy(name).is_some());
         let record = |decision: &Decision| {
-            let policy = fleet.config.policy(&decision.backend)?;
+            let policy = fleet.policy(&decision.backend)?;
             Some((decision.backend.clone(), record(decision, policy, now)))
         };
         held.values().filter_map(record).collect()
@@ -126,11 +123,15 @@ impl AgentCopies {
 
     /// Returns the buffered service decisions to write to the store, as [`records`](Self::records)
     /// does for backends.
-    pub fn services(&self, fleet: &Fleet, now: Timestamp) -> Vec<(ServiceName, Steering)> {
+    pub(crate) fn service_records(
+        &self,
+        fleet: &ActiveConfig,
+        now: Timestamp,
+    ) -> Vec<(ServiceName, Steering)> {
         let mut held = self.services.lock();
-        self.drop_others(&mut held, |name| fleet.config.services.contains_key(name));
+        self.drop_others(&mut held, |name| fleet.file.services.contains_key(name));
         let record = |(name, steering): (&ServiceName, &Steering)| {
-            let service = fleet.config.services.get(name)?;
+            let service = fleet.file.services.get(name)?;
             let adopted = safe_steering(steering.clone(), service, now);
             Some((name.clone(), adopted))
         };
@@ -169,7 +170,7 @@ impl AgentCopies {
 /// would evaluate their abort condition.
 fn safe_steering(
     mut steering: Steering,
-    service: &fleet_config::Service,
+    service: &fleet_config::model::Service,
     now: Timestamp,
 ) -> Steering {
     let lasts = |expires: Timestamp| expires > now;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Timestamp};
+use breaker_core::BackendName;
 use prost::Message;
 use rampmeter_api::{
     convert::{duration, timestamp},
@@ -12,24 +12,24 @@ use rampmeter_api::{
 };
 
 use super::{
+    StateContext,
     events::{self, Caller},
     journal::{Record, time},
 };
-use crate::plane::Plane;
 
 /// Returns the active endpoint drains, sorted by backend and endpoint.
-pub(crate) fn in_force(plane: &Plane) -> Vec<v1::EndpointDrain> {
-    let now = plane.clock.now();
-    let drains = &plane.journal.lock().endpoint_drains;
+pub(crate) fn in_force(ctx: &dyn StateContext) -> Vec<v1::EndpointDrain> {
+    let now = ctx.clock().now();
+    let drains = &ctx.journal().lock().endpoint_drains;
     let drains = drains.all().filter(|drain| time(drain.expire_time) > now);
     drains.cloned().collect()
 }
 
 /// Builds the message that lists the active endpoint drains for agents.
-pub(crate) fn for_agents(plane: &Plane) -> v1::DrainedEndpoints {
-    let now = plane.clock.now();
+pub(crate) fn for_agents(ctx: &dyn StateContext) -> v1::DrainedEndpoints {
+    let now = ctx.clock().now();
     let mut message = v1::DrainedEndpoints::default();
-    for drain in in_force(plane) {
+    for drain in in_force(ctx) {
         let mut one = v1::DrainedEndpoint::default();
         one.expires_in = Some(duration(now.until(time(drain.expire_time))));
         one.backend = drain.backend;
@@ -41,9 +41,9 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::DrainedEndpoints {
 
 /// Describes each drained endpoint of a backend in one sentence. Every sentence starts with a
 /// space, so the result can be appended to other text.
-pub(crate) fn sentences(plane: &Plane, name: &BackendName) -> String {
-    let now = plane.clock.now();
-    let drains = in_force(plane).into_iter();
+pub(crate) fn sentences(ctx: &dyn StateContext, name: &BackendName) -> String {
+    let now = ctx.clock().now();
+    let drains = in_force(ctx).into_iter();
     let said = drains.filter(|d| d.backend == name.as_str()).map(|drain| {
         let left = now.until(time(drain.expire_time)).as_secs_f64();
         let actor = drain.actor;
@@ -56,18 +56,22 @@ pub(crate) fn sentences(plane: &Plane, name: &BackendName) -> String {
 
 /// Sets or clears an endpoint drain in this replica's journal of shared records. The change reaches
 /// the store the next time that the journal is synced.
-pub(crate) fn put(plane: &Plane, drain: &mut v1::EndpointDrain) {
-    let drains = &mut plane.journal.lock().endpoint_drains;
+pub(crate) fn put(ctx: &dyn StateContext, drain: &mut v1::EndpointDrain) {
+    let drains = &mut ctx.journal().lock().endpoint_drains;
     let before = drains.get(&drain.key()).map(Record::time);
     // When replicas merge two copies of a drain, the later timestamp wins. So give this update a
     // later timestamp than the copy it replaces, even if clocks disagree.
     let after = before.unwrap_or_default() + Duration::from_millis(1);
-    drain.update_time = Some(timestamp(plane.clock.now().max(after)));
+    drain.update_time = Some(timestamp(ctx.clock().now().max(after)));
     drains.put(drain.clone());
 }
 
 /// Logs and stores the event for an endpoint drain that was set, was cleared or has expired.
-pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Option<&Caller>) {
+pub(crate) async fn report(
+    ctx: &dyn StateContext,
+    drain: &v1::EndpointDrain,
+    caller: Option<&Caller>,
+) {
     let Ok(name) = BackendName::parse(&drain.backend) else {
         return;
     };
@@ -93,22 +97,22 @@ pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Opt
         }
     };
     tracing::info!(backend = %name, endpoint, kind = kind.as_str_name(), "{summary}");
-    let mut event = events::stamp(plane, Some(&name), None).event(kind, summary);
+    let mut event = events::stamp(ctx, Some(&name), None).event(kind, summary);
     if let Some(caller) = caller {
         caller.sign(&mut event);
     }
-    plane.append(name, vec![event.encode_to_vec().into()]).await;
+    events::append(ctx, name, vec![event.encode_to_vec().into()]).await;
 }
 
 /// Clears expired endpoint drains and records an event for each. Only the replica whose name sorts
 /// first does this, to avoid duplicate events.
-pub(crate) async fn report_expired(plane: &Plane) {
-    if !plane.peers.is_first(&plane.name) {
+pub(crate) async fn report_expired(ctx: &dyn StateContext) {
+    if !ctx.peers().is_first(ctx.name()) {
         return;
     }
-    let now = plane.clock.now();
+    let now = ctx.clock().now();
     let expired: Vec<_> = {
-        let tables = &mut *plane.journal.lock();
+        let tables = &mut *ctx.journal().lock();
         let drains = tables.endpoint_drains.all().filter(|_| tables.is_read);
         let expired = drains.filter(|d| d.expire_time.is_some() && time(d.expire_time) <= now);
         let mut expired: Vec<_> = expired.cloned().collect();
@@ -123,6 +127,6 @@ pub(crate) async fn report_expired(plane: &Plane) {
         expired
     };
     for drain in &expired {
-        report(plane, drain, None).await;
+        report(ctx, drain, None).await;
     }
 }

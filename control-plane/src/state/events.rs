@@ -19,11 +19,8 @@ use rampmeter_api::{
     v1,
 };
 
-use crate::{
-    decisions::quotas::QuotaEvent,
-    plane::Plane,
-    store::{About, AgentPresence, QuotaView},
-};
+use super::{StateContext, store_calls};
+use crate::store::{About, AgentPresence, EventPage, EventQuery, StoreError};
 
 /// The maximum length of an event summary, in bytes. Without a limit, a rejected fleet file could
 /// list a thousand errors.
@@ -80,7 +77,12 @@ impl From<&Caller> for Caller {
 }
 
 /// Builds an event about the configuration, truncating the summary if it is too long.
-pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &str) -> v1::Event {
+pub(crate) fn of_config(
+    ctx: &dyn StateContext,
+    kind: v1::EventKind,
+    summary: String,
+    source: &str,
+) -> v1::Event {
     let mut summary = summary;
     if summary.len() > SUMMARY_LIMIT {
         let end = (0..=SUMMARY_LIMIT)
@@ -91,26 +93,26 @@ pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &s
     }
     v1::Event {
         actor: source.to_owned(),
-        ..stamp(plane, None, None).event(kind, summary)
+        ..stamp(ctx, None, None).event(kind, summary)
     }
 }
 
 /// Builds the encoded event which reports that the store has lost or changed its data, and has
 /// therefore started a new history (epoch).
-pub fn of_epoch(plane: &Plane, epoch: u64) -> Bytes {
+pub(crate) fn of_epoch(ctx: &dyn StateContext, epoch: u64) -> Bytes {
     let summary = format!(
         "the store lost or changed its data, so a new history (epoch {epoch}) started; the \
          decisions held by replicas and agents were written to the store again"
     );
-    let event = stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);
+    let event = stamp(ctx, None, None).event(v1::EventKind::EpochStarted, summary);
     Bytes::from(event.encode_to_vec())
 }
 
 /// Builds the events for one change to a backend's breaker. Returns two values: all the encoded
 /// events, and the last of them that is a fleet-wide state transition, which is kept in the
 /// backend's record.
-pub fn of_step(
-    plane: &Plane,
+pub(crate) fn of_step(
+    ctx: &dyn StateContext,
     name: &BackendName,
     next: &Breaker,
     happenings: &[Happening],
@@ -118,7 +120,7 @@ pub fn of_step(
 ) -> (Vec<Bytes>, Option<Bytes>) {
     let mut transition = None;
     let encoded = happenings.iter().map(|happening| {
-        let stamp = stamp(plane, Some(name), Some(next.version));
+        let stamp = stamp(ctx, Some(name), Some(next.version));
         let mut event = event::event(happening, stamp);
         if let Some(caller) = caller {
             match happening {
@@ -143,15 +145,15 @@ pub fn of_step(
 
 /// Builds the encoded events for one change to a service's failover plan, drains or drill.
 /// [`of_step`] does the same for a backend's breaker.
-pub fn of_steering(
-    plane: &Plane,
+pub(crate) fn of_steering(
+    ctx: &dyn StateContext,
     name: &ServiceName,
     next: &Steering,
     happenings: &[Steered],
     caller: Option<&Caller>,
 ) -> Vec<Bytes> {
     let encoded = happenings.iter().map(|happening| {
-        let stamp = stamp(plane, None, Some(next.version));
+        let stamp = stamp(ctx, None, Some(next.version));
         let mut event = steered(name, happening, stamp);
         // A drain that expired was not ended by anyone, so its event has no actor.
         if let Some(caller) = caller.filter(|_| !matches!(happening, Steered::DrainEnded(.., true)))
@@ -170,9 +172,14 @@ pub fn of_steering(
 
 /// Logs one line for each change to a service's failover plan, drains or drill. [`tell`] does the
 /// same for a backend's breaker.
-pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happenings: &[Steered]) {
+pub(crate) fn tell_steering(
+    ctx: &dyn StateContext,
+    name: &ServiceName,
+    version: Version,
+    happenings: &[Steered],
+) {
     for happening in happenings {
-        let wide = steered(name, happening, stamp(plane, None, Some(version)));
+        let wide = steered(name, happening, stamp(ctx, None, Some(version)));
         tracing::info!(
             service = %name, epoch = version.epoch, revision = version.revision,
             kind = wide.kind().as_str_name(), "{}", wide.summary
@@ -182,9 +189,9 @@ pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happen
 
 /// Logs that an operator's override of a breaker was restored from agents after the store lost it.
 /// Returns the encoded event that reports this.
-pub fn of_adopted(plane: &Plane, name: &BackendName, over: &Override) -> Bytes {
+pub(crate) fn of_adopted(ctx: &dyn StateContext, name: &BackendName, over: &Override) -> Bytes {
     let happening = Happening::OverrideSet(over.clone());
-    let mut event = event::event(&happening, stamp(plane, Some(name), None));
+    let mut event = event::event(&happening, stamp(ctx, Some(name), None));
     let text = " (restored from agents after the store lost it)";
     event.summary.push_str(text);
     tracing::warn!(backend = %name, "{}", event.summary);
@@ -193,7 +200,7 @@ pub fn of_adopted(plane: &Plane, name: &BackendName, over: &Override) -> Bytes {
 
 /// Logs a warning that the agents in `lost` disconnected unexpectedly. Returns the encoded event
 /// that reports this.
-pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
+pub(crate) fn of_lost(ctx: &dyn StateContext, lost: &[AgentPresence]) -> Bytes {
     const NAMED: usize = 20;
     let named = lost.iter().take(NAMED);
     let named: Vec<_> = named
@@ -213,39 +220,44 @@ pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
         named.join(", ")
     );
     tracing::warn!("{summary}");
-    let event = stamp(plane, None, None).event(v1::EventKind::AgentLost, summary);
+    let event = stamp(ctx, None, None).event(v1::EventKind::AgentLost, summary);
     Bytes::from(event.encode_to_vec())
 }
 
 /// Builds the encoded event for an agent that reports failures which no other agent confirms.
-pub fn of_suspect(plane: &Plane, name: &BackendName, suspect: &Suspect) -> Bytes {
-    let event = event::suspect(suspect, stamp(plane, Some(name), None));
+pub(crate) fn of_suspect(ctx: &dyn StateContext, name: &BackendName, suspect: &Suspect) -> Bytes {
+    let event = event::suspect(suspect, stamp(ctx, Some(name), None));
     Bytes::from(event.encode_to_vec())
 }
 
 /// Builds an encoded event about a backend, for occurrences that do not change its stored breaker
 /// state, such as an endpoint becoming unhealthy.
-pub fn of_backend(
-    plane: &Plane,
+pub(crate) fn of_backend(
+    ctx: &dyn StateContext,
     name: &BackendName,
     kind: v1::EventKind,
     summary: String,
 ) -> Bytes {
-    let event = stamp(plane, Some(name), None).event(kind, summary);
+    let event = stamp(ctx, Some(name), None).event(kind, summary);
     Bytes::from(event.encode_to_vec())
 }
 
 /// Logs one line for each thing that happened to a backend's breaker, and counts state transitions
 /// and failed trial requests.
-pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[Happening]) {
+pub(crate) fn tell(
+    ctx: &dyn StateContext,
+    name: &BackendName,
+    version: Version,
+    happenings: &[Happening],
+) {
     for happening in happenings {
-        let stamp = stamp(plane, Some(name), Some(version));
+        let stamp = stamp(ctx, Some(name), Some(version));
         let wide = event::event(happening, stamp);
         if let Happening::Transition { to, .. } = happening {
-            plane.metrics.transition(name, wide.scope(), *to);
+            ctx.metrics().transition(name, wide.scope(), *to);
         }
         if let Happening::TrialEnded(_, TrialOutcome::Failed) = happening {
-            plane.failed_trials.add(name);
+            ctx.failed_trials().add(name);
         }
         tracing::info!(
             backend = %name, epoch = version.epoch, revision = version.revision,
@@ -256,17 +268,17 @@ pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[H
 
 /// Returns the common fields (ID, time, actor) for an event that happens now.
 pub(crate) fn stamp<'a>(
-    plane: &'a Plane,
+    ctx: &'a dyn StateContext,
     backend: Option<&'a BackendName>,
     version: Option<Version>,
 ) -> Stamp<'a> {
-    let at = plane.clock.now();
+    let at = ctx.clock().now();
     Stamp {
         id: id(at.as_millis()),
         at,
         backend,
         version,
-        actor: plane.name.as_str(),
+        actor: ctx.name().as_str(),
     }
 }
 
@@ -295,12 +307,10 @@ pub(crate) fn hide_secrets(stored: &mut Bytes) {
 /// Logs that decisions were lost or restored, and records that as an event. The event has the kind
 /// `EpochStarted`, which also signals data loss in the store, because released clients know no
 /// better kind.
-pub(crate) async fn report_recovery(plane: &Plane, summary: String) {
+pub(crate) async fn report_recovery(ctx: &dyn StateContext, summary: String) {
     tracing::warn!("{summary}");
-    let event = stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);
-    plane
-        .append(About::Fleet, vec![event.encode_to_vec().into()])
-        .await;
+    let event = stamp(ctx, None, None).event(v1::EventKind::EpochStarted, summary);
+    append(ctx, About::Fleet, vec![event.encode_to_vec().into()]).await;
 }
 
 /// For each backend, the number of failed trial requests (requests that test whether the backend
@@ -318,4 +328,22 @@ impl FailedTrials {
         let mut counts = self.0.lock();
         counts.remove(name).unwrap_or_default()
     }
+}
+
+/// Appends events to the store without changing any backend's or service's record. If the store
+/// is unreachable, the events are dropped and appear only in the log.
+pub(crate) async fn append(ctx: &dyn StateContext, about: impl Into<About>, events: Vec<Bytes>) {
+    let append = ctx.store().append(about.into(), events);
+    let _ = store_calls::write(ctx, "append", append).await;
+}
+
+/// Reads a page of events from the store. Such reads can be slow, so a timeout does not mark
+/// the store as unavailable.
+pub(crate) async fn read_page(
+    ctx: &dyn StateContext,
+    query: EventQuery,
+) -> Result<EventPage, StoreError> {
+    let mut page = store_calls::measure(ctx.metrics(), "events", ctx.store().events(query)).await?;
+    page.events.iter_mut().for_each(hide_secrets);
+    Ok(page)
 }

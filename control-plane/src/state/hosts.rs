@@ -11,10 +11,11 @@ use breaker_core::{AgentId, PopId, Timestamp, text::escape};
 use rampmeter_api::{convert::timestamp, v1};
 
 use super::{
+    StateContext,
     journal::{Record, Table, time},
     peers,
 };
-use crate::{plane::Plane, store::AgentPresence};
+use crate::store::AgentPresence;
 
 /// The interval at which a connected agent's host record is rewritten, so that it does not expire.
 const REFRESH_EVERY: Duration = Duration::from_hours(1);
@@ -29,16 +30,16 @@ const PROBLEMS_KEPT: usize = 5;
 /// Records that an agent connected from the address `peer`, and clears the stored details about the
 /// agent's machine. The agent sends new details after connecting, unless its version is too old to
 /// do so.
-pub(crate) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
-    change(plane, agent, |host| {
+pub(crate) fn connected(ctx: &dyn StateContext, agent: &AgentId, peer: Option<IpAddr>) {
+    change(ctx, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
         (host.name, host.file_error, host.problems, host.notes) = Default::default();
     });
 }
 
 /// Stores the host name and problems from an agent's host report.
-pub(crate) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
-    change(plane, agent, |host| {
+pub(crate) fn record(ctx: &dyn StateContext, agent: &AgentId, report: &v1::HostReport) {
+    change(ctx, agent, |host| {
         host.name = kept(&report.name, NAME_LIMIT);
         host.file_error = kept(&report.file_error, ERROR_LIMIT);
         let problems = report.problems.iter().take(PROBLEMS_KEPT);
@@ -47,9 +48,9 @@ pub(crate) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
 }
 
 /// Sets the notes that `rampctl agents` shows for an Envoy or HAProxy.
-pub(crate) fn set_notes(plane: &Plane, agent: &AgentId, notes: &[String]) {
+pub(crate) fn set_notes(ctx: &dyn StateContext, agent: &AgentId, notes: &[String]) {
     let notes = notes.iter().map(|note| kept(note, ERROR_LIMIT));
-    change(plane, agent, |host| host.notes = notes.collect());
+    change(ctx, agent, |host| host.notes = notes.collect());
 }
 
 fn kept(text: &str, limit: usize) -> String {
@@ -57,25 +58,25 @@ fn kept(text: &str, limit: usize) -> String {
 }
 
 /// Rewrites the host records of connected agents, so that they do not expire.
-pub(crate) fn refresh(plane: &Plane) {
-    let now = plane.clock.now();
-    for session in plane.agents.connected() {
+pub(crate) fn refresh(ctx: &dyn StateContext) {
+    let now = ctx.clock().now();
+    for session in ctx.sessions().connected() {
         let agent = &session.who.agent;
-        let written = plane
-            .journal
+        let written = ctx
+            .journal()
             .lock()
             .hosts
             .get(agent.as_str())
             .map(Record::time);
         if written.is_some_and(|at| now.since(at) >= REFRESH_EVERY) {
-            change(plane, agent, |_| {});
+            change(ctx, agent, |_| {});
         }
     }
 }
 
-fn change(plane: &Plane, agent: &AgentId, edit: impl FnOnce(&mut v1::Host)) {
-    let now = plane.clock.now();
-    let hosts = &mut plane.journal.lock().hosts;
+fn change(ctx: &dyn StateContext, agent: &AgentId, edit: impl FnOnce(&mut v1::Host)) {
+    let now = ctx.clock().now();
+    let hosts = &mut ctx.journal().lock().hosts;
     let mut host = hosts.get(agent.as_str()).cloned().unwrap_or_default();
     agent.as_str().clone_into(&mut host.agent);
     host.create_time.get_or_insert(timestamp(now));

@@ -11,20 +11,17 @@
 pub(crate) mod records;
 mod table;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{Loss, Order, OutageRecord, Peak, ShadowHour},
     v1,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
-use super::{config, shutdown::pause};
-use crate::{
-    plane::Plane,
-    store::{JournalId, JournalReply, JournalRequest, StoreError},
-};
+use super::{StateContext, config, store_calls};
+use crate::store::{JournalId, JournalReply, JournalRequest, StoreError};
 
 pub(crate) use self::table::{AnyTable, Record, Table, time};
 
@@ -134,8 +131,8 @@ impl Tables {
 
 /// Writes this replica's journal changes to the store and reads those of other replicas. Returns
 /// whether more entries are waiting.
-pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
-    let journal = &plane.journal;
+pub(crate) async fn exchange(ctx: &dyn StateContext) -> Result<bool, StoreError> {
+    let journal = ctx.journal();
     let mut position = journal.position.lock().await;
     let mut request = JournalRequest {
         journal: position.0.clone(),
@@ -146,23 +143,23 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     for table in journal.lock().all() {
         table.write(&mut request);
     }
-    let reply = plane.measure("journal", plane.store.journal(request));
+    let reply = store_calls::measure(ctx.metrics(), "journal", ctx.store().journal(request));
     let reply = reply.await?;
     if reply.journal != position.0 && !position.0.is_empty() {
         // The store has lost data. Restore the configuration first, because journal records refer
         // to it.
-        let _ = config::refresh(plane).await;
+        let _ = config::refresh(ctx).await;
     }
     let has_backlog = journal.lock().merge(&reply, &mut position);
-    announce(plane);
+    announce(ctx);
     Ok(has_backlog)
 }
 
 /// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are
 /// left to write or read. Returns whether that point was reached.
-pub(crate) async fn catch_up(plane: &Plane) -> bool {
+pub(crate) async fn catch_up(ctx: &dyn StateContext) -> bool {
     for _ in 0..CATCH_UP {
-        match exchange(plane).await {
+        match exchange(ctx).await {
             Ok(true) => {}
             done => return done.is_ok(),
         }
@@ -172,9 +169,9 @@ pub(crate) async fn catch_up(plane: &Plane) -> bool {
 
 /// Notifies the agents' streams of any change to endpoint drains, splits or backed-up decisions, so
 /// that they send the new lists.
-pub(crate) fn announce(plane: &Plane) {
-    let journal = &plane.journal;
-    let mut tables = plane.journal.lock();
+pub(crate) fn announce(ctx: &dyn StateContext) {
+    let journal = ctx.journal();
+    let mut tables = ctx.journal().lock();
     // Notify no agent until the whole journal has been read from the store. Agents treat each list
     // of endpoint drains or split rollbacks as complete, so a partial list would cancel those that
     // it omits.

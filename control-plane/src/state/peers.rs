@@ -11,14 +11,10 @@ use breaker_core::{AgentId, PopId, Timestamp};
 use parking_lot::Mutex;
 
 use super::{
-    events,
+    StateContext, events,
     sessions::{AgentIdentity, Duplicate, KNOWN_FOR, SILENCE},
-    shutdown::pause,
 };
-use crate::{
-    plane::Plane,
-    store::{About, AgentPresence, Presence, ReplicaId},
-};
+use crate::store::{About, AgentPresence, Presence, ReplicaId};
 
 /// The interval at which presence records are written to and read from the store.
 pub(crate) const PRESENCE: Duration = Duration::from_secs(1);
@@ -251,32 +247,33 @@ pub fn is_connected(agent: &AgentPresence) -> bool {
 
 /// Removes the agents that have connected to another replica from this replica's list of lost
 /// (unexpectedly disconnected) agents.
-pub(crate) fn forget_moved(plane: &Plane) {
-    let known = plane.peers.0.lock();
+pub(crate) fn forget_moved(ctx: &dyn StateContext) {
+    let known = ctx.peers().0.lock();
     let agents = latest(&known.replicas, is_connected).into_iter();
-    let others = agents.filter(|(replica, _)| **replica != plane.name);
+    let others = agents.filter(|(replica, _)| **replica != *ctx.name());
     let elsewhere: BTreeSet<AgentId> = others.map(|(_, a)| a.agent.clone()).collect();
     drop(known);
-    plane.agents.forget_moved(|agent| elsewhere.contains(agent));
+    ctx.sessions()
+        .forget_moved(|agent| elsewhere.contains(agent));
 }
 
 /// Records an event for agents that disconnected unexpectedly and have not reconnected.
-pub(crate) async fn report_lost(plane: &Plane, now: Timestamp) {
-    let lost = plane.agents.newly_lost(now);
+pub(crate) async fn report_lost(ctx: &dyn StateContext, now: Timestamp) {
+    let lost = ctx.sessions().newly_lost(now);
     if lost.is_empty() {
         return;
     }
-    let news = vec![events::of_lost(plane, &lost)];
-    plane.append(About::Fleet, news).await;
+    let news = vec![events::of_lost(ctx, &lost)];
+    events::append(ctx, About::Fleet, news).await;
 }
 
 /// Closes this replica's streams to agents that have moved to another replica. Also resolves
 /// duplicate IDs: if two agents connect to different replicas with the same ID, the later agent is
 /// disconnected.
-pub(crate) fn settle_moved(plane: &Plane) {
-    for session in plane.agents.connected() {
-        let peers = plane.peers.0.lock();
-        let others = peers.replicas.iter().filter(|(r, _)| *r != plane.name);
+pub(crate) fn settle_moved(ctx: &dyn StateContext) {
+    for session in ctx.sessions().connected() {
+        let peers = ctx.peers().0.lock();
+        let others = peers.replicas.iter().filter(|(r, _)| *r != *ctx.name());
         let mut same = others.filter_map(|(_, p)| listed(p, &session.who.agent));
         let other = same.find(|a| is_connected(a));
         let Some(other) = other else { continue };

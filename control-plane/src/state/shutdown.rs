@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::plane::Plane;
+use super::StateContext;
 
 /// Waits until a flag is set.
 pub async fn until_set(flag: &watch::Sender<bool>) {
@@ -15,9 +15,9 @@ pub async fn until_set(flag: &watch::Sender<bool>) {
 
 /// Sleeps for `wait` and returns `true`. If the process starts shutting down, returns `false`
 /// immediately instead.
-pub async fn pause(plane: &Plane, wait: Duration) -> bool {
+pub(crate) async fn pause(ctx: &dyn StateContext, wait: Duration) -> bool {
     tokio::select! {
         () = tokio::time::sleep(wait) => true,
-        () = until_set(&plane.ending) => false,
+        () = until_set(ctx.shutting_down()) => false,
     }
 }

@@ -97,7 +97,7 @@ impl Crew {
     /// Simulates killing the agent's process, which closes its connection.
     fn kill(self) {
         self.task.abort();
-        self.fleet.lock().remove(&self.name);
+        self.fleet.0.lock().remove(&self.name);
     }
 }
 
@@ -122,7 +122,7 @@ async fn keep_wanting(
                     down = agent.next() => match down.expect("the stream lives") {
                         Some(Down::QuotaGrant(grant)) => {
                             for quota in grant.quotas {
-                                fleet.lock().insert(name.clone(), held(&quota));
+                                fleet.0.lock().insert(name.clone(), held(&quota));
                             }
                         }
                         Some(_) => {}

@@ -36,10 +36,12 @@ use tonic::{Code, Status, body::Body, server::NamedService};
 use self::layer::Layer;
 use super::{Message, rate_limit::RateLimit};
 use crate::{
-    agent_streams::grpc::{self, Messages, Outbound},
+    agent_streams::{
+        StreamContext,
+        grpc::{self, Messages, Outbound},
+    },
     auth::{Known, Peer, Who},
-    plane::Plane,
-    state::shutdown::until_set,
+    state::{StateContext, shutdown::until_set},
 };
 
 /// The maximum size of an Envoy message in bytes, enough for a report on about 10,000 clusters.
@@ -157,15 +159,15 @@ impl Caller {
 
 /// The incoming messages of an Envoy stream, subject to size and rate limits.
 struct Inbound<S> {
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     messages: S,
     limit: RateLimit,
 }
 
 impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
-    fn new(plane: &Arc<Plane>, messages: S) -> Self {
+    fn new(ctx: &Arc<dyn StreamContext>, messages: S) -> Self {
         Self {
-            plane: plane.clone(),
+            ctx: ctx.clone(),
             messages,
             limit: RateLimit::new(MESSAGES_A_SECOND),
         }
@@ -191,7 +193,7 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
                 ),
             },
         };
-        self.plane.adapters.count(Kind::Envoy, result);
+        self.ctx.adapters().count(Kind::Envoy, result);
         message
     }
 }
@@ -199,7 +201,7 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
 /// Runs a stream handler in a task until it fails, the Envoy disconnects, or this replica shuts
 /// down.
 fn spawn<F>(
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StateContext>,
     run: impl FnOnce(mpsc::Sender<Outbound>) -> F,
 ) -> ReceiverStream<Outbound>
 where
@@ -211,7 +213,7 @@ where
         let end = tokio::select! {
             biased;
             () = outbound.closed() => return,
-            () = until_set(&plane.ending) => Status::unavailable("this replica is shutting down"),
+            () = until_set(ctx.shutting_down()) => Status::unavailable("this replica is shutting down"),
             Err(status) = running => status,
         };
         // Send the final status to the Envoy. Ignore a full queue, because the Envoy is then not
@@ -231,7 +233,7 @@ fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Res
 /// Envoy's runtime discovery service or its load reporting service, in the form that tonic can
 /// route to.
 #[derive(Clone)]
-pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<Plane>);
+pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<dyn StreamContext>);
 
 impl<const IS_RUNTIME: bool> NamedService for EnvoyServer<IS_RUNTIME> {
     const NAME: &'static str = if IS_RUNTIME {
@@ -256,7 +258,10 @@ impl<const IS_RUNTIME: bool> tower::Service<http::Request<Body>> for EnvoyServer
     }
 }
 
-fn answer(plane: Arc<Plane>, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+fn answer(
+    ctx: Arc<dyn StreamContext>,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Status> {
     grpc::check_encoding(request.headers())?;
     let (head, body) = request.into_parts();
     let caller = Caller {
@@ -265,8 +270,8 @@ fn answer(plane: Arc<Plane>, request: http::Request<Body>) -> Result<http::Respo
     };
     let messages = Messages::new(body, MESSAGE_LIMIT);
     let outbound = match head.uri.path() {
-        STREAM_LOAD_STATS => load_stats::serve(plane, caller, messages),
-        STREAM_RUNTIME => runtime::serve(plane, caller, messages),
+        STREAM_LOAD_STATS => load_stats::serve(ctx, caller, messages),
+        STREAM_RUNTIME => runtime::serve(ctx, caller, messages),
         _ => {
             return Err(Status::unimplemented(
                 "only StreamLoadStats and StreamRuntime are supported: use api_type GRPC",

@@ -36,9 +36,11 @@ use super::{
     weights::{Asker, Steering},
 };
 use crate::{
-    plane::Plane,
+    agent_streams::StreamContext,
+    decisions::DecisionContext,
     state::{
-        config::Fleet,
+        StateContext,
+        config::ActiveConfig,
         sessions::{AgentIdentity, SILENCE},
     },
 };
@@ -117,7 +119,7 @@ impl FromStr for Sender {
 
 /// The HAProxys that send log lines or agent checks to this replica.
 pub(crate) struct HaProxys {
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     senders: Vec<Sender>,
     state: Mutex<State>,
 }
@@ -165,9 +167,9 @@ struct HaProxy {
 type Refused = (Message, String);
 
 impl HaProxys {
-    pub(crate) fn new(plane: Arc<Plane>, senders: Vec<Sender>) -> Self {
+    pub(crate) fn new(ctx: Arc<dyn StreamContext>, senders: Vec<Sender>) -> Self {
         Self {
-            plane,
+            ctx,
             senders,
             state: Mutex::default(),
         }
@@ -193,7 +195,7 @@ impl HaProxys {
             let mut line = LogLine::parse(line)?;
             self.with(from, pop, line.name, |haproxy, fleet, _| {
                 haproxy.has_logged = true;
-                haproxy.join(&self.plane, from);
+                haproxy.join(&self.ctx, from);
                 haproxy.count(fleet, &mut line)
             })
         });
@@ -207,7 +209,7 @@ impl HaProxys {
             let question = Question::parse(line)?;
             self.with(from, pop, question.name, |haproxy, fleet, elsewhere| {
                 if !elsewhere.contains(&haproxy.who.agent) {
-                    haproxy.join(&self.plane, from);
+                    haproxy.join(&self.ctx, from);
                 }
                 let backend = haproxy.backend(fleet, question.server);
                 // Respond to the agent check even if the HAProxy server matches no backend. Without
@@ -217,7 +219,7 @@ impl HaProxys {
                 let Ok(backend) = backend else {
                     return Ok(Some(question.answer(None, false)));
                 };
-                let weight = haproxy.weight(&self.plane, fleet, backend.clone());
+                let weight = haproxy.weight(self.ctx.as_ref(), fleet, backend.clone());
                 Ok(weight.map(|weight| {
                     question.answer(weight, haproxy.changed.follow(&backend, weight))
                 }))
@@ -233,9 +235,9 @@ impl HaProxys {
     /// a warning about a rejection, at most once every 10 seconds.
     fn count(&self, from: IpAddr, result: Result<(), Refused>) {
         let Err((message, why)) = result else {
-            return self.plane.adapters.count(Kind::HaProxy, Message::Taken);
+            return self.ctx.adapters().count(Kind::HaProxy, Message::Taken);
         };
-        self.plane.adapters.count(Kind::HaProxy, message);
+        self.ctx.adapters().count(Kind::HaProxy, message);
         // Do not log a warning about a server name that matches no backend, because
         // `rampctl agents` already lists such names.
         if message == Message::Unmapped {
@@ -253,12 +255,12 @@ impl HaProxys {
         from: IpAddr,
         pop: &PopId,
         name: &str,
-        act: impl FnOnce(&mut HaProxy, &Fleet, &BTreeSet<AgentId>) -> Result<T, Refused>,
+        act: impl FnOnce(&mut HaProxy, &ActiveConfig, &BTreeSet<AgentId>) -> Result<T, Refused>,
     ) -> Result<T, Refused> {
         let fleet = self
-            .plane
-            .fleet()
-            .filter(|fleet| fleet.config.pops.contains_key(pop));
+            .ctx
+            .config()
+            .filter(|fleet| fleet.file.pops.contains_key(pop));
         let fleet = fleet.ok_or_else(|| {
             (
                 Message::Forbidden,
@@ -300,13 +302,13 @@ impl HaProxys {
         let mut swept = Instant::now();
         loop {
             sleep(HOT_REPORT_EVERY).await;
-            let Some(fleet) = self.plane.fleet() else {
+            let Some(fleet) = self.ctx.config() else {
                 continue;
             };
             let mut state = self.state.lock();
             if swept.elapsed() >= SWEEP_EVERY {
                 swept = Instant::now();
-                state.sweep(&self.plane, &fleet);
+                state.sweep(self.ctx.as_ref(), &fleet);
             }
             for haproxy in state.all.values_mut().flat_map(BTreeMap::values_mut) {
                 haproxy.report(&fleet);
@@ -316,15 +318,15 @@ impl HaProxys {
 }
 
 impl State {
-    fn sweep(&mut self, plane: &Plane, fleet: &Fleet) {
+    fn sweep(&mut self, ctx: &dyn StateContext, fleet: &ActiveConfig) {
         self.all.retain(|_, named| {
             named.retain(|_, haproxy| haproxy.sweep(fleet));
             !named.is_empty()
         });
         self.count = self.all.values().map(BTreeMap::len).sum();
-        let others = plane.peers.agents().into_iter();
+        let others = ctx.peers().agents().into_iter();
         let others = others.filter(|(replica, agent)| {
-            *replica != plane.name && Kind::of(&agent.version) == Kind::HaProxy
+            *replica != *ctx.name() && Kind::of(&agent.version) == Kind::HaProxy
         });
         self.elsewhere = others.map(|(_, agent)| agent.agent).collect();
     }
@@ -359,9 +361,9 @@ impl HaProxy {
 
     /// Registers the HAProxy as an agent of this replica, unless it is already registered or was
     /// rejected recently.
-    fn join(&mut self, plane: &Arc<Plane>, from: IpAddr) {
+    fn join(&mut self, ctx: &Arc<dyn StreamContext>, from: IpAddr) {
         if self.proxy.is_none() && self.refused.is_none_or(|at| at.elapsed() >= SILENCE) {
-            self.proxy = Proxy::join(plane, self.who.clone(), Some(from)).ok();
+            self.proxy = Proxy::join(ctx, self.who.clone(), Some(from)).ok();
             self.refused = self.proxy.is_none().then(Instant::now);
             self.reported = Instant::now();
             if self.proxy.is_none() {
@@ -369,22 +371,20 @@ impl HaProxy {
             }
         }
         if let Some(proxy) = &self.proxy {
-            proxy.session.hear(plane.clock.now());
+            proxy.session.hear(ctx.clock().now());
         }
     }
 
-    fn backend(&mut self, fleet: &Fleet, server: &str) -> Result<BackendName, Refused> {
-        lines::backend(&fleet.config, server)
-            .cloned()
-            .ok_or_else(|| {
-                if self.unmapped.len() < UNMAPPED_KEPT && !self.unmapped.contains(server) {
-                    self.unmapped.insert(server.to_owned());
-                }
-                (Message::Unmapped, String::new())
-            })
+    fn backend(&mut self, fleet: &ActiveConfig, server: &str) -> Result<BackendName, Refused> {
+        lines::backend(&fleet.file, server).cloned().ok_or_else(|| {
+            if self.unmapped.len() < UNMAPPED_KEPT && !self.unmapped.contains(server) {
+                self.unmapped.insert(server.to_owned());
+            }
+            (Message::Unmapped, String::new())
+        })
     }
 
-    fn count(&mut self, fleet: &Fleet, line: &mut LogLine<'_>) -> Result<(), Refused> {
+    fn count(&mut self, fleet: &ActiveConfig, line: &mut LogLine<'_>) -> Result<(), Refused> {
         if line.reached_no_server() {
             return Ok(());
         }
@@ -395,7 +395,7 @@ impl HaProxy {
             .then(Instant::now)
             .or(self.redispatched);
         let is_new =
-            |proxy: &Proxy| !proxy.is_straggler(&backend, proxy.plane.clock.now() - line.took);
+            |proxy: &Proxy| !proxy.is_straggler(&backend, proxy.ctx.clock().now() - line.took);
         if self.proxy.as_ref().is_some_and(is_new) {
             line.add_to(self.counts.entry(backend).or_default());
         }
@@ -407,12 +407,12 @@ impl HaProxy {
     /// service, so that HAProxy's own configuration applies.
     fn weight(
         &mut self,
-        plane: &Plane,
-        fleet: &Fleet,
+        ctx: &dyn DecisionContext,
+        fleet: &ActiveConfig,
         backend: BackendName,
     ) -> Option<Option<Weight>> {
         let is_new = self.asked.insert(backend.clone(), Instant::now()).is_none();
-        let service = fleet.config.services.get_key_value(backend.service())?.0;
+        let service = fleet.file.services.get_key_value(backend.service())?.0;
         let who = &self.who;
         let has = |name: &BackendName| self.asked.contains_key(name);
         let asker = Asker {
@@ -421,11 +421,11 @@ impl HaProxy {
             pop: &who.pop,
             has: &has,
         };
-        let mut steering = Steering::of(plane, fleet, service, &asker);
+        let mut steering = Steering::of(ctx, fleet, service, &asker);
         // Send no weight just after a restart, or on the HAProxy's first agent check for this
         // backend. The weights depend on which regions the HAProxy routes to. Those regions are
         // learned from its agent checks, so some may still be missing.
-        if !*plane.settled.borrow() || (is_new && steering.is_some()) {
+        if !*ctx.settled().borrow() || (is_new && steering.is_some()) {
             return None;
         }
         let demand = self
@@ -437,13 +437,13 @@ impl HaProxy {
             steering.offer_trials(
                 |_| true,
                 demand.unwrap_or(ASSUMED_DEMAND),
-                plane.clock.now(),
+                ctx.clock().now(),
             );
         }
         Some(steering.and_then(|steering| steering.weight(&backend)))
     }
 
-    fn report(&mut self, fleet: &Fleet) {
+    fn report(&mut self, fleet: &ActiveConfig) {
         let has_failures = self
             .counts
             .values()
@@ -466,13 +466,13 @@ impl HaProxy {
 
     /// Removes this HAProxy's expired state, and updates the warnings that `rampctl agents` shows
     /// for it. Returns `false` if the HAProxy has been silent for long enough to be forgotten.
-    fn sweep(&mut self, fleet: &Fleet) -> bool {
+    fn sweep(&mut self, fleet: &ActiveConfig) -> bool {
         self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
         self.paces.sweep(Instant::now());
         self.unmapped
-            .retain(|server| lines::backend(&fleet.config, server).is_none());
+            .retain(|server| lines::backend(&fleet.file, server).is_none());
         self.proxy.take_if(|proxy| {
-            proxy.session.is_silent(proxy.plane.clock.now(), SILENCE)
+            proxy.session.is_silent(proxy.ctx.clock().now(), SILENCE)
                 || proxy.dismissal(fleet).is_some()
         });
         if let Some(proxy) = &mut self.proxy {

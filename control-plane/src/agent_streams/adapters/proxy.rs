@@ -20,11 +20,13 @@ use super::{
     weights::{Asker, OFFERED_FOR, Steering},
 };
 use crate::{
-    agent_streams::{connection, receive_reports::ingest::Ingest},
-    aggregation::evaluation_queue::TrialReport,
-    plane::Plane,
+    agent_streams::{StreamContext, connection, receive_reports::ingest::Ingest},
+    aggregation::{
+        AggregationContext,
+        evaluation_queue::{EvaluationQueue, TrialReport},
+    },
     state::{
-        config::Fleet,
+        config::ActiveConfig,
         hosts,
         sessions::{AgentIdentity, DeliveryStatus, Duplicate, Session, TrialGrant},
     },
@@ -56,7 +58,7 @@ const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::fr
 /// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
 /// the fleet.
 pub(super) struct Proxy {
-    pub(super) plane: Arc<Plane>,
+    pub(super) ctx: Arc<dyn StreamContext>,
     pub(super) session: Arc<Session>,
     /// The channel on which this agent is granted trial leases, which permit a request that tests
     /// whether a backend has recovered. Its messages are discarded, because the same leases are
@@ -120,12 +122,12 @@ struct Trial {
 impl Proxy {
     /// Registers the proxy as an agent. Fails if a connected agent already has its name.
     pub(super) fn join(
-        plane: &Arc<Plane>,
+        ctx: &Arc<dyn StreamContext>,
         who: AgentIdentity,
         peer: Option<IpAddr>,
     ) -> Result<Self, Duplicate> {
-        let now = plane.clock.now();
-        if let Some(other) = plane.peers.duplicate(&plane.name, &who, now) {
+        let now = ctx.clock().now();
+        if let Some(other) = ctx.peers().duplicate(ctx.name(), &who, now) {
             return Err(other);
         }
         // Mark all decisions as acknowledged, so that the proxy always counts as in sync. Envoy and
@@ -134,12 +136,12 @@ impl Proxy {
             acknowledged: u64::MAX,
             ..DeliveryStatus::default()
         };
-        let (session, grants) = plane.agents.join(who, told, now)?;
+        let (session, grants) = ctx.sessions().join(who, told, now)?;
         let who = &session.who;
-        hosts::connected(plane, &who.agent, peer);
+        hosts::connected(ctx.as_ref(), &who.agent, peer);
         tracing::info!(agent = %who.agent, pop = %who.pop, version = %who.version, "an agent connected");
         Ok(Self {
-            plane: plane.clone(),
+            ctx: ctx.clone(),
             session,
             grants,
             ingest: Ingest::default(),
@@ -153,9 +155,9 @@ impl Proxy {
     }
 
     /// Returns the reason why the proxy must be disconnected, if there is one.
-    pub(super) fn dismissal(&self, fleet: &Fleet) -> Option<String> {
+    pub(super) fn dismissal(&self, fleet: &ActiveConfig) -> Option<String> {
         let pop = &self.session.who.pop;
-        if !fleet.config.pops.contains_key(pop) {
+        if !fleet.file.pops.contains_key(pop) {
             return Some(format!("POP {pop} is no longer in the configuration"));
         }
         Some(self.session.dismissed.borrow().clone()).filter(|why| !why.is_empty())
@@ -173,7 +175,7 @@ impl Proxy {
     /// Sets the notes that `rampctl agents` shows for the proxy.
     pub(super) fn set_notes(&mut self, notes: Vec<String>) {
         if self.notes != notes {
-            hosts::set_notes(&self.plane, &self.session.who.agent, &notes);
+            hosts::set_notes(self.ctx.as_ref(), &self.session.who.agent, &notes);
             self.notes = notes;
         }
     }
@@ -188,7 +190,7 @@ impl Proxy {
 
     /// Returns the backends whose service was busy at this proxy and suddenly has no requests.
     pub(super) fn stopped(&self) -> impl Iterator<Item = &BackendName> {
-        let now = self.plane.clock.now();
+        let now = self.ctx.clock().now();
         let stopped = self.backends.iter().filter(move |(name, used)| {
             used.was_busy
                 && STOPPED.contains(&now.since(used.wanted))
@@ -232,42 +234,37 @@ impl Proxy {
     /// Recomputes this proxy's routing weights for each service whose decisions have changed.
     /// Services that are already affected by a decision are recomputed too, because their weights
     /// can change as time passes.
-    pub(super) fn refresh(&mut self, fleet: &Fleet) {
+    pub(super) fn refresh(&mut self, fleet: &ActiveConfig) {
         while self.grants.try_recv().is_ok() {}
         let since = self
             .read
             .filter(|(revision, _)| *revision == fleet.revision);
         let (sequence, changed) = self
-            .plane
-            .table
+            .ctx
+            .published()
             .changed_services(since.map_or(0, |(_, sequence)| sequence));
         self.read = Some((fleet.revision, sequence));
         if since.is_none() {
             self.session.told().config_revision = fleet.revision;
             self.backends
-                .retain(|name, _| fleet.config.backend(name).is_some());
+                .retain(|name, _| fleet.backend(name).is_some());
             self.demand
-                .retain(|name, _| fleet.config.services.contains_key(name));
+                .retain(|name, _| fleet.file.services.contains_key(name));
         }
         let mut due = BTreeSet::from_iter(std::mem::take(&mut self.steered).into_keys());
-        due.extend(changed.iter().filter_map(|name| {
-            Some(
-                fleet
-                    .config
-                    .services
-                    .get_key_value(name.as_str())?
-                    .0
-                    .clone(),
-            )
-        }));
+        due.extend(
+            changed.iter().filter_map(|name| {
+                Some(fleet.file.services.get_key_value(name.as_str())?.0.clone())
+            }),
+        );
         for service in due {
             self.steer(fleet, service);
         }
     }
 
-    fn steer(&mut self, fleet: &Fleet, service: ServiceName) {
+    fn steer(&mut self, fleet: &ActiveConfig, service: ServiceName) {
         let who = &self.session.who;
-        let now = self.plane.clock.now();
+        let now = self.ctx.clock().now();
         let has = |name: &BackendName| self.steerable.contains(name);
         let asker = Asker {
             kind: self.session.kind,
@@ -275,9 +272,13 @@ impl Proxy {
             pop: &who.pop,
             has: &has,
         };
-        let steering = Steering::of(&self.plane, fleet, &service, &asker);
+        let steering = Steering::of(self.ctx.as_ref(), fleet, &service, &asker);
         let demand = self.demand(Some(service.as_str()));
-        for (at, backend) in fleet.config.region_order(&who.pop, &service).enumerate() {
+        for (at, backend) in fleet
+            .file
+            .region_order(who.pop.as_str(), service.as_str())
+            .enumerate()
+        {
             let name = &backend.name;
             let Some(used) = self.backends.get_mut(name) else {
                 continue;
@@ -304,7 +305,7 @@ impl Proxy {
                     is_over: false,
                 });
                 if trial.waits(demand, now) {
-                    let mut recent = self.plane.adapters.recent.lock();
+                    let mut recent = self.ctx.proxy_outcomes().recent.lock();
                     recent
                         .entry(name.clone())
                         .or_default()
@@ -320,7 +321,7 @@ impl Proxy {
                         && self.steerable.contains(name)
                         && demand >= BUSY;
                     trial.end(
-                        &self.plane,
+                        self.ctx.evaluation_queue(),
                         name,
                         if has_vanished {
                             TrialOutcome::Failed
@@ -349,7 +350,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         // Remove the proxy from the list of agents, and record that its connection was lost rather
         // than closed on purpose. Envoy and HAProxy never announce that they are disconnecting.
-        connection::forget(&self.plane, &self.session, false);
+        connection::forget(self.ctx.as_ref(), &self.session, false);
         let who = &self.session.who;
         tracing::info!(agent = %who.agent, pop = %who.pop, "an agent disconnected");
     }
@@ -369,7 +370,7 @@ impl BackendUse {
     /// from `outcomes`, because they must not reopen the breaker of a recovered backend.
     fn record(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn AggregationContext,
         name: &BackendName,
         outcomes: &mut Outcomes,
         now: Timestamp,
@@ -396,7 +397,7 @@ impl BackendUse {
             ended if 2 * outcomes.served > ended => TrialOutcome::Succeeded,
             _ => TrialOutcome::Failed,
         };
-        trial.end(plane, name, outcome);
+        trial.end(ctx.evaluation_queue(), name, outcome);
     }
 }
 
@@ -410,14 +411,19 @@ impl Trial {
         !self.is_over && is_sent && waited >= TRIAL_WAITS_AFTER
     }
 
-    fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
+    fn end(
+        &mut self,
+        evaluation_queue: &EvaluationQueue,
+        backend: &BackendName,
+        outcome: TrialOutcome,
+    ) {
         if !self.is_over {
             let backend = backend.clone();
             let lease = self.lease.clone();
             // Queue the trial request's result for the task that evaluates the backend's breaker.
             // If the queue is full, the result is dropped, and the permission for this trial (the
             // lease) simply expires.
-            plane.mailbox.trial(TrialReport {
+            evaluation_queue.trial(TrialReport {
                 backend,
                 lease,
                 outcome,

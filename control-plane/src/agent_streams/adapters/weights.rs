@@ -11,7 +11,10 @@ use breaker_core::{
 };
 use fleet_config::Kind;
 
-use crate::{plane::Plane, state::config::Fleet};
+use crate::{
+    decisions::DecisionContext,
+    state::{config::ActiveConfig, store_calls},
+};
 
 /// How long the store may be unreachable before Envoys and HAProxys stop getting weights. No new
 /// decisions are made without the store, so the last ones become stale. Rampmeter's own agents also
@@ -65,30 +68,30 @@ impl Steering {
     /// `service` for the proxy `asker`. Returns `None` if no decision about the service affects
     /// that proxy.
     pub(super) fn of(
-        plane: &Plane,
-        fleet: &Fleet,
+        ctx: &dyn DecisionContext,
+        fleet: &ActiveConfig,
         service: &ServiceName,
         asker: &Asker<'_>,
     ) -> Option<Self> {
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let backends = Vec::from_iter(
             fleet
-                .config
-                .region_order(asker.pop, service)
+                .file
+                .region_order(asker.pop.as_str(), service.as_str())
                 .map(|backend| backend.name.clone()),
         );
         let names = Vec::from_iter(backends.iter().map(BackendName::region));
-        let steering = plane.table.steering(service).unwrap_or_default();
+        let steering = ctx.published().steering(service).unwrap_or_default();
         let mut leases = Vec::new();
         let region = |(at, name): (usize, &BackendName)| {
-            let recent = plane
-                .adapters
+            let recent = ctx
+                .proxy_outcomes()
                 .recent
                 .lock()
                 .get(name)
                 .copied()
                 .unwrap_or_default();
-            let region = plane.table.read(name, |breaker, policy| {
+            let region = ctx.published().read(name, |breaker, policy| {
                 let held = breaker.circuits().flat_map(|(_, circuit)| circuit.leases());
                 leases.extend(held.filter(|lease| Some(&lease.agent) == asker.agent).map(
                     |lease| Lease {
@@ -126,7 +129,7 @@ impl Steering {
         if weights.is_none() && shadowed.is_none() && leases.is_empty() {
             return None;
         }
-        let store_away = plane.store_away_for();
+        let store_away = store_calls::unavailable_for(ctx);
         weights.take_if(|_| store_away >= Some(STALE_AFTER));
         if let Some(weights) = weights
             .as_mut()
@@ -174,10 +177,14 @@ impl Steering {
 /// Returns sentences for `rampctl explain` that state how many agents of each kind there are, and
 /// which weights Envoys and HAProxys get. Returns an empty string if the fleet has no Envoys or
 /// HAProxys.
-pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> String {
+pub(crate) fn sentences(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+) -> String {
     let mut counts = BTreeMap::<Kind, usize>::new();
     let mut pops = BTreeMap::<PopId, Kind>::new();
-    for (_, agent) in plane.peers.agents() {
+    for (_, agent) in ctx.peers().agents() {
         let kind = Kind::of(&agent.version);
         *counts.entry(kind).or_default() += 1;
         if !kind.can().reads_fleet_file {
@@ -197,7 +204,7 @@ pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Str
     let mut text = format!(" Agents by kind: {}.", counts.join(", "));
     let mut told = BTreeMap::<String, Vec<String>>::new();
     let service = fleet
-        .config
+        .file
         .services
         .get_key_value(name.service())
         .map(|(service, _)| service);
@@ -208,7 +215,7 @@ pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Str
             pop,
             has: &|_| true,
         };
-        let steering = service.and_then(|service| Steering::of(plane, fleet, service, &asker));
+        let steering = service.and_then(|service| Steering::of(ctx, fleet, service, &asker));
         if let Some(words) = steering.as_ref().and_then(in_words) {
             told.entry(words).or_default().push(pop.to_string());
         }

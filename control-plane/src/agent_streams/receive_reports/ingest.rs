@@ -9,12 +9,13 @@ use breaker_core::{BackendName, breaker::StateName, ids::ServiceName};
 use rampmeter_api::v1;
 
 use crate::{
+    agent_streams::StreamContext,
     aggregation::{
         report_requests,
         statistics::{Noted, Reporter},
     },
-    plane::Plane,
-    state::{config::Fleet, sessions::Session},
+    decisions::{DecisionContext, rollouts::Rollouts},
+    state::{config::ActiveConfig, metrics::Metrics, sessions::Session},
 };
 
 /// The maximum number of unknown backend or service names that are logged for one agent.
@@ -35,29 +36,27 @@ impl Ingest {
     /// for an agent that does not time its requests.
     pub(crate) fn report(
         &mut self,
-        plane: &Arc<Plane>,
+        ctx: &Arc<dyn StreamContext>,
         session: &Session,
         report: &v1::Report,
         waits: Option<&[v1::WaitsReport]>,
     ) {
-        let metrics = &plane.metrics;
+        let metrics = ctx.metrics();
         if report.sequence != 0 && report.sequence <= self.sequence {
             metrics.reports_repeated.add(1);
             return;
         }
         self.sequence = report.sequence;
         metrics.reports.add(1);
-        let Some(fleet) = plane.fleet() else {
+        let Some(fleet) = ctx.config() else {
             return;
         };
         let identity = &session.who;
-        let known = |name: &BackendName| fleet.config.backend(name).is_some();
-        let now = plane.clock.now();
-        plane
-            .usage
-            .limits
+        let known = |name: &BackendName| fleet.backend(name).is_some();
+        let now = ctx.clock().now();
+        ctx.concurrency_limits()
             .record(&fleet, session, report, waits.unwrap_or_default(), now);
-        let figures = &plane.figures;
+        let figures = ctx.statistics();
         let reporter = Reporter {
             agent: &identity.agent,
             pop: &identity.pop,
@@ -65,15 +64,15 @@ impl Ingest {
         };
         let mut intake = figures.record_with_waits(reporter, report, waits, known, now);
         let has_quota = |name: &ServiceName| {
-            let service = fleet.config.services.get(name);
-            service.is_some_and(|s| s.throttle.is_some())
+            let service = fleet.file.services.get(name);
+            service.is_some_and(|s| s.quota.is_some())
         };
         let quotas = figures
             .quotas
             .record(&identity.agent, report, has_quota, now);
-        let known = |name: &ServiceName| fleet.config.services.contains_key(name);
+        let known = |name: &ServiceName| fleet.file.services.contains_key(name);
         let services = &figures.services;
-        let demand_of = |name: &ServiceName| demand::known(plane, &fleet, name, now);
+        let demand_of = |name: &ServiceName| demand::known(ctx.as_ref(), &fleet, name, now);
         let taken = services.record_within(
             &identity.agent,
             &identity.pop,
@@ -82,72 +81,73 @@ impl Ingest {
             demand_of,
             now,
         );
-        Self::ask_others(plane, &intake.overloaded, &fleet);
+        Self::ask_others(ctx, &intake.overloaded, &fleet);
         if !intake.woken.is_empty() {
-            plane.mailbox.urge(std::mem::take(&mut intake.woken));
+            ctx.evaluation_queue()
+                .urge(std::mem::take(&mut intake.woken));
         }
         if !taken.woken.is_empty() {
-            plane.mailbox.urge_services(taken.woken);
+            ctx.evaluation_queue().urge_services(taken.woken);
         }
         if !intake.urgent.is_empty() {
             metrics.reports_urgent.add(1);
             // Evaluate a backend urgently only if its breaker is closed. An open or half-open
             // breaker changes state on the results of trial requests, which reach the coordinator
             // separately.
-            let board = &plane.board;
+            let board = ctx.snapshots();
             intake.urgent.retain(|name| {
                 let seen = board.get(name);
                 seen.is_none_or(|seen| seen.breaker.fleet.state() == StateName::Closed)
             });
-            plane.mailbox.urge(intake.urgent);
+            ctx.evaluation_queue().urge(intake.urgent);
         }
         if let Some(assignment) = session.probes.borrow().clone() {
             let probes = &figures.probes;
-            let news = probes.record(identity, &report.probes, &assignment, &fleet.config, now);
-            plane.mailbox.urge(news);
+            let news = probes.add_reports(identity, &report.probes, &assignment, &fleet.file, now);
+            ctx.evaluation_queue().urge(news);
         }
         for (unknown, cut) in [(intake.unknown, intake.cut), (taken.unknown, taken.cut)] {
             metrics.unknown_backends.add(unknown.count);
-            self.log_unknown(plane, session, unknown.first);
-            self.count_cuts(plane, session, &cut);
+            self.log_unknown(ctx.rollouts(), session, unknown.first);
+            self.count_cuts(ctx.metrics(), session, &cut);
         }
-        self.count_cuts(plane, session, &quotas);
+        self.count_cuts(ctx.metrics(), session, &quotas);
     }
 
     /// Asks the other agents that use the `overloaded` backends to report immediately, because
     /// setting a throttle requires their reports. Backends whose policy does not allow throttling
     /// are skipped.
-    fn ask_others(plane: &Arc<Plane>, overloaded: &[BackendName], fleet: &Fleet) {
+    fn ask_others(ctx: &Arc<dyn StreamContext>, overloaded: &[BackendName], fleet: &ActiveConfig) {
         let metered = |name: &&BackendName| {
-            let policy = fleet.config.policy(name);
+            let policy = fleet.policy(name);
             policy.is_some_and(|policy| policy.overload_throttle)
         };
         let metered: Vec<_> = overloaded.iter().filter(metered).cloned().collect();
         if !metered.is_empty() {
-            report_requests::for_throttle(plane, &metered);
+            report_requests::for_throttle(ctx.clone(), &metered);
         }
     }
 
     pub(crate) fn diversions(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn DecisionContext,
         session: &Session,
         report: &v1::DiversionsReport,
     ) {
-        let Some(fleet) = plane.fleet() else {
+        let Some(fleet) = ctx.config() else {
             return;
         };
         let who = &session.who;
-        let now = plane.clock.now();
-        let known = |name: &BackendName| fleet.config.backend(name).is_some();
-        let diversions = &plane.figures.diversions;
+        let now = ctx.clock().now();
+        let known = |name: &BackendName| fleet.backend(name).is_some();
+        let diversions = &ctx.statistics().diversions;
         let intake = diversions.record(&who.agent, &who.pop, report, known, now);
-        self.log_unknown(plane, session, intake.unknown.first);
-        self.count_cuts(plane, session, &intake.cut);
+        self.log_unknown(ctx.rollouts(), session, intake.unknown.first);
+        self.count_cuts(ctx.metrics(), session, &intake.cut);
     }
 
-    fn count_cuts(&mut self, plane: &Plane, session: &Session, cut: &Noted) {
-        plane.metrics.figures_cut.add(cut.count);
+    fn count_cuts(&mut self, metrics: &Metrics, session: &Session, cut: &Noted) {
+        metrics.figures_cut.add(cut.count);
         if cut.count > 0 && !std::mem::replace(&mut self.cut_logged, true) {
             tracing::warn!(
                 agent = %session.who.agent, count = cut.count, first = %cut.first,
@@ -157,13 +157,13 @@ impl Ingest {
         }
     }
 
-    fn log_unknown(&mut self, plane: &Plane, session: &Session, name: String) {
+    fn log_unknown(&mut self, rollouts: &Rollouts, session: &Session, name: String) {
         // Do not warn about unknown names during a rollout, because agents that already run the new
         // fleet file may report services that exist only in that file.
         if name.is_empty()
             || self.logged.len() >= NAMED_IN_LOG
             || self.logged.contains(&name)
-            || plane.rollouts.has_stage()
+            || rollouts.has_stage()
         {
             return;
         }

@@ -16,7 +16,7 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
 
 use crate::{
-    plane::Plane,
+    agent_streams::StreamContext,
     recovery::backup::stream::Step,
     state::sessions::{Session, TrialGrant, health_checks::Assignment},
 };
@@ -74,7 +74,7 @@ pub(super) type Triggers = SelectAll<Source>;
 /// Returns a combined stream of all the events, other than new decisions, that cause a message to
 /// be sent to this agent.
 pub(super) fn all(
-    plane: &Arc<Plane>,
+    ctx: &Arc<dyn StreamContext>,
     session: &Arc<Session>,
     granted: mpsc::Receiver<TrialGrant>,
     heartbeats: mpsc::Receiver<u64>,
@@ -96,15 +96,15 @@ pub(super) fn all(
     let once_known = |changes: &watch::Sender<u64>| {
         WatchStream::new(changes.subscribe()).filter(|changes| std::future::ready(*changes > 0))
     };
-    let drained = once_known(&plane.journal.drains_changed);
-    let rollbacks = once_known(&plane.journal.splits_changed);
+    let drained = once_known(&ctx.journal().drains_changed);
+    let rollbacks = once_known(&ctx.journal().splits_changed);
     let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
     let mut all = Triggers::from_iter([
-        state(&plane.fleet),
-        state(&plane.rollouts.changed),
-        state(&plane.settled),
-        state(&plane.identity),
-        state(&plane.ending),
+        state(&ctx.active_config()),
+        state(&ctx.rollouts().changed),
+        state(ctx.settled()),
+        state(ctx.fleet_identity()),
+        state(ctx.shutting_down()),
         state(&session.dismissed),
         probes.map(Trigger::Probes).boxed(),
         ReceiverStream::new(granted).map(Trigger::Trial).boxed(),
@@ -114,10 +114,10 @@ pub(super) fn all(
         drained.map(|_| Trigger::DrainedEndpoints).boxed(),
         rollbacks.map(|_| Trigger::Rollbacks).boxed(),
         asks.boxed(),
-        timer(plane.clone(), session.clone()),
+        timer(ctx.clone(), session.clone()),
         end.into_stream().boxed(),
     ]);
-    if let Some(pki) = &plane.access.pki {
+    if let Some(pki) = &ctx.access().pki {
         let changes = WatchStream::from_changes(pki.changes());
         all.push(changes.map(|_| Trigger::Authority).boxed());
     }
@@ -132,11 +132,11 @@ fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
 /// Returns the periodic triggers for an agent's stream, at least one every [`QUIET`]. Each trigger
 /// either sends a heartbeat or starts a check for non-urgent decision changes. The first one sends
 /// a heartbeat, so that the round-trip time is measured early.
-fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
-    let start = (plane, session, QUIET, None::<Instant>);
-    let timer = unfold(start, |(plane, session, wait, due)| async move {
+fn timer(ctx: Arc<dyn StreamContext>, session: Arc<Session>) -> Source {
+    let start = (ctx, session, QUIET, None::<Instant>);
+    let timer = unfold(start, |(ctx, session, wait, due)| async move {
         sleep(wait).await;
-        let silent = plane.clock.now().since(session.heard());
+        let silent = ctx.clock().now().since(session.heard());
         let is_measured = due.is_some_and(|at| Instant::now() < at);
         let again = due.map_or(CONFIRMED, |_| MEASURED);
         let (trigger, wait, due) = if silent < QUIET && is_measured {
@@ -144,7 +144,7 @@ fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
         } else {
             (Trigger::Ping, HEARTBEAT, Some(Instant::now() + again))
         };
-        Some((trigger, (plane, session, wait, due)))
+        Some((trigger, (ctx, session, wait, due)))
     });
     timer.boxed()
 }

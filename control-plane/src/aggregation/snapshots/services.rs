@@ -98,17 +98,3 @@ pub fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
         over_quota_per_second: figures.rates.over_quota,
     }
 }
-
-/// Adds up several replicas' statistics for a service. Kept only for compatibility: use
-/// `views.into_iter().sum()` instead.
-#[doc(hidden)]
-pub fn merge(views: impl IntoIterator<Item = ServiceView>) -> ServiceView {
-    views.into_iter().sum()
-}
-
-/// Returns the demand for a service, by request priority. Kept only for compatibility: use
-/// [`ServiceView::demand`] instead.
-#[doc(hidden)]
-pub fn demand(figures: &ServiceView) -> breaker_core::ByPriority {
-    figures.demand()
-}

@@ -9,7 +9,7 @@ use std::{
 use breaker_core::{
     AgentId, BackendName, PopId, Timestamp, probing::SOME_ADDRESSES_FAIL, text::is_unprintable,
 };
-use fleet_config::FleetConfig;
+use fleet_config::model;
 use parking_lot::Mutex;
 use rampmeter_api::v1;
 
@@ -50,12 +50,12 @@ impl HealthCheckResults {
     /// Records an agent's health check results, ignoring endpoints that are not assigned to the
     /// agent. Returns the backends that must be evaluated immediately because an endpoint's health
     /// changed.
-    pub fn record(
+    pub(crate) fn add_reports(
         &self,
         prober: &AgentIdentity,
         probes: &[v1::ProbeReport],
         assignment: &Assignment,
-        config: &FleetConfig,
+        config: &model::Fleet,
         now: Timestamp,
     ) -> Vec<BackendName> {
         let mut news = Vec::new();
@@ -64,7 +64,7 @@ impl HealthCheckResults {
             let Some(name) = assignment.backend_of(&probe.backend, &probe.endpoint) else {
                 continue;
             };
-            let service = config.backend(name).map(|(service, _)| service);
+            let service = config.backend(name).map(|_| config.service(name.service()));
             let Some(check) = service.and_then(|service| service.health_check.as_ref()) else {
                 continue;
             };

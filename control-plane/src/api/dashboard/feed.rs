@@ -19,10 +19,11 @@ use tonic::{Status, body::Body};
 use super::picture::Picture;
 use crate::{
     api::{http::Lease, services::fleet::AGENTS_FIRST},
-    auth::{Known, until_ended},
+    auth::{AuthContext, Known, until_ended},
+    decisions::DecisionContext,
     grpc_errors,
     plane::Plane,
-    state::shutdown::until_set,
+    state::{StateContext, shutdown::until_set},
 };
 
 /// The maximum number of dashboards that can be open at once.
@@ -68,14 +69,14 @@ impl Feed {
         tokio::spawn(async move {
             tokio::select! {
                 () = running.run() => {}
-                () = until_set(&running.plane.ending) => {}
+                () = until_set(running.plane.shutting_down()) => {}
             }
         });
         feed
     }
 
     async fn run(&self) {
-        let mut states = self.plane.table.watch();
+        let mut states = self.plane.published().watch();
         loop {
             if self.changes.receiver_count() == 0 {
                 self.opened.notified().await;
@@ -120,8 +121,8 @@ impl Feed {
         let plane = self.plane.clone();
         let end = async move {
             tokio::select! {
-                () = until_set(&plane.ending) => {}
-                _ = until_ended(&plane, &who) => {}
+                () = until_set(plane.shutting_down()) => {}
+                _ = until_ended(plane.access(), &who) => {}
             }
         };
         let all = stream::once(async move { whole }).chain(changes);

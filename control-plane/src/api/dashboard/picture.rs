@@ -17,13 +17,13 @@ use crate::{
         configs,
         fleet::{Overview, Reader},
     },
-    decisions::{rollouts, splits},
+    decisions::{DecisionContext, rollouts, splits},
     plane::Plane,
     reporting::{
         outages::{self, region},
         unrouted,
     },
-    state::{endpoint_drains, journal::Record},
+    state::{StateContext, endpoint_drains, events, journal::Record},
     store::EventQuery,
 };
 
@@ -75,7 +75,7 @@ impl Picture {
             reader: Reader::new(plane.clone()),
             known: BTreeMap::new(),
             events: Vec::new(),
-            news: plane.news.subscribe(),
+            news: plane.new_events().subscribe(),
             looked: None,
             fixed,
             whole: None,
@@ -192,7 +192,10 @@ impl Picture {
             ..EventQuery::default()
         };
         // Treat an unreachable store as having no new events, because the next poll tries again.
-        let found = plane.events(query).await.unwrap_or_default().events;
+        let found = events::read_page(plane, query)
+            .await
+            .unwrap_or_default()
+            .events;
         let found = found.into_iter().filter_map(|event| {
             let event = v1::Event {
                 evidence: None,
@@ -218,7 +221,7 @@ impl Picture {
 /// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard
 /// updates small.
 fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
-    let mut ongoing = region::ongoing(plane);
+    let mut ongoing = region::ongoing(plane.journal());
     for outage in &mut ongoing {
         outage.update_time = None;
         outage.services.clear();
@@ -229,7 +232,7 @@ fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
 /// Returns the records that describe the hosts on which `agents` run. Timestamps are cleared, so
 /// that a new timestamp alone causes no dashboard update.
 fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
-    let hosts = &plane.journal.lock().hosts;
+    let hosts = &plane.journal().lock().hosts;
     let host = |agent: &v1::Agent| {
         let mut host = hosts.get(&agent.name)?.clone();
         host.create_time = None;
@@ -292,7 +295,7 @@ fn fields(name: &str, encoded: &[u8]) -> Map<String, Value> {
 
 /// Formats `fields` as a server-sent event, and adds the current time on the store's clock.
 fn message(mut fields: Map<String, Value>, plane: &Plane) -> Bytes {
-    fields.insert("time".to_owned(), plane.clock.now().as_millis().into());
+    fields.insert("time".to_owned(), plane.clock().now().as_millis().into());
     format!("data: {}\n\n", Value::Object(fields)).into()
 }
 

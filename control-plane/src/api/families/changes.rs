@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use program::metrics::{Families, Labels};
 
-use crate::{decisions::rollouts, plane::Plane, reporting::unrouted};
+use crate::{decisions::rollouts, plane::Plane, reporting::unrouted, state::StateContext};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let open = rollouts::open(plane);
@@ -37,7 +37,10 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "Requests per second that match no route, summed over all gateways.",
     )
     .set(unrouted::unrouted(plane).requests_per_second);
-    let file = plane.in_force().map(|live| live.file).unwrap_or_default();
+    let file = plane
+        .config()
+        .map(|live| live.file.clone())
+        .unwrap_or_default();
     let owners = file.services.iter().filter_map(|(name, service)| {
         Some((Labels::of([name.as_str(), service.owner.as_ref()?]), true))
     });

@@ -3,10 +3,14 @@
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1::{Fate, Survival};
 
-use crate::{plane::Plane, reporting::outages::region, state::journal::time};
+use crate::{
+    plane::Plane,
+    reporting::{ReportingContext, outages::region},
+    state::{StateContext, journal::time},
+};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
-    let mut outages = region::ongoing(plane);
+    let mut outages = region::ongoing(plane.journal());
     outages.retain(|outage| !outage.drill);
     let starts = outages.iter().map(|outage| {
         (
@@ -43,7 +47,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     all.gauge("rampmeter_control_region_outage_services", help)
         .by(&["region", "fate"], services);
 
-    let losses = plane.what_if.losses();
+    let losses = plane.what_if().losses();
     let totals = losses.iter().flat_map(|(region, loss)| {
         [("now", &loss.now), ("peak", &loss.peak)]
             .into_iter()

@@ -3,10 +3,13 @@
 use program::metrics::{Families, Labels};
 
 use super::{BACKEND, of_region};
-use crate::{aggregation::snapshots::services::ServiceSnapshot, plane::Plane};
+use crate::{
+    aggregation::{AggregationContext, snapshots::services::ServiceSnapshot},
+    plane::Plane,
+};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
-    let services = plane.board.services.all();
+    let services = plane.snapshots().services.all();
     type Value = fn(&ServiceSnapshot) -> f64;
     let of_services: [(&str, &str, Value); 5] = [
         (

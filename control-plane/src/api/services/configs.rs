@@ -18,7 +18,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     reporting::unrouted,
-    state::config,
+    state::{StateContext, config},
 };
 
 /// The maximum number of forbidden changes that the error message lists when a client lacks
@@ -49,10 +49,10 @@ impl ConfigService for Configs {
 
     async fn revert_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
         let plane = &self.0;
-        config::refresh(plane)
+        config::refresh(plane.as_ref())
             .await
             .map_err(|error| grpc_errors::of_store(&error))?;
-        let current = plane.fleet().ok_or_else(grpc_errors::no_config)?.revision;
+        let current = plane.config().ok_or_else(grpc_errors::no_config)?.revision;
         let is_admin = is_admin(plane, &request);
         let asked = request.get_mut();
         let previous = current - 1;
@@ -93,7 +93,7 @@ impl ConfigService for Configs {
         &self,
         _: Request<v1::GetUnroutedRequest>,
     ) -> Result<Response<v1::Unrouted>, Status> {
-        Ok(Response::new(unrouted::unrouted(&self.0)))
+        Ok(Response::new(unrouted::unrouted(self.0.as_ref())))
     }
 }
 
@@ -116,7 +116,7 @@ impl Configs {
             only: only.as_ref().map(|only| only.0.clone()),
         };
         let changed = change
-            .make(plane)
+            .make(plane.as_ref())
             .await
             .map_err(|error| match (error, only) {
                 (ChangeError::Apply(error), _) => apply_status(error),
@@ -167,7 +167,7 @@ impl Configs {
                 .map(|file| File::new(escape(&file.name), file.text))
                 .collect());
         }
-        let text = match self.0.fleet().ok_or_else(grpc_errors::no_config)? {
+        let text = match self.0.config().ok_or_else(grpc_errors::no_config)? {
             fleet if fleet.revision == revision => fleet.yaml.clone(),
             fleet => earlier(&self.0, &fleet, revision).await?.yaml,
         };
@@ -178,7 +178,10 @@ impl Configs {
 /// Returns the service owners (teams) that the fleet file names, and any other owners for which the
 /// client has a role in `roles`.
 pub(in crate::api) fn owners(plane: &Plane, roles: &OwnerRoles) -> Vec<v1::Owner> {
-    let file = plane.in_force().map(|live| live.file).unwrap_or_default();
+    let file = plane
+        .config()
+        .map(|live| live.file.clone())
+        .unwrap_or_default();
     let mut all = BTreeMap::<_, v1::Owner>::new();
     for (name, owner) in file
         .services

@@ -18,7 +18,7 @@ use crate::{
     api::lookup,
     grpc_errors,
     plane::Plane,
-    state::{config::Fleet, endpoint_drains, events::Caller, journal},
+    state::{StateContext, config::ActiveConfig, endpoint_drains, events::Caller, journal},
 };
 
 /// The maximum number of endpoint drains that can be active at once. There is a limit because every
@@ -37,7 +37,7 @@ impl EndpointService for Endpoints {
         let plane = &self.0;
         let from = fields::origin(&request);
         let request = request.into_inner();
-        let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+        let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
         let mut drains = targets(&fleet, &request.endpoint, &request.backend)?;
         from.keep_own(plane, &mut drains, |drain| &drain.backend)?;
         let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -50,7 +50,7 @@ impl EndpointService for Endpoints {
         }
         for drain in &mut drains {
             check_others_remain(&fleet, drain, &in_force)?;
-            drain.expire_time = Some(timestamp(plane.clock.now() + lasting));
+            drain.expire_time = Some(timestamp(plane.clock().now() + lasting));
         }
         let mut response = v1::DrainEndpointResponse::default();
         response.warnings = self.put("DrainEndpoint", &mut drains, &caller).await;
@@ -94,7 +94,7 @@ impl EndpointService for Endpoints {
         _: Request<v1::ListEndpointDrainsRequest>,
     ) -> Result<Response<v1::ListEndpointDrainsResponse>, Status> {
         let mut response = v1::ListEndpointDrainsResponse::default();
-        response.drains = endpoint_drains::in_force(&self.0);
+        response.drains = endpoint_drains::in_force(self.0.as_ref());
         Ok(Response::new(response))
     }
 }
@@ -102,9 +102,9 @@ impl EndpointService for Endpoints {
 impl Endpoints {
     /// Syncs with the store, and returns the active endpoint drains from all replicas.
     async fn in_force(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
-        let exchanged = journal::exchange(&self.0).await;
+        let exchanged = journal::exchange(self.0.as_ref()).await;
         exchanged.map_err(|error| grpc_errors::of_store(&error))?;
-        Ok(endpoint_drains::in_force(&self.0))
+        Ok(endpoint_drains::in_force(self.0.as_ref()))
     }
 
     /// Stores new or cleared endpoint drains, and returns any warnings for the client. Waits until
@@ -120,23 +120,23 @@ impl Endpoints {
         for drain in &mut *drains {
             drain.actor.clone_from(&caller.actor);
             drain.reason.clone_from(&caller.reason);
-            endpoint_drains::put(plane, drain);
+            endpoint_drains::put(plane.as_ref(), drain);
             fields::audit(
                 call,
                 &format!("{} of {}", drain.endpoint, drain.backend),
                 caller,
             );
         }
-        if journal::exchange(plane).await.is_err() {
+        if journal::exchange(plane.as_ref()).await.is_err() {
             return vec![
                 "the store is unreachable: agents get this change once it is reachable again"
                     .to_owned(),
             ];
         }
         for drain in &*drains {
-            endpoint_drains::report(plane, drain, Some(caller)).await;
+            endpoint_drains::report(plane.as_ref(), drain, Some(caller)).await;
         }
-        if plane.peers.has_others(&plane.name) {
+        if plane.peers().has_others(plane.name()) {
             tokio::time::sleep(journal::EVERY.mul_f64(1.5)).await;
         }
         Vec::new()
@@ -155,7 +155,11 @@ fn is_meant(endpoint: &str, asked: &str) -> bool {
 
 /// Builds the drains that take `endpoint` out of traffic: one for each backend that uses the
 /// endpoint. If `backend` is not empty, only that backend is considered.
-fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::EndpointDrain>, Status> {
+fn targets(
+    fleet: &ActiveConfig,
+    endpoint: &str,
+    backend: &str,
+) -> Result<Vec<v1::EndpointDrain>, Status> {
     if endpoint.trim().is_empty() {
         let message = "must be set, for example \"10.0.0.10:8080\"";
         return Err(grpc_errors::invalid("endpoint", message));
@@ -165,7 +169,7 @@ fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::Endpo
     }
     let mut drains = Vec::new();
     let mut known = BTreeSet::new();
-    let backends = fleet.config.backends();
+    let backends = fleet.backends();
     for (name, _, of) in
         backends.filter(|(name, ..)| backend.is_empty() || name.as_str() == backend)
     {
@@ -191,7 +195,7 @@ fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::Endpo
 }
 
 fn check_others_remain(
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     drain: &v1::EndpointDrain,
     in_force: &[v1::EndpointDrain],
 ) -> Result<(), Status> {
@@ -205,7 +209,7 @@ fn check_others_remain(
             .chain([drain])
             .any(|d| d.endpoint == endpoint)
     };
-    let configured = fleet.config.backend(&name).into_iter();
+    let configured = fleet.backend(&name).into_iter();
     let endpoints = configured.flat_map(|(_, backend)| &backend.endpoints);
     if !endpoints.map(ToString::to_string).all(is_drained) {
         return Ok(());
@@ -224,12 +228,12 @@ fn check_others_remain(
 /// replicas do not support endpoint drains.
 fn unable(plane: &Plane) -> Option<String> {
     let lacks = |version: &str| features::lacks(features::level_of(version), ENDPOINT_DRAIN);
-    let replicas = plane.peers.replicas().into_iter();
+    let replicas = plane.peers().replicas().into_iter();
     let old: BTreeSet<_> = replicas
         .filter(|(_, r)| lacks(&r.version))
         .map(|(name, _)| name)
         .collect();
-    let agents = plane.peers.agents().into_iter();
+    let agents = plane.peers().agents().into_iter();
     let agents = agents.filter(|(replica, agent)| old.contains(replica) || lacks(&agent.version));
     let (ours, proxies): (Vec<_>, Vec<_>) =
         agents.partition(|(_, agent)| Kind::of(&agent.version).can().reads_fleet_file);

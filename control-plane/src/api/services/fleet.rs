@@ -24,11 +24,12 @@ use tonic::{Request, Response, Status};
 
 use super::paging;
 use crate::{
+    aggregation::AggregationContext,
     api::lookup,
     decisions::drills,
     grpc_errors,
     plane::Plane,
-    state::config::Fleet,
+    state::{StateContext, config::ActiveConfig, events},
     store::{EventCursor, EventQuery},
 };
 
@@ -52,25 +53,25 @@ impl Reader {
         }
     }
 
-    fn fleet(&self) -> Result<Arc<Fleet>, Status> {
-        self.plane.fleet().ok_or_else(grpc_errors::no_config)
+    fn fleet(&self) -> Result<Arc<ActiveConfig>, Status> {
+        self.plane.config().ok_or_else(grpc_errors::no_config)
     }
 
     /// Returns one drill (a failure injection exercise) for each service that has had any: the
     /// running drill, or else the most recent one.
-    fn drills(&self, fleet: &Fleet) -> Vec<Drill> {
-        let services = self.plane.board.services.all().into_iter();
+    fn drills(&self, fleet: &ActiveConfig) -> Vec<Drill> {
+        let services = self.plane.snapshots().services.all().into_iter();
         services
-            .filter_map(|(_, seen)| drills::shown(&self.plane, fleet, &seen))
+            .filter_map(|(_, seen)| drills::shown(self.plane.as_ref(), fleet, &seen))
             .collect()
     }
 
     /// Returns the backends of `service` sorted by name, or all backends if `service` is empty.
-    fn backends(&self, fleet: &Fleet, service: &str) -> Result<Vec<v1::Backend>, Status> {
+    fn backends(&self, fleet: &ActiveConfig, service: &str) -> Result<Vec<v1::Backend>, Status> {
         if !service.is_empty() {
             lookup::known_service(fleet, service)?;
         }
-        let names = fleet.config.backends().map(|(name, ..)| name);
+        let names = fleet.backends().map(|(name, ..)| name);
         let names = names.filter(|n| service.is_empty() || n.service() == service);
         let mut names: Vec<&BackendName> = names.collect();
         names.sort();
@@ -95,10 +96,10 @@ impl FleetService for Reader {
         _: Request<v1::ListServicesRequest>,
     ) -> Result<Response<v1::ListServicesResponse>, Status> {
         let fleet = self.fleet()?;
-        let services = fleet.config.services.iter();
+        let services = fleet.file.services.iter();
         let services = services
             .map(|(name, service)| {
-                let seen = self.plane.board.services.get(name.as_str());
+                let seen = self.plane.snapshots().services.get(name.as_str());
                 render::service(name, service, &seen.unwrap_or_default().figures)
             })
             .collect();
@@ -193,8 +194,8 @@ impl FleetService for Reader {
     ) -> Result<Response<v1::ListAgentsResponse>, Status> {
         let request = request.into_inner();
         if let (false, Ok(fleet)) = (request.pop.is_empty(), self.fleet()) {
-            let known = fleet.config.pops.keys().map(|p| p.as_str());
-            if !fleet.config.pops.contains_key(request.pop.as_str()) {
+            let known = fleet.file.pops.keys().map(|p| p.as_str());
+            if !fleet.file.pops.contains_key(request.pop.as_str()) {
                 return Err(grpc_errors::not_found(
                     "POP",
                     &request.pop,
@@ -257,12 +258,12 @@ impl FleetService for Reader {
             before,
         };
         let is_first = query.before.is_none();
-        let page = self.plane.events(query).await;
+        let page = events::read_page(self.plane.as_ref(), query).await;
         let page = page.map_err(|e| grpc_errors::of_store(&e))?;
         // Check that the backend or service name is configured only if no events were found. This
         // reports an unknown name, but still lets clients list the events of a removed backend or
         // service.
-        if let (true, true, Some(fleet)) = (is_first, page.events.is_empty(), self.plane.fleet()) {
+        if let (true, true, Some(fleet)) = (is_first, page.events.is_empty(), self.plane.config()) {
             if !request.backend.is_empty() {
                 lookup::backend(&fleet, &request.backend)?;
             }
@@ -312,7 +313,7 @@ impl FleetService for Reader {
         request: Request<v1::GetCandidateRequest>,
     ) -> Result<Response<v1::GetCandidateResponse>, Status> {
         let service = request.into_inner().service;
-        let fleet = self.plane.in_force().ok_or_else(grpc_errors::no_config)?;
+        let fleet = self.plane.config().ok_or_else(grpc_errors::no_config)?;
         if !service.is_empty() {
             lookup::known_service(&fleet, &service)?;
         }

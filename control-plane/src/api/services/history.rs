@@ -17,11 +17,15 @@ use crate::{
     grpc_errors,
     plane::Plane,
     reporting::{
-        graphs,
+        ReportingContext, graphs,
         outages::{self, describe, region},
         what_if,
     },
-    state::journal::{Record, time},
+    state::{
+        StateContext, events,
+        journal::{Record, time},
+        store_calls,
+    },
     store::{EVENTS_PAGE, EventQuery},
 };
 
@@ -80,19 +84,19 @@ impl HistoryService for History {
         let plane = &self.0;
         let id = request.into_inner().id;
         let mut response = v1::GetOutageResponse::default();
-        let of_region = plane.journal.lock().region_outages.get(&id).cloned();
-        if let Some(outage) = of_region.or_else(|| region::latest(plane, &id)) {
+        let of_region = plane.journal().lock().region_outages.get(&id).cloned();
+        if let Some(outage) = of_region.or_else(|| region::latest(plane.journal(), &id)) {
             response.markdown = region::markdown(&outage);
             return Ok(Response::new(response));
         }
         let found = {
-            let outages = &plane.journal.lock().outages;
+            let outages = &plane.journal().lock().outages;
             let latest = || outages.of(&id).next_back();
             outages.get(&id).or_else(latest).cloned()
         };
         let Some(record) = found else {
             let name = id.split('@').next().unwrap_or_default();
-            if !plane.fleet().is_some_and(|fleet| {
+            if !plane.config().is_some_and(|fleet| {
                 what_if::regions(&fleet)
                     .iter()
                     .any(|region| region.as_str() == name)
@@ -108,9 +112,10 @@ impl HistoryService for History {
             ));
         };
         let events = self.events(&record).await;
-        let now = plane.clock.now();
+        let now = plane.clock().now();
         response.markdown = describe::markdown(&record, events.as_deref(), now);
-        if let Some(v1::RegionOutage { summary, id, .. }) = region::around(plane, &record) {
+        if let Some(v1::RegionOutage { summary, id, .. }) = region::around(plane.journal(), &record)
+        {
             let lead = format!("\n\n**{summary}** (`rampctl outage {id}`).\n\n");
             response.markdown = response.markdown.replacen("\n\n", &lead, 1);
         }
@@ -125,16 +130,16 @@ impl HistoryService for History {
     ) -> Result<Response<v1::ListGraphsResponse>, Status> {
         let plane = &self.0;
         let request = request.into_inner();
-        let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+        let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
         let span = request.span.map_or(Ok(graphs::KEPT), |span| {
             let span = duration_up_to("span", Some(&span), graphs::KEPT);
             span.map_err(|error| Status::invalid_argument(error.to_string()))
         })?;
         let names = match request.backend.as_str() {
-            "" => plane.graphs.names(),
+            "" => plane.graphs().names(),
             name => vec![lookup::backend(&fleet, name)?],
         };
-        let since = plane.clock.now() - span;
+        let since = plane.clock().now() - span;
         let mut response = v1::ListGraphsResponse::default();
         let mut points = 0;
         for name in names
@@ -144,7 +149,7 @@ impl HistoryService for History {
             let mut graph = v1::Graph::default();
             graph.backend = name.to_string();
             graph.configure_time = Some(timestamp(fleet.since(name)));
-            graph.points = plane.graphs.points(name, since.max(fleet.since(name)));
+            graph.points = plane.graphs().points(name, since.max(fleet.since(name)));
             points += graph.points.len().max(1);
             response.graphs.push(graph);
             if points >= POINTS {
@@ -160,7 +165,7 @@ impl History {
     /// Checks that `name` is a configured backend or service. Call this only if no outages were
     /// found for the name, because a backend that has been removed can still have outage records.
     fn check_name(&self, name: &str) -> Result<(), Status> {
-        match self.0.fleet().filter(|_| !name.is_empty()) {
+        match self.0.config().filter(|_| !name.is_empty()) {
             None => Ok(()),
             Some(fleet) if name.contains('/') => lookup::backend(&fleet, name).map(drop),
             Some(fleet) => lookup::known_service(&fleet, name),
@@ -183,7 +188,7 @@ impl History {
                 before: None,
             };
             events.extend(
-                decode(&self.0.events(query).await.ok()?.events)
+                decode(&events::read_page(self.0.as_ref(), query).await.ok()?.events)
                     .into_iter()
                     .rev(),
             );
@@ -193,7 +198,9 @@ impl History {
         events.retain(|event| {
             time(event.event_time) >= start - AFTER || !event.actor_reason.is_empty()
         });
-        let config = self.0.measure("config", self.0.store.config()).await.ok()?;
+        let config = store_calls::measure(self.0.metrics(), "config", self.0.store.config())
+            .await
+            .ok()?;
         let changes = config.into_iter().flat_map(|config| config.changes);
         events.extend(changes.map(|change| v1::Event {
             kind: v1::EventKind::ConfigApplied.into(),

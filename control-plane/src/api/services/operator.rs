@@ -51,9 +51,11 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::OverrideBackendRequest>,
     ) -> Result<Response<v1::OverrideBackendResponse>, Status> {
-        let set =
-            crate::recovery::overrides::around(&self.plane, overrides::set(&self.plane, request))
-                .await;
+        let set = crate::recovery::overrides::around(
+            self.plane.as_ref(),
+            overrides::set(&self.plane, request),
+        )
+        .await;
         set.map(Response::new)
     }
 
@@ -61,9 +63,11 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::ClearOverrideRequest>,
     ) -> Result<Response<v1::ClearOverrideResponse>, Status> {
-        let cleared =
-            crate::recovery::overrides::around(&self.plane, overrides::clear(&self.plane, request))
-                .await;
+        let cleared = crate::recovery::overrides::around(
+            self.plane.as_ref(),
+            overrides::clear(&self.plane, request),
+        )
+        .await;
         cleared.map(Response::new)
     }
 
@@ -72,7 +76,7 @@ impl OperatorService for Operator {
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
         let drained = crate::recovery::overrides::around(
-            &self.plane,
+            self.plane.as_ref(),
             drains::set(&self.plane, request, false),
         )
         .await;
@@ -83,9 +87,11 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::ClearDrainRequest>,
     ) -> Result<Response<v1::ClearDrainResponse>, Status> {
-        let cleared =
-            crate::recovery::overrides::around(&self.plane, drains::clear(&self.plane, request))
-                .await;
+        let cleared = crate::recovery::overrides::around(
+            self.plane.as_ref(),
+            drains::clear(&self.plane, request),
+        )
+        .await;
         cleared.map(Response::new)
     }
 

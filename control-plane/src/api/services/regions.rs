@@ -18,7 +18,7 @@ use crate::{
         outages::region,
         what_if::{self, shadow},
     },
-    state::journal::records,
+    state::{StateContext, journal::records},
 };
 
 pub(super) struct Regions(pub(super) Arc<Plane>);
@@ -29,13 +29,13 @@ impl RegionService for Regions {
         &self,
         _: Request<v1::ListRegionsRequest>,
     ) -> Result<Response<v1::ListRegionsResponse>, Status> {
-        let fleet = self.0.fleet().ok_or_else(grpc_errors::no_config)?;
+        let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
         let mut losses = self.0.what_if.losses();
         let mut response = v1::ListRegionsResponse::default();
         for name in what_if::regions(&fleet) {
             let mut one = v1::Region::default();
             one.name = name.to_string();
-            one.outage = region::latest(&self.0, name.as_str());
+            one.outage = region::latest(self.0.journal(), name.as_str());
             one.loss = losses.remove(name).and_then(|loss| loss.now);
             response.regions.push(one);
         }
@@ -51,14 +51,13 @@ impl RegionService for Regions {
         &self,
         request: Request<v1::PredictLossRequest>,
     ) -> Result<Response<v1::PredictLossResponse>, Status> {
-        let fleet = self.0.fleet().ok_or_else(grpc_errors::no_config)?;
+        let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
         let request = request.into_inner();
         let (region, mut services) = drains::targets(&fleet, &request.region, &request.service)?;
-        services.retain(|name| {
-            !request.only_movable || fleet.config.services[*name].backends.len() > 1
-        });
+        services
+            .retain(|name| !request.only_movable || fleet.file.services[*name].backends.len() > 1);
         Ok(Response::new(
-            what_if::loss(&self.0, &fleet, &region, services, request.drain).await,
+            what_if::loss(self.0.as_ref(), &fleet, &region, services, request.drain).await,
         ))
     }
 
@@ -66,7 +65,7 @@ impl RegionService for Regions {
         &self,
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
-        overrides::around(&self.0, drains::set(&self.0, request, true))
+        overrides::around(self.0.as_ref(), drains::set(&self.0, request, true))
             .await
             .map(Response::new)
     }
@@ -78,7 +77,7 @@ impl ShadowService for Regions {
         &self,
         request: Request<v1::GetShadowReportRequest>,
     ) -> Result<Response<v1::GetShadowReportResponse>, Status> {
-        let fleet = self.0.fleet().ok_or_else(grpc_errors::no_config)?;
+        let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
         let span = request
             .into_inner()
             .span
@@ -86,6 +85,6 @@ impl ShadowService for Regions {
                 duration_up_to("span", Some(&span), records::SHADOW_HISTORY)
             });
         let span = span.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(Response::new(shadow::report(&self.0, &fleet, span)))
+        Ok(Response::new(shadow::report(self.0.as_ref(), &fleet, span)))
     }
 }

@@ -7,7 +7,12 @@ use rampmeter_api::v1::{self, RolloutState, rollout_service_server::RolloutServi
 use tonic::{Request, Response, Status};
 
 use super::operator::{configs::apply_status, fields};
-use crate::{decisions::rollouts, grpc_errors, plane::Plane, state::journal};
+use crate::{
+    decisions::{DecisionContext, rollouts},
+    grpc_errors,
+    plane::Plane,
+    state::journal,
+};
 
 pub(super) struct Rollouts(pub(super) Arc<Plane>);
 
@@ -21,7 +26,7 @@ impl RolloutService for Rollouts {
         _: Request<v1::ListRolloutsRequest>,
     ) -> Result<Response<v1::ListRolloutsResponse>, Status> {
         let mut response = v1::ListRolloutsResponse::default();
-        response.rollouts = rollouts::shown(&self.0);
+        response.rollouts = rollouts::shown(self.0.as_ref());
         Ok(Response::new(response))
     }
 
@@ -53,11 +58,11 @@ impl Rollouts {
         let asked = request.into_inner();
         let only = from.only.clone();
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
-        let _turn = plane.rollouts.turn.lock().await;
+        let _turn = plane.rollouts().turn.lock().await;
         // Fetch the latest rollout state from the store. Continue even if the store is unreachable,
         // because this replica's own agents can still apply the operator's change.
-        let is_shared = journal::catch_up(plane).await;
-        let rollout = rollouts::open(plane)
+        let is_shared = journal::catch_up(plane.as_ref()).await;
+        let rollout = rollouts::open(plane.as_ref())
             .into_iter()
             .next()
             .filter(|open| asked.id.is_empty() || asked.id == open.id);
@@ -75,12 +80,15 @@ impl Rollouts {
         }
         let why = format!("by {} ({})", caller.actor, caller.reason);
         let mut rollout = match state {
-            RolloutState::Done => {
-                rollouts::finish(plane, rollout, format!("promoted {why}"), Some(&caller))
-                    .await
-                    .map_err(apply_status)?
-            }
-            state => rollouts::set_state(plane, rollout, state, why, Some(&caller)).await,
+            RolloutState::Done => rollouts::finish(
+                plane.as_ref(),
+                rollout,
+                format!("promoted {why}"),
+                Some(&caller),
+            )
+            .await
+            .map_err(apply_status)?,
+            state => rollouts::set_state(plane.as_ref(), rollout, state, why, Some(&caller)).await,
         };
         fields::audit(call, &rollout.id, &caller);
         rollout.notes.extend((!is_shared).then(|| {

@@ -24,7 +24,7 @@ impl SplitService for Splits {
         _: Request<v1::ListSplitsRequest>,
     ) -> Result<Response<v1::ListSplitsResponse>, Status> {
         let mut response = v1::ListSplitsResponse::default();
-        response.splits = splits::with_outcomes(&self.0);
+        response.splits = splits::with_outcomes(self.0.as_ref());
         Ok(Response::new(response))
     }
 
@@ -59,7 +59,7 @@ impl Splits {
     /// Checks that the client may change every traffic split whose service or target is `name`.
     /// Permission depends on the owner of the service whose routes define the split.
     fn check_owns(&self, from: &fields::Origin, name: &str) -> Result<(), Status> {
-        let mut meant = splits::all(&self.0)
+        let mut meant = splits::all(self.0.as_ref())
             .into_iter()
             .filter(|(_, split)| split.service == name || split.target == name);
         meant.try_for_each(|(_, split)| from.check_owns(&self.0, &split.service))
@@ -74,10 +74,10 @@ impl Splits {
         caller: &Caller,
     ) -> Result<Vec<v1::Split>, Status> {
         let plane = &self.0;
-        journal::exchange(plane)
+        journal::exchange(plane.as_ref())
             .await
             .map_err(|error| grpc_errors::of_store(&error))?;
-        let (mut meant, others): (Vec<_>, Vec<_>) = splits::all(plane)
+        let (mut meant, others): (Vec<_>, Vec<_>) = splits::all(plane.as_ref())
             .into_iter()
             .partition(|(_, split)| split.service == name || split.target == name);
         if meant.is_empty() {
@@ -92,7 +92,7 @@ impl Splits {
             .iter()
             .filter(|(_, split)| split.rolled_back && rolled_back)
         {
-            splits::repeat(plane, name);
+            splits::repeat(plane.as_ref(), name);
         }
         for (name, split) in meant
             .iter_mut()
@@ -100,7 +100,7 @@ impl Splits {
         {
             let share = split.share;
             *split = splits::change(
-                plane,
+                plane.as_ref(),
                 name,
                 rolled_back,
                 caller.reason.clone(),
@@ -113,11 +113,11 @@ impl Splits {
                 "ResumeSplit"
             };
             fields::audit(call, &format!("{} to {}", name.0, name.1), caller);
-            splits::report(plane, name, split, Some(caller)).await;
+            splits::report(plane.as_ref(), name, split, Some(caller)).await;
         }
         // Write the changed splits to the store now. A failure is ignored, because the next sync
         // with the store writes them.
-        let _ = journal::exchange(plane).await;
+        let _ = journal::exchange(plane.as_ref()).await;
         Ok(meant.into_iter().map(|(_, split)| split).collect())
     }
 }

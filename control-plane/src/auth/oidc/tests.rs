@@ -12,6 +12,7 @@ use tokio::{
 };
 
 use super::{claims, *};
+use crate::auth::MAX_NAME;
 
 /// An identity provider with one key.
 struct Provider {

@@ -3,22 +3,31 @@
 
 use breaker_core::{BackendName, Timestamp};
 
-use crate::{plane::Plane, state::config::Fleet};
+use crate::{decisions::DecisionContext, state::config::ActiveConfig};
 
 /// Returns how many requests per second the service's other regions could take over from the
 /// backend `name`, on top of their own traffic. The result is infinite if a region's capacity is
 /// unknown.
-pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) -> f64 {
-    let Some(service) = fleet.config.services.get(name.service()) else {
+pub(crate) fn room(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+    now: Timestamp,
+) -> f64 {
+    let Some(service) = fleet.file.services.get(name.service()) else {
         return 0.0;
     };
-    let of_service = plane.board.services.get(name.service()).unwrap_or_default();
+    let of_service = ctx
+        .snapshots()
+        .services
+        .get(name.service())
+        .unwrap_or_default();
     let others = service
         .backends
         .values()
         .filter(|other| other.name != *name);
     let rooms = others.map(|other| {
-        let seen = plane.board.get(&other.name);
+        let seen = ctx.snapshots().get(&other.name);
         let admission = seen.as_ref().map_or(1.0, |seen| {
             seen.breaker.admission(&service.breaker, None, now)
         });
@@ -30,8 +39,8 @@ pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) ->
         });
         let load = own.map(|(_, demand)| demand.total()).sum();
         let utilization = service.failover.unwrap_or_default().target_utilization;
-        let fills = plane
-            .usage
+        let fills = ctx
+            .shared_resources()
             .capacity(other)
             .map(|capacity| capacity * utilization);
         room_in(fills, admission, load)

@@ -16,7 +16,11 @@ use breaker_core::{
 };
 use rampmeter_api::v1;
 
-use crate::{plane::Plane, state::sessions::Session, store::ReplicaId};
+use crate::{
+    aggregation::{AggregationContext, snapshots::Snapshots},
+    state::{config, sessions::Session},
+    store::ReplicaId,
+};
 
 /// The initial period in which a replica takes over a backend's concurrency limit from its agents,
 /// instead of learning the limit again. The period begins when the replica starts tracking the
@@ -172,7 +176,7 @@ impl Pool {
     /// interval.
     pub(super) fn decide(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn AggregationContext,
         name: &BackendName,
         others: &[(&ReplicaId, &v1::LimitRegister)],
         now: Timestamp,
@@ -184,18 +188,17 @@ impl Pool {
             return;
         }
         self.decided = now;
-        let mut terms = self.sum_users(hot_reports(plane.agents.count()), now);
+        let mut terms = self.sum_users(hot_reports(ctx.sessions().count()), now);
         self.demand = terms.own;
         for (_, register) in others {
             terms.others += Demand::from(*register);
         }
-        terms.target = plane
-            .tuning(name)
+        terms.target = config::tuning(ctx, name)
             .latency_target
             .map(|target| target.as_secs_f64());
-        terms.patience = plane.board.queue(name).patience;
+        terms.patience = ctx.snapshots().queue(name).patience;
         terms.unix = seconds(now);
-        terms.leader = self.leader(&plane.name, others).or(self.restored.take());
+        terms.leader = self.leader(ctx.name(), others).or(self.restored.take());
         self.limit = self.law.decide(&terms, seconds(now));
         self.heavy.take_if(|_| self.limit.is_none());
     }
@@ -252,15 +255,14 @@ impl Pool {
     /// the requests.
     pub(super) fn grant(
         &mut self,
-        plane: &Plane,
+        snapshots: &Snapshots,
         name: &BackendName,
         sessions: &[Arc<Session>],
         now: Timestamp,
     ) {
         let live = BTreeSet::from_iter(sessions.iter().map(|session| session.number));
         self.users.retain(|number, _| live.contains(number));
-        let is_metered = plane
-            .board
+        let is_metered = snapshots
             .get(name)
             .is_some_and(|seen| seen.breaker.is_metered_for_slowness());
         let replaces_throttle = is_metered || self.limit.is_some_and(|limit| limit.share < 1.0);

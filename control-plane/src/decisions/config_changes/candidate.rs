@@ -15,10 +15,11 @@ use rampmeter_api::v1;
 
 use super::{Applied, ApplyError, InUse, commit::by};
 use crate::{
-    plane::Plane,
     state::{
-        config::{self, InForce, in_words, off_runtime, refresh, sync},
+        StateContext,
+        config::{self, ActiveConfig, CandidateConfig, in_words, off_runtime, refresh, sync},
         events::{self, Caller},
+        store_calls,
     },
     store::{self, ConfigRecord, PutConfig},
 };
@@ -29,8 +30,8 @@ const NAMED: usize = 5;
 
 /// Sets the candidate configuration, which is evaluated but not enforced, and replaces any previous
 /// candidate. Fails unless revision `expected` is active; pass 0 to skip that check.
-pub async fn set_candidate(
-    plane: &Plane,
+pub(crate) async fn set_candidate(
+    ctx: &dyn StateContext,
     yaml: &str,
     source: &str,
     caller: impl Into<Caller>,
@@ -39,8 +40,8 @@ pub async fn set_candidate(
 ) -> Result<Applied, ApplyError> {
     let caller: Caller = caller.into();
     let files: _ = [File::new("the file", yaml)];
-    refresh(plane).await?;
-    let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
+    refresh(ctx).await?;
+    let live = ctx.config().ok_or(ApplyError::NothingLive)?;
     if expected != 0 && expected != live.revision {
         return Err(ApplyError::Conflict {
             current: live.revision,
@@ -58,19 +59,19 @@ pub async fn set_candidate(
     if !validate_only {
         let record = store::Candidate {
             yaml: text.to_string(),
-            applied: plane.clock.now(),
+            applied: ctx.clock().now(),
             source: source.to_owned(),
         };
         let summary = format!(
             "a candidate configuration was set alongside revision {} {}: {}",
             live.revision,
-            by(plane, source, &caller),
+            by(ctx, source, &caller),
             in_words(&changes)
         );
         let kind = v1::EventKind::CandidateSet;
-        let mut event = events::of_config(plane, kind, summary, source);
+        let mut event = events::of_config(ctx, kind, summary, source);
         caller.sign(&mut event);
-        put(plane, &live, Some((record, file)), event).await?;
+        put(ctx, &live, Some(CandidateConfig::of(record, file)), event).await?;
     }
     Ok(Applied {
         revision: live.revision,
@@ -101,9 +102,12 @@ pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
 }
 
 /// Removes the candidate configuration.
-pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyError> {
-    refresh(plane).await?;
-    let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
+pub(crate) async fn drop_candidate(
+    ctx: &dyn StateContext,
+    caller: &Caller,
+) -> Result<(), ApplyError> {
+    refresh(ctx).await?;
+    let live = ctx.config().ok_or(ApplyError::NothingLive)?;
     let candidate = live.candidate.as_ref().ok_or(ApplyError::NoCandidate)?;
     let Caller { actor, reason, .. } = caller;
     let summary = format!(
@@ -111,27 +115,27 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
         candidate.source
     );
     let kind = v1::EventKind::CandidateDropped;
-    let mut event = events::of_config(plane, kind, summary, actor);
+    let mut event = events::of_config(ctx, kind, summary, actor);
     caller.sign(&mut event);
-    put(plane, &live, None, event).await
+    put(ctx, &live, None, event).await
 }
 
 /// Stores the candidate configuration, or removes it if `candidate` is `None`. The revision does
 /// not change, so nothing is sent to agents. If several calls run concurrently, the last one wins.
 /// If a new fleet file is applied at the same moment, this call fails with a conflict.
 async fn put(
-    plane: &Plane,
-    live: &InForce,
-    candidate: Option<(store::Candidate, Arc<model::Fleet>)>,
+    ctx: &dyn StateContext,
+    live: &Arc<ActiveConfig>,
+    candidate: Option<CandidateConfig>,
     event: v1::Event,
 ) -> Result<(), ApplyError> {
-    let next = live.beside(candidate);
+    let next = Arc::new(live.with_candidate(candidate));
     let record = ConfigRecord::from(&*next);
     let news = vec![Bytes::from(event.encode_to_vec())];
-    let put = plane.store.put_config(live.revision, record, news);
-    match plane.ask("put_config", put).await? {
+    let put = ctx.store().put_config(live.revision, record, news);
+    match store_calls::write(ctx, "put_config", put).await? {
         PutConfig::Done => {
-            sync::stored(plane, Some(live), next).await;
+            sync::stored(ctx, Some(live), next).await;
             Ok(())
         }
         PutConfig::Lost(other) => Err(ApplyError::Conflict {

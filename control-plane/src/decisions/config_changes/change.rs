@@ -12,11 +12,11 @@ use rampmeter_api::v1;
 
 use super::{Applied, ApplyError, InUse, Revision, impact, required_features, warnings};
 use crate::{
-    aggregation::route_usage,
-    decisions::rollouts,
-    plane::Plane,
+    aggregation::{AggregationContext, route_usage},
+    decisions::{DecisionContext, rollouts},
     state::{
-        config::{self, InForce, in_words, merge, off_runtime, refresh},
+        StateContext,
+        config::{self, ActiveConfig, in_words, merge, off_runtime, refresh},
         events::Caller,
     },
     store::StoreError,
@@ -87,10 +87,10 @@ impl Change {
     /// Applies the configuration change. If the change consists of teams' partial files and another
     /// change is committed first, the files are merged with the new configuration and applied
     /// again.
-    pub(crate) async fn make(self, plane: &Plane) -> Result<Changed, ChangeError> {
+    pub(crate) async fn make(self, ctx: &dyn DecisionContext) -> Result<Changed, ChangeError> {
         // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
         // their own lock, so they never delay real changes.
-        let _turn = plane.config_work.changes[usize::from(self.is_dry_run)]
+        let _turn = ctx.config_locks().changes[usize::from(self.is_dry_run)]
             .lock()
             .await;
         let change = Arc::new(self);
@@ -116,7 +116,7 @@ impl Change {
             0
         };
         loop {
-            match change.attempt(plane, &files).await {
+            match change.attempt(ctx, &files).await {
                 Err(ChangeError::Apply(ApplyError::Conflict { .. })) if left > 0 => left -= 1,
                 done => return done,
             }
@@ -129,17 +129,17 @@ impl Change {
 
     async fn attempt(
         self: &Arc<Self>,
-        plane: &Plane,
+        ctx: &dyn DecisionContext,
         files: &Arc<Files>,
     ) -> Result<Changed, ChangeError> {
-        let refreshed = refresh(plane).await;
-        let live = plane.in_force();
+        let refreshed = refresh(ctx).await;
+        let live = ctx.config();
         let revision = live.as_ref().map_or(0, |live| live.revision);
         let size = self.size() + live.as_ref().map_or(0, |live| live.yaml.len());
         let own = self.clone();
         let parts = files.clone();
         let known = live.clone();
-        let has_envoys = self.only.is_some() && has_envoys(plane);
+        let has_envoys = self.only.is_some() && has_envoys(ctx);
         let mut next = off_runtime(size, move || {
             own.assemble(&parts, known.as_ref(), has_envoys)
         })
@@ -148,7 +148,7 @@ impl Change {
         // Check again whether the fleet file that this replica found on disk at start-up is out of
         // date. The store's configuration history may have been restored since the first check, and
         // may now show that a later revision replaced the file.
-        let is_old = |live: &InForce| {
+        let is_old = |live: &Arc<ActiveConfig>| {
             next.is_on_disk()
                 && self.caller.reason == merge::AT_START
                 && live.yaml != next.text
@@ -161,14 +161,14 @@ impl Change {
             }
             .into());
         }
-        required_features::check(plane, live.as_ref(), &next.file)?;
+        required_features::check(ctx, live.as_ref(), &next.file)?;
         let mut changed = Changed {
             applied: Applied {
                 revision,
                 changes: Vec::new(),
                 applied: false,
                 digest: next.input_digest.clone(),
-                warnings: warnings::all(plane, live.as_ref(), &next.file),
+                warnings: warnings::all(ctx, live.as_ref(), &next.file),
                 kept: InUse::default(),
             },
             file_warnings: next.file.warnings.clone(),
@@ -182,8 +182,9 @@ impl Change {
                 .map(|backend| format!("+ {}", backend.name))
                 .collect(),
             Some(live) => {
-                self.guard_services(plane, live, &mut next, applied).await?;
-                let routes = route_usage::by_route(plane, live);
+                self.guard_services(ctx, live, &mut next, applied).await?;
+                let routes =
+                    route_usage::by_route(ctx, live, &ctx.shared_resources().other_replicas());
                 let old = live.file.clone();
                 let new = next.file.clone();
                 let (changes, warnings) = off_runtime(size, move || {
@@ -198,22 +199,21 @@ impl Change {
         if self.is_dry_run || live.as_ref().is_some_and(|live| live.yaml == next.text) {
             return Ok(changed);
         }
-        let is_staged = |live: &&InForce| {
+        let is_staged = |live: &&Arc<ActiveConfig>| {
             self.staged.unwrap_or(next.file.rollout.is_some())
                 && concerns_callers(&live.file, &next.file)
         };
         match live.as_ref().filter(is_staged) {
             Some(live) => {
-                changed.rollout = Some(
-                    rollouts::begin(plane, live, next, files.teams(), &applied.warnings).await?,
-                );
+                changed.rollout =
+                    Some(rollouts::begin(ctx, live, next, files.teams(), &applied.warnings).await?);
             }
             None => {
                 let _turn = match &self.only {
-                    Some(owners) => Some(rollouts::exclude_others(plane, owners).await?),
+                    Some(owners) => Some(rollouts::exclude_others(ctx, owners).await?),
                     None => None,
                 };
-                applied.revision = next.commit(plane, live.as_ref(), &applied.warnings).await?;
+                applied.revision = next.commit(ctx, live.as_ref(), &applied.warnings).await?;
                 applied.applied = true;
             }
         }
@@ -223,7 +223,7 @@ impl Change {
     fn assemble(
         &self,
         files: &Files,
-        live: Option<&InForce>,
+        live: Option<&Arc<ActiveConfig>>,
         has_envoys: bool,
     ) -> Result<Revision, ChangeError> {
         if live.is_none() && files.teams().is_some() {
@@ -262,12 +262,12 @@ impl Change {
     /// being rejected, but the service stays in the configuration.
     async fn guard_services(
         &self,
-        plane: &Plane,
-        live: &InForce,
+        ctx: &dyn AggregationContext,
+        live: &Arc<ActiveConfig>,
         next: &mut Revision,
         applied: &mut Applied,
     ) -> Result<(), ApplyError> {
-        let in_use = InUse::dropped(plane, &live.file, &next.file);
+        let in_use = InUse::dropped(ctx, &live.file, &next.file);
         if in_use.is_empty() || self.caller.broke_glass {
             return Ok(());
         }
@@ -294,15 +294,14 @@ impl Change {
 }
 
 /// Returns whether an Envoy is connected to any replica.
-fn has_envoys(plane: &Plane) -> bool {
+fn has_envoys(ctx: &dyn StateContext) -> bool {
     let is_envoy = |version: &str| Kind::of(version) == Kind::Envoy;
-    plane
-        .agents
+    ctx.sessions()
         .connected()
         .iter()
         .any(|session| is_envoy(&session.who.version))
-        || plane
-            .peers
+        || ctx
+            .peers()
             .agents()
             .iter()
             .any(|(_, agent)| is_envoy(&agent.version))

@@ -9,13 +9,14 @@ use rampmeter_api::v1;
 
 use super::ApplyError;
 use crate::{
-    plane::Plane,
+    decisions::DecisionContext,
     state::{
+        StateContext,
         config::{
-            Fleet, InForce, disk_files::DiskFiles, history, in_words, merge, off_runtime, sync,
+            ActiveConfig, disk_files::DiskFiles, history, in_words, merge, off_runtime, sync,
         },
         events::{self, Caller},
-        lost_decisions,
+        store_calls,
     },
     store::{ConfigRecord, PutConfig},
 };
@@ -37,9 +38,9 @@ pub(crate) struct Revision {
 
 /// Returns the words that follow "was applied" in the event for a configuration change: "by ACTOR"
 /// for an operator's change, or "from SOURCE on REPLICA" for a file on disk.
-pub(super) fn by(plane: &Plane, source: &str, caller: &Caller) -> String {
+pub(super) fn by(ctx: &dyn StateContext, source: &str, caller: &Caller) -> String {
     match (caller.actor.as_str(), caller.reason.as_str()) {
-        ("", _) => format!("from {source} on {}", plane.name),
+        ("", _) => format!("from {source} on {}", *ctx.name()),
         (actor, "") => format!("by {actor}"),
         (actor, reason) => format!("by {actor} ({reason})"),
     }
@@ -54,14 +55,14 @@ impl Revision {
     /// new revision number. Fails if another change was committed first.
     pub(crate) async fn commit(
         self,
-        plane: &Plane,
-        in_force: Option<&InForce>,
+        ctx: &dyn DecisionContext,
+        in_force: Option<&Arc<ActiveConfig>>,
         warnings: &[String],
     ) -> Result<u64, ApplyError> {
         let current = in_force.map(|live| &**live);
-        let record = self.record(plane, current);
+        let record = self.record(ctx, current);
         let expected = current.map_or(0, |live| live.revision);
-        let mut summary = self.summary(plane, current, &record);
+        let mut summary = self.summary(ctx, current, &record);
         // Put the warnings in the log and the event, because someone who edits a file on disk gets
         // no API response that could show them.
         if self.is_on_disk() && !warnings.is_empty() {
@@ -69,34 +70,40 @@ impl Revision {
             tracing::warn!(source = self.source, "{warnings}");
             summary = format!("{summary}. Warning: {warnings}");
         }
-        let mut event =
-            events::of_config(plane, v1::EventKind::ConfigApplied, summary, &self.source);
+        let mut event = events::of_config(ctx, v1::EventKind::ConfigApplied, summary, &self.source);
         if !self.is_on_disk() {
             self.caller.sign(&mut event);
         }
         let copy = record.clone();
-        let next = off_runtime(self.text.len(), move || InForce::of(copy, self.file)).await;
+        let next = off_runtime(self.text.len(), move || {
+            Arc::new(ActiveConfig::of(copy, self.file))
+        })
+        .await;
         let put =
-            plane
-                .store
+            ctx.store()
                 .put_config(expected, record, vec![Bytes::from(event.encode_to_vec())]);
-        if let PutConfig::Lost(other) = plane.ask("put_config", put).await? {
+        if let PutConfig::Lost(other) = store_calls::write(ctx, "put_config", put).await? {
             return Err(ApplyError::Conflict {
                 current: other.map_or(0, |other| other.revision),
                 expected,
             });
         }
         if current.is_none() {
-            *plane.config_work.history_began.lock() = Some(next.applied);
+            *ctx.config_locks().history_began.lock() = Some(next.applied);
         }
-        sync::stored(plane, in_force, next).await;
+        sync::stored(ctx, in_force, next).await;
         Ok(expected + 1)
     }
 
     /// Returns the summary for the event that records this configuration change. It names the new
     /// revision and who applied it. If a file on disk replaces an operator's manual change, the
     /// summary says so.
-    fn summary(&self, plane: &Plane, current: Option<&Fleet>, next: &ConfigRecord) -> String {
+    fn summary(
+        &self,
+        ctx: &dyn StateContext,
+        current: Option<&ActiveConfig>,
+        next: &ConfigRecord,
+    ) -> String {
         let digest = next.digests.first().map(String::as_str);
         let before = current.zip(digest);
         let again = match before.and_then(|(live, digest)| live.had(digest)) {
@@ -115,12 +122,12 @@ impl Revision {
         format!(
             "revision {}{again} was applied {}{undone}: {}",
             next.revision,
-            by(plane, &self.source, &self.caller),
+            by(ctx, &self.source, &self.caller),
             self.changes
         )
     }
 
-    fn record(&self, plane: &Plane, current: Option<&Fleet>) -> ConfigRecord {
+    fn record(&self, ctx: &dyn StateContext, current: Option<&ActiveConfig>) -> ConfigRecord {
         let Self {
             text,
             source,
@@ -129,7 +136,7 @@ impl Revision {
             ..
         } = self;
         let revision = current.map_or(0, |f| f.revision) + 1;
-        let applied = plane.clock.now();
+        let applied = ctx.clock().now();
         let mut change = history::change(
             revision,
             text,
@@ -139,7 +146,7 @@ impl Revision {
             self.changes.clone(),
         );
         if self.is_on_disk() {
-            change.replica = plane.name.to_string();
+            change.replica = ctx.name().to_string();
             if current.is_none() && (file.rollout.is_some() || !file.owners.is_empty()) {
                 merge::PROVISIONAL.clone_into(&mut change.reason);
             }

@@ -11,6 +11,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -28,11 +29,12 @@ use super::{
     change::{Changed, digest_of_parts},
 };
 use crate::{
-    decisions::rollouts,
-    plane::Plane,
+    aggregation::AggregationContext,
+    decisions::{DecisionContext, rollouts},
     state::{
+        StateContext,
         config::{
-            InForce, digest, disk_files,
+            ActiveConfig, digest, disk_files,
             history::input_digest,
             merge::{self, AT_START},
             off_runtime, refresh, sync,
@@ -82,7 +84,11 @@ impl ConfigFile {
         format!("file:{}", self.path.display())
     }
 
-    async fn apply(&self, plane: &Plane, at_start: bool) -> Result<Changed, ChangeError> {
+    async fn apply(
+        &self,
+        ctx: &dyn DecisionContext,
+        at_start: bool,
+    ) -> Result<Changed, ChangeError> {
         let reason = if at_start { AT_START } else { "" }.to_owned();
         let caller = Caller {
             reason,
@@ -94,9 +100,9 @@ impl ConfigFile {
             caller,
             ..Change::default()
         };
-        match change.clone().make(plane).await {
+        match change.clone().make(ctx).await {
             // Another replica committed first, possibly the same file, so try once more.
-            Err(ChangeError::Apply(ApplyError::Conflict { .. })) => change.make(plane).await,
+            Err(ChangeError::Apply(ApplyError::Conflict { .. })) => change.make(ctx).await,
             done => done,
         }
     }
@@ -118,23 +124,23 @@ fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
 
 /// Keeps the active configuration up to date from the store and from `file`, if given, until the
 /// process shuts down.
-pub async fn watch(plane: &Plane, file: Option<ConfigFile>) {
+pub(crate) async fn watch(ctx: &dyn DecisionContext, file: Option<ConfigFile>) {
     let mut file = file.map(WatchedFile::new);
     if let Some(file) = &mut file {
-        file.take(plane).await;
+        file.take(ctx).await;
     }
     let mut looks = 0_u32;
     loop {
         if let Some(file) = &mut file {
-            file.look(plane).await;
+            file.look(ctx).await;
         }
         if looks.is_multiple_of(REFRESH_EVERY) {
             // Ignore a failed refresh, because the store call already logs that the store is
             // unreachable.
-            let _ = refresh(plane).await;
+            let _ = refresh(ctx).await;
         }
         looks = looks.wrapping_add(1);
-        if !pause(plane, LOOK).await {
+        if !pause(ctx, LOOK).await {
             return;
         }
     }
@@ -187,27 +193,27 @@ impl WatchedFile {
         }
     }
 
-    async fn look(&mut self, plane: &Plane) {
+    async fn look(&mut self, ctx: &dyn DecisionContext) {
         let found = read(&self.file.path);
         let whole = self.seen == found;
         self.seen = found;
         if whole {
-            self.take(plane).await;
+            self.take(ctx).await;
         }
-        plane.config_refused.send_replace(!self.refused.is_empty());
+        ctx.config_rejected().send_replace(!self.refused.is_empty());
         let mut problem = None;
-        if let Some(fleet) = plane.in_force() {
-            self.follow_backup(plane, &fleet);
+        if let Some(fleet) = ctx.config() {
+            self.follow_backup(ctx, &fleet);
             // Remember in the store that this file has been applied from disk. A file that changed
             // nothing creates no revision, so it would otherwise be mistaken for a new file after a
             // restart.
             if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
                 // Ignore a failed write, because the next check of the file tries again.
-                let _ = sync::remember_disk_file(plane, &self.file.digest).await;
+                let _ = sync::remember_disk_file(ctx, &self.file.digest).await;
             }
-            problem = self.problem(plane, &fleet).await;
+            problem = self.problem(ctx, &fleet).await;
         }
-        plane.config_file.send_replace(FileStanding {
+        ctx.config_file().send_replace(FileStanding {
             path: self.file.path.display().to_string(),
             problem: problem.unwrap_or_default(),
         });
@@ -216,22 +222,22 @@ impl WatchedFile {
     /// Handles the case where this replica wrote its file to an empty store, and a configuration
     /// restored from a backup then replaced it. The file is applied again as a normal change,
     /// unless it has been active before.
-    fn follow_backup(&mut self, plane: &Plane, fleet: &InForce) {
+    fn follow_backup(&mut self, ctx: &dyn StateContext, fleet: &Arc<ActiveConfig>) {
         if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
             let mut earlier = ConfigRecord::from(&**fleet);
             earlier.digests.retain(|entry| disk_files::is_list(entry));
             earlier
                 .changes
                 .retain(|change| change.applied < own.applied);
-            self.settled = merge::ran_before(&earlier, &own, sync::disks(plane));
+            self.settled = merge::ran_before(&earlier, &own, sync::disks(ctx));
             self.has_run = self.settled;
         }
     }
 
     /// Applies the file that was last read from disk, or reports why it is not applied.
-    async fn take(&mut self, plane: &Plane) {
+    async fn take(&mut self, ctx: &dyn DecisionContext) {
         match &self.seen {
-            Err(error) => return self.refuse(plane, error.clone()).await,
+            Err(error) => return self.refuse(ctx, error.clone()).await,
             Ok(files) if *files != self.file.files => {
                 self.file.files.clone_from(files);
                 let files = files.clone();
@@ -241,7 +247,7 @@ impl WatchedFile {
                 .await;
                 let before = std::mem::replace(&mut self.file.digest, digest);
                 if before != self.file.digest {
-                    rollouts::abort_file(plane, &before).await;
+                    rollouts::abort_file(ctx, &before).await;
                 }
                 self.waits_for = None;
                 self.settled = false;
@@ -250,7 +256,7 @@ impl WatchedFile {
             }
             Ok(_) => {}
         }
-        if self.settled && !self.may_have_all(plane) {
+        if self.settled && !self.may_have_all(ctx) {
             // Clear an earlier error, because the file may only have been temporarily unreadable.
             if !self.file.digest.is_empty() {
                 self.refused.clear();
@@ -258,21 +264,21 @@ impl WatchedFile {
             return;
         }
         self.waits_for
-            .take_if(|id| rollouts::open(plane).iter().all(|open| open.id != *id));
+            .take_if(|id| rollouts::open(ctx).iter().all(|open| open.id != *id));
         if self.waits_for.is_some() {
             return;
         }
-        if !self.settled && self.is_old(plane).await {
+        if !self.settled && self.is_old(ctx).await {
             self.settled = true;
             self.has_run = true;
             return;
         }
-        match self.file.apply(plane, !self.started).await {
+        match self.file.apply(ctx, !self.started).await {
             Ok(Changed {
                 applied, rollout, ..
             }) => {
-                self.provisional = plane
-                    .fleet()
+                self.provisional = ctx
+                    .config()
                     .and_then(|fleet| fleet.changes.first().cloned())
                     .filter(merge::is_provisional);
                 self.settled = true;
@@ -280,7 +286,7 @@ impl WatchedFile {
                 self.has_run = rollout.is_none() && applied.kept.is_empty();
                 self.refused.clear();
                 self.file.digest = applied.digest;
-                self.reached = plane.fleet().map(|fleet| fleet.applied);
+                self.reached = ctx.config().map(|fleet| fleet.applied);
                 let revision = rollout.map_or(applied.revision, |rollout| rollout.revision);
                 let kept = applied.kept;
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
@@ -293,7 +299,7 @@ impl WatchedFile {
                         self.file.source()
                     );
                     tracing::error!(revision, "{text}");
-                    self.report(plane, text).await;
+                    self.report(ctx, text).await;
                 }
                 self.kept = (revision, kept);
             }
@@ -302,7 +308,7 @@ impl WatchedFile {
                 self.settled = matches!(error, ApplyError::Invalid(_));
                 self.file.digest.clear();
                 self.has_run = false;
-                self.refuse(plane, error.to_string()).await;
+                self.refuse(ctx, error.to_string()).await;
             }
             // Any other error is retried at the next check of the file. The store call has already
             // logged it if the store is unreachable.
@@ -313,19 +319,19 @@ impl WatchedFile {
     /// Returns whether to apply the file again to finish removing services. That is the case if a
     /// service that was kept because of its traffic can now be removed, and the configuration has
     /// not changed since the service was kept.
-    fn may_have_all(&self, plane: &Plane) -> bool {
+    fn may_have_all(&self, ctx: &dyn AggregationContext) -> bool {
         let (revision, kept) = &self.kept;
-        let fleet = plane.in_force().filter(|fleet| fleet.revision == *revision);
-        fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.file))
+        let fleet = ctx.config().filter(|fleet| fleet.revision == *revision);
+        fleet.is_some_and(|fleet| kept.may_one_go(ctx, &fleet.file))
     }
 
     /// Returns whether the file must be skipped because the fleet had already applied it before
     /// this replica started, or before the file reached this disk. If another configuration has
     /// replaced the file since, this also logs a warning and records an event.
-    async fn is_old(&mut self, plane: &Plane) -> bool {
+    async fn is_old(&mut self, ctx: &dyn DecisionContext) -> bool {
         // If the store is unreachable, use the configuration that this replica already has.
-        let _ = refresh(plane).await;
-        let Some(fleet) = plane.in_force() else {
+        let _ = refresh(ctx).await;
+        let Some(fleet) = ctx.config() else {
             return false;
         };
         let is_old = if self.started {
@@ -338,14 +344,14 @@ impl WatchedFile {
             self.reached = run.map(|change| change.applied);
             fleet.has_run(&self.file.digest)
         };
-        if is_old && let Some(problem) = self.problem(plane, &fleet).await {
+        if is_old && let Some(problem) = self.problem(ctx, &fleet).await {
             let text = format!(
                 "{} {problem}; revision {} stays active",
                 self.file.source(),
                 fleet.revision
             );
             tracing::warn!("{text}");
-            self.report(plane, text).await;
+            self.report(ctx, text).await;
         }
         is_old
     }
@@ -353,7 +359,7 @@ impl WatchedFile {
     /// Returns whether the file has merely reached this disk late, and so must not be applied. For
     /// example, the other replicas have gone from file A to B to C, and this disk has only now
     /// changed from A to B.
-    fn catches_up(&mut self, fleet: &InForce) -> bool {
+    fn catches_up(&mut self, fleet: &Arc<ActiveConfig>) -> bool {
         let replaced = fleet.changes.iter().skip(1).rev();
         let mut missed = replaced
             .filter(|change| change.actor.is_empty() && Some(change.applied) > self.reached);
@@ -374,7 +380,11 @@ impl WatchedFile {
 
     /// Explains why the file on disk is not the active configuration, in a phrase that follows the
     /// file's name. Returns `None` if there is no problem to report.
-    async fn problem(&mut self, plane: &Plane, fleet: &InForce) -> Option<String> {
+    async fn problem(
+        &mut self,
+        ctx: &dyn StateContext,
+        fleet: &Arc<ActiveConfig>,
+    ) -> Option<String> {
         let (revision, kept) = &self.kept;
         if !self.refused.is_empty() {
             return Some("was rejected: `rampctl events` shows why".to_owned());
@@ -391,7 +401,7 @@ impl WatchedFile {
         if let Some(other) = &self.waits_for {
             return Some(format!("is waiting for rollout {other} to finish"));
         }
-        if let Some(rollout) = rollouts::of_input(plane, &self.file.digest)
+        if let Some(rollout) = rollouts::of_input(ctx, &self.file.digest)
             .filter(|last| last.state() != v1::RolloutState::Done)
         {
             return (!rollout.is_open()).then(|| {
@@ -416,7 +426,7 @@ impl WatchedFile {
 
     /// Returns whether the file is equivalent to the active configuration. The result is cached,
     /// because parsing is slow.
-    async fn means(&mut self, fleet: &InForce) -> bool {
+    async fn means(&mut self, fleet: &Arc<ActiveConfig>) -> bool {
         let known = self.means_the_same.as_ref();
         let known = known.filter(|(digest, revision, _)| {
             (digest, *revision) == (&self.file.digest, fleet.revision)
@@ -436,24 +446,24 @@ impl WatchedFile {
         same
     }
 
-    async fn refuse(&mut self, plane: &Plane, errors: String) {
+    async fn refuse(&mut self, ctx: &dyn DecisionContext, errors: String) {
         if errors == self.refused {
             return;
         }
-        let stays = plane.fleet().map_or(0, |f| f.revision);
+        let stays = ctx.config().map_or(0, |f| f.revision);
         tracing::error!(file = %self.file.path.display(), stays, "the configuration was rejected:\n{errors}");
         let source = self.file.source();
         let summary = format!("{source} was rejected, and revision {stays} stays active: {errors}");
-        self.report(plane, summary).await;
+        self.report(ctx, summary).await;
         self.refused = errors;
     }
 
     /// Records an event about a file that was rejected or only partly applied.
-    async fn report(&self, plane: &Plane, summary: String) {
+    async fn report(&self, ctx: &dyn StateContext, summary: String) {
         let source = self.file.source();
-        let event = events::of_config(plane, v1::EventKind::ConfigRefused, summary, &source);
+        let event = events::of_config(ctx, v1::EventKind::ConfigRefused, summary, &source);
         let news = vec![Bytes::from(event.encode_to_vec())];
-        plane.append(About::Fleet, news).await;
+        events::append(ctx, About::Fleet, news).await;
     }
 }
 

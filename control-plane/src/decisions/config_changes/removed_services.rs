@@ -10,7 +10,10 @@ use fleet_config::{
 };
 
 use super::Revision;
-use crate::{plane::Plane, state::config::Fleet};
+use crate::{
+    aggregation::{AggregationContext, snapshots::Snapshots},
+    state::config::ActiveConfig,
+};
 
 /// Services that still have traffic, each with its demand in requests per second.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -20,14 +23,18 @@ impl InUse {
     /// Returns the services that still have traffic in `live` but are missing from the new
     /// configuration, `next`. A service that is only renamed and keeps all its routes is not
     /// included.
-    pub(super) fn dropped(plane: &Plane, live: &model::Fleet, next: &model::Fleet) -> Self {
+    pub(super) fn dropped(
+        ctx: &dyn AggregationContext,
+        live: &model::Fleet,
+        next: &model::Fleet,
+    ) -> Self {
         let keys: HashSet<_> = next.routes().map(|entry| entry.route.key()).collect();
         let dropped = live.services.iter().filter(|(name, service)| {
             let gone = |route: &Route| !keys.contains(&route.key());
             !next.services.contains_key(*name) && service.routes.iter().any(gone)
         });
         let used = dropped.filter_map(|(name, service)| {
-            let wanted = wanted(plane, name, service)?;
+            let wanted = wanted(ctx.snapshots(), name, service)?;
             Some((name.clone(), wanted))
         });
         Self(used.collect())
@@ -43,10 +50,10 @@ impl InUse {
 
     /// Returns whether any of these services can now be removed, because it has no traffic or is
     /// fully drained.
-    pub(super) fn may_one_go(&self, plane: &Plane, live: &model::Fleet) -> bool {
+    pub(super) fn may_one_go(&self, ctx: &dyn AggregationContext, live: &model::Fleet) -> bool {
         let is_used = |name: &ServiceName| {
             let service = live.services.get(name);
-            service.is_some_and(|service| wanted(plane, name, service).is_some())
+            service.is_some_and(|service| wanted(ctx.snapshots(), name, service).is_some())
         };
         self.0.iter().any(|(name, _)| !is_used(name))
     }
@@ -54,7 +61,7 @@ impl InUse {
     /// Copies these still-used services from the active configuration into the new revision,
     /// `next`, so that they are not removed. Returns `None` if they conflict with the rest of
     /// `next`.
-    pub(super) fn kept_in(&self, next: Revision, live: &Fleet) -> Option<Revision> {
+    pub(super) fn kept_in(&self, next: Revision, live: &ActiveConfig) -> Option<Revision> {
         let names = Vec::from_iter(self.0.iter().map(|(name, _)| name.as_str()));
         let text = fleet_config::with_services_of(&next.text, &live.yaml, &names)?;
         let kept = Files::parse(&[File::new("", &text)])
@@ -85,8 +92,8 @@ impl fmt::Display for InUse {
 
 /// Returns a service's demand in requests per second over the last ten seconds. Returns `None` if
 /// the service can be removed safely, because it has no traffic or all its regions are drained.
-fn wanted(plane: &Plane, name: &ServiceName, service: &Service) -> Option<f64> {
-    let seen = plane.board.services.get(name.as_str())?;
+fn wanted(snapshots: &Snapshots, name: &ServiceName, service: &Service) -> Option<f64> {
+    let seen = snapshots.services.get(name.as_str())?;
     let drains = &seen.steering.drains;
     let drained = service.backends.keys().all(|r| drains.contains_key(r));
     let wanted = seen.figures.demand().total() + seen.figures.rates.over_quota;

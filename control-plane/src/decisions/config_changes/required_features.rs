@@ -1,10 +1,13 @@
 //! Detects agents and control planes that are too old for the features that services require.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use fleet_config::{ConfigErrors, Kind, features, model::Fleet};
 
-use crate::{plane::Plane, state::config::InForce};
+use crate::state::{StateContext, config::ActiveConfig, peers::Peers};
 
 /// The maximum number of agents or services that one message names.
 const NAMED: usize = 20;
@@ -12,15 +15,15 @@ const NAMED: usize = 20;
 /// Rejects the new configuration, `next`, if it starts to require a feature that a running control
 /// plane is too old to enforce.
 pub(super) fn check(
-    plane: &Plane,
-    live: Option<&InForce>,
+    ctx: &dyn StateContext,
+    live: Option<&Arc<ActiveConfig>>,
     next: &Fleet,
 ) -> Result<(), ConfigErrors> {
     let before = live.map(|live| needs(&live.file)).unwrap_or_default();
     let needs = needs(next);
     match needs
         .difference(&before)
-        .find_map(|(feature, _)| old_replicas(plane, feature))
+        .find_map(|(feature, _)| old_replicas(ctx.peers(), feature))
     {
         Some(why) => Err(features::refusal(format!(
             "{why}, then apply the file again"
@@ -31,19 +34,19 @@ pub(super) fn check(
 
 /// Returns warnings about processes that are too old for the features that `fleet` requires: one
 /// warning per feature that some agents lack, and one more if any control plane is too old.
-pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
+pub(crate) fn unmet(ctx: &dyn StateContext, fleet: &Fleet) -> Vec<String> {
     let users = users(fleet);
     let needed = BTreeSet::from_iter(needs(fleet).into_iter().map(|(feature, _)| feature));
     let old = needed
         .iter()
-        .find_map(|feature| old_replicas(plane, feature));
+        .find_map(|feature| old_replicas(ctx.peers(), feature));
     if users.is_empty() {
         return Vec::from_iter(old);
     }
     // Add the agents that are connected to this replica now, because the agent lists that replicas
     // share may be out of date.
-    let own = plane.agents.connected();
-    let all = plane.peers.agents();
+    let own = ctx.sessions().connected();
+    let all = ctx.peers().agents();
     let own = own
         .iter()
         .map(|session| (&session.who.agent, &session.who.version));
@@ -102,8 +105,8 @@ fn users(fleet: &Fleet) -> BTreeMap<String, BTreeSet<&str>> {
     users
 }
 
-fn old_replicas(plane: &Plane, feature: &str) -> Option<String> {
-    let replicas = plane.peers.replicas();
+fn old_replicas(peers: &Peers, feature: &str) -> Option<String> {
+    let replicas = peers.replicas();
     let old = replicas
         .iter()
         .filter(|(_, replica)| features::lacks(features::level_of(&replica.version), feature));
@@ -138,6 +141,7 @@ mod tests {
     use crate::{
         decisions::config_changes::apply,
         housekeeping,
+        plane::Plane,
         store::{Presence, ReplicaId, Store, memory::MemoryStore},
     };
 
@@ -160,7 +164,7 @@ mod tests {
         split("v2", 1).await.unwrap();
         let why = "`split`, so their agents may ignore it: upgrade old";
         assert!(split("v3", 5).await.unwrap_err().to_string().contains(why));
-        let live = plane.in_force().unwrap();
+        let live = plane.config().unwrap();
         assert!(unmet(&plane, &live.file)[0].contains(why));
     }
 }

@@ -1,27 +1,32 @@
 //! Warns about effects on the running fleet that the author of a valid fleet file may not intend.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{PopId, ids::ServiceName};
 use fleet_config::model::Fleet;
 
 use super::required_features;
 use crate::{
-    plane::Plane,
-    state::config::InForce,
+    aggregation::snapshots::Snapshots,
+    decisions::DecisionContext,
+    state::config::ActiveConfig,
     store::{AgentPresence, ReplicaId},
 };
 
 /// Returns all warnings about replacing the active configuration, `live`, with the new one, `next`.
 /// Each warning is one sentence.
-pub(super) fn all(plane: &Plane, live: Option<&InForce>, next: &Fleet) -> Vec<String> {
-    let agents = plane.peers.agents();
+pub(super) fn all(
+    ctx: &dyn DecisionContext,
+    live: Option<&Arc<ActiveConfig>>,
+    next: &Fleet,
+) -> Vec<String> {
+    let agents = ctx.peers().agents();
     let mut warnings = stranded(&agents, next);
-    warnings.extend(required_features::unmet(plane, next));
+    warnings.extend(required_features::unmet(ctx, next));
     if let Some(live) = live.map(|live| &*live.file) {
-        warnings.extend(over_quota(plane, live, next));
-        warnings.extend(undrained(plane, live, next));
-        warnings.extend(too_small(plane, live, next));
+        warnings.extend(over_quota(ctx, live, next));
+        warnings.extend(undrained(ctx.snapshots(), live, next));
+        warnings.extend(too_small(ctx.snapshots(), live, next));
     }
     warnings
 }
@@ -48,8 +53,8 @@ fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &Fleet) -> Vec<String> 
 /// Warns about new backends in a region that an operator has drained, because they would get
 /// requests. A drain covers only the services that it was set for, not services that are added or
 /// renamed later.
-fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
-    let services = plane.board.services.all();
+fn undrained(snapshots: &Snapshots, live: &Fleet, next: &Fleet) -> Vec<String> {
+    let services = snapshots.services.all();
     let drains: BTreeMap<_, _> = services
         .iter()
         .flat_map(|(_, seen)| &seen.steering.drains)
@@ -71,7 +76,7 @@ fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
 }
 
 /// Warns about services whose new capacity is below their current demand.
-fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
+fn too_small(snapshots: &Snapshots, live: &Fleet, next: &Fleet) -> Vec<String> {
     let capacity = |config: &Fleet, name: &ServiceName| {
         let regions = config.services.get(name)?.backends.values();
         regions
@@ -85,7 +90,7 @@ fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     };
     let shrunk = next.services.keys().filter_map(|name| {
         let takes = capacity(next, name)?;
-        let seen = plane.board.services.get(name.as_str())?;
+        let seen = snapshots.services.get(name.as_str())?;
         let wanted = seen.figures.demand().total();
         let is_new = capacity(live, name) != Some(takes);
         (is_new && takes < wanted).then(|| {
@@ -101,13 +106,13 @@ fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
 /// Warns about services whose new quota is below their current demand. A per-client quota is
 /// checked only if the key that identifies clients stays the same, because per-client rates are
 /// measured only for the key in use.
-fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
+fn over_quota(ctx: &dyn DecisionContext, live: &Fleet, next: &Fleet) -> Vec<String> {
     let lowered = next.services.iter().filter_map(|(name, service)| {
         let before = live.service(name.as_str()).quota.as_ref();
         let quota = service.quota.as_ref()?;
         let before = before.filter(|before| before.key == quota.key);
-        let seen = plane
-            .board
+        let seen = ctx
+            .snapshots()
             .services
             .get(name.as_str())
             .filter(|_| before.is_none_or(|before| quota.rate < before.rate))?;
@@ -116,7 +121,7 @@ fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
                 "clients send",
                 seen.figures.demand().total() + seen.figures.rates.over_quota,
             ),
-            Some(_) => ("one client sends", before.and(plane.quotas.busiest(name))?),
+            Some(_) => ("one client sends", before.and(ctx.quotas().busiest(name))?),
         };
         (quota.rate < wanted).then(|| {
             format!(

@@ -17,8 +17,13 @@ use super::{Coordinator, HOT, memory::RecentEvents, policy};
 use crate::{
     aggregation::{report_requests, snapshots::BackendSnapshot},
     decisions::commit::{Attempt, BackendRecord},
-    plane::Plane,
-    state::{clock::jitter, config::Fleet, events, sessions::TrialGrant},
+    state::{
+        StateContext,
+        clock::jitter,
+        config::{self, ActiveConfig},
+        events,
+        sessions::TrialGrant,
+    },
     store::{BackendState, ReplicaView, StoreError},
 };
 
@@ -27,44 +32,43 @@ impl Coordinator {
     pub(super) async fn decide(
         &mut self,
         state: BackendState,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
     ) -> Result<Duration, StoreError> {
         let name = &state.name.clone();
         let figures = self.figures(&state);
         let meters = self.meters(&state);
         self.judge_endpoints(&state, fleet, &figures).await;
-        let plane = &self.plane;
+        let ctx = &self.ctx;
         let mut record = BackendRecord::of(state);
         let others = self.others(fleet, name, &record.breaker);
         let memory = self.memory.entry(name.clone()).or_default();
-        let tuning = plane.tuning(name);
-        let mut now = plane.clock.now();
+        let tuning = config::tuning(ctx.as_ref(), name);
+        let mut now = ctx.clock().now();
         let configured = (policy(fleet, name), tuning);
         let policy = memory
             .controller
             .policy(configured, others.is_alone, &record.breaker, now);
         let policy = &*policy;
-        record.publish(plane, policy);
+        record.announce(ctx.as_ref(), policy);
 
         let has_new_endpoints = memory.follow_endpoints(fleet, name);
         let around = BackendSurroundings {
-            plane,
+            ctx: ctx.as_ref(),
             fleet,
             name,
             health: memory.health.as_ref(),
             meters,
             has_new_endpoints,
         };
-        let waits = plane.figures.take_waits(name);
+        let waits = ctx.statistics().take_waits(name);
         let mut observed = figures.observations(jitter());
         observed.waits = Some(&waits);
         observed.latency_target = tuning.latency_target;
-        observed.served_share = plane
-            .usage
-            .limits
+        observed.served_share = ctx
+            .concurrency_limits()
             .get(name)
             .map_or(1.0, |limit| limit.share);
-        observed.needs_share = plane.usage.limits.needs_share(name, now);
+        observed.needs_share = ctx.concurrency_limits().needs_share(name, now);
         observed.elsewhere = others.elsewhere;
         observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
         observed.check_interval = around.check_interval();
@@ -74,22 +78,25 @@ impl Coordinator {
         let mut look = memory.controller.look(&observed, policy);
         while let Some(decision) = look.next(&record.breaker, &around, now) {
             if decision.wants_reports {
-                report_requests::for_verdict(plane, name);
+                report_requests::for_verdict(ctx.clone(), name);
             }
-            match record.attempt(plane, policy, decision.input, now).await? {
+            match record
+                .try_commit(ctx.as_ref(), policy, decision.input, now)
+                .await?
+            {
                 Attempt::Done(step) => {
                     look.applied(&step);
-                    send_leases(plane, name, &step.happenings);
+                    send_leases(ctx.as_ref(), name, &step.happenings);
                 }
                 Attempt::Unchanged(step) => {
                     look.applied(&step);
-                    report_suppressed(plane, &record, recent, &step.happenings, now).await;
+                    report_suppressed(ctx.as_ref(), &record, recent, &step.happenings, now).await;
                 }
                 // Another replica committed first. `record` now holds that replica's breaker state,
                 // and the next iteration decides again on that basis.
                 Attempt::Lost => {}
             }
-            now = plane.clock.now();
+            now = ctx.clock().now();
         }
         let conclusion = look.finish(&record.breaker, now);
 
@@ -98,12 +105,11 @@ impl Coordinator {
         let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
-        plane.board.show_queue(name, memory.queue);
+        ctx.snapshots().show_queue(name, memory.queue);
         let evidence = conclusion.verdict.evidence;
-        report_suspects(plane, &record, recent, &evidence, now).await;
-        plane
-            .candidates
-            .look(plane, &record.breaker, name, &figures);
+        report_suspects(ctx.as_ref(), &record, recent, &evidence, now).await;
+        ctx.candidates()
+            .evaluate(ctx.as_ref(), &record.breaker, name, &figures);
         if conclusion.is_about_to_open {
             self.due.hurry(name, Instant::now());
         }
@@ -114,7 +120,7 @@ impl Coordinator {
             figures,
             wake_at: conclusion.wake_at,
         };
-        plane.board.show(name, seen);
+        ctx.snapshots().show(name, seen);
         // Evaluate more often while traffic fails over to this region, because it may become
         // overloaded at any moment.
         Ok(if others.elsewhere.sends_callers {
@@ -130,7 +136,7 @@ impl Coordinator {
     /// is chosen.
     fn meters(&self, state: &BackendState) -> bool {
         let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
-        let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));
+        let own = (self.ctx.name(), own.map_or(0, |view| view.demand_milli));
         let others = state
             .others
             .iter()
@@ -151,7 +157,7 @@ impl Coordinator {
         let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
         let others = state.others.iter().map(|(_, view)| view.clone());
         let mut figures: ReplicaView = own.into_iter().chain(others).sum();
-        let (known, reporting) = self.plane.peers.coverage(self.plane.clock.now());
+        let (known, reporting) = self.ctx.peers().coverage(self.ctx.clock().now());
         figures.fleet.agents_known = known;
         figures.fleet.agents_reporting = reporting;
         self.count_agents(&mut figures);
@@ -161,22 +167,22 @@ impl Coordinator {
 
 /// Sends agents the trial leases (permissions to send a trial request) that a committed breaker
 /// change has just granted them.
-fn send_leases(plane: &Plane, name: &BackendName, happenings: &[Happening]) {
+fn send_leases(ctx: &dyn StateContext, name: &BackendName, happenings: &[Happening]) {
     for happening in happenings {
         if let Happening::TrialGranted(lease) = happening {
-            send_lease(plane, name, lease);
+            send_lease(ctx, name, lease);
         }
     }
 }
 
-fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
-    plane.metrics.trials.add(1);
+fn send_lease(ctx: &dyn StateContext, name: &BackendName, lease: &TrialLease) {
+    ctx.metrics().trials.add(1);
     let grant = TrialGrant {
         backend: name.clone(),
         lease: lease.id.clone(),
         expires: lease.expires,
     };
-    let session = plane.agents.get(&lease.agent);
+    let session = ctx.sessions().get(&lease.agent);
     let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
     if !sent {
         // No retry is needed, because the undelivered trial lease (permission to send a trial
@@ -189,7 +195,7 @@ fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
 /// is written separately, because the breaker's state did not change and so there is no commit to
 /// carry it.
 async fn report_suppressed(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     record: &BackendRecord,
     recent: &mut RecentEvents,
     happenings: &[Happening],
@@ -197,18 +203,18 @@ async fn report_suppressed(
 ) {
     // Every replica sees that the breaker was kept from opening, but only the replica whose name
     // sorts first records the event.
-    if happenings.is_empty() || !plane.peers.is_first(&plane.name) || !recent.shadowed(now) {
+    if happenings.is_empty() || !ctx.peers().is_first(ctx.name()) || !recent.shadowed(now) {
         return;
     }
-    let (news, _) = events::of_step(plane, &record.name, &record.breaker, happenings, None);
-    events::tell(plane, &record.name, record.breaker.version, happenings);
-    plane.append(record.name.clone(), news).await;
+    let (news, _) = events::of_step(ctx, &record.name, &record.breaker, happenings, None);
+    events::tell(ctx, &record.name, record.breaker.version, happenings);
+    events::append(ctx, record.name.clone(), news).await;
 }
 
 /// Records an event for each agent that reports failures of a backend which no other agent
 /// confirms. This is done only while the backend's breaker is closed.
 async fn report_suspects(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     record: &BackendRecord,
     recent: &mut RecentEvents,
     evidence: &Evidence,
@@ -220,7 +226,7 @@ async fn report_suspects(
     let mut new = recent.new_suspects(evidence, now);
     // Keep only the agents that are connected to this replica, because the other replicas record
     // the events about their own agents.
-    new.retain(|suspect| plane.agents.get(&suspect.agent).is_some());
+    new.retain(|suspect| ctx.sessions().get(&suspect.agent).is_some());
     if new.is_empty() {
         return;
     }
@@ -233,7 +239,7 @@ async fn report_suspects(
     }
     let news = new
         .iter()
-        .map(|s| events::of_suspect(plane, &record.name, s))
+        .map(|s| events::of_suspect(ctx, &record.name, s))
         .collect();
-    plane.append(record.name.clone(), news).await;
+    events::append(ctx, record.name.clone(), news).await;
 }

@@ -11,7 +11,7 @@ use rampmeter_api::v1;
 use super::Coordinator;
 use crate::{
     decisions::health_checks,
-    state::{config::Fleet, events},
+    state::{config::ActiveConfig, events},
     store::{BackendState, EndpointView, ReplicaId, ReplicaView},
 };
 
@@ -26,16 +26,16 @@ impl Coordinator {
     pub(super) async fn judge_endpoints(
         &mut self,
         state: &BackendState,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
         figures: &ReplicaView,
     ) {
         let name = &state.name;
-        let mut health = health_checks::unhealthy(&fleet.config, name, figures);
+        let mut health = health_checks::unhealthy(&fleet.file, name, figures);
         for endpoint in health_checks::partly_failing(figures).into_keys() {
             health.insert(partly_unhealthy(endpoint), Unhealthy::Everywhere);
         }
         let memory = self.memory.entry(name.clone()).or_default();
-        let complete = health_checks::is_complete(&fleet.config, name, figures);
+        let complete = health_checks::is_complete(&fleet.file, name, figures);
         if memory.health.is_none() && health.is_empty() && !complete {
             return;
         }
@@ -47,12 +47,12 @@ impl Coordinator {
         }
         // Update the API's cache (the board) before notifying agents, so that the API never shows
         // older endpoint health than the agents have.
-        self.plane.board.show_figures(name, figures);
-        self.plane
-            .table
+        self.ctx.snapshots().show_figures(name, figures);
+        self.ctx
+            .published()
             .publish_health(name, health_checks::wire(name, &health));
         let mut news = Vec::new();
-        for endpoint in health_checks::configured(&fleet.config, name) {
+        for endpoint in health_checks::configured(&fleet.file, name) {
             let now_is = health.get(&endpoint);
             if before.get(&endpoint) == now_is || !self.writes_event(state, &endpoint) {
                 continue;
@@ -60,10 +60,10 @@ impl Coordinator {
             let views = figures.endpoints.iter().filter(|v| v.endpoint == endpoint);
             let (kind, summary) = in_words(name.as_str(), &endpoint, now_is, views);
             tracing::info!(backend = %name, endpoint, kind = kind.as_str_name(), "{summary}");
-            news.push(events::of_backend(&self.plane, name, kind, summary));
+            news.push(events::of_backend(self.ctx.as_ref(), name, kind, summary));
         }
         if !news.is_empty() {
-            self.plane.append(name.clone(), news).await;
+            events::append(self.ctx.as_ref(), name.clone(), news).await;
         }
     }
 
@@ -79,10 +79,10 @@ impl Coordinator {
         let others = state.others.iter().filter(|(_, view)| probes(view));
         let probing = others
             .map(|(name, _)| name)
-            .chain(own.map(|_| &self.plane.name));
+            .chain(own.map(|_| self.ctx.name()));
         let live = || {
-            self.plane
-                .peers
+            self.ctx
+                .peers()
                 .replicas()
                 .into_iter()
                 .map(|(name, _)| name)
@@ -90,19 +90,19 @@ impl Coordinator {
         // If no agent checks the endpoint any more, the event is recorded by the running replica
         // whose name sorts first.
         let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
-        first.is_none_or(|first| first == self.plane.name)
+        first.is_none_or(|first| first == *self.ctx.name())
     }
 }
 
 /// Returns whether every endpoint of a backend fails its health checks from `pop`, or from all POPs
 /// if `pop` is `None`.
 pub(super) fn is_all_unhealthy(
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     name: &BackendName,
     health: Option<&EndpointHealth>,
     pop: Option<&PopId>,
 ) -> bool {
-    health.is_some_and(|health| health_checks::is_hopeless(&fleet.config, name, health, pop))
+    health.is_some_and(|health| health_checks::is_hopeless(&fleet.file, name, health, pop))
 }
 
 fn in_words<'a>(

@@ -12,18 +12,22 @@ use breaker_core::{
     plan::{OriginPlan, RegionOrder},
     steering::{Drill, DrillState, Observed, SteeringInput, SteeringSettings, SteeringStep},
 };
-use fleet_config::Service;
+use fleet_config::model::Service;
 use tokio::time::Instant;
 
 use self::regions::Regions;
 use super::{CALM, Coordinator, HOT, SPACING, breakers::surroundings::Population};
 use crate::{
+    aggregation::AggregationContext,
     decisions::{
+        DecisionContext,
         commit::{ATTEMPTS, Attempt, ServiceRecord},
         drills,
     },
-    plane::Plane,
-    state::config::{self, Fleet},
+    state::{
+        config::{self, ActiveConfig},
+        store_calls,
+    },
     store::{ServiceState, ServiceView, StoreError},
 };
 
@@ -57,9 +61,9 @@ impl Coordinator {
     pub(super) fn request_services(
         &mut self,
         due: &[ServiceName],
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
     ) -> Vec<(ServiceName, Option<ServiceView>)> {
-        let view = |name: &ServiceName| (name.clone(), own_view(&self.plane, name, fleet));
+        let view = |name: &ServiceName| (name.clone(), own_view(self.ctx.as_ref(), name, fleet));
         let views: Vec<_> = due.iter().map(view).collect();
         self.views = views.iter().cloned().collect();
         views
@@ -67,13 +71,13 @@ impl Coordinator {
 
     /// Updates this replica's copy of a service's failover state, its quotas and the other
     /// replicas' statistics for it, from the store's response.
-    pub(super) fn update_service(&mut self, state: ServiceState, fleet: &Fleet) {
-        let Some(service) = fleet.config.services.get(&state.name) else {
+    pub(super) fn update_service(&mut self, state: ServiceState, fleet: &ActiveConfig) {
+        let Some(service) = fleet.file.services.get(&state.name) else {
             return;
         };
-        if service.throttle.is_some() {
+        if service.quota.is_some() {
             let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
-            self.plane.quotas.learn(&state.name, quotas);
+            self.ctx.quotas().learn(&state.name, quotas);
         }
         // Scale down each other replica's statistics by the share of its agents that have since
         // moved to this replica. Otherwise those agents would be counted twice.
@@ -88,7 +92,7 @@ impl Coordinator {
         });
         let others: ServiceView = others.sum();
         let known = ServiceRecord::of(state);
-        known.publish(&self.plane);
+        known.announce(self.ctx.as_ref());
         let name = known.name.clone();
         match self.services.get_mut(&name) {
             Some(held) => {
@@ -106,15 +110,15 @@ impl Coordinator {
     /// breaker has changed since the plan was made.
     pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
         let (name, held) = self.services.get_key_value(backend.service())?;
-        let seen = self.plane.board.get(backend)?;
+        let seen = self.ctx.snapshots().get(backend)?;
         let decided = held.breakers.get(backend.region());
         (decided != Some(&seen.breaker.version)).then(|| name.clone())
     }
 
     /// Returns whether requests are queueing at any region of the service. If so, failed-over
     /// traffic should return to its own region immediately.
-    fn is_any_region_full(&self, name: &ServiceName, fleet: &Fleet) -> bool {
-        let service = fleet.config.services.get(name);
+    fn is_any_region_full(&self, name: &ServiceName, fleet: &ActiveConfig) -> bool {
+        let service = fleet.file.services.get(name);
         let mut backends = service.iter().flat_map(|service| service.backends.values());
         backends.any(|backend| self.queue(&backend.name).is_full)
     }
@@ -124,12 +128,12 @@ impl Coordinator {
     pub(super) async fn steer(
         &mut self,
         name: &ServiceName,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
     ) -> Result<Duration, StoreError> {
         // Compute no failover plan until agents have had time to reconnect at start-up. Agents keep
         // copies of operators' region drains and may restore them if the store has lost its data.
         // The first plan must respect those drains.
-        if !*self.plane.settled.borrow() {
+        if !*self.ctx.settled().borrow() {
             return Ok(HOT);
         }
         // Compute no failover plan while the stored breaker state of any of the service's backends
@@ -141,30 +145,30 @@ impl Coordinator {
         {
             return Ok(CALM);
         }
-        let plane = self.plane.clone();
+        let ctx = self.ctx.clone();
         let is_full = self.is_any_region_full(name, fleet);
         let own = self.views.remove(name);
-        let own = own.unwrap_or_else(|| own_view(&plane, name, fleet));
+        let own = own.unwrap_or_else(|| own_view(ctx.as_ref(), name, fleet));
         let (Some(service), Some(held)) =
-            (fleet.config.services.get(name), self.services.get_mut(name))
+            (fleet.file.services.get(name), self.services.get_mut(name))
         else {
             return Ok(SPACING);
         };
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
-        plane.board.services.show_figures(name, figures.clone());
+        ctx.snapshots().services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
         // Return failed-over traffic to its own region at once, rather than gradually, if any
         // region is overloaded. Do the same just after a store outage, because agents may already
         // have moved the traffic back by themselves.
-        if (is_full || plane.store_has_just_returned())
+        if (is_full || store_calls::has_just_recovered(ctx.as_ref()))
             && settings.failback_per_second == SteeringSettings::default().failback_per_second
         {
             settings.failback_per_second = f64::INFINITY;
         }
-        held.forget_gone_regions(&plane, fleet, service, &figures)
+        held.forget_gone_regions(ctx.as_ref(), fleet, service, &figures)
             .await?;
-        let regions = Regions::read(&plane, service);
-        let cut_off = cut_off(&plane, fleet, name, &self.population);
+        let regions = Regions::read(ctx.as_ref(), service);
+        let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
         held.learn(&regions);
         let observed = Observed {
             regions: regions.inputs(),
@@ -172,7 +176,7 @@ impl Coordinator {
             // Only the replica whose name sorts first commits the region capacities that it has
             // learned from traffic. Each replica has observed a different period, so several
             // replicas would keep overwriting each other's values.
-            learned: if plane.peers.is_first(&plane.name) {
+            learned: if ctx.peers().is_first(ctx.name()) {
                 held.learned()
             } else {
                 BTreeMap::new()
@@ -182,9 +186,9 @@ impl Coordinator {
                 .known
                 .steering
                 .running_drill()
-                .map(|drill| drills::observe(&plane, fleet, drill, &figures)),
+                .map(|drill| drills::observe(ctx.as_ref(), fleet, drill, &figures)),
         };
-        let step = held.decide(&plane, &settings, &observed).await?;
+        let step = held.decide(ctx.as_ref(), &settings, &observed).await?;
         held.breakers = regions.versions();
         let demand = figures.demand().total();
         let before = std::mem::replace(&mut held.demand, demand);
@@ -199,8 +203,8 @@ impl Coordinator {
                 self.due.at(backend.name.clone(), next);
             }
         } else if let Some(drill) = &steering.drill {
-            let seen = plane.board.get(&drill.backend);
-            let now = plane.clock.now();
+            let seen = ctx.snapshots().get(&drill.backend);
+            let now = ctx.clock().now();
             if seen.is_some_and(|seen| drills::left_behind(drill, &seen.breaker, now)) {
                 self.due.urge(drill.backend.clone(), Instant::now());
             }
@@ -234,16 +238,16 @@ impl ServiceSteering {
     /// another replica committed first on every attempt.
     async fn decide(
         &mut self,
-        plane: &Plane,
+        ctx: &dyn DecisionContext,
         settings: &SteeringSettings,
         observed: &Observed,
     ) -> Result<Option<SteeringStep>, StoreError> {
         for _ in 0..ATTEMPTS {
-            let now = plane.clock.now();
+            let now = ctx.clock().now();
             let input = SteeringInput::Tick(observed);
             match self
                 .known
-                .attempt(plane, settings, input, now, None)
+                .try_commit(ctx, settings, input, now, None)
                 .await?
             {
                 Attempt::Unchanged(step) | Attempt::Done(step) => return Ok(Some(step)),
@@ -257,8 +261,8 @@ impl ServiceSteering {
     /// their drains, and stops a failover drill that targets one of them.
     async fn forget_gone_regions(
         &mut self,
-        plane: &Plane,
-        fleet: &Fleet,
+        ctx: &dyn DecisionContext,
+        fleet: &ActiveConfig,
         service: &Service,
         figures: &ServiceView,
     ) -> Result<(), StoreError> {
@@ -269,21 +273,21 @@ impl ServiceSteering {
         let gone = drains.filter(|region| !service.backends.contains_key(*region));
         for region in gone.cloned().collect::<Vec<_>>() {
             let input = SteeringInput::Drain(region, None);
-            let now = plane.clock.now();
+            let now = ctx.clock().now();
             // If another replica commits first, the drain is cleared at the service's next
             // evaluation instead.
             self.known
-                .attempt(plane, settings, input, now, None)
+                .try_commit(ctx, settings, input, now, None)
                 .await?;
         }
         let drill = self.known.steering.running_drill();
         let gone = |drill: &&Drill| !service.backends.contains_key(drill.backend.region());
         if let Some(drill) = drill.filter(gone) {
-            let seen = drills::observe(plane, fleet, drill, figures);
+            let seen = drills::observe(ctx, fleet, drill, figures);
             let input = SteeringInput::EndDrill(DrillState::Stopped, &seen);
-            let now = plane.clock.now();
+            let now = ctx.clock().now();
             self.known
-                .attempt(plane, settings, input, now, None)
+                .try_commit(ctx, settings, input, now, None)
                 .await?;
         }
         Ok(())
@@ -324,18 +328,18 @@ impl ServiceSteering {
 /// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
 /// share from 0 to 1 for each group of POPs with the same region order.
 fn cut_off(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn AggregationContext,
+    fleet: &ActiveConfig,
     name: &ServiceName,
     population: &Population,
 ) -> BTreeMap<RegionOrder, f64> {
     let mut shares = BTreeMap::new();
-    let service = fleet.config.services.get(name);
+    let service = fleet.file.services.get(name);
     for (region, backend) in service.iter().flat_map(|service| &service.backends) {
-        let Some(seen) = plane.board.get(&backend.name) else {
+        let Some(seen) = ctx.snapshots().get(&backend.name) else {
             continue;
         };
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let pops = &seen.breaker.pops;
         let shut = |pop: &PopId| pops.get(pop).is_some_and(|own| own.admission(now) <= 0.0);
         if seen.breaker.fleet.admission(now) <= 0.0 || !pops.keys().any(shut) {
@@ -363,11 +367,15 @@ fn cut_off(
 }
 
 /// Returns this replica's statistics for a service, or `None` if it has had no activity.
-fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceView> {
+fn own_view(
+    ctx: &dyn DecisionContext,
+    name: &ServiceName,
+    fleet: &ActiveConfig,
+) -> Option<ServiceView> {
     let order = |pop: &PopId| fleet.order(pop, name);
-    let figures = &plane.figures;
-    let now = plane.clock.now();
-    let seen = plane.board.services.get(name.as_str());
+    let figures = ctx.statistics();
+    let now = ctx.clock().now();
+    let seen = ctx.snapshots().services.get(name.as_str());
     let drill = seen.as_ref().and_then(|seen| seen.steering.running_drill());
     let id = drill.map(|drill| drill.id.as_str());
     let view = figures.services.view(name, order, id, now);
@@ -378,9 +386,9 @@ fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceV
         },
         ..view
     });
-    let service = fleet.config.services.get(name);
-    let throttle = service.and_then(|service| service.throttle.as_ref());
-    let quotas = throttle.map(|throttle| plane.quotas.register(name, throttle.rate));
+    let service = fleet.file.services.get(name);
+    let throttle = service.and_then(|service| service.quota.as_ref());
+    let quotas = throttle.map(|throttle| ctx.quotas().register(name, throttle.rate));
     match quotas.filter(|quotas| !quotas.is_empty()) {
         None => view,
         Some(quotas) => Some(ServiceView {
@@ -394,7 +402,7 @@ fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceV
 /// Orders that are not in the current configuration are left out, because their regions may no
 /// longer exist.
 fn of_orders(
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     name: &ServiceName,
     figures: &ServiceView,
 ) -> BTreeMap<RegionOrder, ByPriority> {

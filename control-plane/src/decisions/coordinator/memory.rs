@@ -9,7 +9,7 @@ use breaker_core::{
 use fleet_config::Endpoint;
 
 use super::endpoint_health::EndpointHealth;
-use crate::{state::config::Fleet, store::ReplicaView};
+use crate::{state::config::ActiveConfig, store::ReplicaView};
 
 /// The quiet period that prevents repeated events about an agent whose failures no other agent
 /// sees. The agent must go this long without such failures before another event is recorded.
@@ -45,11 +45,8 @@ pub(super) struct BackendMemory {
 
 impl BackendMemory {
     /// Returns whether the fleet file has replaced the backend's endpoints since the last call.
-    pub(super) fn follow_endpoints(&mut self, fleet: &Fleet, name: &BackendName) -> bool {
-        let configured = fleet
-            .config
-            .backend(name)
-            .map(|(_, backend)| &backend.endpoints);
+    pub(super) fn follow_endpoints(&mut self, fleet: &ActiveConfig, name: &BackendName) -> bool {
+        let configured = fleet.backend(name).map(|(_, backend)| &backend.endpoints);
         configured
             .filter(|new| **new != self.endpoints)
             .is_some_and(|new| {

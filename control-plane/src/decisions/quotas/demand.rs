@@ -10,9 +10,8 @@ use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
 use crate::{
-    plane::Plane,
-    released::metrics_page::Page,
-    state::config::Fleet,
+    decisions::DecisionContext,
+    state::config::ActiveConfig,
     store::{QuotaView, ReplicaId},
 };
 
@@ -145,13 +144,17 @@ fn most_wanted(
 }
 
 /// Returns a service's quota usage across all replicas for the status API, busiest key first.
-pub fn status(plane: &Plane, fleet: &Fleet, service: &ServiceName) -> Vec<v1::QuotaStatus> {
-    let of_service = fleet.config.services.get(service);
-    let Some(throttle) = of_service.and_then(|s| s.throttle.as_ref()) else {
+pub(crate) fn status(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    service: &ServiceName,
+) -> Vec<v1::QuotaStatus> {
+    let of_service = fleet.file.services.get(service);
+    let Some(throttle) = of_service.and_then(|s| s.quota.as_ref()) else {
         return Vec::new();
     };
     let mut keys = BTreeMap::<u64, QuotaView>::new();
-    let quotas = plane.quotas.0.lock();
+    let quotas = ctx.quotas().0.lock();
     if let Some(of_service) = quotas.get(service) {
         let others = of_service.others.iter().flat_map(BTreeMap::values);
         for (key, view) in [&of_service.own].into_iter().chain(others).flatten() {
@@ -184,14 +187,9 @@ pub(super) fn hex(key: u64) -> String {
     }
 }
 
-/// Writes this replica's quota metrics in the Prometheus text format.
-pub fn write(plane: &Plane, page: &mut Page) {
-    page.add(|all| add_metrics(plane, all));
-}
-
 /// Adds this replica's quota metrics to `all` for export.
-pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
-    let quotas = plane.quotas.0.lock();
+pub(crate) fn add_metrics(ctx: &dyn DecisionContext, all: &mut Families) {
+    let quotas = ctx.quotas().0.lock();
     type Value = fn(&ShownService) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
         (

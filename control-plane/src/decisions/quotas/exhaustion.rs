@@ -7,7 +7,7 @@ use std::time::Duration;
 use breaker_core::{Timestamp, ids::ServiceName};
 use rampmeter_api::v1;
 
-use crate::{plane::Plane, state::events, store::QuotaView};
+use crate::{decisions::DecisionContext, state::events, store::QuotaView};
 
 /// The minimum interval between two events about the same quota.
 pub(super) const APART: Duration = Duration::from_secs(60);
@@ -117,8 +117,8 @@ impl QuotaRefusals {
 
 /// Builds the event for a quota that has started or stopped rejecting requests. `total` is the
 /// demand summed over the fleet.
-pub fn of_quota(
-    plane: &Plane,
+pub(crate) fn of_quota(
+    ctx: &dyn DecisionContext,
     service: &ServiceName,
     key: u64,
     rate: f64,
@@ -158,7 +158,7 @@ pub fn of_quota(
     let summary = format!("the quota of {service}{of_key}, {rate}/s, {what}");
     v1::Event {
         service: service.as_str().to_owned(),
-        ..events::stamp(plane, None, None).event(kind, summary)
+        ..events::stamp(ctx, None, None).event(kind, summary)
     }
 }
 

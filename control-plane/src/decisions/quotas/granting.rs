@@ -28,8 +28,9 @@ use super::{
 };
 use crate::{
     aggregation::statistics::quotas::{OfKey, QuotaCounts},
-    plane::Plane,
+    decisions::DecisionContext,
     state::{
+        events,
         sessions::{
             Session,
             quota_leases::{Lease, QuotaName},
@@ -80,9 +81,9 @@ const EVENTS: usize = 20;
 
 /// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
 /// the process exits.
-pub async fn run(plane: Arc<Plane>) {
+pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let mut granting = Granting {
-        plane: plane.clone(),
+        ctx: ctx.clone(),
         services: BTreeMap::new(),
         late: Late::default(),
     };
@@ -91,15 +92,15 @@ pub async fn run(plane: Arc<Plane>) {
         let every = granting.interval();
         tokio::select! {
             biased;
-            () = until_set(&plane.ending) => return,
+            () = until_set(ctx.shutting_down()) => return,
             () = tokio::time::sleep(every) => {}
-            () = plane.agents.moved.notified() => tokio::time::sleep(SPACING).await,
+            () = ctx.sessions().moved.notified() => tokio::time::sleep(SPACING).await,
         }
     }
 }
 
 struct Granting {
-    plane: Arc<Plane>,
+    ctx: Arc<dyn DecisionContext>,
     services: BTreeMap<ServiceName, ServiceGrants>,
     late: Late,
 }
@@ -167,13 +168,13 @@ impl Granting {
     }
 
     async fn pass(&mut self) {
-        let plane = self.plane.clone();
-        let Some(fleet) = plane.fleet() else { return };
-        let mut services = fleet.config.services.values();
-        if self.services.is_empty() && !services.any(|service| service.throttle.is_some()) {
+        let ctx = self.ctx.clone();
+        let Some(fleet) = ctx.config() else { return };
+        let mut services = fleet.file.services.values();
+        if self.services.is_empty() && !services.any(|service| service.quota.is_some()) {
             return;
         }
-        let crew = Participants::of(&plane);
+        let crew = Participants::of(ctx.as_ref());
         let agents = crew
             .own
             .iter()
@@ -181,27 +182,27 @@ impl Granting {
         self.late.look(agents, crew.now);
         let mut outbox = Outbox::new();
         let mut news = Vec::new();
-        for (name, service) in &fleet.config.services {
-            if let Some(throttle) = &service.throttle {
+        for (name, service) in &fleet.file.services {
+            if let Some(throttle) = &service.quota {
                 self.serve(name, throttle, &crew, &mut outbox, &mut news);
             }
         }
         let has_quota = |name: &ServiceName| {
-            let service = fleet.config.services.get(name);
-            service.is_some_and(|s| s.throttle.is_some())
+            let service = fleet.file.services.get(name);
+            service.is_some_and(|s| s.quota.is_some())
         };
         self.services.retain(|name, _| has_quota(name));
-        plane.quotas.retain(has_quota);
-        plane.figures.quotas.retain(has_quota);
+        ctx.quotas().retain(has_quota);
+        ctx.statistics().quotas.retain(has_quota);
         for (agent, leases) in outbox {
-            plane.metrics.quota_grants.add(leases.len() as u64);
+            ctx.metrics().quota_grants.add(leases.len() as u64);
             if let Some(session) = crew.own.get(&agent) {
                 session.quotas.put(leases);
             }
         }
         // Write the quota events to the store concurrently. If they were written one by one, a
         // hanging store would delay this loop until the agents' quota leases expire.
-        let append = |(service, event)| plane.append(service, vec![event]);
+        let append = |(service, event)| events::append(ctx.as_ref(), service, vec![event]);
         join_all(news.into_iter().map(append)).await;
     }
 
@@ -213,17 +214,17 @@ impl Granting {
         outbox: &mut Outbox,
         news: &mut Vec<(ServiceName, Bytes)>,
     ) {
-        let plane = &self.plane;
+        let ctx = &self.ctx;
         let of_service = self.services.entry(name.clone()).or_default();
         let last_message = |agent: &AgentId| crew.own.get(agent).map(|s| s.heard().min(crew.now));
-        let mut demand = plane.figures.quotas.demand(name, last_message);
+        let mut demand = ctx.statistics().quotas.demand(name, last_message);
         let mut counts = of_service.count_own(&demand, quota, &self.late, crew.now);
         let own = counts.iter().map(|(key, own)| (*key, *own, quota.rate));
-        for (key, more) in plane.usage.exchange_quotas(name, own) {
+        for (key, more) in ctx.shared_resources().exchange_quotas(name, own) {
             *counts.entry(key).or_default() += more;
         }
         of_service.add_idle(&mut demand, quota, crew);
-        let others = plane.quotas.others(name);
+        let others = ctx.quotas().others(name);
         let asked = others.is_some() || !crew.accompanied;
         let others = others.unwrap_or_default();
         let mut views = BTreeMap::new();
@@ -244,7 +245,7 @@ impl Granting {
                 others,
                 asked,
             };
-            let elsewhere = pass.uncounted(|replica| plane.usage.is_shared_by(replica));
+            let elsewhere = pass.uncounted(|replica| ctx.shared_resources().is_shared_by(replica));
             // Add estimates for the requests that nobody has counted: those at replicas that share
             // no exact counts, and those at agents that are cut off. A cut-off agent sends no
             // reports, so assume that it uses the rate reserved for it.
@@ -261,9 +262,9 @@ impl Granting {
             // been written. Only the replica whose name sorts first writes the events.
             let total = sum(others.iter().map(|(_, v)| v).chain([&found.view]));
             let looked = of_quota.refusals.look(total, crew.now);
-            let due = looked.filter(|_| is_first(&plane.name, others));
+            let due = looked.filter(|_| is_first(ctx.name(), others));
             if let Some((rates, due)) = due.filter(|_| of_service.has_room_for_event(crew.now)) {
-                news.push((name.clone(), log_event(plane, &pass, rates, due)));
+                news.push((name.clone(), log_event(ctx.as_ref(), &pass, rates, due)));
             }
             if found.view.agents > 0 {
                 views.insert(*key, found.view);
@@ -274,7 +275,7 @@ impl Granting {
                 || !of_quota.bucket.is_full()
                 || !of_quota.refusals.is_over(crew.now)
         });
-        plane.quotas.show(name, views, granted, reserved);
+        ctx.quotas().show(name, views, granted, reserved);
     }
 }
 
@@ -585,9 +586,14 @@ fn is_first(me: &ReplicaId, others: &[(ReplicaId, QuotaView)]) -> bool {
     others.iter().all(|(replica, _)| me < replica)
 }
 
-fn log_event(plane: &Plane, pass: &Pass<'_>, total: QuotaView, news: QuotaEvent) -> Bytes {
+fn log_event(
+    ctx: &dyn DecisionContext,
+    pass: &Pass<'_>,
+    total: QuotaView,
+    news: QuotaEvent,
+) -> Bytes {
     let (service, key) = pass.quota;
-    let event = exhaustion::of_quota(plane, service, key, pass.rate, total, news);
+    let event = exhaustion::of_quota(ctx, service, key, pass.rate, total, news);
     tracing::info!(
         %service, key, wanted = total.wanted, admitted = total.admitted, rate = pass.rate,
         kind = event.kind().as_str_name(), "{}", event.summary

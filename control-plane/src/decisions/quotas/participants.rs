@@ -8,7 +8,7 @@ use std::{
 use breaker_core::{AgentId, Timestamp};
 use fleet_config::Kind;
 
-use crate::{plane::Plane, state::sessions::Session};
+use crate::{decisions::DecisionContext, state::sessions::Session};
 
 /// The agents among which the quotas are divided, as seen in one pass of the loop that grants them
 /// their shares.
@@ -28,15 +28,15 @@ pub(super) struct Participants {
 }
 
 impl Participants {
-    pub(super) fn of(plane: &Plane) -> Self {
-        let now = plane.clock.now();
-        let peers = plane.peers.agents().into_iter();
+    pub(super) fn of(ctx: &dyn DecisionContext) -> Self {
+        let now = ctx.clock().now();
+        let peers = ctx.peers().agents().into_iter();
         let elsewhere = peers.filter(|(replica, agent)| {
-            *replica != plane.name && Kind::of(&agent.version).can().reads_fleet_file
+            *replica != *ctx.name() && Kind::of(&agent.version).can().reads_fleet_file
         });
         let elsewhere: BTreeSet<_> = elsewhere.map(|(_, agent)| agent.agent).collect();
-        let own = plane
-            .agents
+        let own = ctx
+            .sessions()
             .may_send(now)
             .into_iter()
             .filter(|s| s.kind.can().reads_fleet_file);
@@ -46,12 +46,12 @@ impl Participants {
         let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();
         let others = elsewhere.iter().filter(|agent| !own.contains_key(*agent));
         let known = own.len() + others.count();
-        let replicas = plane.peers.replicas();
+        let replicas = ctx.peers().replicas();
         Self {
             now,
             known: u32::try_from(known).unwrap_or(u32::MAX),
-            accompanied: replicas.iter().any(|(replica, _)| *replica != plane.name),
-            is_apart: plane.usage.is_apart(),
+            accompanied: replicas.iter().any(|(replica, _)| *replica != *ctx.name()),
+            is_apart: ctx.shared_resources().is_apart(),
             own,
         }
     }

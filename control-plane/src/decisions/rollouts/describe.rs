@@ -5,8 +5,11 @@ use std::time::Duration;
 use rampmeter_api::v1::{Rollout, RolloutState};
 
 use crate::{
-    plane::Plane,
-    state::journal::{Record, time},
+    decisions::DecisionContext,
+    state::{
+        StateContext,
+        journal::{Record, time},
+    },
 };
 
 /// How long a rollout that was rolled back is shown to operators as a problem. It disappears
@@ -53,7 +56,7 @@ pub(super) fn sentence(rollout: &Rollout) -> String {
     format!("rollout {id} {what}")
 }
 
-pub(super) fn with_summary(plane: &Plane, mut rollout: Rollout) -> Rollout {
+pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> Rollout {
     rollout.summary = sentence(&rollout);
     let stage_time = rollout
         .stage_time
@@ -61,31 +64,33 @@ pub(super) fn with_summary(plane: &Plane, mut rollout: Rollout) -> Rollout {
         .unwrap_or_default();
     if rollout.state() == RolloutState::Running
         && rollout.stage > 0
-        && plane.clock.now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
+        && ctx.clock().now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
     {
-        rollout.summary += if *plane.store_up.borrow() {
+        rollout.summary += if *ctx.store_up().borrow() {
             ", and has had too little traffic to continue"
         } else {
             ", and is waiting for the store to become available"
         };
     }
     if rollout.is_open() {
-        plane.rollouts.add_counts(&mut rollout);
+        ctx.rollouts().add_counts(&mut rollout);
     }
     rollout
 }
 
 /// Returns all rollouts with their summaries, newest first.
-pub(crate) fn shown(plane: &Plane) -> Vec<Rollout> {
-    super::all(plane, |_| true)
+pub(crate) fn shown(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+    super::all(ctx.journal(), |_| true)
         .into_iter()
         .rev()
-        .map(|one| with_summary(plane, one))
+        .map(|one| with_summary(ctx, one))
         .collect()
 }
 
-pub(crate) fn lately_taken_back(plane: &Plane) -> Vec<Rollout> {
-    let recent = super::all(plane, |one| plane.clock.now().since(one.time()) < LATELY);
+pub(crate) fn lately_taken_back(ctx: &dyn StateContext) -> Vec<Rollout> {
+    let recent = super::all(ctx.journal(), |one| {
+        ctx.clock().now().since(one.time()) < LATELY
+    });
     let found = recent.iter().enumerate().filter(|(at, one)| {
         one.state() == RolloutState::TakenBack
             && recent[at + 1..]
@@ -97,10 +102,10 @@ pub(crate) fn lately_taken_back(plane: &Plane) -> Vec<Rollout> {
 
 /// Returns the rollouts that an operator should know about: those in progress and those recently
 /// rolled back.
-pub(crate) fn problems(plane: &Plane) -> Vec<Rollout> {
-    super::open(plane)
+pub(crate) fn problems(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+    super::open(ctx)
         .into_iter()
-        .chain(lately_taken_back(plane))
-        .map(|one| with_summary(plane, one))
+        .chain(lately_taken_back(ctx))
+        .map(|one| with_summary(ctx, one))
         .collect()
 }

@@ -18,10 +18,10 @@ use super::{
     describe, finish, open, revision_of, scope::Scope, set_state, stage::takes_part, store,
 };
 use crate::{
-    plane::Plane,
+    decisions::DecisionContext,
     state::{
-        config::{self, InForce},
-        journal::{self, Record, time},
+        config::{self, ActiveConfig},
+        journal::{self, Journal, Record, time},
         shutdown::pause,
     },
 };
@@ -43,7 +43,7 @@ const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 const MOST_STAGE_TIMES: u32 = 5;
 
 struct Driver {
-    plane: Arc<Plane>,
+    ctx: Arc<dyn DecisionContext>,
     started: Instant,
     /// The services affected by the current rollout, or `None` until its fleet file has been read.
     scope: Option<Scope>,
@@ -55,11 +55,11 @@ struct Driver {
 }
 
 /// Advances or rolls back rollouts until the process exits.
-pub(crate) async fn run(plane: Arc<Plane>) {
-    let mut decisions = plane.journal.decisions_changed.subscribe();
+pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+    let mut decisions = ctx.journal().decisions_changed.subscribe();
     let now = Instant::now();
     let mut driver = Driver {
-        plane: plane.clone(),
+        ctx: ctx.clone(),
         started: now,
         scope: None,
         watched: Default::default(),
@@ -68,21 +68,21 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     };
     loop {
         tokio::select! {
-            goes_on = pause(&plane, EVERY) => if !goes_on { return },
+            goes_on = pause(ctx.as_ref(), EVERY) => if !goes_on { return },
             _ = decisions.changed() => {}
         }
-        let _turn = plane.rollouts.turn.lock().await;
-        let is_shared = !open(&plane).is_empty() && journal::catch_up(&plane).await;
-        plane.rollouts.follow(&plane);
-        remove_files(&plane);
-        let mut open = open(&plane).into_iter();
-        let Some((first, live)) = open.next().zip(plane.in_force()) else {
+        let _turn = ctx.rollouts().turn.lock().await;
+        let is_shared = !open(ctx.as_ref()).is_empty() && journal::catch_up(ctx.as_ref()).await;
+        ctx.rollouts().follow(ctx.as_ref());
+        remove_files(ctx.journal());
+        let mut open = open(ctx.as_ref()).into_iter();
+        let Some((first, live)) = open.next().zip(ctx.config()) else {
             driver.scope = None;
             continue;
         };
         for later in open.filter(|_| is_shared) {
             set_state(
-                &plane,
+                ctx.as_ref(),
                 later,
                 RolloutState::Superseded,
                 format!("by rollout {}", first.id),
@@ -95,8 +95,8 @@ pub(crate) async fn run(plane: Arc<Plane>) {
 }
 
 /// Removes the fleet files of finished rollouts from the journal.
-fn remove_files(plane: &Plane) {
-    let mut tables = plane.journal.lock();
+fn remove_files(journal: &Journal) {
+    let mut tables = journal.lock();
     let ended = tables.staged_files.all().filter(|file| {
         tables
             .rollouts
@@ -109,8 +109,8 @@ fn remove_files(plane: &Plane) {
 }
 
 impl Driver {
-    async fn turn(&mut self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
-        let plane = &*self.plane.clone();
+    async fn turn(&mut self, rollout: v1::Rollout, live: &ActiveConfig, is_shared: bool) {
+        let ctx = &*self.ctx.clone();
         self.scope.take_if(|_| self.watched.0 != rollout.id);
         if self.watched != (rollout.id.clone(), rollout.stage) {
             self.watched = (rollout.id.clone(), rollout.stage);
@@ -118,24 +118,24 @@ impl Driver {
             self.judge = Judge::default();
         }
         if self.scope.is_none() && config::digest(&live.yaml) == rollout.base_digest {
-            self.scope = revision_of(plane, &rollout)
+            self.scope = revision_of(ctx.journal(), &rollout)
                 .await
                 .map(|next| Scope::new(live.file.clone(), next.file));
         }
         let gathered = self
             .scope
             .as_ref()
-            .and_then(|scope| Some((scope, plane.rollouts.gather(plane, &rollout, scope)?)));
+            .and_then(|scope| Some((scope, ctx.rollouts().gather(ctx, &rollout, scope)?)));
         let Some((scope, own)) = gathered else {
             return self.end_if_outdated(rollout, live, is_shared).await;
         };
-        plane.usage.hurry();
-        let others = plane.usage.of_others(|usage| {
+        ctx.shared_resources().hurry();
+        let others = ctx.shared_resources().of_others(|usage| {
             v1::StageRegister::decode(&*usage.stage)
                 .ok()
                 .filter(|theirs| theirs.rollout == rollout.id)
         });
-        let acts = !is_shared || others.iter().all(|(replica, _)| *replica > plane.name);
+        let acts = !is_shared || others.iter().all(|(replica, _)| *replica > *ctx.name());
         let mut evidence = Evidence::default();
         let mut candidates = Vec::new();
         for mut register in others
@@ -147,7 +147,7 @@ impl Driver {
             candidates.extend(register.candidates.drain(..).map(Candidate::from));
             evidence.merge(register.into());
         }
-        plane.rollouts.show(evidence.sum(|_, _| true));
+        ctx.rollouts().show(evidence.sum(|_, _| true));
         for (_, removed) in evidence
             .services
             .iter_mut()
@@ -155,11 +155,11 @@ impl Driver {
         {
             removed.staged.unrouted = 0.0;
         }
-        let verdict = self.judge.verdict(&evidence, plane.clock.now());
+        let verdict = self.judge.verdict(&evidence, ctx.clock().now());
         let has_heard = self.since.elapsed()
-            >= REPORTED_WITHIN * (1 + u32::from(plane.peers.has_others(&plane.name)));
+            >= REPORTED_WITHIN * (1 + u32::from(ctx.peers().has_others(ctx.name())));
         if let Some(why) = verdict.filter(|_| acts) {
-            set_state(plane, rollout, RolloutState::TakenBack, why, None).await;
+            set_state(ctx, rollout, RolloutState::TakenBack, why, None).await;
         } else if acts
             && is_shared
             && has_heard
@@ -175,8 +175,8 @@ impl Driver {
 
     /// Ends a rollout that cannot continue for one of these reasons: its fleet file is already
     /// active, a different file has been applied, or its fleet file has been lost.
-    async fn end_if_outdated(&self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
-        let plane = &*self.plane;
+    async fn end_if_outdated(&self, rollout: v1::Rollout, live: &ActiveConfig, is_shared: bool) {
+        let ctx = &*self.ctx;
         let digest = config::digest(&live.yaml);
         let (state, why) = match () {
             () if !is_shared => return,
@@ -184,7 +184,7 @@ impl Driver {
             // applied the file can mark the rollout as done. This replica steps in only after the
             // wait, in case that replica has died.
             () if digest == rollout.digest
-                && plane.clock.now().since(live.applied) < 2 * REPORTED_WITHIN =>
+                && ctx.clock().now().since(live.applied) < 2 * REPORTED_WITHIN =>
             {
                 return;
             }
@@ -201,17 +201,17 @@ impl Driver {
             ),
             () => return,
         };
-        set_state(plane, rollout, state, why, None).await;
+        set_state(ctx, rollout, state, why, None).await;
     }
 
     async fn choose(&self, mut rollout: v1::Rollout, mut candidates: Vec<Candidate>) {
-        let plane = &*self.plane;
+        let ctx = &*self.ctx;
         if candidates.is_empty() {
             let may_come = self.started.elapsed() < CONNECTED_WITHIN
-                || !plane.peers.missing().is_empty()
+                || !ctx.peers().missing().is_empty()
                 || (self.since.elapsed() < CONNECTED_WITHIN
-                    && plane
-                        .peers
+                    && ctx
+                        .peers()
                         .agents()
                         .iter()
                         .any(|(_, agent)| takes_part(&agent.version)));
@@ -221,7 +221,7 @@ impl Driver {
                     .push("not verified: no connected agent supports staged rollouts".to_owned());
                 // Complete the rollout without stages. An error can be ignored, because the next
                 // iteration of the rollout loop tries again.
-                let _ = finish(plane, rollout, "no stages were run".to_owned(), None).await;
+                let _ = finish(ctx, rollout, "no stages were run".to_owned(), None).await;
             }
             return;
         }
@@ -237,10 +237,10 @@ impl Driver {
     }
 
     async fn go_on(&self, mut rollout: v1::Rollout, scope: &Scope, evidence: &Evidence) {
-        let plane = &*self.plane;
+        let ctx = &*self.ctx;
         let settings = scope.settings();
         let requests = scope.requests(evidence);
-        let lasted = plane.clock.now().since(time(rollout.stage_start_time));
+        let lasted = ctx.clock().now().since(time(rollout.stage_start_time));
         if lasted < settings.stage_time {
             return;
         }
@@ -249,7 +249,7 @@ impl Driver {
         } else if requests >= settings.min_requests.into() {
             rollout.notes.extend(scope.unproven(evidence));
             let _ = finish(
-                plane,
+                ctx,
                 rollout,
                 format!("{requests:.0} requests in its last stage showed no regression"),
                 None,
@@ -261,13 +261,19 @@ impl Driver {
                  requests): lower rollout.min_requests, or apply the file with --skip-stages",
                 settings.min_requests
             );
-            set_state(plane, rollout, RolloutState::TakenBack, why, None).await;
+            set_state(ctx, rollout, RolloutState::TakenBack, why, None).await;
         }
     }
 
     async fn next_stage(&self, mut rollout: v1::Rollout) {
         rollout.stage += 1;
-        rollout.stage_start_time = Some(timestamp(self.plane.clock.now()));
-        store(&self.plane, &rollout, describe::sentence(&rollout), None).await;
+        rollout.stage_start_time = Some(timestamp(self.ctx.clock().now()));
+        store(
+            self.ctx.as_ref(),
+            &rollout,
+            describe::sentence(&rollout),
+            None,
+        )
+        .await;
     }
 }

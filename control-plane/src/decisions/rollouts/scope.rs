@@ -8,7 +8,7 @@ use fleet_config::model::{Fleet, Rollout, Service};
 use rampmeter_api::v1;
 
 use super::stage::takes_part;
-use crate::{plane::Plane, state::config::in_words};
+use crate::state::{config::in_words, peers::Peers};
 
 #[derive(Debug)]
 pub(super) struct Scope {
@@ -60,8 +60,11 @@ impl Scope {
         agent.name = name.to_owned();
         agent.pop = witness.pop.clone();
         for (service, windows) in &witness.services {
-            let [old, new] = [&self.live, &self.next]
-                .map(|fleet| fleet.region_order(&witness.pop, service).next());
+            let [old, new] = [&self.live, &self.next].map(|fleet| {
+                fleet
+                    .region_order(witness.pop.as_str(), service.as_str())
+                    .next()
+            });
             agent.requests += windows.before.requests;
             agent.affected += f64::from(old != new || self.everywhere.contains(service))
                 * windows.before.requests;
@@ -114,7 +117,7 @@ impl Scope {
 
 /// Returns notes for operators about the parts of a configuration change that cannot be tested in
 /// stages, and so take effect only when the rollout completes.
-pub(super) fn unstaged(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
+pub(super) fn unstaged(peers: &Peers, live: &Fleet, next: &Fleet) -> Vec<String> {
     let of_fleet = |service: &Service| {
         let capacities = Vec::from_iter(
             service
@@ -139,8 +142,7 @@ pub(super) fn unstaged(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String>
             .is_some_and(|new| of_fleet(old) != of_fleet(new))
     });
     let names = Vec::from_iter(names.map(|(name, _)| name.to_string()));
-    let others = plane
-        .peers
+    let others = peers
         .agents()
         .iter()
         .filter(|(_, agent)| !takes_part(&agent.version))

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use super::{LONGEST, scope::Scope};
 use crate::{
     grpc_errors::shorten,
-    plane::Plane,
     state::{
-        config::{self, InForce},
+        StateContext,
+        config::{self, ActiveConfig},
         sessions::Session,
     },
 };
@@ -81,8 +81,8 @@ impl Rollouts {
     /// Updates this replica's current rollout stage from the shared rollout records, and notifies
     /// the agents' streams of any change. The stage of a completed rollout stays in effect until
     /// the new configuration revision has reached this replica.
-    pub(super) fn follow(&self, plane: &Plane) {
-        let (mut stage, Some(live)) = (self.stage.lock(), plane.fleet()) else {
+    pub(super) fn follow(&self, ctx: &dyn StateContext) {
+        let (mut stage, Some(live)) = (self.stage.lock(), ctx.config()) else {
             return;
         };
         let is_arriving = |one: &v1::Rollout| {
@@ -92,7 +92,7 @@ impl Rollouts {
                     .is_some_and(|own| own.rollout.id == one.id && own.base == live.yaml_hash)
                 && live.revision < one.revision
         };
-        let rollout = super::all(plane, |one| one.is_open() || is_arriving(one))
+        let rollout = super::all(ctx.journal(), |one| one.is_open() || is_arriving(one))
             .into_iter()
             .next();
         let is_same = |(own, new): (&Stage, &v1::Rollout)| {
@@ -106,8 +106,8 @@ impl Rollouts {
         let next = rollout
             .filter(|new| new.base_digest == config::digest(&live.yaml))
             .and_then(|rollout| {
-                let yaml = plane
-                    .journal
+                let yaml = ctx
+                    .journal()
                     .lock()
                     .staged_files
                     .get(&rollout.id)?
@@ -130,7 +130,7 @@ impl Rollouts {
     /// last such message sent to the agent.
     pub(crate) fn news(
         &self,
-        plane: &Plane,
+        ctx: &dyn StateContext,
         session: &Arc<Session>,
         base: u64,
         told: &mut v1::Stage,
@@ -149,7 +149,7 @@ impl Rollouts {
             if has_file
                 || session
                     .number
-                    .is_multiple_of(plane.agents.count().div_ceil(COMPARED) as u64)
+                    .is_multiple_of(ctx.sessions().count().div_ceil(COMPARED) as u64)
             {
                 part.rollout = rollout.id.clone();
                 part.stage = rollout.stage;
@@ -159,11 +159,11 @@ impl Rollouts {
                 // fleet's only agent is not isolated, because there are no other agents to protect
                 // or to report in its place.
                 part.is_isolated = has_file
-                    && plane
-                        .peers
-                        .coverage(plane.clock.now())
+                    && ctx
+                        .peers()
+                        .coverage(ctx.clock().now())
                         .0
-                        .max(plane.agents.count() as u32)
+                        .max(ctx.sessions().count() as u32)
                         > 1;
                 let (_, witness) = stage
                     .witnesses
@@ -182,7 +182,7 @@ impl Rollouts {
     }
 
     /// Records one agent's report on its request outcomes in the current rollout stage.
-    pub(crate) fn record(&self, live: &InForce, session: &Session, report: &v1::StageReport) {
+    pub(crate) fn record(&self, live: &ActiveConfig, session: &Session, report: &v1::StageReport) {
         let mut stage = self.stage.lock();
         let stage = stage
             .as_mut()
@@ -221,12 +221,12 @@ impl Rollouts {
     /// totals as a message to share with other replicas.
     pub(super) fn gather(
         &self,
-        plane: &Plane,
+        ctx: &dyn StateContext,
         rollout: &v1::Rollout,
         scope: &Scope,
     ) -> Option<v1::StageRegister> {
         let mut stage = self.stage.lock();
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let stage = stage
             .as_mut()
             .filter(|stage| stage.is(&rollout.id, rollout.stage))?;
@@ -239,9 +239,9 @@ impl Rollouts {
             // replica.
             witness.has_vanished = session.is_gone()
                 && now.since(session.heard()) > RETURNS_WITHIN
-                && *plane.store_up.borrow()
+                && *ctx.store_up().borrow()
                 && connected
-                    .get_or_insert_with(|| plane.peers.agents())
+                    .get_or_insert_with(|| ctx.peers().agents())
                     .iter()
                     .all(|(_, agent)| agent.instance != session.who.instance);
             if rollout.stage == 0 && !session.is_gone() {

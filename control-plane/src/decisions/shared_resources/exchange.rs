@@ -10,9 +10,11 @@ use rampmeter_api::store::UsageRegister;
 
 use super::slots;
 use crate::{
-    decisions::splits::{self, SplitName},
-    plane::Plane,
-    state::{config::InForce, journal::Record, shutdown::pause},
+    decisions::{
+        DecisionContext,
+        splits::{self, SplitName},
+    },
+    state::{config::ActiveConfig, journal::Record, shutdown::pause, store_calls},
 };
 
 /// The intervals at which usage data is exchanged with other replicas:
@@ -38,33 +40,33 @@ pub(crate) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 /// Exchanges usage data with other replicas and updates each agent's share of the fleet-wide
 /// limits, until the process shuts down. Then releases this replica's share of the concurrency
 /// limits.
-pub(crate) async fn run(plane: Arc<Plane>) {
+pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let mut configured = Configured::default();
-    while !*plane.ending.borrow() {
-        let wait = match plane.in_force() {
+    while !*ctx.shutting_down().borrow() {
+        let wait = match ctx.config() {
             Some(fleet) => {
                 configured.follow(&fleet);
-                let wait = pass(&plane, &configured).await;
-                follow_endpoints(&plane, &configured);
-                judge_splits(&plane).await;
+                let wait = pass(ctx.as_ref(), &configured).await;
+                follow_endpoints(ctx.as_ref(), &configured);
+                judge_splits(ctx.as_ref()).await;
                 wait
             }
             None => BUSY,
         };
         let hurried = async {
             tokio::time::sleep(HURRIED).await;
-            plane.usage.hurry.notified().await;
+            ctx.shared_resources().hurry.notified().await;
         };
         tokio::select! {
             biased;
-            _ = pause(&plane, wait) => {}
+            _ = pause(ctx.as_ref(), wait) => {}
             () = hurried => {}
         }
     }
     if !configured.limits.is_empty() {
-        pass(&plane, &configured).await;
+        pass(ctx.as_ref(), &configured).await;
     }
-    plane.usage.has_left.send_replace(true);
+    ctx.shared_resources().has_left.send_replace(true);
 }
 
 /// The settings from the fleet file that the usage exchange between replicas needs. They are cached
@@ -82,7 +84,7 @@ struct Configured {
 }
 
 impl Configured {
-    pub(super) fn follow(&mut self, fleet: &InForce) {
+    pub(super) fn follow(&mut self, fleet: &ActiveConfig) {
         if self.revision == fleet.revision {
             return;
         }
@@ -105,35 +107,37 @@ impl Configured {
 
 /// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
 /// one.
-async fn pass(plane: &Plane, configured: &Configured) -> Duration {
-    let now = plane.clock.now();
+async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
+    let now = ctx.clock().now();
     let sessions = if configured.limits.is_empty() {
         Vec::new()
     } else {
-        plane.agents.may_send(now)
+        ctx.sessions().may_send(now)
     };
     let round = slots::Round {
-        me: &plane.name,
+        me: ctx.name(),
         sessions: &sessions,
-        agents_known: plane.usage.agents_known(plane.peers.coverage(now).0),
-        is_apart: plane.usage.is_apart(),
+        agents_known: ctx
+            .shared_resources()
+            .agents_known(ctx.peers().coverage(now).0),
+        is_apart: ctx.shared_resources().is_apart(),
         now,
     };
     let mut own = UsageRegister::default();
-    own.stage = plane.rollouts.register();
-    own.split_changes = splits::urgent_changes(plane);
+    own.stage = ctx.rollouts().register();
+    own.split_changes = splits::urgent_changes(ctx);
     let splits = configured.splits.iter().filter_map(|name| {
-        let record = splits::get(plane, name);
+        let record = splits::get(ctx.journal(), name);
         (!record.rolled_back).then(|| (name.clone(), record.time()))
     });
     let running = splits.collect();
     {
-        let state = &mut *plane.usage.state.lock();
+        let state = &mut *ctx.shared_resources().state.lock();
         state.splits.follow(running);
         own.splits = state.splits.register(now);
         let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
         own.endpoints = state.endpoints.register(is_wanted, now);
-        own.slots = if *plane.ending.borrow() {
+        own.slots = if *ctx.shutting_down().borrow() {
             state.slots.release()
         } else {
             state.slots.claim(&configured.limits, &round, &state.others)
@@ -147,27 +151,29 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         || !configured.splits.is_empty()
         || own != UsageRegister::default();
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
-    own.unrouted = plane.traffic.unrouted(now).encode_to_vec();
+    own.unrouted = ctx.route_usage().unrouted(now).encode_to_vec();
     let is_limiting;
-    (own.limits, is_limiting) = plane.usage.limits.register();
-    let others = if plane.peers.has_others(&plane.name) {
-        plane.look("usage", plane.store.share_usage(own)).await.ok()
+    (own.limits, is_limiting) = ctx.concurrency_limits().register();
+    let others = if ctx.peers().has_others(ctx.name()) {
+        store_calls::read(ctx, "usage", ctx.store().share_usage(own))
+            .await
+            .ok()
     } else {
         Some(Vec::new())
     };
     for (_, register) in others.iter().flatten() {
-        splits::learn(plane, &register.split_changes);
+        splits::learn(ctx, &register.split_changes);
     }
     if let Some(others) = &others {
-        plane.usage.limits.learn(others, now);
+        ctx.concurrency_limits().learn(others, now);
     }
-    let state = &mut *plane.usage.state.lock();
+    let state = &mut *ctx.shared_resources().state.lock();
     let is_read = others.is_some();
     state.learn(others, now);
     state.slots.grant(&round, is_read.then_some(&state.others));
     state.callers.learn(&state.others);
-    let changed = state.loads.learn(&plane.name, &state.others, now);
-    plane.mailbox.urge_services(changed);
+    let changed = state.loads.learn(ctx.name(), &state.others, now);
+    ctx.evaluation_queue().urge_services(changed);
     match (is_quick || is_limiting, is_busy) {
         (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
         (false, true) => BUSY,
@@ -177,37 +183,40 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
 
 /// Recomputes each backend's capacity from its ready endpoints, and requests a new failover plan
 /// for services whose capacity changed.
-fn follow_endpoints(plane: &Plane, configured: &Configured) {
+fn follow_endpoints(ctx: &dyn DecisionContext, configured: &Configured) {
     let mut capacities = BTreeMap::new();
     for (name, (each, listed)) in &configured.per_endpoint {
-        let state = &mut *plane.usage.state.lock();
+        let state = &mut *ctx.shared_resources().state.lock();
         let ready = listed.or_else(|| state.endpoints.ready(name, &state.others));
         capacities.extend(ready.map(|ready| (name.clone(), each * f64::from(ready))));
     }
-    let before = std::mem::replace(&mut *plane.usage.capacities.lock(), capacities.clone());
+    let before = std::mem::replace(
+        &mut *ctx.shared_resources().capacities.lock(),
+        capacities.clone(),
+    );
     let changed = capacities
         .iter()
         .filter(|(name, now)| before.get(*name) != Some(*now));
     let services =
         Vec::from_iter(changed.filter_map(|(name, _)| ServiceName::new(name.service()).ok()));
     if !services.is_empty() {
-        plane.mailbox.urge_services(services);
+        ctx.evaluation_queue().urge_services(services);
     }
 }
 
 /// Rolls back every traffic split whose target service performs clearly worse than the original
 /// service.
-async fn judge_splits(plane: &Plane) {
+async fn judge_splits(ctx: &dyn DecisionContext) {
     let verdicts = {
-        let state = plane.usage.state.lock();
+        let state = ctx.shared_resources().state.lock();
         state
             .splits
-            .judge(&plane.name, &state.others, plane.clock.now())
+            .judge(ctx.name(), &state.others, ctx.clock().now())
     };
     for (name, verdict) in verdicts {
-        if !splits::get(plane, &name).rolled_back {
-            let split = splits::change(plane, &name, true, verdict.to_string(), None);
-            splits::report(plane, &name, &split, None).await;
+        if !splits::get(ctx.journal(), &name).rolled_back {
+            let split = splits::change(ctx, &name, true, verdict.to_string(), None);
+            splits::report(ctx, &name, &split, None).await;
         }
     }
 }

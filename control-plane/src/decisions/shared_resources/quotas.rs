@@ -3,10 +3,7 @@
 //! numbered batches. Each update repeats the last few batches in case another replica has missed
 //! one.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::AddAssign,
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use breaker_core::ids::ServiceName;
 use rampmeter_api::store::QuotaCountsRegister;

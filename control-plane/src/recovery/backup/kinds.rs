@@ -8,11 +8,10 @@ use prost::Message;
 use rampmeter_api::v1;
 
 use crate::{
-    auth,
-    plane::Plane,
+    auth::{self, Access, AuthContext},
     state::{
         config,
-        journal::{AnyTable, Record},
+        journal::{AnyTable, Journal, Record},
     },
     store::{AccessRecord, ConfigRecord, codec},
 };
@@ -33,11 +32,10 @@ pub(super) enum Kind {
 impl Kind {
     /// Returns all kinds of decisions in a backup, in the order in which they are restored. The
     /// configuration comes first, because other decisions refer to it.
-    pub(super) fn all(plane: &Plane) -> Vec<Self> {
+    pub(super) fn all(journal: &Journal) -> Vec<Self> {
         let mut all = vec![Self::Config];
         all.extend(
-            plane
-                .journal
+            journal
                 .lock()
                 .decisions()
                 .map(|table| Self::Journal(table.kind())),
@@ -56,46 +54,48 @@ impl Kind {
 
     /// Encodes this replica's decisions of this kind as one part of a backup. Replicas with the
     /// same state produce the same bytes.
-    pub(super) fn save(self, plane: &Plane) -> v1::BackupPart {
+    pub(super) fn save(self, ctx: &dyn AuthContext) -> v1::BackupPart {
         let mut part = v1::BackupPart::default();
         self.name().clone_into(&mut part.kind);
         part.records = match self {
-            Self::Config => Vec::from_iter(plane.fleet().map(|fleet| {
+            Self::Config => Vec::from_iter(ctx.config().map(|fleet| {
                 codec::encode_config(&ConfigRecord {
                     candidate: None,
                     ..(&*fleet).into()
                 })
             })),
-            Self::Journal(kind) => in_table(plane, kind, |table| table.save(plane.clock.now())),
-            Self::Revocations => vec![codec::encode_access(&own_revocations(plane))],
+            Self::Journal(kind) => {
+                in_table(ctx.journal(), kind, |table| table.save(ctx.clock().now()))
+            }
+            Self::Revocations => vec![codec::encode_access(&own_revocations(ctx.access()))],
         };
         part
     }
 
     /// Returns whether `backup` has decisions of this kind that this replica lacks.
-    pub(super) fn lacks(self, plane: &Plane, backup: &v1::Backup) -> bool {
+    pub(super) fn lacks(self, ctx: &dyn AuthContext, backup: &v1::Backup) -> bool {
         match self {
-            Self::Config => config_of(backup).is_some_and(|copy| config::lacks(plane, &copy)),
-            Self::Journal(kind) => in_table(plane, kind, |table| {
-                table.lacks(self.records(backup), plane.clock.now())
+            Self::Config => config_of(backup).is_some_and(|copy| config::lacks(ctx, &copy)),
+            Self::Journal(kind) => in_table(ctx.journal(), kind, |table| {
+                table.lacks(self.records(backup), ctx.clock().now())
             }),
-            Self::Revocations => own_revocations(plane).merge(&revocations_of(backup)),
+            Self::Revocations => own_revocations(ctx.access()).merge(&revocations_of(backup)),
         }
     }
 
     /// Merges the decisions of this kind from `backup` into this replica's state. They are then
     /// written to the store like any change made on this replica.
-    pub(super) async fn restore(self, plane: &Plane, backup: &v1::Backup) {
+    pub(super) async fn restore(self, ctx: &dyn AuthContext, backup: &v1::Backup) {
         match self {
             Self::Config => {
                 if let Some(copy) = config_of(backup) {
-                    config::restore(plane, &copy).await;
+                    config::restore(ctx, &copy).await;
                 }
             }
-            Self::Journal(kind) => in_table(plane, kind, |table| {
-                table.restore(self.records(backup), plane.clock.now());
+            Self::Journal(kind) => in_table(ctx.journal(), kind, |table| {
+                table.restore(self.records(backup), ctx.clock().now());
             }),
-            Self::Revocations => auth::restore(plane, &revocations_of(backup)).await,
+            Self::Revocations => auth::restore(ctx, &revocations_of(backup)).await,
         }
     }
 
@@ -151,15 +151,19 @@ fn revocations_of(backup: &v1::Backup) -> AccessRecord {
     record
 }
 
-fn own_revocations(plane: &Plane) -> AccessRecord {
+fn own_revocations(access: &Access) -> AccessRecord {
     AccessRecord {
-        revocations: plane.access.record.borrow().revocations.clone(),
+        revocations: access.record.borrow().revocations.clone(),
         ..AccessRecord::default()
     }
 }
 
-fn in_table<T: Default>(plane: &Plane, kind: &str, act: impl FnOnce(&mut dyn AnyTable) -> T) -> T {
-    let mut tables = plane.journal.lock();
+fn in_table<T: Default>(
+    journal: &Journal,
+    kind: &str,
+    act: impl FnOnce(&mut dyn AnyTable) -> T,
+) -> T {
+    let mut tables = journal.lock();
     let table = tables.decisions().find(|table| table.kind() == kind);
     table.map(act).unwrap_or_default()
 }

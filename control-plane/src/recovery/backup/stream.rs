@@ -17,8 +17,8 @@ use tokio::{
 };
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
-use super::Outline;
-use crate::plane::Plane;
+use super::{Backups, Outline};
+use crate::recovery::RecoveryContext;
 
 /// The longest time that decisions are withheld from an agent while its backup is being merged.
 const HELD_BACK: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ impl Exchange {
     /// announced in its `Hello`, and is `None` if the agent keeps no backups. If the agent uploads
     /// its backup, the task that reads the agent's messages delivers it through `answer`.
     pub(crate) fn new(
-        plane: &Arc<Plane>,
+        ctx: Arc<dyn RecoveryContext>,
         agent: &AgentId,
         digest: Option<Vec<u8>>,
         answer: oneshot::Receiver<Box<v1::Backup>>,
@@ -60,10 +60,10 @@ impl Exchange {
         let Some(digest) = digest else {
             return at_once(stream::empty().boxed());
         };
-        if let Some(held) = plane.backups.known(&digest) {
-            return at_once(updates(plane, held));
+        if let Some(held) = ctx.backups().known(&digest) {
+            return at_once(updates(ctx.backups(), held));
         }
-        let plane = plane.clone();
+
         let agent = agent.clone();
         let (sender, steps) = mpsc::channel(1);
         // Request and merge the agent's backup in a separate task, because the stream of steps is
@@ -72,13 +72,16 @@ impl Exchange {
             let handed_in = tokio::select! {
                 biased;
                 () = sender.closed() => None,
-                handed_in = ask(&plane, &digest, &sender, answer) => handed_in,
+                handed_in = ask(ctx.as_ref(), &digest, &sender, answer) => handed_in,
             };
             if let Some((backup, _turn)) = handed_in {
-                super::restore(&plane, &agent, &backup).await;
+                super::restore(ctx.as_ref(), &agent, &backup).await;
             }
             let _ = sender.send(Step::Release).await;
-            updates(&plane, plane.backups.known(&digest).unwrap_or_default())
+            updates(
+                ctx.backups(),
+                ctx.backups().known(&digest).unwrap_or_default(),
+            )
         });
         let updates = merging.map(stream::iter).flatten_stream().flatten();
         let at_last = sleep(HELD_BACK).map(|()| Step::Release).into_stream();
@@ -92,12 +95,12 @@ impl Exchange {
 /// Requests the agent's backup, and returns it with the permit that limits concurrent uploads.
 /// Returns `None` if the backup has become known in the meantime, or the stream has ended.
 async fn ask<'a>(
-    plane: &'a Plane,
+    ctx: &'a dyn RecoveryContext,
     digest: &[u8],
     steps: &mpsc::Sender<Step>,
     answer: oneshot::Receiver<Box<v1::Backup>>,
 ) -> Option<(Box<v1::Backup>, Option<SemaphorePermit<'a>>)> {
-    let backups = &plane.backups;
+    let backups = ctx.backups();
     backups
         .newest
         .subscribe()
@@ -120,8 +123,8 @@ async fn ask<'a>(
 /// Streams the newest backup and every later one to an agent, omitting the contents of parts that
 /// the agent already holds. The newest backup is sent even if the agent has it, so that the agent
 /// gets a more recent signature.
-fn updates(plane: &Plane, mut held: Outline) -> BoxStream<'static, Step> {
-    let newest = WatchStream::new(plane.backups.newest.subscribe()).filter_map(ready);
+fn updates(backups: &Backups, mut held: Outline) -> BoxStream<'static, Step> {
+    let newest = WatchStream::new(backups.newest.subscribe()).filter_map(ready);
     let update = move |backup: Arc<v1::Backup>| {
         let mut message = PlaneMessage::default();
         message.backup = Some(without_held(&backup, &held).into());

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use breaker_core::{
+    Timestamp,
     ids::{RegionName, ServiceName},
     steering::SteeringInput,
 };
@@ -19,8 +20,9 @@ use crate::{
     api::services::operator::Operator,
     auth::{self, Access, AccessOptions, PlainText, durability},
     decisions::{commit::ServiceRecord, config_changes},
+    plane::Plane,
     recovery::empty_store,
-    state::{config, journal, lost_decisions, sessions},
+    state::{StateContext, config, events, journal, lost_decisions, sessions, store_calls},
     store::{
         EventQuery, EventsKept, Identity, ReplicaId, Revocation, SyncRequest, memory::MemoryStore,
     },
@@ -116,12 +118,14 @@ async fn drain(plane: &Arc<Plane>, region: &str) {
 
 async fn service(plane: &Plane) -> ServiceRecord {
     let services = vec![(ServiceName::new("s").unwrap(), None)];
-    let reply = plane
-        .sync(SyncRequest {
+    let reply = store_calls::sync(
+        plane,
+        SyncRequest {
             services,
             ..SyncRequest::default()
-        })
-        .await;
+        },
+    )
+    .await;
     ServiceRecord::of(reply.unwrap().services.remove(0))
 }
 
@@ -136,13 +140,15 @@ async fn drained(plane: &Plane) -> String {
 }
 
 async fn has_event(plane: &Plane, part: &str) -> bool {
-    let page = plane
-        .events(EventQuery {
+    let page = events::read_page(
+        plane,
+        EventQuery {
             limit: 100,
             ..EventQuery::default()
-        })
-        .await
-        .unwrap();
+        },
+    )
+    .await
+    .unwrap();
     page.events
         .iter()
         .any(|event| String::from_utf8_lossy(event).contains(part))
@@ -155,7 +161,7 @@ async fn a_backup_that_no_replica_signed_restores_nothing_and_is_reported() {
     revoke(&before);
     let stranger = replica(&TempDir::new().unwrap(), "f", 1).await;
     let mut changed = empty;
-    changed.parts[0].records = Kind::Revocations.save(&before).records;
+    changed.parts[0].records = Kind::Revocations.save(before.as_ref()).records;
     let signed_by = |access| {
         let mut backup = changed.clone();
         signing::sign(access, &mut backup);
@@ -169,10 +175,13 @@ async fn a_backup_that_no_replica_signed_restores_nothing_and_is_reported() {
         (signed_by(&before.access), true),
     ] {
         let after = replica(&pki, "f", 2).await;
-        restore(&after, &agent(), &backup).await;
+        restore(after.as_ref(), &agent(), &backup).await;
         assert_eq!(has_revoked(&after), counts);
         assert_eq!(after.backups.known(&backup.digest).is_some(), counts);
-        assert_eq!(lost_decisions::sentences(&after).is_empty(), counts);
+        assert_eq!(
+            lost_decisions::sentences(after.journal()).is_empty(),
+            counts
+        );
         assert_eq!(
             has_event(&after, "has lost changes to revocations").await,
             !counts
@@ -187,9 +196,9 @@ async fn another_identity_takes_a_backup_only_if_its_store_began_anew_with_that_
     revoke(&before);
     for (minute, takes) in [(1, false), (3, true)] {
         let other = replica(&pki, "g", minute).await;
-        restore(&other, &agent(), &backup_of(&before)).await;
+        restore(other.as_ref(), &agent(), &backup_of(&before)).await;
         assert_eq!(has_revoked(&other), takes);
-        assert!(lost_decisions::sentences(&other).is_empty());
+        assert!(lost_decisions::sentences(other.journal()).is_empty());
     }
 }
 
@@ -197,17 +206,17 @@ async fn another_identity_takes_a_backup_only_if_its_store_began_anew_with_that_
 async fn a_restored_drain_that_an_older_control_plane_clears_stays_cleared() {
     let (_pki, before, after) = before_and_after().await;
     drain(&before, "east").await;
-    restore(&after, &agent(), &backup_of(&before)).await;
+    restore(after.as_ref(), &agent(), &backup_of(&before)).await;
     assert_eq!(drained(&after).await, "east");
 
-    let settings = config::settings(&after.fleet().unwrap().config.services["s"]);
+    let settings = config::settings(&after.config().unwrap().file.services["s"]);
     let clear = SteeringInput::Drain(RegionName::new("east").unwrap(), None);
     service(&after)
         .await
-        .attempt(&after, &settings, clear, after.clock.now(), None)
+        .try_commit(after.as_ref(), &settings, clear, after.clock.now(), None)
         .await
         .unwrap();
-    restore(&after, &agent(), &backup_of(&before)).await;
+    restore(after.as_ref(), &agent(), &backup_of(&before)).await;
     assert_eq!(drained(&after).await, "");
     assert!(
         after
@@ -224,9 +233,9 @@ async fn a_drain_of_the_last_region_is_reported_and_not_restored() {
     let (_pki, before, after) = before_and_after().await;
     drain(&before, "east").await;
     drain(&after, "west").await;
-    restore(&after, &agent(), &backup_of(&before)).await;
+    restore(after.as_ref(), &agent(), &backup_of(&before)).await;
     assert_eq!(drained(&after).await, "west");
-    assert!(lost_decisions::sentences(&after)[0].contains("s/east"));
+    assert!(lost_decisions::sentences(after.journal())[0].contains("s/east"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -234,11 +243,11 @@ async fn an_emptied_store_is_reported_until_somebody_restores_it() {
     let (_pki, before, after) = before_and_after().await;
     tokio::spawn(empty_store::run(after.clone()));
     sleep(2 * empty_store::RESTORED_WITHIN).await;
-    assert_eq!(lost_decisions::sentences(&after).len(), 1);
+    assert_eq!(lost_decisions::sentences(after.journal()).len(), 1);
     assert!(has_event(&after, "the store was empty").await);
-    restore(&after, &agent(), &backup_of(&before)).await;
+    restore(after.as_ref(), &agent(), &backup_of(&before)).await;
     sleep(2 * journal::EVERY).await;
-    assert!(lost_decisions::sentences(&after).is_empty());
+    assert!(lost_decisions::sentences(after.journal()).is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,7 +255,8 @@ async fn an_agent_keeps_its_backup_until_that_is_merged_and_the_next_is_not_aske
     let (_pki, before, after) = before_and_after().await;
     revoke(&before);
     let held = backup_of(&before);
-    let connect = |answer| Exchange::new(&after, &agent(), Some(held.digest.clone()), answer);
+    let connect =
+        |answer| Exchange::new(after.clone(), &agent(), Some(held.digest.clone()), answer);
     let next = async |exchange: &mut Exchange| match exchange.steps.next().await.unwrap() {
         Step::Send(message) => Some(PlaneMessage::decode(message).unwrap()),
         Step::Release => None,
@@ -274,7 +284,10 @@ async fn a_configuration_without_room_is_left_out_and_named() {
     plane
         .fleet
         .send_modify(|fleet| Arc::make_mut(fleet.as_mut().unwrap()).yaml = " ".repeat(MOST_BYTES));
-    assert_eq!(backup_of(&plane).parts.len(), Kind::all(&plane).len() - 1);
+    assert_eq!(
+        backup_of(&plane).parts.len(),
+        Kind::all(plane.journal()).len() - 1
+    );
     assert!(
         plane
             .backups
@@ -287,12 +300,12 @@ async fn a_configuration_without_room_is_left_out_and_named() {
 #[tokio::test]
 async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
     let (pki, plane, _) = before_and_after().await;
-    assert_eq!(durability::check(&plane).await, None);
+    assert_eq!(durability::check(plane.as_ref()).await, None);
     drop(pki);
-    assert!(durability::check(&plane).await.is_some());
-    assert_eq!(durability::problem(&plane), None);
+    assert!(durability::check(plane.as_ref()).await.is_some());
+    assert_eq!(durability::problem(plane.as_ref()), None);
     revoke(&plane);
-    assert!(durability::problem(&plane).is_some());
+    assert!(durability::problem(plane.as_ref()).is_some());
 
     let current = fleet_config::features::version_with_level("0.1.0");
     for (version, keeps_backup) in [
@@ -312,7 +325,7 @@ async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
             .join(who, Default::default(), plane.clock.now())
             .unwrap();
         assert_eq!(
-            durability::problem(&plane).is_none(),
+            durability::problem(plane.as_ref()).is_none(),
             keeps_backup,
             "{version}"
         );

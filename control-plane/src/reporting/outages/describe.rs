@@ -7,7 +7,6 @@ use std::{fmt::Write, time::Duration};
 
 use breaker_core::{Timestamp, text::whole};
 use rampmeter_api::{
-    convert::timestamp,
     store::OutageRecord,
     v1::{self, EventKind, OutageCause, OutageState},
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use breaker_core::Timestamp;
 use rampmeter_api::{
-    store::{FailedTrials, OutageRecord},
+    store::OutageRecord,
     v1::{OutageCause, OutageState},
 };
 

@@ -5,7 +5,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,
-    time::Duration,
 };
 
 use breaker_core::{
@@ -21,11 +20,14 @@ use rampmeter_api::{
 
 use super::{describe, end, hurt_per_second, record::CONTINUES_WITHIN, start};
 use crate::{
-    plane::Plane,
-    reporting::what_if::{self, prediction::in_words},
+    aggregation::AggregationContext,
+    reporting::{
+        ReportingContext,
+        what_if::{self, prediction::in_words},
+    },
     state::{
-        config::Fleet,
-        journal::{Record, records, time},
+        config::ActiveConfig,
+        journal::{Journal, Record, records, time},
     },
 };
 
@@ -38,28 +40,32 @@ const STORED_EVERY_MS: u64 = 10_000;
 const SHEDS_FROM: f64 = 0.05;
 
 /// Opens, updates and closes the outage records of all regions.
-pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
-    if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
+pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
+    if !*ctx.store_up().borrow() || !ctx.journal().lock().is_read {
         return;
     }
-    let backends = plane.board.all();
-    let now = plane.clock.now();
+    let backends = ctx.snapshots().all();
+    let now = ctx.clock().now();
     let troubled = backends
         .iter()
         .filter(|(_, seen)| seen.is_down())
         .map(|(name, _)| name.region().to_owned());
-    for region in
-        BTreeSet::from_iter(troubled.chain(ongoing(plane).into_iter().map(|outage| outage.region)))
-    {
+    for region in BTreeSet::from_iter(
+        troubled.chain(
+            ongoing(ctx.journal())
+                .into_iter()
+                .map(|outage| outage.region),
+        ),
+    ) {
         let signs = Vec::from_iter(
             backends
                 .iter()
                 .filter(|(name, _)| name.region() == region)
                 .map(|(name, seen)| (name, seen.sign(now))),
         );
-        let before = latest(plane, &region);
+        let before = latest(ctx.journal(), &region);
         let mut outage = if is_down(signs.iter().map(|(_, sign)| *sign)) {
-            advance(plane, fleet, before.clone(), &region, &signs).await
+            advance(ctx, fleet, before.clone(), &region, &signs).await
         } else {
             let Some(mut ended) = before.clone().filter(|outage| outage.end_time.is_none()) else {
                 continue;
@@ -81,7 +87,7 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
         describe(&mut outage, now);
         let notable =
             |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
-        let outages = &mut plane.journal.lock().region_outages;
+        let outages = &mut ctx.journal().lock().region_outages;
         if before.is_some_and(|before| notable(&before) == notable(&outage)) {
             outages.put_here(outage)
         } else {
@@ -93,14 +99,14 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
 /// Returns the updated outage record of a region that is down. Continues the `latest` outage if it
 /// is ongoing or ended recently, and otherwise opens a new one.
 async fn advance(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn ReportingContext,
+    fleet: &ActiveConfig,
     latest: Option<RegionOutage>,
     region: &str,
     signs: &[(&BackendName, Sign)],
 ) -> RegionOutage {
-    let now = plane.clock.now();
-    let mut records = super::ongoing_records(plane);
+    let now = ctx.clock().now();
+    let mut records = super::ongoing_records(ctx.journal());
     records.retain(|record| {
         record
             .backend
@@ -147,11 +153,11 @@ async fn advance(
             let service = services.entry(name.service().to_owned()).or_default();
             service.service = name.service().to_owned();
             service.recovered = false;
-            service.set_fate(fate(plane, fleet, name, *sign));
+            service.set_fate(fate(ctx, fleet, name, *sign));
         }
         if let Some(service) = services.get_mut(name.service()) {
             service.recovered |= *sign == Sign::Serving;
-            count(plane, name, time(outage.start_time), service);
+            count(ctx, name, time(outage.start_time), service);
         }
         tokio::task::consume_budget().await;
     }
@@ -167,13 +173,13 @@ async fn advance(
 
 /// Determines what happens to the traffic of a backend that is down or failing. For example, the
 /// traffic may be moved to another region, or shed (rejected).
-fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
-    let service = fleet.config.services.get_key_value(name.service());
+fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, sign: Sign) -> Fate {
+    let service = fleet.file.services.get_key_value(name.service());
     let planned = service.and_then(|(service, _)| {
-        what_if::service_loss(plane, fleet, service, name.region(), false)?.now
+        what_if::service_loss(ctx, fleet, service, name.region(), false)?.now
     });
-    let rates = plane
-        .board
+    let rates = ctx
+        .snapshots()
         .services
         .get(name.service())
         .map(|seen| seen.figures.rates)
@@ -181,8 +187,8 @@ fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
     match planned.unwrap_or_default().fate() {
         fate if fate >= Fate::Shed => fate,
         _ if sign == Sign::Failing
-            && plane.figures.diversions.moved(name, plane.clock.now()) <= rates.failed
-            && hurt_per_second(plane, name) > 0.0 =>
+            && ctx.statistics().diversions.moved(name, ctx.clock().now()) <= rates.failed
+            && hurt_per_second(ctx.snapshots(), name) > 0.0 =>
         {
             Fate::Stays
         }
@@ -191,12 +197,17 @@ fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
     }
 }
 
-fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut AffectedService) {
-    service.hurt_per_second = hurt_per_second(plane, name);
+fn count(
+    ctx: &dyn AggregationContext,
+    name: &BackendName,
+    began: Timestamp,
+    service: &mut AffectedService,
+) {
+    service.hurt_per_second = hurt_per_second(ctx.snapshots(), name);
     service.failed_requests = 0;
     service.refused_requests = 0;
-    for record in plane
-        .journal
+    for record in ctx
+        .journal()
         .lock()
         .outages
         .of(name.as_str())
@@ -210,8 +221,8 @@ fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut Affe
 
 /// Returns a region's most recent outage. If two replicas each opened a record for the same outage,
 /// the later record is removed.
-pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
-    let outages = &mut plane.journal.lock().region_outages;
+pub(crate) fn latest(journal: &Journal, region: &str) -> Option<RegionOutage> {
+    let outages = &mut journal.lock().region_outages;
     let twins = outages
         .of(region)
         .skip_while(|outage| outage.end_time.is_some())
@@ -223,10 +234,9 @@ pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
 }
 
 /// Returns the ongoing outage of each region that is down.
-pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
+pub(crate) fn ongoing(journal: &Journal) -> Vec<RegionOutage> {
     let mut ongoing = Vec::from_iter(
-        plane
-            .journal
+        journal
             .lock()
             .region_outages
             .all()
@@ -238,13 +248,12 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
 }
 
 /// Returns the region outage that overlaps with a backend's outage, if there is one.
-pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutage> {
+pub(crate) fn around(journal: &Journal, record: &OutageRecord) -> Option<RegionOutage> {
     let (_, region) = record.backend.split_once('/')?;
     let overlaps = |outage: &&RegionOutage| {
         time(outage.start_time) <= record.time() && start(record) <= outage.time()
     };
-    plane
-        .journal
+    journal
         .lock()
         .region_outages
         .of(region)

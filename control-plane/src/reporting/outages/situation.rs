@@ -9,10 +9,9 @@ use rampmeter_api::{
 };
 
 use crate::{
-    aggregation::{snapshots::BackendSnapshot, statistics::SPAN},
+    aggregation::{AggregationContext, snapshots::BackendSnapshot, statistics::SPAN},
     decisions::health_checks,
-    plane::Plane,
-    state::config::Fleet,
+    state::config::ActiveConfig,
 };
 
 /// The time allowed for a breaker to close after a drill (a simulated outage) ends. A breaker that
@@ -56,18 +55,17 @@ pub(super) fn may_be_in_trouble(seen: &BackendSnapshot) -> bool {
 
 /// Returns whether agents reject a significant share of the service's requests, and at least one
 /// per second, because of a limit set in the fleet file.
-pub(super) fn is_at_limit(plane: &Plane, name: &BackendName) -> bool {
-    plane
-        .board
+pub(super) fn is_at_limit(ctx: &dyn AggregationContext, name: &BackendName) -> bool {
+    ctx.snapshots()
         .services
         .get(name.service())
         .is_some_and(|service| {
             let least = (REFUSED_AT_LIMIT * service.figures.demand().total()).max(1.0);
             service.figures.rates.refused >= least
-                && plane
-                    .figures
+                && ctx
+                    .statistics()
                     .diversions
-                    .refused_at_limit(name, plane.clock.now())
+                    .refused_at_limit(name, ctx.clock().now())
                     >= least
         })
 }
@@ -76,30 +74,34 @@ impl Situation {
     /// Returns a backend's current state, or `None` if this replica has not evaluated the backend
     /// yet. A backend that was removed from the fleet file counts as healthy.
     pub(super) fn of(
-        plane: &Plane,
-        fleet: &Fleet,
+        ctx: &dyn AggregationContext,
+        fleet: &ActiveConfig,
         name: &BackendName,
         now: Timestamp,
     ) -> Option<Self> {
-        let Some(policy) = fleet.config.policy(name) else {
+        let Some(policy) = fleet.policy(name) else {
             return Some(Self::default());
         };
-        let seen = plane
-            .board
+        let seen = ctx
+            .snapshots()
             .get(name)
             .filter(|seen| seen.evidence.is_some())?;
-        let service = plane.board.services.get(name.service()).unwrap_or_default();
+        let service = ctx
+            .snapshots()
+            .services
+            .get(name.service())
+            .unwrap_or_default();
         let breaker = &seen.breaker;
         let steering = &service.steering;
         let drill = steering.drill.as_ref().filter(|drill| {
             drill.backend == *name
                 && (drill.state == DrillState::Running || now.since(drill.ends) < AFTER_DRILL)
         });
-        let unhealthy = health_checks::unhealthy(&fleet.config, name, &seen.figures);
-        let is_unhealthy = health_checks::is_hopeless(&fleet.config, name, &unhealthy, None);
+        let unhealthy = health_checks::unhealthy(&fleet.file, name, &seen.figures);
+        let is_unhealthy = health_checks::is_hopeless(&fleet.file, name, &unhealthy, None);
         let is_open = |circuit: &Circuit| !matches!(circuit, Circuit::Closed { .. });
         let open_pops = breaker.pops.iter().filter(|(_, circuit)| is_open(circuit));
-        let is_at_limit = is_at_limit(plane, name);
+        let is_at_limit = is_at_limit(ctx, name);
         let states = [
             (
                 OutageState::Down,
@@ -145,7 +147,7 @@ impl Situation {
             drill: drill.map(|drill| [drill.id.clone(), drill.actor.clone(), drill.reason.clone()]),
             failed: service.figures.rates.failed,
             refused: service.figures.rates.refused,
-            moved: planned_away + plane.figures.diversions.moved(name, now),
+            moved: planned_away + ctx.statistics().diversions.moved(name, now),
             is_returning: planned_away > 0.01 && !is_held_away,
         })
     }

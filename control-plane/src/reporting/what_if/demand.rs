@@ -1,18 +1,18 @@
 //! Tracks each service's average demand over about ten seconds, and its peak over the last day.
 //! Peaks are kept in the journal so that they survive restarts.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use breaker_core::{
-    ByPriority, Timestamp,
+    ByPriority,
     ids::{RegionName, ServiceName},
     plan::RegionOrder,
 };
 use rampmeter_api::store::{Peak, PeakOrigin};
 
 use crate::{
-    plane::Plane,
-    state::journal::{Record, records::height},
+    reporting::ReportingContext,
+    state::journal::{Journal, Record, records::height},
 };
 
 /// A service's requests per second. POPs that prefer the regions in the same order share one entry.
@@ -65,11 +65,11 @@ impl MeanDemand {
 
 /// Adds a service's current demand to its moving average, and stores the average as the new peak if
 /// it clearly exceeds the stored peak.
-pub(super) fn observe(plane: &Plane, name: &ServiceName) {
-    let Some(seen) = plane.board.services.get(name.as_str()) else {
+pub(super) fn observe(ctx: &dyn ReportingContext, name: &ServiceName) {
+    let Some(seen) = ctx.snapshots().services.get(name.as_str()) else {
         return;
     };
-    let mut state = plane.what_if.0.lock();
+    let mut state = ctx.what_if().0.lock();
     if seen.figures.origins.is_empty() && !state.demand.contains_key(name) {
         return;
     }
@@ -77,7 +77,7 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     mean.add(&seen.figures.origins);
     let mut peak = Peak::default();
     peak.service = name.to_string();
-    peak.time_ms = plane.clock.now().as_millis();
+    peak.time_ms = ctx.clock().now().as_millis();
     for (order, sum) in &mean.sums {
         let mut origin = PeakOrigin::default();
         // Convert the decaying sum of demand samples to an average, as if the sum already covered a
@@ -88,15 +88,15 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
         peak.origins.push(origin);
     }
     drop(state);
-    let peaks = &mut plane.journal.lock().peaks;
+    let peaks = &mut ctx.journal().lock().peaks;
     if height(&peak) > HIGHER * peaks.get(&peak.key()).map_or(NONE, height) {
         peaks.put(peak);
     }
 }
 
 /// Returns a service's highest demand in the last day, or an empty map if it had none.
-pub(super) fn peak(plane: &Plane, name: &ServiceName) -> Demand {
-    let peaks = &plane.journal.lock().peaks;
+pub(super) fn peak(journal: &Journal, name: &ServiceName) -> Demand {
+    let peaks = &journal.lock().peaks;
     let highest = peaks
         .of(name.as_str())
         .max_by(|a, b| height(a).total_cmp(&height(b)));

@@ -7,15 +7,16 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName, plan::plan, text::whole,
 };
-use fleet_config::Service;
+use fleet_config::model::Service;
 use rampmeter_api::{convert::backend::since, store::ShadowHour, v1};
 
 use super::{EVERY, input};
 use crate::{
     aggregation::{snapshots::BackendSnapshot, statistics::SPAN},
-    plane::Plane,
+    reporting::ReportingContext,
     state::{
-        config::Fleet,
+        StateContext,
+        config::ActiveConfig,
         journal::{Record, records::HOUR_MS},
     },
 };
@@ -43,13 +44,13 @@ impl Estimator {
     /// sample, and adds the result to the current hour's totals.
     pub(super) fn observe(
         &mut self,
-        plane: &Plane,
-        fleet: &Fleet,
+        ctx: &dyn ReportingContext,
+        fleet: &ActiveConfig,
         name: &ServiceName,
         service: &Service,
     ) {
-        let Some(rates) = plane
-            .board
+        let Some(rates) = ctx
+            .snapshots()
             .services
             .get(name.as_str())
             .filter(|seen| !seen.figures.is_idle())
@@ -60,16 +61,16 @@ impl Estimator {
         let backends = service
             .backends
             .values()
-            .filter_map(|backend| Some((&backend.name, plane.board.get(&backend.name)?)));
+            .filter_map(|backend| Some((&backend.name, ctx.snapshots().get(&backend.name)?)));
         let backends = Vec::from_iter(
             backends.filter(|(_, seen)| seen.breaker.mode(&service.breaker) == Mode::Shadow),
         );
         if backends.is_empty() {
             return;
         }
-        let now = plane.clock.now();
+        let now = ctx.clock().now();
         let plan = plan(
-            &input(plane, fleet, name, service, &plane.what_if.demand(name)),
+            &input(ctx, fleet, name, service, &ctx.what_if().demand(name)),
             None,
             now,
         );
@@ -111,7 +112,7 @@ impl Estimator {
         hour.service = name.to_string();
         hour.start_ms = now.as_millis() / HOUR_MS * HOUR_MS;
         let key = hour.key();
-        let hours = &mut plane.journal.lock().shadow_hours;
+        let hours = &mut ctx.journal().lock().shadow_hours;
         let mut hour = self
             .sums
             .remove(&key)
@@ -150,18 +151,22 @@ fn hurt(seen: &BackendSnapshot, failed: f64, from: Timestamp, now: Timestamp) ->
 
 /// Builds the report on how many requests ENFORCE mode would have saved and rejected for the
 /// services in SHADOW mode, over the period `span` up to now.
-pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetShadowReportResponse {
+pub(crate) fn report(
+    ctx: &dyn StateContext,
+    fleet: &ActiveConfig,
+    span: Duration,
+) -> v1::GetShadowReportResponse {
     let in_shadow = fleet
-        .config
+        .file
         .services
         .iter()
         .filter(|(_, service)| service.breaker.mode == Mode::Shadow);
     let mut sums = BTreeMap::from_iter(
         in_shadow.map(|(name, _)| (name.to_string(), v1::ShadowEstimate::default())),
     );
-    let first = (plane.clock.now() - span).as_millis();
-    for hour in plane
-        .journal
+    let first = (ctx.clock().now() - span).as_millis();
+    for hour in ctx
+        .journal()
         .lock()
         .shadow_hours
         .all()

@@ -1,26 +1,44 @@
-//! Holds the active configuration in two forms, the internal model and the public [`Fleet`] type,
-//! and caches data that is derived from it.
+//! The active revision of the fleet's configuration, with data that is derived from it.
 
 use std::{
-    collections::HashSet,
-    ops::Deref,
+    collections::{BTreeMap, HashSet},
     sync::{Arc, OnceLock},
 };
 
-use breaker_core::{BackendName, Tuning};
+use breaker_core::{BackendName, BreakerPolicy, Timestamp, Tuning, shed::ShedKey};
 use fleet_config::{features, model};
 
-use super::{Candidate, Fleet, envoy_clusters::ClusterIndex};
-use crate::store::{self, ConfigRecord};
+use super::envoy_clusters::ClusterIndex;
+use crate::store::{self, ConfigChange, ConfigRecord};
 
-/// The active configuration: a [`Fleet`] and its internal model. Cheap to clone.
+/// One revision of the fleet's configuration.
 #[derive(Debug, Clone)]
-pub(crate) struct InForce {
-    pub(crate) fleet: Arc<Fleet>,
+pub(crate) struct ActiveConfig {
+    /// The revision number, which increases with every change.
+    pub(crate) revision: u64,
+    /// The text of the applied fleet file, in a form that agents of every version can read.
+    pub(crate) yaml: String,
+    /// The hash of the fleet file's text (`yaml`). An agent sends the same kind of hash in its
+    /// `Hello` message to say which file it has.
+    pub(crate) yaml_hash: u64,
+    /// The parsed configuration.
     pub(crate) file: Arc<model::Fleet>,
-    /// The parsed candidate configuration, which is being evaluated beside the active one. Empty if
-    /// there is no candidate.
-    pub(crate) candidate_file: Arc<model::Fleet>,
+    /// When this revision was applied.
+    pub(crate) applied: Timestamp,
+    /// Where this revision came from: a file path, or an operator and address.
+    pub(crate) source: String,
+    /// The digests of this fleet file and of earlier ones, newest first. One entry is not a single
+    /// digest, but an encoded list of the digests of all files that replicas have applied from
+    /// their own disks.
+    pub(crate) digests: Vec<String>,
+    /// The candidate configuration, which is evaluated alongside this one but never enforced.
+    pub(crate) candidate: Option<CandidateConfig>,
+    /// The history of changes up to this revision, newest first.
+    pub(crate) changes: Vec<ConfigChange>,
+    /// When each backend was added to the configuration, by name. Empty if an older control plane
+    /// applied this revision.
+    pub(crate) backends_since: BTreeMap<String, Timestamp>,
+    /// The keys of all routes, by which agents report which routes are in use.
     pub(crate) route_keys: Arc<HashSet<u64>>,
     /// Reduced fleet files for older agents, indexed by the agent's feature level. Each file omits
     /// the services that agents of that level cannot serve.
@@ -29,46 +47,67 @@ pub(crate) struct InForce {
     clusters: Arc<OnceLock<ClusterIndex>>,
 }
 
-impl Deref for InForce {
-    type Target = Fleet;
-
-    fn deref(&self) -> &Fleet {
-        &self.fleet
-    }
+/// A configuration that is evaluated alongside the active one, without being enforced.
+#[derive(Debug, Clone)]
+pub(crate) struct CandidateConfig {
+    /// The text of the candidate file.
+    pub(crate) yaml: String,
+    /// The parsed candidate configuration.
+    pub(crate) file: Arc<model::Fleet>,
+    /// When the candidate was set.
+    pub(crate) applied: Timestamp,
+    /// Where the candidate came from, such as an operator and address.
+    pub(crate) source: String,
 }
 
-impl InForce {
+impl ActiveConfig {
     /// Builds the active configuration from a stored record and its parsed text, `file`.
     pub(crate) fn of(mut record: ConfigRecord, file: Arc<model::Fleet>) -> Self {
         let candidate = record.candidate.take().and_then(read_candidate);
-        let alone = Self {
+        Self {
+            revision: record.revision,
+            yaml_hash: ShedKey::of(record.yaml.as_bytes()).bits(),
             for_older_agents: features::files_by_level(&record.yaml).into(),
-            fleet: Arc::new(Fleet::of(record, file.view())),
+            yaml: record.yaml,
             route_keys: Arc::new(file.routes().map(|entry| entry.route.key()).collect()),
-            clusters: Arc::default(),
-            candidate_file: Arc::default(),
             file,
-        };
-        if candidate.is_some() {
-            alone.beside(candidate)
-        } else {
-            alone
+            applied: record.applied,
+            source: record.source,
+            digests: record.digests,
+            candidate,
+            changes: record.changes,
+            backends_since: record.backends_since,
+            clusters: Arc::default(),
         }
     }
 
     /// Returns a copy of this configuration with a different candidate, or with none.
-    pub(crate) fn beside(&self, candidate: Option<(store::Candidate, Arc<model::Fleet>)>) -> Self {
-        let (candidate, file) = candidate
-            .map(|(record, file)| (Candidate::of(record, file.view()), file))
-            .unzip();
+    pub(crate) fn with_candidate(&self, candidate: Option<CandidateConfig>) -> Self {
         Self {
-            fleet: Arc::new(Fleet {
-                candidate,
-                ..Fleet::clone(self)
-            }),
-            candidate_file: file.unwrap_or_default(),
+            candidate,
             ..self.clone()
         }
+    }
+
+    /// Returns every backend, with its name and its service.
+    pub(crate) fn backends(
+        &self,
+    ) -> impl Iterator<Item = (&BackendName, &model::Service, &model::Backend)> {
+        self.file.services.values().flat_map(|service| {
+            let backends = service.backends.values();
+            backends.map(move |backend| (&backend.name, service, backend))
+        })
+    }
+
+    /// Returns a backend and its service, or `None` if the backend is not configured.
+    pub(crate) fn backend(&self, name: &BackendName) -> Option<(&model::Service, &model::Backend)> {
+        let service = self.file.services.get(name.service())?;
+        Some((service, service.backends.get(name.region())?))
+    }
+
+    /// Returns a backend's breaker policy, or `None` if the backend is not configured.
+    pub(crate) fn policy(&self, name: &BackendName) -> Option<&BreakerPolicy> {
+        self.backend(name).map(|(service, _)| &service.breaker)
     }
 
     /// Returns the fleet file without the services that an agent of this version cannot serve, or
@@ -91,23 +130,69 @@ impl InForce {
 
     /// Returns the tuning settings of a backend's breaker in the candidate configuration.
     pub(crate) fn candidate_tuning(&self, name: &BackendName) -> Tuning {
-        self.candidate_file.service(name.service()).tuning
+        self.candidate
+            .as_ref()
+            .map(|candidate| candidate.file.service(name.service()).tuning)
+            .unwrap_or_default()
     }
 
     /// Returns whether a backend's breaker settings differ between the candidate configuration and
     /// the active one.
     pub(crate) fn candidate_differs(&self, name: &BackendName) -> bool {
-        let policy = self.candidate.as_ref().and_then(|c| c.config.policy(name));
-        let live = (self.config.policy(name), self.tuning(name));
+        let policy = self.candidate.as_ref().and_then(|c| c.policy(name));
+        let live = (self.policy(name), self.tuning(name));
         policy.is_some() && (policy, self.candidate_tuning(name)) != live
+    }
+}
+
+impl CandidateConfig {
+    /// Builds a candidate from a stored record and its parsed text, `file`.
+    pub(crate) fn of(record: store::Candidate, file: Arc<model::Fleet>) -> Self {
+        Self {
+            yaml: record.yaml,
+            file,
+            applied: record.applied,
+            source: record.source,
+        }
+    }
+
+    /// Returns whether this candidate was built from `record`.
+    pub(super) fn is(&self, record: &store::Candidate) -> bool {
+        self.applied == record.applied && self.source == record.source && self.yaml == record.yaml
+    }
+
+    /// Returns the candidate's breaker policy for a backend, if the candidate has that backend.
+    pub(crate) fn policy(&self, name: &BackendName) -> Option<&BreakerPolicy> {
+        self.file.backend(name)?;
+        Some(&self.file.service(name.service()).breaker)
+    }
+}
+
+impl From<&ActiveConfig> for ConfigRecord {
+    fn from(fleet: &ActiveConfig) -> Self {
+        let candidate = fleet.candidate.as_ref().map(|candidate| store::Candidate {
+            yaml: candidate.yaml.clone(),
+            applied: candidate.applied,
+            source: candidate.source.clone(),
+        });
+        Self {
+            revision: fleet.revision,
+            yaml: fleet.yaml.clone(),
+            applied: fleet.applied,
+            source: fleet.source.clone(),
+            digests: fleet.digests.clone(),
+            candidate,
+            changes: fleet.changes.clone(),
+            backends_since: fleet.backends_since.clone(),
+        }
     }
 }
 
 /// Parses a candidate configuration from the store. Parsing is lenient, because another replica,
 /// possibly a newer one, has already validated the candidate.
-fn read_candidate(record: store::Candidate) -> Option<(store::Candidate, Arc<model::Fleet>)> {
+fn read_candidate(record: store::Candidate) -> Option<CandidateConfig> {
     match model::Fleet::parse_lenient(&record.yaml, &record.source) {
-        Ok(file) => Some((record, Arc::new(file))),
+        Ok(file) => Some(CandidateConfig::of(record, Arc::new(file))),
         Err(errors) => {
             tracing::error!(%errors, "cannot parse the candidate configuration in the store, so it is not evaluated");
             None
@@ -117,12 +202,14 @@ fn read_candidate(record: store::Candidate) -> Option<(store::Candidate, Arc<mod
 
 #[cfg(test)]
 mod tests {
+
     use std::time::Duration;
 
     use super::*;
     use crate::{
         decisions::config_changes::{apply, set_candidate},
         plane::Plane,
+        state::{StateContext, config},
         store::{ReplicaId, memory::MemoryStore},
     };
 
@@ -146,9 +233,12 @@ mod tests {
         assert_eq!(second.expect("valid").changes, [format!("{key}: 1s → 2s")]);
         let beside = set_candidate(&plane, &file("3s"), "test", "", 0, false).await;
         assert_eq!(beside.expect("valid").changes, [format!("{key}: 2s → 3s")]);
-        let in_force = plane.in_force().expect("a configuration");
+        let in_force = plane.config().expect("a configuration");
         assert!(in_force.candidate_differs(&name));
-        let targets = [plane.tuning(&name), in_force.candidate_tuning(&name)];
+        let targets = [
+            config::tuning(&plane, &name),
+            in_force.candidate_tuning(&name),
+        ];
         let expected = [2, 3].map(|seconds| Some(Duration::from_secs(seconds)));
         assert_eq!(targets.map(|tuning| tuning.latency_target), expected);
     }

@@ -9,20 +9,19 @@ use breaker_core::{
     plan::RegionOrder,
     steering::SteeringSettings,
 };
-use fleet_config::Service;
+use fleet_config::model::Service;
 
-use super::Fleet;
+use super::ActiveConfig;
 
 /// Returns the failover settings of a service.
-pub fn settings(service: &Service) -> SteeringSettings {
+pub(crate) fn settings(service: &Service) -> SteeringSettings {
     service.failover.unwrap_or_default().into()
 }
 
-impl Fleet {
+impl ActiveConfig {
     /// Returns a service's regions in the order that a POP prefers them.
-    pub fn order(&self, pop: &PopId, service: &ServiceName) -> RegionOrder {
-        let (Some(pop), Some(service)) =
-            (self.config.pops.get(pop), self.config.services.get(service))
+    pub(crate) fn order(&self, pop: &PopId, service: &ServiceName) -> RegionOrder {
+        let (Some(pop), Some(service)) = (self.file.pops.get(pop), self.file.services.get(service))
         else {
             return RegionOrder::new();
         };
@@ -32,8 +31,8 @@ impl Fleet {
 
     /// Returns each distinct order in which POPs prefer the regions of a service. POPs that use
     /// none of the service's regions are left out.
-    pub fn orders(&self, service: &ServiceName) -> BTreeSet<RegionOrder> {
-        let pops = self.config.pops.keys();
+    pub(crate) fn orders(&self, service: &ServiceName) -> BTreeSet<RegionOrder> {
+        let pops = self.file.pops.keys();
         let orders = pops.map(|pop| self.order(pop, service));
         orders.filter(|order| !order.is_empty()).collect()
     }

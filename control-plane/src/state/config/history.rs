@@ -7,7 +7,7 @@ use breaker_core::{BackendName, Timestamp};
 use fleet_config::model;
 
 use super::{
-    Fleet,
+    ActiveConfig,
     disk_files::{self, DiskFiles},
 };
 use crate::{
@@ -135,12 +135,12 @@ pub(crate) fn input_digest(change: &ConfigChange) -> &str {
 
 /// Returns when each backend of `next` was first configured. New backends get the time `now`.
 pub(crate) fn backends_since(
-    current: Option<&Fleet>,
+    current: Option<&ActiveConfig>,
     next: &model::Fleet,
     now: Timestamp,
 ) -> BTreeMap<String, Timestamp> {
     let since = |name| {
-        let known = current.filter(|fleet| fleet.config.backend(name).is_some());
+        let known = current.filter(|fleet| fleet.backend(name).is_some());
         known.map_or(now, |fleet| fleet.since(name))
     };
     let names = next.backends().map(|backend| &backend.name);
@@ -149,9 +149,9 @@ pub(crate) fn backends_since(
         .collect()
 }
 
-impl Fleet {
+impl ActiveConfig {
     /// Returns when a backend was added to the configuration.
-    pub fn since(&self, backend: &BackendName) -> Timestamp {
+    pub(crate) fn since(&self, backend: &BackendName) -> Timestamp {
         let since = self.backends_since.get(backend.as_str());
         since.copied().unwrap_or(self.applied)
     }
@@ -191,12 +191,13 @@ impl Fleet {
 
 #[cfg(test)]
 mod tests {
+
     use std::sync::Arc;
 
     use super::*;
     use crate::{
         plane::Plane,
-        state::config::refresh,
+        state::{StateContext, config::refresh},
         store::{PutConfig, ReplicaId, Store, memory::MemoryStore},
     };
 
@@ -235,7 +236,7 @@ mod tests {
             let put = store.put_config(before, next.clone(), Vec::new()).await;
             assert_eq!(put, Ok(PutConfig::Done));
             refresh(&plane).await.expect("the store is up");
-            let known = plane.fleet().expect("a configuration").revision;
+            let known = plane.config().expect("a configuration").revision;
             assert_eq!(known, next.revision.max(before));
         }
         let kept = store.config().await.expect("it is up").expect("a file");
@@ -251,7 +252,7 @@ mod tests {
         let put = store.put_config(2, other.clone(), Vec::new()).await;
         assert_eq!(put, Ok(PutConfig::Done));
         refresh(&plane).await.expect("the store is up");
-        let fleet = plane.fleet().expect("a configuration");
+        let fleet = plane.config().expect("a configuration");
         assert_eq!((fleet.revision, &fleet.yaml), (3, &other.yaml));
     }
 }

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
-use breaker_core::{Timestamp, ids::ServiceName};
+use breaker_core::Timestamp;
 use fleet_config::model;
 
 use super::{
-    Fleet, InForce,
+    ActiveConfig, ConfigLocks,
     disk_files::DiskFiles,
     fork::{self, Fork},
     history,
@@ -18,8 +18,7 @@ use super::{
     off_runtime,
 };
 use crate::{
-    plane::Plane,
-    state::{events, lost_decisions},
+    state::{StateContext, events, lost_decisions, store_calls},
     store::{ConfigRecord, PutConfig, StoreError},
 };
 
@@ -29,28 +28,28 @@ const ATTEMPTS: usize = 20;
 
 /// Syncs the configuration with the store. This replica adopts a configuration that another replica
 /// has applied, or writes its own configuration back if the store has lost it.
-pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
+pub(crate) async fn refresh(ctx: &dyn StateContext) -> Result<(), StoreError> {
     for _ in 0..ATTEMPTS {
-        let before = plane.fleet();
-        let stored = plane.look("config", plane.store.config()).await?;
+        let before = ctx.config();
+        let stored = store_calls::read(ctx, "config", ctx.store().config()).await?;
         let next = match (&stored, before.as_deref()) {
             (None, None) => return Ok(()),
             (Some(stored), Some(own)) if is_known(own, stored) => return Ok(()),
             (Some(stored), Some(own)) => {
                 let own = own.into();
-                match Fork::find(stored, &own, disks(plane)) {
+                match Fork::find(stored, &own, disks(ctx)) {
                     Some(fork) => {
-                        let base = common_file(plane, &fork).await?;
-                        join(plane, fork, base).await
+                        let base = common_file(ctx, &fork).await?;
+                        join(ctx, fork, base).await
                     }
-                    None => merge(stored, &own, disks(plane)),
+                    None => merge(stored, &own, disks(ctx)),
                 }
             }
             (Some(stored), None) => stored.clone(),
             (None, Some(own)) => own.into(),
         };
-        let is_stored = stored.as_ref() == Some(&next) || repair(plane, stored, &next).await?;
-        if is_stored && take(plane, before.as_ref(), next).await {
+        let is_stored = stored.as_ref() == Some(&next) || repair(ctx, stored, &next).await?;
+        if is_stored && take(ctx, before.as_ref(), next).await {
             return Ok(());
         }
     }
@@ -59,10 +58,10 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
 
 /// Reads the last fleet file that two diverged copies of the configuration shared, which is needed
 /// to merge them. Returns `None` if the store no longer has that file.
-async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, StoreError> {
+async fn common_file(ctx: &dyn StateContext, fork: &Fork) -> Result<Option<String>, StoreError> {
     for revision in fork.base_revisions() {
-        let kept = plane.store.earlier_config(revision);
-        match plane.look("earlier_config", kept).await {
+        let kept = ctx.store().earlier_config(revision);
+        match store_calls::read(ctx, "earlier_config", kept).await {
             Ok(Some(record)) if fork.is_base(&record.yaml) => return Ok(Some(record.yaml)),
             Ok(_) | Err(StoreError::Corrupt(_)) => {}
             Err(error) => return Err(error),
@@ -73,12 +72,12 @@ async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, Store
 
 /// Merges two diverged copies of the configuration. Changes that cannot be merged are reported
 /// before the result is stored, because afterwards nothing shows that the copies diverged.
-async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
+async fn join(ctx: &dyn StateContext, fork: Fork, base: Option<String>) -> ConfigRecord {
     let key = fork.key();
-    let now = plane.clock.now();
+    let now = ctx.clock().now();
     let joined = off_runtime(fork.size(), move || fork.join(base.as_deref(), now)).await;
     if let Some(loss) = joined.loss {
-        lost_decisions::report(plane, &key, loss).await;
+        lost_decisions::report(ctx, &key, loss).await;
     }
     joined.record
 }
@@ -86,67 +85,69 @@ async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
 /// Records in the store that the fleet file with this digest has been applied from a replica's
 /// disk, so that the file is not mistaken for a new one after a restart. This creates no new
 /// revision.
-pub(crate) async fn remember_disk_file(plane: &Plane, digest: &str) -> Result<(), StoreError> {
-    let Some(mut record) = plane.look("config", plane.store.config()).await? else {
+pub(crate) async fn remember_disk_file(
+    ctx: &dyn StateContext,
+    digest: &str,
+) -> Result<(), StoreError> {
+    let Some(mut record) = store_calls::read(ctx, "config", ctx.store().config()).await? else {
         return Ok(());
     };
     let mut files = DiskFiles::read(&record.digests);
-    files.add(digest, plane.clock.now());
+    files.add(digest, ctx.clock().now());
     record.digests = history::with_disk_files(&record.digests, &files);
-    let put = plane.store.put_config(record.revision, record, Vec::new());
-    plane.ask("put_config", put).await?;
-    refresh(plane).await
+    let put = ctx.store().put_config(record.revision, record, Vec::new());
+    store_calls::write(ctx, "put_config", put).await?;
+    refresh(ctx).await
 }
 
 /// Returns whether the configuration `copy` from a backup is more recent than the active one, or
 /// has changes that the active one lacks.
-pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
-    plane.fleet().is_none_or(|own| {
+pub(crate) fn lacks(ctx: &dyn StateContext, copy: &ConfigRecord) -> bool {
+    ctx.config().is_none_or(|own| {
         let own = ConfigRecord::from(&*own);
-        merge(&own, copy, disks(plane)).yaml != own.yaml
-            || Fork::find(&own, copy, disks(plane)).is_some()
+        merge(&own, copy, disks(ctx)).yaml != own.yaml
+            || Fork::find(&own, copy, disks(ctx)).is_some()
     })
 }
 
 /// Merges `copy`, the configuration from an agent's backup, into the active configuration. The
 /// result is activated even while the store is unreachable. That is safe because `copy` had been
 /// committed to a store before it was backed up.
-pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
+pub(crate) async fn restore(ctx: &dyn StateContext, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
-        let before = plane.fleet();
+        let before = ctx.config();
         let next = match before.as_deref() {
             Some(own) => {
                 let own = own.into();
-                match Fork::find(&own, copy, disks(plane)) {
+                match Fork::find(&own, copy, disks(ctx)) {
                     Some(fork) => {
                         // Merge even if the store is unreachable, because the agent sends its
                         // backup only once.
-                        let base = common_file(plane, &fork).await.ok().flatten();
-                        join(plane, fork, base).await
+                        let base = common_file(ctx, &fork).await.ok().flatten();
+                        join(ctx, fork, base).await
                     }
-                    None => merge(&own, copy, disks(plane)),
+                    None => merge(&own, copy, disks(ctx)),
                 }
             }
             None => copy.clone(),
         };
-        if take(plane, before.as_ref(), next).await {
+        if take(ctx, before.as_ref(), next).await {
             break;
         }
     }
     // Ignore a failed sync with the store, because the configuration watcher tries again.
-    let _ = refresh(plane).await;
+    let _ = refresh(ctx).await;
 }
 
 /// Returns whether the configuration `copy` belongs to this replica's fleet, judging by its history
 /// rather than by its fleet identity. [`merge::is_same_fleet`] has the rules.
-pub(crate) fn is_same_fleet(plane: &Plane, copy: &ConfigRecord) -> bool {
-    plane
-        .fleet()
-        .is_some_and(|own| merge::is_same_fleet(&(&*own).into(), copy, plane.clock.now()))
+pub(crate) fn is_same_fleet(ctx: &dyn StateContext, copy: &ConfigRecord) -> bool {
+    ctx.config()
+        .is_some_and(|own| merge::is_same_fleet(&(&*own).into(), copy, ctx.clock().now()))
 }
 
-pub(crate) fn disks(plane: &Plane) -> Disks {
-    match plane.store_name.as_str() {
+pub(crate) fn disks(ctx: &dyn StateContext) -> Disks {
+    match ctx.store_name() {
         "memory" => Disks::One,
         _ => Disks::Several,
     }
@@ -155,12 +156,16 @@ pub(crate) fn disks(plane: &Plane) -> Disks {
 /// Makes `record` the active configuration, unless it is already active or cannot be parsed.
 /// Returns false if another task has replaced the configuration `before` in the meantime, so that
 /// the caller can try again.
-async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
+async fn take(
+    ctx: &dyn StateContext,
+    before: Option<&Arc<ActiveConfig>>,
+    record: ConfigRecord,
+) -> bool {
     if before.is_some_and(|own| is_known(own, &record)) {
         return true;
     }
-    let _only_reader = plane.config_work.reading.lock().await;
-    if !is_in_force(plane, before) {
+    let _only_reader = ctx.config_locks().reading.lock().await;
+    if !is_active(ctx, before) {
         return false;
     }
     let revision = record.revision;
@@ -169,10 +174,10 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
     // file.
     let read = move || {
         model::Fleet::parse_lenient(&record.yaml, &record.source)
-            .map(|file| InForce::of(record, Arc::new(file)))
+            .map(|file| Arc::new(ActiveConfig::of(record, Arc::new(file))))
     };
     match off_runtime(size, read).await {
-        Ok(next) => replace(plane, before, next),
+        Ok(next) => replace(ctx, before, next),
         Err(errors) => {
             tracing::error!(revision, %errors, "cannot parse the configuration in the store; the previous one stays active");
             true
@@ -183,14 +188,18 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
 /// Activates the configuration `next`, which this replica has just written to the store. If another
 /// task has replaced the previous configuration, `before`, in the meantime, this syncs with the
 /// store instead.
-pub(crate) async fn stored(plane: &Plane, before: Option<&InForce>, next: InForce) {
-    if !replace(plane, before.map(|before| &before.fleet), next) {
+pub(crate) async fn stored(
+    ctx: &dyn StateContext,
+    before: Option<&Arc<ActiveConfig>>,
+    next: Arc<ActiveConfig>,
+) {
+    if !replace(ctx, before, next) {
         // Ignore a failed sync with the store, because the configuration watcher tries again.
-        let _ = refresh(plane).await;
+        let _ = refresh(ctx).await;
     }
 }
 
-fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
+fn is_known(fleet: &ActiveConfig, record: &ConfigRecord) -> bool {
     let candidate = match (&fleet.candidate, &record.candidate) {
         (Some(known), Some(record)) => known.is(record),
         (known, record) => known.is_none() && record.is_none(),
@@ -202,13 +211,13 @@ fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
 /// Writes the configuration `next` to a store whose own copy, `stored`, is missing or out of date.
 /// Returns false if another replica wrote first.
 async fn repair(
-    plane: &Plane,
+    ctx: &dyn StateContext,
     stored: Option<ConfigRecord>,
     next: &ConfigRecord,
 ) -> Result<bool, StoreError> {
     let expected = stored.as_ref().map_or(0, |stored| stored.revision);
-    let put = plane.store.put_config(expected, next.clone(), Vec::new());
-    let is_done = plane.ask("put_config", put).await? == PutConfig::Done;
+    let put = ctx.store().put_config(expected, next.clone(), Vec::new());
+    let is_done = store_calls::write(ctx, "put_config", put).await? == PutConfig::Done;
     if is_done && stored.is_none_or(|stored| stored.yaml != next.yaml) {
         let revision = next.revision;
         let text = match next.changes.first() {
@@ -217,19 +226,23 @@ async fn repair(
                 "the store had lost the configuration, which was restored as revision {revision}"
             ),
         };
-        events::report_recovery(plane, text).await;
+        events::report_recovery(ctx, text).await;
     }
     Ok(is_done)
 }
 
 /// Replaces the active configuration `before` with `next`. Does nothing and returns false if
 /// another task has already replaced `before`.
-fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
-    let mut affected = plane.config_work.replacing.lock();
-    if !is_in_force(plane, before) {
+fn replace(
+    ctx: &dyn StateContext,
+    before: Option<&Arc<ActiveConfig>>,
+    next: Arc<ActiveConfig>,
+) -> bool {
+    let mut affected = ctx.config_locks().replacing.lock();
+    if !is_active(ctx, before) {
         return false;
     }
-    if let Some(live) = plane.in_force() {
+    if let Some(live) = ctx.config() {
         affected.extend(
             live.file
                 .affected_services(&next.file)
@@ -238,55 +251,42 @@ fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
         );
         affected.retain(|name, _| next.file.services.contains_key(name));
     }
-    put_in_force(plane, next);
+    activate(ctx, next);
     true
 }
 
-fn is_in_force(plane: &Plane, fleet: Option<&Arc<Fleet>>) -> bool {
-    plane.fleet().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
+fn is_active(ctx: &dyn StateContext, fleet: Option<&Arc<ActiveConfig>>) -> bool {
+    ctx.config().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
 }
 
 /// Returns the last configuration revision that affected a service, and when that revision was
 /// applied. Only revisions activated since this replica started are known.
-pub(crate) fn last_change(plane: &Plane, service: &str) -> Option<(u64, Timestamp)> {
-    let affected = plane.config_work.replacing.lock();
+pub(crate) fn last_change(config_locks: &ConfigLocks, service: &str) -> Option<(u64, Timestamp)> {
+    let affected = config_locks.replacing.lock();
     affected.get(service).copied()
 }
 
-fn put_in_force(plane: &Plane, fleet: InForce) {
-    for warning in &fleet.config.warnings {
-        tracing::warn!(source = %fleet.source, "{warning}");
+/// Makes `config` the active configuration.
+fn activate(ctx: &dyn StateContext, config: Arc<ActiveConfig>) {
+    for warning in &config.file.warnings {
+        tracing::warn!(source = %config.source, "{warning}");
     }
-    let configured = |name: &breaker_core::BackendName| fleet.config.backend(name).is_some();
-    plane.table.retain(configured);
-    plane.board.retain(configured);
-    plane.figures.retain(configured);
-    plane.metrics.retain(configured);
-    let service = |name: &ServiceName| fleet.config.services.contains_key(name);
-    plane.table.retain_services(service);
-    plane.board.services.retain(service);
-    plane.figures.services.retain(service);
-    plane.candidates.retain(configured);
-    let backends: Vec<_> = fleet
-        .config
-        .backends()
-        .map(|(name, ..)| name.clone())
-        .collect();
     tracing::info!(
-        revision = fleet.revision, source = %fleet.source, backends = backends.len(),
+        revision = config.revision,
+        source = %config.source,
+        backends = config.backends().count(),
         "activated a configuration"
     );
-    let services: Vec<_> = fleet.config.services.keys().cloned().collect();
-    plane.set_in_force(fleet);
-    plane.mailbox.urge(backends);
-    plane.mailbox.urge_services(services);
+    ctx.switch_config(config);
 }
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
     use crate::{
         decisions::config_changes::{apply, set_candidate},
+        plane::Plane,
         store::{ReplicaId, memory::MemoryStore},
     };
 
@@ -309,22 +309,22 @@ mod tests {
     #[tokio::test]
     async fn a_late_answer_of_the_store_does_not_undo_a_newer_change() {
         let plane = plane_with(&file("/a")).await;
-        let before = plane.in_force().expect("a configuration");
+        let before = plane.config().expect("a configuration");
         let set = set_candidate(&plane, &file("/b"), "test", "", 0, false).await;
         set.expect("valid");
-        let late = plane.in_force().expect("a configuration");
+        let late = plane.config().expect("a configuration");
         let applied = apply(&plane, &file("/b"), "test", "", 0, false).await;
         applied.expect("valid");
 
         stored(&plane, Some(&before), late).await;
-        let fleet = plane.fleet().expect("a configuration");
+        let fleet = plane.config().expect("a configuration");
         assert_eq!((fleet.revision, fleet.candidate.is_some()), (2, false));
     }
 
     #[tokio::test]
     async fn a_stored_change_takes_effect_although_another_task_came_first() {
         let plane = plane_with(&file("/a")).await;
-        let before = plane.in_force().expect("a configuration");
+        let before = plane.config().expect("a configuration");
         let set = set_candidate(&plane, &file("/b"), "test", "", 0, false).await;
         set.expect("valid");
 
@@ -332,6 +332,6 @@ mod tests {
         let put = plane.store.put_config(1, record, Vec::new()).await;
         assert_eq!(put, Ok(PutConfig::Done));
         stored(&plane, Some(&before), before.clone()).await;
-        assert!(plane.fleet().expect("a configuration").candidate.is_none());
+        assert!(plane.config().expect("a configuration").candidate.is_none());
     }
 }

@@ -9,12 +9,13 @@ mod records;
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, PopId, Timestamp, Version, ids::ServiceName};
+use test_support::soon;
 
 use super::{Sample, agent, backend, marked, sync};
 use crate::store::{
-    AgentPresence, Commit, DiversionView, FileStanding, Presence, ReplicaId, Store, SyncRequest,
+    self, AgentPresence, Commit, DiversionView, FileStanding, Presence, ReplicaId, Store,
+    SyncRequest,
 };
-use test_support::soon;
 
 /// A store under test, which any number of replicas can join.
 pub(in crate::store) trait Place {
@@ -182,7 +183,7 @@ pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place
         usage.slots.push(slots);
         usage
     };
-    let by = |name, claimed| Ok(vec![(crate::store::ReplicaId::new(name), of(claimed))]);
+    let by = |name, claimed| Ok(vec![(store::ReplicaId::new(name), of(claimed))]);
     assert_eq!(a.share_usage(of(1)).await, Ok(Vec::new()));
     assert_eq!(b.share_usage(of(2)).await, by("a", 1));
     assert_eq!(a.share_usage(of(3)).await, by("b", 2));

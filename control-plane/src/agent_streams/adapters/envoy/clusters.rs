@@ -8,10 +8,7 @@
 //! the endpoint that received them. The same applies to requests that were sent to a lower Envoy
 //! priority level.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    net::{IpAddr, SocketAddr},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{BackendName, endpoints::key_of};
 use fleet_config::model::Fleet;

@@ -28,12 +28,12 @@ use super::{
 };
 use crate::{
     agent_streams::{
+        StreamContext,
         adapters::{outcomes::Span, proxy::Proxy, some},
         grpc::Outbound,
     },
     auth,
-    plane::Plane,
-    state::{config::InForce, sessions::SILENCE},
+    state::{config::ActiveConfig, sessions::SILENCE},
 };
 
 /// The default minimum interval between an Envoy's load reports. On average, a backend failure is
@@ -77,14 +77,14 @@ const PROBLEMS_NAMED: usize = 5;
 const PAIRED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) fn serve(
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     caller: Caller,
     messages: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
 ) -> ReceiverStream<Outbound> {
-    let mut inbound = Inbound::new(&plane, messages);
-    spawn(plane.clone(), |outbound| async move {
+    let mut inbound = Inbound::new(&ctx, messages);
+    spawn(ctx.clone(), |outbound| async move {
         let mut id = String::new();
-        let Err(end) = match Envoy::join(&plane, &caller, &mut inbound, outbound, &mut id).await {
+        let Err(end) = match Envoy::join(&ctx, &caller, &mut inbound, outbound, &mut id).await {
             Ok(envoy) => envoy.run(&caller, inbound).await,
             Err(status) => Err(status),
         };
@@ -99,8 +99,7 @@ pub(crate) fn serve(
             .as_ref()
             .filter(|_| is_refused.contains(&end.code()))
         {
-            plane
-                .access
+            ctx.access()
                 .refusals
                 .note(peer, STREAM_LOAD_STATS, &id, end.message());
         }
@@ -132,22 +131,22 @@ impl Envoy {
     /// Waits for the Envoy's first message, and registers the Envoy as an agent. Any request counts
     /// in that message are ignored, because they predate the stream.
     async fn join(
-        plane: &Arc<Plane>,
+        ctx: &Arc<dyn StreamContext>,
         caller: &Caller,
         inbound: &mut Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
         outbound: mpsc::Sender<Outbound>,
         id: &mut String,
     ) -> Result<Self, Status> {
         let first = timeout(SILENCE, inbound.next::<LoadStatsRequest>()).await;
-        let node = node::decode(plane, first.map_err(|_| silent())??.node)?;
+        let node = node::decode(ctx.adapters(), first.map_err(|_| silent())??.node)?;
         *id = node.id.chars().take(80).collect();
-        let fleet = plane
-            .fleet()
+        let fleet = ctx
+            .config()
             .ok_or_else(|| Status::unavailable("the control plane has no configuration yet"))?;
         let mut envoy = Self {
-            proxy: node::join(plane, &fleet, &node, caller)?,
-            paired: plane
-                .adapters
+            proxy: node::join(ctx, &fleet, &node, caller)?,
+            paired: ctx
+                .adapters()
                 .envoys
                 .pair(&node.id, caller.connection(), Role::Reports),
             outbound,
@@ -170,11 +169,11 @@ impl Envoy {
         caller: &Caller,
         mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
     ) -> Result<Infallible, Status> {
-        let plane = self.proxy.plane.clone();
+        let ctx = self.proxy.ctx.clone();
         let proof = Vec::from_iter(node::proof(caller, &self.proxy.session.who));
-        let revoked = auth::until_ended(&plane, &proof);
+        let revoked = auth::until_ended(ctx.access(), &proof);
         tokio::pin!(revoked);
-        let mut decided = plane.table.watch();
+        let mut decided = ctx.published().watch();
         let mut heard = Instant::now();
         loop {
             let look = (!self.proxy.steered.is_empty()).then(|| Instant::now() + LOOK_EVERY);
@@ -191,7 +190,7 @@ impl Envoy {
             if heard.elapsed() >= SILENCE {
                 return Err(silent());
             }
-            let Some(fleet) = plane.in_force() else {
+            let Some(fleet) = ctx.config() else {
                 continue;
             };
             if let Some(why) = self.proxy.dismissal(&fleet) {
@@ -205,8 +204,8 @@ impl Envoy {
         }
     }
 
-    fn record(&mut self, fleet: &InForce, stats: &[ClusterStats]) {
-        self.proxy.session.hear(self.proxy.plane.clock.now());
+    fn record(&mut self, fleet: &ActiveConfig, stats: &[ClusterStats]) {
+        self.proxy.session.hear(self.proxy.ctx.clock().now());
         let is_new = self.revision.replace(fleet.revision) != Some(fleet.revision);
         if is_new {
             self.clusters = Clusters::default();
@@ -253,7 +252,7 @@ impl Envoy {
         );
     }
 
-    fn map_clusters(&mut self, fleet: &InForce) {
+    fn map_clusters(&mut self, fleet: &ActiveConfig) {
         self.steered = self.clusters.steered(fleet.clusters());
         self.proxy.set_steerable(
             self.steered
@@ -281,8 +280,8 @@ impl Envoy {
             .collect();
     }
 
-    fn steer(&mut self, fleet: &InForce) -> Result<(), Status> {
-        if self.revision.is_none() || !*self.proxy.plane.settled.borrow() {
+    fn steer(&mut self, fleet: &ActiveConfig) -> Result<(), Status> {
+        if self.revision.is_none() || !*self.proxy.ctx.settled().borrow() {
             return Ok(());
         }
         self.proxy.refresh(fleet);
@@ -326,7 +325,7 @@ impl Envoy {
         if self.proxy.awaits_trial() && self.paired.0.has(Role::Runtime) {
             return TRIAL_EVERY;
         }
-        let envoys = &self.proxy.plane.adapters.envoys;
+        let envoys = &self.proxy.ctx.adapters().envoys;
         let reporting = u32::try_from(envoys.reporting.load(Relaxed)).unwrap_or(u32::MAX);
         let shortest = (Duration::from_secs(1) * reporting / REPORTS_A_SECOND).min(LONGEST);
         let shortest = shortest.max(envoys.report_interval.unwrap_or(REPORT_EVERY));
@@ -361,8 +360,8 @@ impl Envoy {
 impl Drop for Envoy {
     fn drop(&mut self) {
         self.proxy
-            .plane
-            .adapters
+            .ctx
+            .adapters()
             .envoys
             .reporting
             .fetch_sub(1, Relaxed);

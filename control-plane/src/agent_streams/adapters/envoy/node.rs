@@ -12,11 +12,13 @@ use tonic::Status;
 
 use super::Caller;
 use crate::{
-    agent_streams::adapters::{Message, proxy::Proxy},
+    agent_streams::{
+        StreamContext,
+        adapters::{Adapters, Message, proxy::Proxy},
+    },
     auth::Known,
     grpc_errors,
-    plane::Plane,
-    state::{config::Fleet, sessions::AgentIdentity},
+    state::{config::ActiveConfig, sessions::AgentIdentity},
 };
 
 /// The maximum number of characters that are read from a node ID.
@@ -27,9 +29,9 @@ const ID_LIMIT: usize = 256;
 const MAX_NAME_CHARS: usize = 63;
 const MAX_CHARS_BEFORE_HASH: usize = 54;
 
-pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
+pub(super) fn decode(adapters: &Adapters, bytes: Bytes) -> Result<Node, Status> {
     let mut node = Node::decode(bytes).map_err(|error| {
-        plane.adapters.count(Kind::Envoy, Message::Malformed);
+        adapters.count(Kind::Envoy, Message::Malformed);
         grpc_errors::invalid("node", error.to_string())
     })?;
     node.id = node.id.chars().take(ID_LIMIT).collect();
@@ -40,13 +42,13 @@ pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
 /// use, a hash is appended, because many fleets give all their Envoys the same node ID or an empty
 /// one.
 pub(super) fn join(
-    plane: &Arc<Plane>,
-    fleet: &Fleet,
+    ctx: &Arc<dyn StreamContext>,
+    fleet: &ActiveConfig,
     node: &Node,
     caller: &Caller,
 ) -> Result<Proxy, Status> {
     let pop = pop(fleet, node, caller)
-        .inspect_err(|_| plane.adapters.count(Kind::Envoy, Message::Forbidden))?;
+        .inspect_err(|_| ctx.adapters().count(Kind::Envoy, Message::Forbidden))?;
     let instance = caller
         .connection()
         .map_or_else(|| node.id.clone(), |at| at.to_string());
@@ -76,7 +78,7 @@ pub(super) fn join(
             version: Kind::Envoy.version(version.as_deref().unwrap_or_default()),
             address: ip.map(|ip| ip.to_string()).unwrap_or_default(),
         };
-        Proxy::join(plane, who, ip).ok()
+        Proxy::join(ctx, who, ip).ok()
     };
     names.into_iter().find_map(join).ok_or_else(|| {
         Status::already_exists("another connected agent already has this Envoy's name")
@@ -124,9 +126,9 @@ fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
 /// 1. The POP in its token or certificate.
 /// 2. The fleet's only POP, if there is just one.
 /// 3. The node's region, zone or cluster, whichever is the first to match a POP name.
-fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
+fn pop(fleet: &ActiveConfig, node: &Node, caller: &Caller) -> Result<PopId, Status> {
     let locality = node.locality.clone().unwrap_or_default();
-    let pops = &fleet.config.pops;
+    let pops = &fleet.file.pops;
     let named = match caller.known.as_ref().map(|known| &known.holder) {
         Some(Holder::Agent { pop, .. }) => vec![pop.as_str()],
         _ if pops.len() == 1 => pops.keys().map(PopId::as_str).collect(),

@@ -20,7 +20,9 @@ use tonic::Status;
 
 use super::{Caller, Inbound, Role, layer::Layer, node, send, spawn};
 use crate::{
-    agent_streams::grpc::Outbound, auth, grpc_errors, plane::Plane, state::sessions::SILENCE,
+    agent_streams::{StreamContext, grpc::Outbound},
+    auth, grpc_errors,
+    state::sessions::SILENCE,
 };
 
 /// How many times an unchanged runtime layer is sent to an Envoy within the layer's time to live,
@@ -29,18 +31,16 @@ use crate::{
 const SENT_PER_TTL: u32 = 3;
 
 pub(crate) fn serve(
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     caller: Caller,
     messages: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
 ) -> ReceiverStream<Outbound> {
-    let inbound = Inbound::new(&plane, messages);
-    spawn(plane.clone(), |outbound| {
-        run(plane, caller, inbound, outbound)
-    })
+    let inbound = Inbound::new(&ctx, messages);
+    spawn(ctx.clone(), |outbound| run(ctx, caller, inbound, outbound))
 }
 
 async fn run(
-    plane: Arc<Plane>,
+    ctx: Arc<dyn StreamContext>,
     caller: Caller,
     mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
     outbound: mpsc::Sender<Outbound>,
@@ -54,14 +54,14 @@ async fn run(
             "must name exactly one runtime layer",
         ));
     };
-    let id = node::decode(&plane, first.node)?.id;
-    let paired = plane
-        .adapters
+    let id = node::decode(ctx.adapters(), first.node)?.id;
+    let paired = ctx
+        .adapters()
         .envoys
         .pair(&id, caller.connection(), Role::Runtime);
     let mut layer = paired.0.layer.subscribe();
     let proof = Vec::from_iter(caller.known);
-    let revoked = auth::until_ended(&plane, &proof);
+    let revoked = auth::until_ended(ctx.access(), &proof);
     tokio::pin!(revoked);
     for version in 1_u64.. {
         let current = layer.borrow_and_update().clone();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use breaker_core::{
     BackendName, FailureKind, OutcomeClass, histogram, shed::ShedKey, weights::Weight,
 };
-use fleet_config::FleetConfig;
+use fleet_config::model;
 use tokio::time::Instant;
 
 use super::{Refused, pace::Paces};
@@ -29,7 +29,7 @@ const LONGEST: Duration = Duration::from_hours(24);
 
 /// Returns the backend that an HAProxy server name refers to. The name has the form
 /// `SERVICE/REGION`, optionally followed by a dot and any suffix.
-pub(super) fn backend<'c>(config: &'c FleetConfig, server: &str) -> Option<&'c BackendName> {
+pub(super) fn backend<'c>(config: &'c model::Fleet, server: &str) -> Option<&'c BackendName> {
     let (service, mut region) = server.split_once('/')?;
     let backends = &config.services.get(service)?.backends;
     while !backends.contains_key(region) {
@@ -374,7 +374,7 @@ mod tests {
     fn a_servers_name_is_a_region_with_any_end_behind_a_dot() {
         let file = "pops: {p: {region_order: [eu, eu.west]}}\nservices: {pay: {routes: [{path_prefix: /}], backends: \
                     {eu: {endpoints: ['http://a']}, eu.west: {endpoints: ['http://b']}}}}";
-        let config = FleetConfig::parse(file, "test").unwrap();
+        let config = model::Fleet::parse_lenient(file, "test").unwrap();
         let region = |server| backend(&config, server).map(BackendName::region);
         let servers = [
             "pay/eu",

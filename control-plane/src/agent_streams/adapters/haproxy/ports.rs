@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use super::{HaProxys, lines::LINE_LIMIT};
-use crate::{
-    agent_streams::adapters::{HaProxyOptions, Message},
-    plane::Plane,
+use crate::agent_streams::{
+    StreamContext,
+    adapters::{HaProxyOptions, Message},
 };
 
 /// The maximum number of concurrent agent checks, and the timeout for each.
@@ -24,14 +24,14 @@ const CHECK_WITHIN: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the HAProxy ports forever. Returns immediately if neither port is open.
-pub(crate) async fn run(plane: Arc<Plane>, options: HaProxyOptions) {
+pub(crate) async fn run(ctx: Arc<dyn StreamContext>, options: HaProxyOptions) {
     let HaProxyOptions {
         checks,
         log,
         senders,
     } = options;
     if checks.is_some() || log.is_some() {
-        let all = Arc::new(HaProxys::new(plane, senders));
+        let all = Arc::new(HaProxys::new(ctx, senders));
         tokio::join!(all.report(), receive(&all, log), accept(&all, checks));
     }
 }

@@ -15,7 +15,7 @@ use super::{BUSY, Proxy};
 use crate::{
     agent_streams::adapters::outcomes::{Outcomes, Span},
     aggregation::statistics::SPAN,
-    state::config::Fleet,
+    state::config::ActiveConfig,
 };
 
 /// The time constant of the moving average of a proxy's request rate.
@@ -34,11 +34,11 @@ impl Proxy {
     /// the report to the control plane.
     pub(in crate::agent_streams::adapters) fn report(
         &mut self,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
         mut counts: BTreeMap<BackendName, Outcomes>,
         span: Span,
     ) {
-        let now = self.plane.clock.now();
+        let now = self.ctx.clock().now();
         // Include recently used backends in the report even if they had no requests in this period.
         // Without an entry, the control plane would assume that a backend's last few seconds of
         // traffic have yet to be reported.
@@ -55,7 +55,7 @@ impl Proxy {
         let services = Vec::from_iter(
             services
                 .into_iter()
-                .filter_map(|name| Some(fleet.config.services.get_key_value(name)?.0)),
+                .filter_map(|name| Some(fleet.file.services.get_key_value(name)?.0)),
         );
         let kept = (-span.length.div_duration_f64(DEMAND_OVER)).exp();
         self.demand.values_mut().for_each(|demand| *demand *= kept);
@@ -71,11 +71,11 @@ impl Proxy {
         reports.diversions.covers_ms = covers_ms;
         if !reports.outcomes.backends.is_empty() {
             self.ingest
-                .report(&self.plane, &self.session, &reports.outcomes, None);
+                .report(&self.ctx, &self.session, &reports.outcomes, None);
         }
         if !reports.diversions.diversions.is_empty() {
             self.ingest
-                .diversions(&self.plane, &self.session, &reports.diversions);
+                .diversions(self.ctx.as_ref(), &self.session, &reports.diversions);
         }
     }
 
@@ -83,21 +83,21 @@ impl Proxy {
     /// of requests for the service.
     fn add_service(
         &mut self,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
         service: &ServiceName,
         counts: &mut BTreeMap<BackendName, Outcomes>,
         span: Span,
         reports: &mut Reports,
     ) -> u64 {
-        let now = self.plane.clock.now();
+        let now = self.ctx.clock().now();
         let mut order = Vec::from_iter(
             fleet
-                .config
-                .region_order(&self.session.who.pop, service)
+                .file
+                .region_order(self.session.who.pop.as_str(), service.as_str())
                 .map(|backend| &backend.name),
         );
         let in_order = order.len();
-        let all = fleet.config.services[service]
+        let all = fleet.file.services[service]
             .backends
             .values()
             .map(|backend| &backend.name);
@@ -143,13 +143,13 @@ impl Proxy {
                 used.wanted = now;
                 used.was_busy = is_busy;
             }
-            let mut recent = self.plane.adapters.recent.lock();
+            let mut recent = self.ctx.proxy_outcomes().recent.lock();
             recent
                 .entry(name.clone())
                 .or_default()
                 .record(outcomes.ends(), now);
             drop(recent);
-            used.record(&self.plane, name, &mut outcomes, now);
+            used.record(self.ctx.as_ref(), name, &mut outcomes, now);
 
             // Estimate how many requests the routing weights moved from this backend to another
             // region, because Envoy and HAProxy do not count such requests.
@@ -195,7 +195,7 @@ impl Proxy {
                 ..v1::BackendReport::default()
             });
         }
-        self.plane.adapters.count_requests(service, &of_service);
+        self.ctx.adapters().count_requests(service, &of_service);
         reports
             .outcomes
             .services

@@ -7,27 +7,27 @@ use breaker_core::{Timestamp, health::Availability, ids::ServiceName};
 
 use crate::{
     aggregation::statistics::services::demand_caps::FleetDemand,
-    plane::Plane,
-    state::config::{self, Fleet},
+    decisions::DecisionContext,
+    state::config::{self, ActiveConfig},
 };
 
 /// Returns a service's fleet-wide demand and capacity. Returns `None` if any region has unlimited
 /// capacity, because the service then never sheds load.
 pub(super) fn known(
-    plane: &Plane,
-    fleet: &Fleet,
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
     name: &ServiceName,
     now: Timestamp,
 ) -> Option<FleetDemand> {
-    let service = fleet.config.services.get(name)?;
+    let service = fleet.file.services.get(name)?;
     // Look up the service's state lazily, because it is only needed if the service has a capacity
     // limit, and most services have none.
-    let seen = LazyCell::new(|| plane.board.services.get(name.as_str()));
+    let seen = LazyCell::new(|| ctx.snapshots().services.get(name.as_str()));
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {
-        let by_load = || Some(plane.usage.load_limit(&backend.name)?.rate);
-        let of_region = plane.usage.capacity(backend).or_else(by_load)?;
-        let breaker = plane.board.get(&backend.name);
+        let by_load = || Some(ctx.shared_resources().load_limit(&backend.name)?.rate);
+        let of_region = ctx.shared_resources().capacity(backend).or_else(by_load)?;
+        let breaker = ctx.snapshots().get(&backend.name);
         let availability = breaker.map_or(Availability::admitting(1.0), |seen| {
             Availability::for_plan(&seen.breaker, None, &service.breaker, now)
         });
@@ -40,6 +40,6 @@ pub(super) fn known(
         fits: capacity * config::settings(service).target_utilization,
         wanted: seen.figures.demand().total(),
         planned: plan.map_or(0.0, |plan| plan.demand()),
-        agents: plane.peers.coverage(now).1,
+        agents: ctx.peers().coverage(now).1,
     })
 }

@@ -5,15 +5,24 @@ use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
+    aggregation::AggregationContext,
     decisions::{
+        DecisionContext,
         candidate::{CandidateBreaker, Episode, judged_by},
         config_changes,
     },
     plane::Plane,
-    state::config::{Candidate, Fleet, InForce},
+    state::{
+        StateContext,
+        config::{ActiveConfig, CandidateConfig},
+    },
 };
 
-pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCandidateResponse {
+pub(super) fn render(
+    plane: &Plane,
+    fleet: &ActiveConfig,
+    service: &str,
+) -> v1::GetCandidateResponse {
     let Some(candidate) = &fleet.candidate else {
         return v1::GetCandidateResponse {
             summary: "there is no candidate configuration: set one with `rampctl candidate set`"
@@ -21,9 +30,9 @@ pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCa
             ..v1::GetCandidateResponse::default()
         };
     };
-    let now = plane.clock.now();
+    let now = plane.clock().now();
     let wanted = |name: &&BackendName| service.is_empty() || name.service() == service;
-    let names = fleet.config.backends().map(|(name, ..)| name);
+    let names = fleet.backends().map(|(name, ..)| name);
     let differing: Vec<_> = names
         .filter(wanted)
         .filter(|name| fleet.candidate_differs(name))
@@ -32,7 +41,7 @@ pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCa
         .into_iter()
         .map(|name| backend(plane, fleet, candidate, name, now))
         .collect();
-    let changes = fleet.file.changes_to(&fleet.candidate_file);
+    let changes = fleet.file.changes_to(&candidate.file);
     let rest = config_changes::not_judged(&changes).map(|rest| format!("; but {rest}"));
     v1::GetCandidateResponse {
         source: candidate.source.clone(),
@@ -45,15 +54,15 @@ pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCa
 
 fn backend(
     plane: &Plane,
-    fleet: &InForce,
-    candidate: &Candidate,
+    fleet: &ActiveConfig,
+    candidate: &CandidateConfig,
     name: &BackendName,
     now: Timestamp,
 ) -> v1::CandidateBackend {
-    let live = plane.board.get(name);
+    let live = plane.snapshots().get(name);
     let live = live.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
     let beside = match judged_by(fleet, name) {
-        Some((set, _)) => plane.candidates.get(set, name),
+        Some((set, _)) => plane.candidates().get(set, name),
         None => None,
     };
     let state = beside.as_ref().map(|beside| beside.state().into());
@@ -84,13 +93,13 @@ fn episode(episode: &Episode) -> v1::CandidateEpisode {
 }
 
 fn in_words(
-    fleet: &Fleet,
-    candidate: &Candidate,
+    fleet: &ActiveConfig,
+    candidate: &CandidateConfig,
     name: &BackendName,
     beside: Option<&CandidateBreaker>,
     now: Timestamp,
 ) -> String {
-    let policy = candidate.config.policy(name);
+    let policy = candidate.policy(name);
     if policy.is_some_and(|policy| policy.mode == Mode::Disabled) {
         return "would do nothing, because its mode is DISABLED".to_owned();
     }
@@ -103,7 +112,7 @@ fn in_words(
         let pops: Vec<_> = alone.iter().map(|pop| pop.as_str()).collect();
         text += &format!("; would be open only for {}", pops.join(", "));
     }
-    let live = fleet.config.policy(name);
+    let live = fleet.policy(name);
     let slow = policy.and_then(|policy| policy.slow_call_duration);
     match live.and_then(|live| live.slow_call_duration) {
         _ if slow.is_none() => {}
@@ -184,9 +193,9 @@ fn thousands(value: f64) -> String {
 }
 
 fn summary(
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     backends: &[v1::CandidateBackend],
-    candidate: &Candidate,
+    candidate: &CandidateConfig,
     now: Timestamp,
 ) -> String {
     let since = format!(

@@ -6,7 +6,10 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use breaker_core::{BackendName, PopId};
 use rampmeter_api::v1::{DiversionReason, OutageCause};
 
-use crate::{plane::Plane, reporting::outages::describe, store::DiversionView};
+use crate::{
+    aggregation::AggregationContext, plane::Plane, reporting::outages::describe,
+    state::StateContext, store::DiversionView,
+};
 
 /// The maximum number of sentences about moved or rejected requests in one API response. The
 /// sentences that cover the most requests are kept.
@@ -20,8 +23,8 @@ const NAMED_POPS: usize = 5;
 /// failover plan. Returns one sentence, with a leading space, for each backend and reason, or an
 /// empty string if there are no such requests.
 pub(super) fn of<'a>(plane: &Plane, backends: impl IntoIterator<Item = &'a BackendName>) -> String {
-    let diversions = &plane.figures.diversions;
-    let now = plane.clock.now();
+    let diversions = &plane.statistics().diversions;
+    let now = plane.clock().now();
     let views = backends
         .into_iter()
         .flat_map(|name| diversions.of(name, now));

@@ -16,12 +16,16 @@ use tonic::Status;
 use super::{decode, diversions, render, services};
 use crate::{
     agent_streams::adapters::weights,
-    aggregation::snapshots::BackendSnapshot,
-    decisions::health_checks,
+    aggregation::{AggregationContext, snapshots::BackendSnapshot},
+    decisions::{DecisionContext, health_checks},
     grpc_errors,
     plane::Plane,
     reporting::outages,
-    state::{config::Fleet, endpoint_drains},
+    state::{
+        StateContext,
+        config::{self, ActiveConfig},
+        endpoint_drains, events,
+    },
     store::{EventQuery, ReplicaView},
 };
 
@@ -30,18 +34,15 @@ const HISTORY: usize = 20;
 
 pub(super) async fn explain(
     plane: &Plane,
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     name: &BackendName,
 ) -> Result<v1::ExplainBackendResponse, Status> {
-    let configured = fleet
-        .config
-        .policy(name)
-        .ok_or_else(grpc_errors::no_config)?;
-    let now = plane.clock.now();
-    let seen = plane.board.get(name);
+    let configured = fleet.policy(name).ok_or_else(grpc_errors::no_config)?;
+    let now = plane.clock().now();
+    let seen = plane.snapshots().get(name);
     let in_force = configured.during_outage(
-        plane.tuning(name),
-        plane.table.is_alone(name),
+        config::tuning(plane, name),
+        plane.published().is_alone(name),
         Duration::MAX,
     );
     let policy = &*in_force;
@@ -50,17 +51,17 @@ pub(super) async fn explain(
     let diverted = diversions::of(plane, [name]);
     let is_slow = seen
         .as_ref()
-        .is_some_and(|s| plane.board.is_slow(name, s, now));
+        .is_some_and(|s| plane.snapshots().is_slow(name, s, now));
     let mut evidence = seen
         .as_ref()
         .and_then(|s| s.evidence.as_ref())
         .map(v1::Evidence::from);
-    let is_left = plane.board.queue(name).leaving > 0.1;
+    let is_left = plane.snapshots().queue(name).leaving > 0.1;
     let is_troubled = is_slow || is_left || !diverted.is_empty() || !breaker.is_unrestricted();
     if let Some(evidence) = &mut evidence
         && evidence.summary == explain::NO_TROUBLE
     {
-        if plane.peers.population().is_empty() {
+        if plane.peers().population().is_empty() {
             "no agent is connected, so there is no data about the backend's requests"
                 .clone_into(&mut evidence.summary);
         } else if is_troubled || is_refusing(plane, name) {
@@ -80,10 +81,10 @@ pub(super) async fn explain(
         ..EventQuery::default()
     };
     // If the store is unreachable, respond without the event history instead of failing.
-    let history = plane.events(query).await.unwrap_or_default();
+    let history = events::read_page(plane, query).await.unwrap_or_default();
     let mut health = health(fleet, name, seen.as_ref().map(|s| &s.figures));
     let is_discovered = plane
-        .in_force()
+        .config()
         .and_then(|fleet| Some(fleet.file.backend(name)?.is_discovered()));
     if !health.text.is_empty() && is_discovered == Some(true) {
         health.text.push_str(
@@ -107,12 +108,12 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
-    let limit = plane.usage.limits.explain(name);
+    let limit = plane.concurrency_limits().explain(name);
     if let Some(limit) = &limit {
-        let waits = explain::waits(&plane.board.queue(name));
+        let waits = explain::waits(&plane.snapshots().queue(name));
         text.push_str(&format!(" The backend is slow: {waits}; it {limit}."));
     } else if is_slow || breaker.is_metered_for_slowness() {
-        let queue = explain::queue(&plane.board.queue(name));
+        let queue = explain::queue(&plane.snapshots().queue(name));
         text.push_str(&format!(" The backend is slow: {queue}."));
     }
     text.push_str(&diverted);
@@ -149,7 +150,7 @@ pub(super) async fn explain(
 
 /// Returns whether any requests to the backend's service are being rejected.
 fn is_refusing(plane: &Plane, name: &BackendName) -> bool {
-    let service = plane.board.services.get(name.service());
+    let service = plane.snapshots().services.get(name.service());
     service.is_some_and(|seen| seen.figures.rates.refused > 0.0)
 }
 
@@ -199,7 +200,12 @@ fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
 
 /// Describes how recent requests failed, and names the configured timeout if any requests timed
 /// out.
-fn failed_how(fleet: &Fleet, name: &BackendName, seen: &BackendSnapshot, live: bool) -> String {
+fn failed_how(
+    fleet: &ActiveConfig,
+    name: &BackendName,
+    seen: &BackendSnapshot,
+    live: bool,
+) -> String {
     let counts = seen.figures.failures();
     let mut text = match (live, explain::failures(&counts)) {
         // Do not list the failures while the breaker admits requests (`live`), because the "Now: …"
@@ -208,7 +214,7 @@ fn failed_how(fleet: &Fleet, name: &BackendName, seen: &BackendSnapshot, live: b
         (false, none) if none.is_empty() => none,
         (false, kinds) => format!(" Failures in the last 10 s: {kinds}."),
     };
-    let service = fleet.config.backend(name).map(|(service, _)| service);
+    let service = fleet.backend(name).map(|(service, _)| service);
     if let Some(service) = service.filter(|_| counts.timeout > 0) {
         let wait = service.timeouts.response_headers.as_secs_f64();
         text.push_str(&format!(
@@ -334,15 +340,15 @@ struct ProbeSummary {
     hopeless: Option<bool>,
 }
 
-fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> ProbeSummary {
+fn health(fleet: &ActiveConfig, name: &BackendName, figures: Option<&ReplicaView>) -> ProbeSummary {
     let empty = ReplicaView::default();
     let figures = figures.unwrap_or(&empty);
-    let status = health_checks::status(&fleet.config, name, figures);
+    let status = health_checks::status(&fleet.file, name, figures);
     if status.is_empty() {
         return ProbeSummary::default();
     }
-    let unhealthy = health_checks::unhealthy(&fleet.config, name, figures);
-    let hopeless = health_checks::is_hopeless(&fleet.config, name, &unhealthy, None);
+    let unhealthy = health_checks::unhealthy(&fleet.file, name, figures);
+    let hopeless = health_checks::is_hopeless(&fleet.file, name, &unhealthy, None);
     let mut text = match (figures.endpoints.is_empty(), unhealthy.len()) {
         (true, _) => {
             " There are no recent health check results, so every endpoint counts as healthy."

@@ -3,6 +3,7 @@
 use rampmeter_api::v1;
 
 use super::{Reader, render, services};
+use crate::state::StateContext;
 
 /// The state of the whole fleet: its summary, services, backends and agents.
 #[derive(Debug, Default)]
@@ -25,10 +26,10 @@ impl Reader {
             agents,
             ..Overview::default()
         };
-        let Some(fleet) = self.plane.fleet() else {
+        let Some(fleet) = self.plane.config() else {
             return overview;
         };
-        let names = fleet.config.services.keys();
+        let names = fleet.file.services.keys();
         let of = |name: &str| services::service(&self.plane, &fleet, name, Vec::new());
         overview.services = names.map(|name| of(name.as_str())).collect();
         // Listing the backends fails only for an unknown service name, and the empty name used here

@@ -8,14 +8,16 @@ use rampmeter_api::v1;
 
 use super::render;
 use crate::{
-    auth::durability,
-    decisions::{config_changes::required_features, rollouts, splits},
+    aggregation::AggregationContext,
+    auth::{AuthContext, durability},
+    decisions::{DecisionContext, config_changes::required_features, rollouts, splits},
     plane::Plane,
+    recovery::RecoveryContext,
     reporting::{
         outages::{self, region},
         unrouted,
     },
-    state::{config::Fleet, lost_decisions},
+    state::{StateContext, config::ActiveConfig, lost_decisions},
 };
 
 /// The maximum number of problems of one kind that `rampctl status` and the dashboard list. Further
@@ -27,7 +29,11 @@ const NAMED: usize = 5;
 const LOST_FOR: i64 = 3600;
 
 /// Returns all current problems, most urgent first.
-pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) -> Vec<String> {
+pub(super) fn all(
+    plane: &Plane,
+    fleet: Option<&ActiveConfig>,
+    agents: &[v1::Agent],
+) -> Vec<String> {
     let mut all = Vec::new();
     let mut add = |found: Vec<String>, what: &str| {
         let more = found.len().saturating_sub(NAMED);
@@ -40,7 +46,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     // Older `rampctl` versions recognise a region outage by the command at the end of the text.
     // Newer clients show the `RegionOutage` message instead, and hide the problem whose text starts
     // with that outage's headline.
-    let regions = region::ongoing(plane).into_iter();
+    let regions = region::ongoing(plane.journal()).into_iter();
     add(
         regions
             .map(|outage| format!("{}: `rampctl regions`", outage.summary))
@@ -52,7 +58,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         "backends have an outage: `rampctl outages`",
     );
     add(
-        lost_decisions::sentences(plane),
+        lost_decisions::sentences(plane.journal()),
         "decisions were lost: `rampctl events`",
     );
     add(Vec::from_iter(unrouted::problem(plane)), "");
@@ -64,14 +70,14 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         "rollouts were rolled back",
     );
     add(refusing(plane), "services are rejecting requests");
-    if let Some(live) = plane.in_force() {
+    if let Some(live) = plane.config() {
         add(
             required_features::unmet(plane, &live.file),
             "required features are unsupported",
         );
     }
     add(
-        splits::sentences(plane, None),
+        splits::sentences(plane.journal(), None),
         "splits are rolled back: `rampctl split list`",
     );
     add(of_agents(plane, agents), "problems are reported by agents");
@@ -91,7 +97,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     add(host_files(plane, agents), "agents rejected their host file");
     add(files(plane), "fleet files are not active");
     all.extend(durability::problem(plane));
-    all.extend(plane.backups.problem());
+    all.extend(plane.backups().problem());
     all
 }
 
@@ -103,7 +109,7 @@ fn is_recent(agent: &v1::Agent) -> bool {
 }
 
 fn missing(plane: &Plane) -> Vec<String> {
-    let agents = plane.peers.missing();
+    let agents = plane.peers().missing();
     let names: Vec<_> = agents.iter().take(NAMED).map(|a| a.as_str()).collect();
     let more = if agents.len() > NAMED { ", …" } else { "" };
     let text = format!(
@@ -116,13 +122,12 @@ fn missing(plane: &Plane) -> Vec<String> {
 }
 
 fn slow(plane: &Plane) -> Vec<String> {
-    let board = &plane.board;
-    let now = plane.clock.now();
+    let board = plane.snapshots();
+    let now = plane.clock().now();
     let all = board.all().into_iter();
     let said = all.filter_map(|(name, seen)| {
         let limit = plane
-            .usage
-            .limits
+            .concurrency_limits()
             .explain(&name)
             .map(|limit| format!("it {limit}"));
         let how = limit.or_else(|| {
@@ -136,7 +141,7 @@ fn slow(plane: &Plane) -> Vec<String> {
 }
 
 fn refusing(plane: &Plane) -> Vec<String> {
-    let services = plane.board.services.all().into_iter();
+    let services = plane.snapshots().services.all().into_iter();
     let refusing = services.filter_map(|(name, seen)| {
         let rates = &seen.figures.rates;
         let refused = rates.refused + rates.over_quota;
@@ -154,23 +159,23 @@ fn refusing(plane: &Plane) -> Vec<String> {
 /// Returns a problem for each replica whose CA this replica does not trust, because this replica
 /// would reject agents with a certificate from that CA.
 fn foreign(plane: &Plane) -> Vec<String> {
-    let Some(pki) = &plane.access.pki else {
+    let Some(pki) = &plane.access().pki else {
         return Vec::new();
     };
     let trusted = pki.current().roots.fingerprints();
-    let replicas = plane.peers.replicas().into_iter();
+    let replicas = plane.peers().replicas().into_iter();
     let foreign = replicas.filter(|(_, p)| !trusted.contains(&p.authority));
     let foreign = foreign.map(|(replica, _)| {
         format!(
             "{replica} uses a different CA from {}: copy the --pki directory from one to the other",
-            plane.name
+            *plane.name()
         )
     });
     foreign.collect()
 }
 
 fn waiting(plane: &Plane) -> Vec<String> {
-    let services = plane.board.services.all().into_iter();
+    let services = plane.snapshots().services.all().into_iter();
     let waiting = services.filter(|(_, seen)| seen.steering.proposed.is_some());
     let waiting = waiting.map(|(name, _)| {
         format!("a failover plan for {name} is waiting for approval: `rampctl plan {name}`")
@@ -178,15 +183,15 @@ fn waiting(plane: &Plane) -> Vec<String> {
     waiting.collect()
 }
 
-fn empty_pops(fleet: Option<&Fleet>, agents: &[v1::Agent]) -> Vec<String> {
-    let pops = fleet.iter().flat_map(|fleet| fleet.config.pops.keys());
+fn empty_pops(fleet: Option<&ActiveConfig>, agents: &[v1::Agent]) -> Vec<String> {
+    let pops = fleet.iter().flat_map(|fleet| fleet.file.pops.keys());
     let has_agent = |pop: &str| agents.iter().any(|agent| !agent.lost && agent.pop == pop);
     let empty = pops.filter(|pop| !has_agent(pop.as_str()));
     empty.map(|pop| format!("POP {pop} has no agent")).collect()
 }
 
 fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
-    let hosts = &plane.journal.lock().hosts;
+    let hosts = &plane.journal().lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);
     let hosts = connected.filter_map(|agent| hosts.get(&agent.name));
     let refusing = hosts.filter(|host| !host.file_error.is_empty());
@@ -199,7 +204,7 @@ fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
 /// Reports the problems that keep agents from fully applying the fleet file. If several agents have
 /// the same problem, it is listed once.
 fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
-    let hosts = &plane.journal.lock().hosts;
+    let hosts = &plane.journal().lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);
     let mut problems = BTreeMap::<_, (&str, usize)>::new();
     for host in connected.filter_map(|agent| hosts.get(&agent.name)) {

@@ -11,19 +11,27 @@ use rampmeter_api::{
 
 use super::{problems, services};
 use crate::{
-    aggregation::snapshots::{self, BackendSnapshot},
-    decisions::health_checks,
+    aggregation::{
+        AggregationContext,
+        snapshots::{self, BackendSnapshot},
+    },
+    auth::AuthContext,
+    decisions::{DecisionContext, health_checks},
     plane::Plane,
     reporting::outages,
-    state::{config::Fleet, hosts, peers},
+    state::{StateContext, config::ActiveConfig, hosts, peers},
     store::{FileStanding, ReplicaId, ReplicaView, ServiceView},
 };
 
 /// Builds the API message for a backend, or returns `None` if the backend is not configured.
-pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Option<v1::Backend> {
-    let (service, configured) = fleet.config.backend(name)?;
-    let now = plane.clock.now();
-    let seen = plane.board.get(name);
+pub(super) fn backend(
+    plane: &Plane,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+) -> Option<v1::Backend> {
+    let (service, configured) = fleet.backend(name)?;
+    let now = plane.clock().now();
+    let seen = plane.snapshots().get(name);
     let fresh = breaker_core::Breaker::new(0, fleet.since(name));
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let mut backend = convert::backend::backend(name, breaker, &service.breaker, now);
@@ -32,7 +40,8 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     if backend.state_time.is_none_or(|t| t.seconds == 0) {
         backend.state_time = Some(timestamp(fleet.since(name)));
     }
-    backend.capacity_per_second = services::capacity(plane, name, plane.usage.capacity(configured));
+    backend.capacity_per_second =
+        services::capacity(plane, name, plane.shared_resources().capacity(configured));
     backend.drain = services::drain_of(plane, name);
     backend.mix = seen.as_ref().map(|s| s.figures.directed.into());
     let figures = seen.as_ref().map(|s| &s.figures);
@@ -50,7 +59,7 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     };
     backend.agents_open_locally = figures.map_or(0, |figures| figures.open_locally);
     backend.endpoint_status = health_checks::status(
-        &fleet.config,
+        &fleet.file,
         name,
         figures.unwrap_or(&ReplicaView::default()),
     );
@@ -64,10 +73,13 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
 
 pub(super) fn service(
     name: &ServiceName,
-    service: &fleet_config::Service,
+    service: &fleet_config::model::Service,
     figures: &ServiceView,
 ) -> v1::Service {
-    let routes = service.routes.iter().map(fleet_config::Route::conditions);
+    let routes = service
+        .routes
+        .iter()
+        .map(fleet_config::model::Route::conditions);
     v1::Service {
         name: name.as_str().to_owned(),
         backends: service
@@ -81,22 +93,22 @@ pub(super) fn service(
 }
 
 pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
-    let now = plane.clock.now();
+    let now = plane.clock().now();
     let own = plane
-        .agents
+        .sessions()
         .presence(now)
         .into_iter()
         .filter(peers::is_connected);
-    let mut agents: Vec<_> = own.map(|agent| (plane.name.clone(), agent)).collect();
-    let others = plane.peers.agents().into_iter();
-    agents.extend(others.filter(|(replica, _)| *replica != plane.name));
-    agents.extend(plane.peers.lost(now));
+    let mut agents: Vec<_> = own.map(|agent| (plane.name().clone(), agent)).collect();
+    let others = plane.peers().agents().into_iter();
+    agents.extend(others.filter(|(replica, _)| *replica != *plane.name()));
+    agents.extend(plane.peers().lost(now));
     // An agent can be listed more than once. The sort is stable, so deduplication keeps the entry
     // that was added first, which prefers this replica's own information.
     agents.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent));
     agents.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
-    let mut suspects = plane.board.suspects();
-    let hosts = &plane.journal.lock().hosts;
+    let mut suspects = plane.snapshots().suspects();
+    let hosts = &plane.journal().lock().hosts;
     let replaced = hosts::replaced(agents.iter().map(|(_, agent)| agent), hosts);
     agents.retain(|(_, agent)| !replaced.contains(&agent.agent));
     let rendered = agents.into_iter().map(|(replica, agent)| {
@@ -127,18 +139,18 @@ pub(super) fn fleet(plane: &Plane) -> v1::GetFleetResponse {
 /// Builds the fleet summary for `GetFleet`. `all` lists every known agent, including disconnected
 /// ones, as returned by [`agents`].
 pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResponse {
-    let fleet = plane.fleet();
+    let fleet = plane.config();
     let problems = problems::all(plane, fleet.as_deref(), &all);
     let agents: Vec<_> = all.into_iter().filter(|agent| !agent.lost).collect();
-    let board = plane.board.all();
-    let services = plane.board.services.all();
+    let board = plane.snapshots().all();
+    let services = plane.snapshots().services.all();
     let steered = services.iter().map(|(_, seen)| &seen.steering);
     let count = |test: fn(&BackendSnapshot) -> bool| {
         u32::try_from(board.iter().filter(|(_, s)| test(s)).count()).unwrap_or(u32::MAX)
     };
     let pops = fleet
         .iter()
-        .flat_map(|f| &f.config.pops)
+        .flat_map(|f| &f.file.pops)
         .map(|(pop, of_pop)| v1::PopSummary {
             pop: pop.as_str().to_owned(),
             agents: agents.iter().filter(|a| a.pop == pop.as_str()).count() as u32,
@@ -149,9 +161,7 @@ pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResp
                 .collect(),
         });
     v1::GetFleetResponse {
-        backends: fleet
-            .as_ref()
-            .map_or(0, |f| f.config.backends().count() as u32),
+        backends: fleet.as_ref().map_or(0, |f| f.backends().count() as u32),
         backends_open: count(|s| matches!(s.breaker.fleet, Circuit::Open { .. })),
         backends_half_open: count(|s| matches!(s.breaker.fleet, Circuit::HalfOpen { .. })),
         backends_ramping: count(|s| {
@@ -162,8 +172,8 @@ pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResp
         replicas: replicas(plane, &agents),
         pops: pops.collect(),
         config_revision: fleet.as_ref().map_or(0, |f| f.revision),
-        store: plane.store_name.clone(),
-        store_available: *plane.store_up.borrow(),
+        store: plane.store_name().to_owned(),
+        store_available: *plane.store_up().borrow(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         backends_drained: steered.clone().map(|s| s.drains.len() as u32).sum(),
         backends_overridden: count(|s| s.breaker.over.is_some()),
@@ -173,13 +183,13 @@ pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResp
 }
 
 fn replicas(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Replica> {
-    let now = plane.clock.now();
+    let now = plane.clock().now();
     let rendered = files(plane).into_iter().map(|(name, file)| {
         let served = agents.iter().filter(|a| a.replica == name.as_str()).count();
         v1::Replica {
             agents: served as u32,
-            last_heard: Some(duration(now.since(plane.peers.heard(
-                &plane.name,
+            last_heard: Some(duration(now.since(plane.peers().heard(
+                plane.name(),
                 &name,
                 now,
             )))),
@@ -193,15 +203,19 @@ fn replicas(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Replica> {
 
 /// Returns the status of each live replica's fleet file, keyed by replica name.
 pub(super) fn files(plane: &Plane) -> BTreeMap<ReplicaId, FileStanding> {
-    let replicas = plane.peers.replicas().into_iter();
+    let replicas = plane.peers().replicas().into_iter();
     let mut files: BTreeMap<_, _> = replicas.map(|(name, of)| (name, of.file)).collect();
-    files.insert(plane.name.clone(), plane.config_file.borrow().clone());
+    files.insert(plane.name().clone(), plane.config_file().borrow().clone());
     files
 }
 
 /// Returns the clients that this replica rejected when they tried to connect as agents.
 pub(super) fn refused(plane: &Plane) -> Vec<v1::RefusedAgent> {
-    let refused = plane.access.refusals.agents(SystemTime::now()).into_iter();
+    let refused = plane
+        .access()
+        .refusals
+        .agents(SystemTime::now())
+        .into_iter();
     let refused = refused.map(|caller| v1::RefusedAgent {
         address: caller.address,
         name: caller.name,

@@ -14,23 +14,27 @@ use rampmeter_api::{
 
 use super::{diversions, render};
 use crate::{
-    aggregation::snapshots::services,
-    decisions::{drills, quotas, shared_resources::LoadLimit, splits},
+    aggregation::{AggregationContext, snapshots::services},
+    decisions::{DecisionContext, drills, quotas, shared_resources::LoadLimit, splits},
     plane::Plane,
-    state::config::Fleet,
+    state::{StateContext, config::ActiveConfig},
 };
 
 /// Builds the `GetService` response for a configured service and its `backends`.
 pub(super) fn service(
     plane: &Plane,
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     name: &str,
     backends: Vec<v1::Backend>,
 ) -> v1::GetServiceResponse {
-    let Some((name, configured)) = fleet.config.services.get_key_value(name) else {
+    let Some((name, configured)) = fleet.file.services.get_key_value(name) else {
         return v1::GetServiceResponse::default();
     };
-    let seen = plane.board.services.get(name.as_str()).unwrap_or_default();
+    let seen = plane
+        .snapshots()
+        .services
+        .get(name.as_str())
+        .unwrap_or_default();
     let steering = &seen.steering;
     let rendered = |of: &Plan| plan(of, steering.version, in_words(name.as_str(), of));
     let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
@@ -51,14 +55,14 @@ pub(super) fn service(
         steering,
         in_force.as_ref(),
         &diverted,
-        plane.clock.now(),
+        plane.clock().now(),
     );
     let of_backends = configured
         .backends
         .values()
         .map(|b| usage(plane, &b.name, steering));
     let summary = summary + &of_backends.collect::<String>();
-    let rollbacks = splits::sentences(plane, Some(name.as_str())).into_iter();
+    let rollbacks = splits::sentences(plane.journal(), Some(name.as_str())).into_iter();
     let summary = rollbacks.fold(summary, |text, one| format!("{text} T{}.", &one[1..]));
     let drains = steering.drains.iter();
     v1::GetServiceResponse {
@@ -77,7 +81,7 @@ pub(super) fn service(
 /// Describes what affects a backend apart from its breaker: a drill, a drain, or the load that it
 /// reports. Each sentence has a trailing space. Returns an empty string if none of these applies.
 pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> String {
-    let Some(seen) = plane.board.services.get(name.service()) else {
+    let Some(seen) = plane.snapshots().services.get(name.service()) else {
         return String::new();
     };
     let drill = seen.steering.running_drill();
@@ -93,12 +97,16 @@ pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> Stri
 /// Describes the failover plan's effect on a backend in one sentence with a leading space. Returns
 /// an empty string if there is no effect.
 pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
-    let planned = plane.board.services.get(name.service()).and_then(|seen| {
-        let Steering { plan, version, .. } = &seen.steering;
-        let plan = plan.as_ref()?;
-        let (region, _) = plan.regions.get_key_value(name.region())?;
-        region_by_plan(plan, version.revision, region)
-    });
+    let planned = plane
+        .snapshots()
+        .services
+        .get(name.service())
+        .and_then(|seen| {
+            let Steering { plan, version, .. } = &seen.steering;
+            let plan = plan.as_ref()?;
+            let (region, _) = plan.regions.get_key_value(name.region())?;
+            region_by_plan(plan, version.revision, region)
+        });
     planned.map_or_else(String::new, |planned| {
         format!(" {}.", planned.replacen("by plan", "By plan", 1))
     })
@@ -107,7 +115,7 @@ pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
 /// Returns the operator's drain that keeps traffic away from this backend's region, or `None` if
 /// the region is not drained for the backend's service.
 pub(super) fn drain_of(plane: &Plane, name: &BackendName) -> Option<v1::Drain> {
-    let seen = plane.board.services.get(name.service())?;
+    let seen = plane.snapshots().services.get(name.service())?;
     let (region, of) = seen.steering.drains.get_key_value(name.region())?;
     Some(drain(region, of))
 }
@@ -116,7 +124,7 @@ pub(super) fn drain_of(plane: &Plane, name: &BackendName) -> Option<v1::Drain> {
 /// one.
 pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64>) -> Option<f64> {
     configured.or_else(|| {
-        let seen = plane.board.services.get(name.service())?;
+        let seen = plane.snapshots().services.get(name.service())?;
         seen.steering.learned.get(name.region()).copied()
     })
 }
@@ -126,12 +134,12 @@ pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64
 /// its request rate, another gives that limit.
 fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
     let is_drained = steering.drains.contains_key(name.region());
-    let remaining = is_drained.then(|| match plane.usage.remaining(name) {
+    let remaining = is_drained.then(|| match plane.shared_resources().remaining(name) {
         0 => format!(" No requests or connections remain at {name}."),
         1 => format!(" 1 request or connection remains at {name}."),
         count => format!(" {count} requests or connections remain at {name}."),
     });
-    let load = plane.usage.load_limit(name).map(
+    let load = plane.shared_resources().load_limit(name).map(
         |LoadLimit {
              load,
              full_at,

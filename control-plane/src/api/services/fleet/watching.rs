@@ -18,9 +18,10 @@ use tonic::Status;
 
 use super::{Streamed, decode, render};
 use crate::{
+    decisions::DecisionContext,
     grpc_errors,
     plane::Plane,
-    state::shutdown::until_set,
+    state::{StateContext, events, shutdown::until_set},
     store::{EventQuery, StoreError},
 };
 
@@ -87,7 +88,7 @@ pub(super) fn backends(
 ) -> Streamed<v1::WatchBackendsResponse> {
     let (sender, receiver) = mpsc::channel(WAITING);
     tokio::spawn(async move {
-        let mut table = plane.table.watch();
+        let mut table = plane.published().watch();
         let mut sent = BTreeMap::new();
         loop {
             table.mark_unchanged();
@@ -103,7 +104,7 @@ pub(super) fn backends(
                 _ = table.changed() => sleep(pause(&watcher)).await,
                 () = sleep(CAPACITIES) => {}
                 () = sender.closed() => return,
-                () = until_set(&plane.ending) => return,
+                () = until_set(plane.shutting_down()) => return,
             }
         }
     });
@@ -117,10 +118,10 @@ fn changed(
     service: &str,
     sent: &mut BTreeMap<BackendName, v1::Backend>,
 ) -> Vec<Change> {
-    let Some(fleet) = plane.fleet() else {
+    let Some(fleet) = plane.config() else {
         return Vec::new();
     };
-    let names = fleet.config.backends().map(|(name, ..)| name.clone());
+    let names = fleet.backends().map(|(name, ..)| name.clone());
     let names: BTreeSet<_> = names
         .filter(|n| service.is_empty() || n.service() == service)
         .collect();
@@ -157,7 +158,7 @@ pub(super) async fn events(
     query: EventQuery,
     watcher: OwnedSemaphorePermit,
 ) -> Result<Streamed<v1::WatchEventsResponse>, StoreError> {
-    let mut news = plane.news.subscribe();
+    let mut news = plane.new_events().subscribe();
     let mut sent = Sent::default();
     sent.new_of(latest(&plane, &query).await?);
     let (sender, receiver) = mpsc::channel(WAITING);
@@ -167,7 +168,7 @@ pub(super) async fn events(
                 _ = news.changed() => sleep(pause(&watcher)).await,
                 () = sleep(LOOK) => {}
                 () = sender.closed() => return,
-                () = until_set(&plane.ending) => return,
+                () = until_set(plane.shutting_down()) => return,
             }
             // Treat a slow or unreachable store as having no new events, because the next poll
             // tries again.
@@ -189,7 +190,7 @@ async fn latest(plane: &Plane, query: &EventQuery) -> Result<Vec<v1::Event>, Sto
         limit: EVENTS,
         ..query.clone()
     };
-    let page = plane.events(query).await?;
+    let page = events::read_page(plane, query).await?;
     let mut events = decode(&page.events);
     events.reverse();
     Ok(events)

@@ -9,8 +9,11 @@ use tonic::{Request, Response, Status};
 use super::Identities;
 use crate::{
     api::services::operator::fields,
-    auth::{self, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators, until_lifted},
+    auth::{
+        self, AuthContext, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators, until_lifted,
+    },
     grpc_errors,
+    state::StateContext,
     store::Revocation,
 };
 
@@ -25,7 +28,7 @@ impl Identities {
             id.make_ascii_lowercase();
         }
         let caller = fields::caller(&request.actor, &request.reason, from)?;
-        if self.plane.access.pki.is_none() {
+        if self.plane.access().pki.is_none() {
             let message =
                 "there is nothing to revoke, because this control plane runs without --pki";
             return Err(grpc_errors::precondition("NO_AUTHORITY", message));
@@ -40,14 +43,14 @@ impl Identities {
             }
         };
         let mut warnings = vec![self.check_subject(subject)?];
-        let locks_out = self.plane.access.has_other_issuers(subject);
+        let locks_out = self.plane.access().has_other_issuers(subject);
         let fate = match subject {
             Subject::Person(_) => "are revoked, too",
             _ => "stay valid",
         };
         let subject = subject.to_string();
         let at = end_of_second(SystemTime::now());
-        let made = auth::change(&self.plane, |record| {
+        let made = auth::change(self.plane.as_ref(), |record| {
             // If the subject was revoked before, give the new revocation a later timestamp even if
             // the clocks disagree, because the later revocation wins when records are merged.
             let earlier = record
@@ -69,7 +72,7 @@ impl Identities {
         .await?;
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
-        warnings.extend(durability::check(&self.plane).await);
+        warnings.extend(durability::check(self.plane.as_ref()).await);
         // Wait until the revocation's timestamp is in the past before responding. Otherwise a token
         // that the client creates next would be revoked too.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
@@ -94,7 +97,7 @@ impl Identities {
                 let agent = AgentId::new(name);
                 let agent =
                     agent.map_err(|error| grpc_errors::invalid("agent", error.to_string()))?;
-                let agents = self.plane.peers.agents();
+                let agents = self.plane.peers().agents();
                 Ok(if agents.iter().any(|(_, a)| a.agent == agent) {
                     String::new()
                 } else {
@@ -128,7 +131,7 @@ impl RevocationService for Identities {
         let request = request.into_inner();
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let subject = &request.subject;
-        auth::change(&self.plane, |record| {
+        auth::change(self.plane.as_ref(), |record| {
             let why = "this name has no revocation that can be lifted: use agent/NAME or person/NAME \
                  from rampctl revoke list. Revoked credentials stay revoked, but a new token or \
                  certificate is accepted";

@@ -1,9 +1,8 @@
 //! Creates tokens for people, and implements `TokenService`, which lists each token's holder and
 //! creator.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use breaker_core::Timestamp;
 use fleet_config::owners;
 use identity::{Authority, PersonToken, Role, Roots};
 use rampmeter_api::v1::{
@@ -14,9 +13,10 @@ use tonic::{Request, Response, Status};
 use super::{Identities, PERSON_FOR, cannot_sign, check_person, life, maker};
 use crate::{
     api::services::operator::fields,
-    auth::Subject,
+    auth::{AuthContext, Subject},
     grpc_errors,
     state::{
+        StateContext,
         events::Caller,
         journal::{self, Record, time},
     },
@@ -101,10 +101,10 @@ impl Identities {
         token.owners = owners;
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
-        self.plane.journal.lock().tokens.put(token);
+        self.plane.journal().lock().tokens.put(token);
         // Write the token's record to the store now. A failure is ignored, because the periodic
         // sync with the store writes the record later.
-        let _ = journal::exchange(&self.plane).await;
+        let _ = journal::exchange(self.plane.as_ref()).await;
     }
 }
 
@@ -116,11 +116,11 @@ impl TokenService for Identities {
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
         // Fetch the latest token records from the store. If the store is unreachable, list the
         // tokens that this replica already knows.
-        let _ = journal::exchange(&self.plane).await;
-        let now = self.plane.clock.now();
-        let revocations = self.plane.access.record.borrow().clone();
+        let _ = journal::exchange(self.plane.as_ref()).await;
+        let now = self.plane.clock().now();
+        let revocations = self.plane.access().record.borrow().clone();
         let mut response = v1::ListTokensResponse::default();
-        let tokens = &self.plane.journal.lock().tokens;
+        let tokens = &self.plane.journal().lock().tokens;
         response.tokens = tokens
             .all()
             .filter(|token| token.time() > now)

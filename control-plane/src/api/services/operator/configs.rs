@@ -9,11 +9,11 @@ use tonic_types::{ErrorDetails, FieldViolation};
 
 use super::fields;
 use crate::{
-    auth::{Peer, Who},
+    auth::{AuthContext, Peer, Who},
     decisions::config_changes::{self, ApplyError},
     grpc_errors,
     plane::Plane,
-    state::{config::Fleet, events::Caller},
+    state::{StateContext, config::ActiveConfig, events::Caller, store_calls},
     store::{ConfigChange, ConfigRecord},
 };
 
@@ -87,7 +87,7 @@ pub(super) async fn get(
     plane: &Plane,
     request: Request<v1::GetConfigRequest>,
 ) -> Result<v1::GetConfigResponse, Status> {
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let found = match request.get_ref().revision {
         0 => ConfigRecord::from(&*fleet),
         revision if revision == fleet.revision => ConfigRecord::from(&*fleet),
@@ -123,7 +123,7 @@ pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
                 ..
             }
         ),
-        (None, Some(peer)) => plane.access.role_without_token(peer) == Some(Role::Admin),
+        (None, Some(peer)) => plane.access().role_without_token(peer) == Some(Role::Admin),
         // A request with neither a credential nor a network peer comes from within this process, so
         // it is trusted as an admin.
         (None, None) => true,
@@ -132,11 +132,11 @@ pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
 
 pub(in crate::api) async fn earlier(
     plane: &Plane,
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     revision: u64,
 ) -> Result<ConfigRecord, Status> {
-    let found = plane.store.earlier_config(revision);
-    let found = plane.look("earlier_config", found).await;
+    let found = plane.store().earlier_config(revision);
+    let found = store_calls::read(plane, "earlier_config", found).await;
     let found = found.map_err(|e| grpc_errors::of_store(&e))?;
     found
         .filter(|record| !fleet.contradicts(record))

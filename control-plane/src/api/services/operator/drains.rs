@@ -12,6 +12,7 @@ use tonic::{Code, Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
+    aggregation::AggregationContext,
     api::lookup,
     decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
     grpc_errors,
@@ -19,7 +20,8 @@ use crate::{
     recovery::overrides,
     reporting::what_if,
     state::{
-        config::{self, Fleet},
+        StateContext,
+        config::{self, ActiveConfig},
         events::Caller,
     },
 };
@@ -37,12 +39,12 @@ pub(in crate::api) async fn set(
 ) -> Result<v1::DrainRegionResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
     from.keep_own(plane, &mut services, |name| name.as_str())?;
     let (services, left): (Vec<_>, Vec<_>) = services
         .into_iter()
-        .partition(|name| !only_movable || fleet.config.services[*name].backends.len() > 1);
+        .partition(|name| !only_movable || fleet.file.services[*name].backends.len() > 1);
     let left = Vec::from_iter(left.iter().map(|name| name.as_str())).join(", ");
     if services.is_empty() {
         return Err(grpc_errors::precondition(
@@ -53,7 +55,7 @@ pub(in crate::api) async fn set(
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
     let standings = ServiceStanding::of_services(plane, &fleet, &services).await?;
-    let now = plane.clock.now();
+    let now = plane.clock().now();
     let drain = Drain {
         actor: caller.actor.clone(),
         reason: caller.reason.clone(),
@@ -110,7 +112,7 @@ pub(super) async fn clear(
 ) -> Result<v1::ClearDrainResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
     from.keep_own(plane, &mut services, |name| name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -149,7 +151,7 @@ fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
 /// Looks up the region and the services that an operator's request names. An empty `service`
 /// selects every service that has a backend in the region.
 pub(in crate::api) fn targets<'a>(
-    fleet: &'a Fleet,
+    fleet: &'a ActiveConfig,
     region: &str,
     service: &str,
 ) -> Result<(RegionName, Vec<&'a ServiceName>), Status> {
@@ -157,7 +159,7 @@ pub(in crate::api) fn targets<'a>(
         let message = "must be set, for example \"us-east\"";
         return Err(grpc_errors::invalid("region", message));
     }
-    let services = &fleet.config.services;
+    let services = &fleet.file.services;
     let all: BTreeSet<_> = services.values().flat_map(|s| s.backends.keys()).collect();
     let known = all.iter().map(|region| region.as_str());
     let found = all.iter().find(|known| known.as_str() == region);
@@ -220,7 +222,7 @@ fn check_all(
 /// compare-and-swap, and retries if the service's record changed concurrently.
 async fn put(
     plane: &Plane,
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     mut known: ServiceRecord,
     region: &RegionName,
     drain: Option<Drain>,
@@ -228,16 +230,16 @@ async fn put(
 ) -> Result<ServiceRecord, Status> {
     let settings = settings(fleet, &known.name)?;
     for _ in 0..ATTEMPTS {
-        let now = plane.clock.now();
+        let now = plane.clock().now();
         let input = SteeringInput::Drain(region.clone(), drain.clone());
-        let attempt = known.attempt(plane, &settings, input, now, Some(caller));
+        let attempt = known.try_commit(plane, &settings, input, now, Some(caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
                 overrides::note(
                     plane,
                     overrides::of_steering(&known.name, region, &known.steering),
                 );
-                plane.mailbox.urge_services([known.name.clone()]);
+                plane.evaluation_queue().urge_services([known.name.clone()]);
                 return Ok(known);
             }
             Attempt::Lost => {}
@@ -250,7 +252,7 @@ async fn put(
 /// each of them had before, if any. A failure to roll back is only logged.
 async fn undo(
     plane: &Plane,
-    fleet: &Arc<Fleet>,
+    fleet: &Arc<ActiveConfig>,
     done: Vec<(ServiceRecord, Option<Drain>)>,
     region: &RegionName,
     caller: &Caller,
@@ -270,8 +272,8 @@ async fn undo(
     }
 }
 
-fn settings(fleet: &Fleet, service: &ServiceName) -> Result<SteeringSettings, Status> {
-    let service = fleet.config.services.get(service);
+fn settings(fleet: &ActiveConfig, service: &ServiceName) -> Result<SteeringSettings, Status> {
+    let service = fleet.file.services.get(service);
     service
         .map(config::settings)
         .ok_or_else(grpc_errors::no_config)

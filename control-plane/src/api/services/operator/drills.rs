@@ -14,6 +14,7 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
+    aggregation::AggregationContext,
     api::lookup,
     decisions::{
         commit::{ATTEMPTS, Attempt},
@@ -22,7 +23,8 @@ use crate::{
     grpc_errors,
     plane::Plane,
     state::{
-        config::{self, Fleet},
+        StateContext,
+        config::{self, ActiveConfig},
         events::{self, Caller},
     },
 };
@@ -48,12 +50,12 @@ pub(super) async fn start(
 ) -> Result<v1::StartDrillResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let asked = CheckedDrill::read(&fleet, &request)?;
     from.check_owns(plane, asked.backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let (service, settings) = service(&fleet, &asked.backend)?;
-    let agents = plane.peers.agents();
+    let agents = plane.peers().agents();
     if !agents.is_empty()
         && agents
             .iter()
@@ -69,7 +71,7 @@ pub(super) async fn start(
         // Repeat the safety checks on every attempt to store the drill, because another replica may
         // have made a change that now forbids the drill.
         let standing = ServiceStanding::of_service(plane, &fleet, service).await?;
-        let now = plane.clock.now();
+        let now = plane.clock().now();
         standing.may_drill(asked.backend.region(), now)?;
         let drill = Drill {
             id: events::id(now.as_millis()),
@@ -88,9 +90,9 @@ pub(super) async fn start(
         };
         let mut known = standing.known;
         let input = SteeringInput::StartDrill(Box::new(drill.clone()));
-        let attempt = known.attempt(plane, &settings, input, now, Some(&caller));
+        let attempt = known.try_commit(plane, &settings, input, now, Some(&caller));
         if let Attempt::Done(_) = attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
-            plane.mailbox.urge_services([service.clone()]);
+            plane.evaluation_queue().urge_services([service.clone()]);
             let subject = format!("{} {}", drill.backend, drill.id);
             fields::audit("StartDrill", &subject, &caller);
             let drill = Some(steering::drill(&drill));
@@ -106,7 +108,7 @@ pub(super) async fn stop(
 ) -> Result<v1::StopDrillResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let backend = backend_of(plane, &request.id)?;
     from.check_owns(plane, backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -120,7 +122,7 @@ pub(super) async fn stop(
 /// and retries if the service's record changed concurrently.
 async fn end(
     plane: &Plane,
-    fleet: &Fleet,
+    fleet: &ActiveConfig,
     backend: &BackendName,
     id: &str,
     caller: &Caller,
@@ -138,18 +140,18 @@ async fn end(
             let message = format!("drill {id} of {service} has already ended");
             return Err(grpc_errors::precondition("NO_DRILL_RUNS", message));
         };
-        let seen = plane.board.services.get(service.as_str());
+        let seen = plane.snapshots().services.get(service.as_str());
         let figures = seen.map(|seen| seen.figures.clone()).unwrap_or_default();
         let seen = drills::observe(plane, fleet, drill, &figures);
-        let now = plane.clock.now();
+        let now = plane.clock().now();
         let input = SteeringInput::EndDrill(DrillState::Stopped, &seen);
-        let attempt = known.attempt(plane, &settings, input, now, Some(caller));
+        let attempt = known.try_commit(plane, &settings, input, now, Some(caller));
         attempt.await.map_err(|e| grpc_errors::of_store(&e))?;
         let ended = known.steering.drill.as_ref();
         let stopped = |drill: &&Drill| drill.id == id && drill.state == DrillState::Stopped;
         if let Some(stopped) = ended.filter(stopped) {
-            plane.mailbox.urge([backend.clone()]);
-            plane.mailbox.urge_services([service.clone()]);
+            plane.evaluation_queue().urge([backend.clone()]);
+            plane.evaluation_queue().urge_services([service.clone()]);
             return Ok(stopped.clone());
         }
     }
@@ -163,7 +165,7 @@ fn backend_of(plane: &Plane, id: &str) -> Result<BackendName, Status> {
             "must be set to an ID from `rampctl drill list`",
         ));
     }
-    let services = plane.board.services.all().into_iter();
+    let services = plane.snapshots().services.all().into_iter();
     let drills: Vec<_> = services
         .filter_map(|(_, s)| s.steering.drill.clone())
         .collect();
@@ -175,10 +177,10 @@ fn backend_of(plane: &Plane, id: &str) -> Result<BackendName, Status> {
 }
 
 fn service<'a>(
-    fleet: &'a Fleet,
+    fleet: &'a ActiveConfig,
     backend: &BackendName,
 ) -> Result<(&'a ServiceName, SteeringSettings), Status> {
-    let found = fleet.config.services.get_key_value(backend.service());
+    let found = fleet.file.services.get_key_value(backend.service());
     let (name, service) = found.ok_or_else(grpc_errors::no_config)?;
     Ok((name, config::settings(service)))
 }
@@ -195,7 +197,7 @@ struct CheckedDrill {
 }
 
 impl CheckedDrill {
-    fn read(fleet: &Fleet, request: &v1::StartDrillRequest) -> Result<Self, Status> {
+    fn read(fleet: &ActiveConfig, request: &v1::StartDrillRequest) -> Result<Self, Status> {
         let backend = backend(fleet, &request.backend)?;
         let lasting = required("duration", request.duration.as_ref(), &LASTING)?;
         Ok(Self {
@@ -210,17 +212,13 @@ impl CheckedDrill {
     }
 }
 
-fn backend(fleet: &Fleet, name: &str) -> Result<BackendName, Status> {
+fn backend(fleet: &ActiveConfig, name: &str) -> Result<BackendName, Status> {
     if name.is_empty() {
         let message = "must be set: SERVICE/REGION, for example \"payments/us-east\"";
         return Err(grpc_errors::invalid("backend", message));
     }
     let of = name.split('/').next().unwrap_or_default();
-    let regions = fleet
-        .config
-        .services
-        .get(of)
-        .map(|service| &service.backends);
+    let regions = fleet.file.services.get(of).map(|service| &service.backends);
     let Some(regions) = regions else {
         return lookup::backend(fleet, name);
     };
@@ -274,8 +272,8 @@ fn share(field: &str, value: f64, default: f64) -> Result<f64, Status> {
     }
 }
 
-fn pops(fleet: &Fleet, names: &[String]) -> Result<BTreeSet<PopId>, Status> {
-    let known = || fleet.config.pops.keys();
+fn pops(fleet: &ActiveConfig, names: &[String]) -> Result<BTreeSet<PopId>, Status> {
+    let known = || fleet.file.pops.keys();
     let find = |name: &String| {
         let found = known().find(|pop| pop.as_str() == name);
         found.cloned().ok_or_else(|| {

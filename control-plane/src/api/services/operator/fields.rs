@@ -10,7 +10,7 @@ use crate::{
     auth::{OnlyOwners, Peer, Who},
     grpc_errors,
     plane::Plane,
-    state::events::Caller,
+    state::{StateContext, events::Caller},
 };
 
 /// The minimum duration of an operator's override or drain. It gives the override or drain enough
@@ -41,7 +41,7 @@ impl Origin {
             return Ok(());
         };
         match plane
-            .in_force()
+            .config()
             .and_then(|live| live.file.service(service).owner.clone())
         {
             Some(owner) if only.0.contains(&owner) => Ok(()),

@@ -9,12 +9,13 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
+    aggregation::AggregationContext,
     api::lookup,
     decisions::commit::{ATTEMPTS, Attempt, BackendRecord},
     grpc_errors,
     plane::Plane,
     recovery::overrides,
-    state::events::Caller,
+    state::{StateContext, events::Caller},
 };
 
 pub(super) async fn set(
@@ -23,7 +24,7 @@ pub(super) async fn set(
 ) -> Result<v1::OverrideBackendResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let name = lookup::backend(&fleet, &request.name)?;
     from.check_owns(plane, name.as_str())?;
     let mode = words::mode("mode", request.mode)
@@ -38,7 +39,7 @@ pub(super) async fn set(
     let lasting = fields::expiry(request.expires_in.as_ref())?;
     let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
     let region = name.region();
-    let now = plane.clock.now();
+    let now = plane.clock().now();
     match mode {
         Mode::ForcedOpen => {
             let doing = "forcing it open";
@@ -70,7 +71,7 @@ pub(super) async fn clear(
 ) -> Result<v1::ClearOverrideResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let name = lookup::backend(&fleet, &request.name)?;
     from.check_owns(plane, name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -97,13 +98,13 @@ async fn put(
     caller: &Caller,
 ) -> Result<BackendRecord, Status> {
     for _ in 0..ATTEMPTS {
-        let now = plane.clock.now();
+        let now = plane.clock().now();
         let input = Input::Override(over.clone());
-        let attempt = known.attempt_by(plane, policy, input, now, Some(caller));
+        let attempt = known.try_commit_by(plane, policy, input, now, Some(caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
                 overrides::note(plane, overrides::of_breaker(&known.name, &known.breaker));
-                plane.mailbox.urge([known.name.clone()]);
+                plane.evaluation_queue().urge([known.name.clone()]);
                 return Ok(known);
             }
             Attempt::Lost => {}

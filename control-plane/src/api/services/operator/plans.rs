@@ -9,11 +9,12 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
+    aggregation::AggregationContext,
     api::lookup,
     decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
     grpc_errors,
     plane::Plane,
-    state::config,
+    state::{StateContext, config},
 };
 
 pub(super) async fn approve(
@@ -22,13 +23,10 @@ pub(super) async fn approve(
 ) -> Result<v1::ApprovePlanResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     lookup::known_service(&fleet, &request.service)?;
     from.check_owns(plane, &request.service)?;
-    let found = fleet
-        .config
-        .services
-        .get_key_value(request.service.as_str());
+    let found = fleet.file.services.get_key_value(request.service.as_str());
     let (name, service) = found.ok_or_else(grpc_errors::no_config)?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let Some(version) = request.version.map(Version::from) else {
@@ -46,11 +44,12 @@ pub(super) async fn approve(
         if known.steering.proposed.as_ref() != Some(&seen) {
             return Err(another(name, known.steering.version));
         }
-        let now = plane.clock.now();
-        let attempt = known.attempt(plane, &settings, SteeringInput::Approve, now, Some(&caller));
+        let now = plane.clock().now();
+        let attempt =
+            known.try_commit(plane, &settings, SteeringInput::Approve, now, Some(&caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) => {
-                plane.mailbox.urge_services([name.clone()]);
+                plane.evaluation_queue().urge_services([name.clone()]);
                 fields::audit("ApprovePlan", name.as_str(), &caller);
                 let version = known.steering.version;
                 let plan = known.steering.plan.as_ref();

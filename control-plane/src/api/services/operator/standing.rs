@@ -15,7 +15,7 @@ use crate::{
     decisions::commit::{BackendRecord, ServiceRecord},
     grpc_errors,
     plane::Plane,
-    state::config::Fleet,
+    state::{config::ActiveConfig, store_calls},
     store::SyncRequest,
 };
 
@@ -35,10 +35,10 @@ impl<'a> ServiceStanding<'a> {
     /// Reads the state of the service that the backend `name` belongs to.
     pub(super) async fn of_backend(
         plane: &Plane,
-        fleet: &'a Fleet,
+        fleet: &'a ActiveConfig,
         name: &BackendName,
     ) -> Result<Self, Status> {
-        let service = fleet.config.services.get_key_value(name.service());
+        let service = fleet.file.services.get_key_value(name.service());
         let (service, _) = service.ok_or_else(grpc_errors::no_config)?;
         Self::of_service(plane, fleet, service).await
     }
@@ -46,7 +46,7 @@ impl<'a> ServiceStanding<'a> {
     /// Reads one service's state from the store.
     pub(super) async fn of_service(
         plane: &Plane,
-        fleet: &'a Fleet,
+        fleet: &'a ActiveConfig,
         service: &ServiceName,
     ) -> Result<Self, Status> {
         let standings = Self::of_services(plane, fleet, &[service]).await?;
@@ -59,26 +59,26 @@ impl<'a> ServiceStanding<'a> {
     /// Reads the state of several services from the store.
     pub(super) async fn of_services(
         plane: &Plane,
-        fleet: &'a Fleet,
+        fleet: &'a ActiveConfig,
         services: &[&ServiceName],
     ) -> Result<Vec<Self>, Status> {
         let mut standings = Vec::new();
         for chunk in services.chunks(CHUNK) {
-            let configured = chunk.iter().filter_map(|s| fleet.config.services.get(*s));
+            let configured = chunk.iter().filter_map(|s| fleet.file.services.get(*s));
             let backends = configured.flat_map(|service| service.backends.values());
             let request = SyncRequest {
                 read: backends.map(|backend| backend.name.clone()).collect(),
                 services: chunk.iter().map(|s| ((*s).clone(), None)).collect(),
                 ..SyncRequest::default()
             };
-            let reply = plane.sync(request).await;
+            let reply = store_calls::sync(plane, request).await;
             let reply = reply.map_err(|e| grpc_errors::of_store(&e))?;
             let mut known = BTreeMap::new();
             for state in reply.backends {
                 known.insert(state.name.clone(), BackendRecord::of(state));
             }
             for state in reply.services {
-                let Some(service) = fleet.config.services.get(&state.name) else {
+                let Some(service) = fleet.file.services.get(&state.name) else {
                     continue;
                 };
                 let regions = service.backends.iter();

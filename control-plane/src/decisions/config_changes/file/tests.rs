@@ -3,7 +3,8 @@ use std::sync::Arc;
 use super::*;
 use crate::{
     decisions::config_changes::apply,
-    state::config,
+    plane::Plane,
+    state::{StateContext, config},
     store::{ReplicaId, memory::MemoryStore},
 };
 
@@ -68,7 +69,10 @@ async fn a_late_copy_changes_nothing_but_a_file_that_is_put_back_is_applied() {
             tokio::time::advance(LOOK).await;
             watched.look(plane).await;
         }
-        assert_eq!(plane.fleet().expect("a configuration").yaml, file(expected));
+        assert_eq!(
+            plane.config().expect("a configuration").yaml,
+            file(expected)
+        );
         assert_eq!(
             plane.config_file.borrow().problem.is_empty(),
             saved == expected
@@ -93,7 +97,7 @@ async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
     let before = file("1s");
     write(&before);
     let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
-    let in_force = || plane.fleet().expect("a configuration").yaml.clone();
+    let in_force = || plane.config().expect("a configuration").yaml.clone();
     watched.take(&plane).await;
     assert_eq!(in_force(), before);
     let next = file("2s");
@@ -161,7 +165,7 @@ async fn outlast_the_history(plane: &Plane, has_owners: bool) -> String {
         .await;
         applied.expect("valid");
     }
-    plane.fleet().expect("a configuration").yaml.clone()
+    plane.config().expect("a configuration").yaml.clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,7 +176,7 @@ async fn a_restart_never_applies_the_old_file_on_disk_again() {
         std::fs::write(&file, platform(50, has_owners)).expect("a file");
         let (plane, _) = start(&store, file.path(), 1).await;
         let expected = outlast_the_history(&plane, has_owners).await;
-        let backup = ConfigRecord::from(&*plane.fleet().expect("a configuration"));
+        let backup = ConfigRecord::from(&*plane.config().expect("a configuration"));
         assert!(config::is_plausible(&backup));
 
         if loses_store {
@@ -185,7 +189,7 @@ async fn a_restart_never_applies_the_old_file_on_disk_again() {
         }
         let case = format!("owners: {has_owners}, store lost: {loses_store}");
         assert_eq!(
-            restarted.fleet().expect("a configuration").yaml,
+            restarted.config().expect("a configuration").yaml,
             expected,
             "{case}"
         );
@@ -212,5 +216,5 @@ async fn a_file_that_was_applied_by_hand_before_it_reached_the_disk_is_remembere
     }
     let expected = outlast_the_history(&plane, false).await;
     let (restarted, _) = start(&store, file.path(), 10).await;
-    assert_eq!(restarted.fleet().expect("a configuration").yaml, expected);
+    assert_eq!(restarted.config().expect("a configuration").yaml, expected);
 }

@@ -7,11 +7,11 @@ use breaker_core::{
     queue::{Elsewhere, QueueState},
     steering::FailoverMode,
 };
-use fleet_config::{Backend, Service};
+use fleet_config::model::{Backend, Service};
 
 use crate::{
     decisions::coordinator::{Coordinator, endpoint_health::is_all_unhealthy, policy},
-    state::config::Fleet,
+    state::config::ActiveConfig,
 };
 
 /// A summary of whether a service's other regions could take over one backend's traffic.
@@ -25,11 +25,16 @@ pub(super) struct Others {
 impl Coordinator {
     /// Summarises whether the service's other regions could take over the traffic of the backend
     /// `name`, based on their last evaluations.
-    pub(super) fn others(&self, fleet: &Fleet, name: &BackendName, breaker: &Breaker) -> Others {
-        let service = fleet.config.backend(name).map(|(service, _)| service);
+    pub(super) fn others(
+        &self,
+        fleet: &ActiveConfig,
+        name: &BackendName,
+        breaker: &Breaker,
+    ) -> Others {
+        let service = fleet.backend(name).map(|(service, _)| service);
         let regions = service.iter().flat_map(|service| service.backends.values());
         let others = regions.filter(|other| other.name != *name);
-        let board = &self.plane.board;
+        let board = self.ctx.snapshots();
         let own = self.queue(name);
         let evidence = board
             .get(name)
@@ -49,9 +54,9 @@ impl Coordinator {
         let room = |other: &Backend| {
             let is_full = leaving.has_moved
                 && self
-                    .plane
-                    .adapters
-                    .is_full(&other.name, self.plane.clock.now());
+                    .ctx
+                    .proxy_outcomes()
+                    .is_full(&other.name, self.ctx.clock().now());
             let mut standby = Standby::new(
                 self.availability(fleet, &other.name).full(is_full),
                 self.queue(&other.name),
@@ -65,7 +70,7 @@ impl Coordinator {
                 seen.as_ref()
                     .is_some_and(|seen| seen.steering.has_approved(from, to))
             } else {
-                fleet.config.pops.values().any(|pop| {
+                fleet.file.pops.values().any(|pop| {
                     [from, to].iter().all(|wanted| {
                         pop.region_order
                             .iter()
@@ -102,13 +107,13 @@ impl Coordinator {
     /// and every agent that uses the backend can fail over to that region.
     fn find_room(
         &self,
-        fleet: &Fleet,
+        fleet: &ActiveConfig,
         service: &Service,
         name: &BackendName,
         breaker: &Breaker,
         elsewhere: &mut Elsewhere,
     ) {
-        let services = fleet.config.services.get_key_value(name.service());
+        let services = fleet.file.services.get_key_value(name.service());
         let is_automatic = service.failover.unwrap_or_default().mode == FailoverMode::Automatic;
         let Some((service_name, _)) = services.filter(|_| is_automatic) else {
             return;
@@ -138,9 +143,9 @@ impl Coordinator {
     /// Returns a backend's availability: the share of requests that its breaker admits, and whether
     /// it is drained or unhealthy. The result is based on the backend's last evaluation. A backend
     /// that has not been evaluated yet counts as healthy.
-    fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
-        let board = &self.plane.board;
-        let now = self.plane.clock.now();
+    fn availability(&self, fleet: &ActiveConfig, name: &BackendName) -> Availability {
+        let board = self.ctx.snapshots();
+        let now = self.ctx.clock().now();
         let judged = board.get(name).map(|seen| {
             let evidence = seen.evidence.as_ref();
             Availability::of(&seen.breaker, evidence, policy(fleet, name), now)
@@ -159,7 +164,7 @@ impl Coordinator {
     fn room(&self, service: Option<&Service>, backend: &Backend) -> f64 {
         let failover = service.and_then(|service| service.failover);
         let utilization = failover.unwrap_or_default().target_utilization;
-        let capacity = self.plane.usage.capacity(backend);
+        let capacity = self.ctx.shared_resources().capacity(backend);
         capacity.map_or(f64::INFINITY, |all| utilization * all)
     }
 }

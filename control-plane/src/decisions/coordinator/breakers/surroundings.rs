@@ -11,14 +11,14 @@ use tokio::time::Instant;
 
 use crate::{
     decisions::{
+        DecisionContext,
         coordinator::{
             Coordinator,
             endpoint_health::{EndpointHealth, is_all_unhealthy},
         },
         drills,
     },
-    plane::Plane,
-    state::config::Fleet,
+    state::{config::ActiveConfig, store_calls},
     store::ReplicaView,
 };
 
@@ -51,7 +51,7 @@ impl Coordinator {
         let fresh = |counted: Instant| counted.elapsed() < COUNTED;
         if !population.counted.is_some_and(fresh) {
             population.counted = Some(Instant::now());
-            population.pops = self.plane.peers.population();
+            population.pops = self.ctx.peers().population();
         }
         for pop in &mut figures.fleet.pops {
             pop.connected = population.pops.get(&pop.pop).copied().unwrap_or_default();
@@ -62,8 +62,8 @@ impl Coordinator {
 /// Answers the breaker controller's questions about the rest of the fleet, such as other backends,
 /// agents and health checks, while the controller evaluates one backend.
 pub(super) struct BackendSurroundings<'a> {
-    pub(super) plane: &'a Plane,
-    pub(super) fleet: &'a Fleet,
+    pub(super) ctx: &'a dyn DecisionContext,
+    pub(super) fleet: &'a ActiveConfig,
     pub(super) name: &'a BackendName,
     pub(super) health: Option<&'a EndpointHealth>,
     /// Whether this replica is responsible for setting the backend's throttle, which is the
@@ -75,16 +75,16 @@ pub(super) struct BackendSurroundings<'a> {
 impl BackendSurroundings<'_> {
     /// Returns the backend's health check interval, or `None` if it has no health checks.
     pub(super) fn check_interval(&self) -> Option<Duration> {
-        let (service, _) = self.fleet.config.backend(self.name)?;
+        let (service, _) = self.fleet.backend(self.name)?;
         service.health_check.as_ref().map(|check| check.interval)
     }
 }
 
 impl Surroundings for BackendSurroundings<'_> {
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
-        let mut candidates = self.plane.figures.candidates(self.name, now);
-        candidates.extend(self.plane.figures.quiet_candidates(self.name, now));
-        candidates.retain(|c| self.plane.agents.get(&c.agent).is_some());
+        let mut candidates = self.ctx.statistics().candidates(self.name, now);
+        candidates.extend(self.ctx.statistics().quiet_candidates(self.name, now));
+        candidates.retain(|c| self.ctx.sessions().get(&c.agent).is_some());
         candidates
     }
 
@@ -93,11 +93,11 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn idle_for(&self, agent: &AgentId, since: Timestamp) -> Duration {
-        self.plane.figures.idle_for(self.name, agent, since)
+        self.ctx.statistics().idle_for(self.name, agent, since)
     }
 
     fn probe_succeeded(&self, pop: Option<&PopId>) -> Option<Timestamp> {
-        self.plane.figures.probes.succeeded(self.name, pop)
+        self.ctx.statistics().probes.succeeded(self.name, pop)
     }
 
     fn is_unhealthy_at(&self, pop: &PopId) -> bool {
@@ -105,11 +105,11 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn may_open(&self, now: Timestamp) -> bool {
-        self.plane.board.may_open(self.name, now)
+        self.ctx.snapshots().may_open(self.name, now)
     }
 
     fn is_region_down(&self, now: Timestamp) -> bool {
-        self.plane.board.is_region_down(self.name.region(), now)
+        self.ctx.snapshots().is_region_down(self.name.region(), now)
     }
 
     fn has_new_endpoints(&self) -> bool {
@@ -117,14 +117,14 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn is_left_by_drill(&self, breaker: &Breaker, now: Timestamp) -> bool {
-        let service = self.plane.board.services.get(self.name.service());
+        let service = self.ctx.snapshots().services.get(self.name.service());
         let drill = service.as_ref().and_then(|s| s.steering.drill.as_ref());
         let drill = drill.filter(|drill| drill.backend == *self.name);
         drill.is_some_and(|drill| drills::left_behind(drill, breaker, now))
     }
 
     fn has_been_away(&self) -> bool {
-        self.plane.store_has_just_returned()
+        store_calls::has_just_recovered(self.ctx)
     }
 
     fn can_ask(&self) -> bool {

@@ -7,9 +7,9 @@ use breaker_core::{
     BreakerPolicy, Mode, Timestamp, Version, health::Availability, ids::RegionName,
     plan::RegionInput,
 };
-use fleet_config::{Backend, Service};
+use fleet_config::model::{Backend, Service};
 
-use crate::{aggregation::snapshots::BackendSnapshot, plane::Plane};
+use crate::{aggregation::snapshots::BackendSnapshot, decisions::DecisionContext};
 
 /// How old request counts must be before they are used to measure the rate that a region serves.
 /// Newer counts are incomplete, because agents' reports arrive up to two seconds late.
@@ -33,20 +33,23 @@ struct Region {
 }
 
 impl Regions {
-    pub(super) fn read(plane: &Plane, service: &Service) -> Self {
-        let now = plane.clock.now();
-        let is_empty = |backend: &Backend| plane.usage.capacity(backend) == Some(0.0);
+    pub(super) fn read(ctx: &dyn DecisionContext, service: &Service) -> Self {
+        let now = ctx.clock().now();
+        let is_empty = |backend: &Backend| ctx.shared_resources().capacity(backend) == Some(0.0);
         // Check whether all regions have no endpoints. A region without endpoints normally gets no
         // traffic. If all are empty, however, the failover plan rejects no requests, so that the
         // first endpoint to appear gets requests immediately.
         let are_all_empty = service.backends.values().all(is_empty);
         let regions = service.backends.iter().map(|(region, backend)| {
-            let seen = plane.board.get(&backend.name);
-            let by_load = plane
-                .usage
+            let seen = ctx.snapshots().get(&backend.name);
+            let by_load = ctx
+                .shared_resources()
                 .load_limit(&backend.name)
                 .map(|limit| limit.rate);
-            let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
+            let capacity = ctx
+                .shared_resources()
+                .capacity(backend)
+                .filter(|_| !is_empty(backend));
             let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
             // Ignore the region's capacity in SHADOW (observe-only) mode. With a capacity, the
             // failover plan could make agents move or reject traffic, which must not happen in this

@@ -8,6 +8,7 @@ use crate::{
     decisions::config_changes::apply,
     plane::Plane,
     state::{
+        StateContext,
         config::{lacks, refresh, restore},
         lost_decisions,
     },
@@ -48,7 +49,7 @@ async fn change(plane: &Plane, maps: u16, pay: u16) {
 }
 
 fn record(plane: &Plane) -> ConfigRecord {
-    (&*plane.fleet().unwrap()).into()
+    (&*plane.config().unwrap()).into()
 }
 
 /// Returns two replicas that share two revisions. In the second revision, both services use port 1.
@@ -64,7 +65,7 @@ async fn sides() -> [Plane; 2] {
 #[track_caller]
 fn assert_runs(plane: &Plane, maps: u16, pay: u16) {
     let expected = fleet_config::model::Fleet::parse_lenient(&file(maps, pay), "").unwrap();
-    let differences = expected.changes_to(&plane.in_force().unwrap().file);
+    let differences = expected.changes_to(&plane.config().unwrap().file);
     assert!(differences.is_empty(), "{differences:?}");
 }
 
@@ -81,7 +82,7 @@ async fn changes_of_different_services_both_survive_whichever_side_merges() {
         assert!(lacks(plane, &copies[1 - merging]));
         restore(plane, &copies[1 - merging]).await;
         assert_runs(plane, 3, 2);
-        assert!(lost_decisions::sentences(plane).is_empty());
+        assert!(lost_decisions::sentences(plane.journal()).is_empty());
 
         let merged = record(plane);
         assert_eq!(plane.store.config().await.unwrap().as_ref(), Some(&merged));
@@ -106,7 +107,7 @@ async fn a_replica_merges_its_change_into_a_store_that_has_failed_over() {
     refresh(&minority).await.unwrap();
     assert_runs(&minority, 2, 2);
     assert_eq!(record(&minority).revision, 4);
-    assert!(!minority.fleet().unwrap().contradicts(&record(&majority)));
+    assert!(!minority.config().unwrap().contradicts(&record(&majority)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +127,7 @@ async fn a_conflict_is_reported_once_and_the_rest_is_merged() {
     for _ in 0..2 {
         restore(&majority, &record(&minority)).await;
         assert_runs(&majority, 2, 3);
-        let said = lost_decisions::sentences(&majority);
+        let said = lost_decisions::sentences(majority.journal());
         assert_eq!(said.len(), 1);
         assert!(said[0].contains("revision 3 by ana"), "{said:?}");
         assert!(said[0].contains("changed services.pay,"), "{said:?}");
@@ -140,7 +141,7 @@ async fn without_a_common_file_the_earlier_changes_are_reported_as_lost() {
     change(&emptied, 2, 1).await;
     restore(&emptied, &record(&before)).await;
     assert_runs(&emptied, 2, 1);
-    assert!(lost_decisions::sentences(&emptied)[0].contains("common revision"));
+    assert!(lost_decisions::sentences(emptied.journal())[0].contains("common revision"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,5 +166,5 @@ async fn sides_that_have_both_merged_agree_without_a_loss() {
     change(&other, 3, 2).await;
     restore(&other, &record(&one)).await;
     assert_runs(&other, 3, 3);
-    assert!(lost_decisions::sentences(&other).is_empty());
+    assert!(lost_decisions::sentences(other.journal()).is_empty());
 }

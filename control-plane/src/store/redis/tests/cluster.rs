@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use test_support::{RedisCluster, soon};
+
 use super::history;
 use crate::store::{
     ReplicaId, Store,
     redis::{Group, RedisStore},
-    testing::{Sample, backend, contract::Place, try_read},
+    testing::{
+        Sample, backend,
+        contract::{self, Place},
+        try_read,
+    },
 };
-use test_support::{RedisCluster, soon};
 
 impl Place for RedisCluster {
     async fn join(&self, replica: &str) -> Arc<dyn Store> {
@@ -20,7 +25,7 @@ impl Place for RedisCluster {
     }
 }
 
-crate::store::testing::contract::contract!(in_turn RedisCluster::start().await);
+contract::contract!(in_turn RedisCluster::start().await);
 
 #[tokio::test]
 async fn a_moved_slot_and_a_failover_lose_no_decision() {

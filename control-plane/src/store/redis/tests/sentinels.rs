@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use test_support::{Sentinels, soon};
+
 use super::{RedisServer, history};
 use crate::store::{
     OpenError, ReplicaId, Store,
     redis::RedisStore,
-    testing::{Sample, contract::Place},
+    testing::{
+        Sample,
+        contract::{self, Place},
+    },
 };
-use test_support::{Sentinels, soon};
 
 /// A Redis master with one sentinel monitoring it.
 struct Watched {
@@ -33,7 +37,7 @@ impl Place for Watched {
     }
 }
 
-crate::store::testing::contract::contract!(Watched::start());
+contract::contract!(Watched::start());
 
 #[tokio::test]
 async fn a_failover_is_followed_and_no_decision_is_lost() {

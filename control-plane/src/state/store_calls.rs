@@ -1,0 +1,195 @@
+//! Wraps every call to the store, so that calls are timed and the store's availability is tracked
+//! in one place.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::BackendName;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{StateContext, events, metrics::Metrics};
+use crate::store::{Answer, BackendState, Corrupt, Record, StoreError, SyncReply, SyncRequest};
+
+/// The minimum interval between log messages about the same unreadable stored record.
+const LOG_AGAIN: Duration = Duration::from_mins(1);
+
+/// A store outage counts as long if it lasts at least this long. By then, agents are close to
+/// treating the decisions that they last received as stale.
+const LONG_ABSENCE: Duration = Duration::from_secs(20);
+
+/// How long after an outage the store counts as having just recovered. This gives all replicas time
+/// to write their statistics to the store and evaluate them once.
+const JUST_RETURNED: Duration = Duration::from_secs(3);
+
+/// What a replica remembers about earlier calls to the store.
+pub(crate) struct StoreHistory {
+    /// The time at which the store last became available or unavailable, and how long the previous
+    /// state had lasted.
+    changed: Mutex<(Instant, Duration)>,
+    /// The keys of stored records that cannot be read, each with the time it was last logged.
+    unreadable: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Default for StoreHistory {
+    fn default() -> Self {
+        Self {
+            changed: Mutex::new((Instant::now(), Duration::ZERO)),
+            unreadable: Mutex::default(),
+        }
+    }
+}
+
+/// Sends a sync request to the store and adjusts this replica's clock from the reply. The
+/// request also carries any decisions that connecting agents have sent, so that the store can
+/// restore them.
+pub(crate) async fn sync(
+    ctx: &dyn StateContext,
+    mut request: SyncRequest,
+) -> Result<SyncReply, StoreError> {
+    let start = Instant::now();
+    let fleet = ctx.config();
+    if let Some(fleet) = fleet {
+        let now = ctx.clock().now();
+        request
+            .held
+            .extend(ctx.agent_copies().backend_records(&fleet, now));
+        let services = ctx.agent_copies().service_records(&fleet, now);
+        request.held_services.extend(services);
+    }
+    let held = request.held.clone();
+    let services = request.held_services.clone();
+    let asks = !request.is_empty();
+    let answer = ctx.store().sync(request);
+    // An empty sync request writes nothing, so its success does not show that the store accepts
+    // writes. Such a request therefore goes through `read`, which never marks the store as
+    // available.
+    let reply = if asks {
+        write(ctx, "sync", answer).await?
+    } else {
+        read(ctx, "sync", answer).await?
+    };
+    if asks {
+        ctx.clock().set(reply.now, start.elapsed());
+    }
+    let restored = ctx.agent_copies().told(&held, &services).into_iter();
+    join_all(restored.map(|(name, record)| report_adopted(ctx, name, record, &reply))).await;
+    log_unreadable(ctx.store_history(), &reply.corrupt);
+    Ok(reply)
+}
+
+/// Logs each stored record that cannot be read, at most once a minute.
+fn log_unreadable(store_history: &StoreHistory, records: &[Corrupt]) {
+    if records.is_empty() {
+        return;
+    }
+    let mut logged = store_history.unreadable.lock();
+    logged.retain(|_, at| at.elapsed() < LOG_AGAIN);
+    for record in records {
+        logged.entry(record.key.clone()).or_insert_with(|| {
+            tracing::error!(%record, "ignoring a stored record that cannot be read");
+            Instant::now()
+        });
+    }
+}
+
+/// Writes an event if an operator's breaker override has been restored to the store from an
+/// agent's copy (`brought`), because the override's original event may have been lost.
+async fn report_adopted(
+    ctx: &dyn StateContext,
+    name: &BackendName,
+    brought: &Record,
+    reply: &SyncReply,
+) {
+    let Some(over) = &brought.breaker.over else {
+        return;
+    };
+    // The agent's override was restored if the store now holds an equal one. Overrides include
+    // their timestamps, so two different overrides are never equal.
+    let adopted = |state: &BackendState| {
+        let record = state.record.as_ref();
+        state.name == *name && record.is_some_and(|r| r.breaker.over.as_ref() == Some(over))
+    };
+    if reply.backends.iter().any(adopted) {
+        let news = vec![events::of_adopted(ctx, name, over)];
+        events::append(ctx, name.clone(), news).await;
+    }
+}
+
+/// Awaits a store call and records its metrics, without changing whether the store counts as
+/// available.
+pub(crate) async fn measure<T>(
+    metrics: &Metrics,
+    call: &'static str,
+    answer: Answer<'_, T>,
+) -> Result<T, StoreError> {
+    let start = Instant::now();
+    let result = answer.await;
+    metrics.store_call(call, result.is_ok(), start.elapsed());
+    result
+}
+
+/// Awaits a store call that writes, and marks the store as available or unavailable according
+/// to the result.
+pub(crate) async fn write<T>(
+    ctx: &dyn StateContext,
+    call: &'static str,
+    answer: Answer<'_, T>,
+) -> Result<T, StoreError> {
+    let result = read(ctx, call, answer).await;
+    if let Ok(_) | Err(StoreError::Repairing | StoreError::Corrupt(_)) = &result {
+        set_available(ctx, None);
+    }
+    result
+}
+
+/// Awaits a store call that only reads, and marks the store as unavailable if the call shows it
+/// to be unreachable or unusable. Unlike with [`write`], success does not mark the store as
+/// available, because a store that is out of memory still serves reads while rejecting writes.
+pub(crate) async fn read<T>(
+    ctx: &dyn StateContext,
+    call: &'static str,
+    answer: Answer<'_, T>,
+) -> Result<T, StoreError> {
+    let result = measure(ctx.metrics(), call, answer).await;
+    if let Err(error @ (StoreError::Unavailable(_) | StoreError::Wrong(_))) = &result {
+        set_available(ctx, Some(error));
+    }
+    result
+}
+
+/// Returns whether the store has just recovered from a long outage. After such an outage, the
+/// agents' local state may be more accurate than the stored records.
+pub(crate) fn has_just_recovered(ctx: &dyn StateContext) -> bool {
+    let (changed, lasted) = *ctx.store_history().changed.lock();
+    *ctx.store_up().borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
+}
+
+/// Returns how long the store has been unavailable, or `None` if it is available.
+pub(crate) fn unavailable_for(ctx: &dyn StateContext) -> Option<Duration> {
+    let changed = || ctx.store_history().changed.lock().0;
+    let is_up = *ctx.store_up().borrow();
+    (!is_up).then(|| changed().elapsed())
+}
+
+fn set_available(ctx: &dyn StateContext, error: Option<&StoreError>) {
+    let up = error.is_none();
+    let changed = ctx
+        .store_up()
+        .send_if_modified(|was| std::mem::replace(was, up) != up);
+    if !changed {
+        return;
+    }
+    let mut last = ctx.store_history().changed.lock();
+    *last = (Instant::now(), last.0.elapsed());
+    drop(last);
+    ctx.announce_store_availability(up);
+    match error {
+        None => tracing::info!(store = %ctx.store_name(), "the store is available again"),
+        Some(error) => tracing::warn!(
+            store = %ctx.store_name(), %error,
+            "the store is unavailable; the last decisions remain active and agents rely on \
+             their local breakers"
+        ),
+    }
+}
