@@ -195,9 +195,9 @@ fn in_turns<Agent>(users: Vec<(Agent, PopId)>) -> (Vec<Agent>, Vec<Agent>) {
         let number = of_pop.entry(pop).or_default();
         *number += 1;
         if are_few || *number <= FIRST_OF_EACH_POP || *number % FIRST_ONE_IN == 1 {
-            first.push(agent)
+            first.push(agent);
         } else {
-            others.push(agent)
+            others.push(agent);
         }
     }
     (first, others)

@@ -56,9 +56,9 @@ impl Breaker {
                 };
                 stepping.tick(verdict, opening, may_open);
                 if stepping.has_own_answer(verdict, opening) {
-                    stepping.unmeter()
+                    stepping.unmeter();
                 } else {
-                    stepping.meter(load)
+                    stepping.meter(load);
                 }
             }
             Input::Grant { pop, lease } => stepping.grant(pop, lease),

@@ -35,7 +35,7 @@ fn replace<'t>(text: &'t str, kept: &[char], spell: fn(char) -> String) -> Cow<'
         if is_replaced(c) {
             safe += &spell(c);
         } else {
-            safe.push(c)
+            safe.push(c);
         }
     }
     Cow::Owned(safe)

@@ -297,11 +297,11 @@ impl<'a> Spread<'a> {
                 region.recent.room(now)
             };
             excess += weight.share * (1.0 - room);
-            weight.share = weight.share * room;
-            weight.refused = weight.refused * room;
+            weight.share *= room;
+            weight.refused *= room;
         }
         let first = &mut self.weights[self.home];
-        first.share = first.share + excess;
+        first.share += excess;
         first.moved = (first.moved - excess).max(0.0);
     }
 

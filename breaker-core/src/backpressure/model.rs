@@ -300,8 +300,8 @@ fn quantile(shares: impl IntoIterator<Item = f32>, mut below: f32) -> f64 {
         if share >= below {
             return index + f64::from(below / share);
         }
-        below = below - share;
-        index = index + 1.0;
+        below -= share;
+        index += 1.0;
     }
     index
 }

@@ -62,11 +62,8 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     // candidates. These bits barely affected which candidates were drawn, so the number is nearly
     // independent of the draw.
     let luck = f64::from((roll >> 16) as u16) / 65536.0;
-    Some(if cost(first).wins(cost(second), luck) {
-        first
-    } else {
-        second
-    })
+    let first_wins = cost(first).wins(cost(second), luck);
+    Some(if first_wins { first } else { second })
 }
 
 /// Picks one of `candidates` for `key` by rendezvous hashing, so that every agent picks the same

@@ -165,11 +165,12 @@ impl Comparison {
             lost: own.lost + siblings.lost,
         };
         let ratio = own.likelihood() + siblings.likelihood() - together.likelihood();
-        (ratio >= CERTAIN).then_some(if self.refused > self.failed {
+        let reason = if self.refused > self.failed {
             EjectionReason::RefusesMoreOften
         } else {
             EjectionReason::FailsMoreOften
-        })
+        };
+        (ratio >= CERTAIN).then_some(reason)
     }
 
     /// Returns whether the endpoint serves some requests between its errors. Such an endpoint can

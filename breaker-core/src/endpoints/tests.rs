@@ -133,11 +133,8 @@ fn an_endpoint_without_good_answers_gets_few_requests_however_quick_it_is() {
 fn quick_errors_get_no_more_than_an_even_share_also_among_errors_that_all_have() {
     for (own, shared) in [(0.33, 0.0), (1.0, 0.3), (1.0, 0.75)] {
         let ends = |at, _, luck| {
-            if luck < if at == 0 { own } else { shared } {
-                Refused
-            } else {
-                GOOD
-            }
+            let rate = if at == 0 { own } else { shared };
+            if luck < rate { Refused } else { GOOD }
         };
         let got = requests(&run(equals(3), 9000, ends));
         assert!(got[0] < 3150, "{own} beside {shared}: {got:?}");
@@ -160,11 +157,8 @@ fn an_endpoint_that_refuses_everything_is_ejected_after_a_few_requests() {
 fn one_of_five_that_fails_a_third_is_ejected_also_among_other_errors() {
     for (shared, most) in [(0.0, 15), (0.02, 30)] {
         let ends = |at, _, luck| {
-            if luck < if at == 0 { 0.33 } else { shared } {
-                Failed
-            } else {
-                GOOD
-            }
+            let rate = if at == 0 { 0.33 } else { shared };
+            if luck < rate { Failed } else { GOOD }
         };
         let endpoints = run(equals(5), 3000, ends);
         assert_eq!(ejected(&endpoints), [0]);

@@ -64,9 +64,9 @@ pub fn plan(service: &str, plan: &Plan) -> String {
         .collect();
     let away = moves(plan);
     if away.is_empty() {
-        parts.push(at_home(plan, !parts.is_empty()))
+        parts.push(at_home(plan, !parts.is_empty()));
     } else {
-        parts.extend(away)
+        parts.extend(away);
     }
     format!("{service}: {}", parts.join("; "))
 }

@@ -29,12 +29,10 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let part = |name: &RegionName| {
         let room = water.regions.get(name).map_or(0.0, |basin| basin.room(1));
         let could_come = could_come.get(name).copied().unwrap_or_default();
-        if !(room >= could_come) {
-            room / could_come
-        } else if room > 0.0 {
-            1.0
+        if room >= could_come {
+            if room > 0.0 { 1.0 } else { 0.0 }
         } else {
-            0.0
+            room / could_come
         }
     };
     let of_flow = |flow: &Flow<'_>| {

@@ -82,10 +82,10 @@ impl Run {
             let requests = rule.of(seen).requests;
             let bad = rule.bad_of(rule.of(seen));
             if run.earlier > 0 || bad < requests {
-                run.earlier = run.earlier + requests;
-                run.earlier_bad = run.earlier_bad + bad;
+                run.earlier += requests;
+                run.earlier_bad += bad;
             } else if bad > 0 {
-                run.bad = run.bad + bad;
+                run.bad += bad;
                 run.onset = slot_start(index);
             }
         }

@@ -285,11 +285,12 @@ impl Permit {
                         .queue
                         .caller_left(self.admitted + clock::elapsed(self.started));
                 }
-                self.shard.recorder.count(if abandoned {
+                let tally = if abandoned {
                     Tally::Abandoned
                 } else {
                     Tally::ClientGone
-                });
+                };
+                self.shard.recorder.count(tally);
                 abandoned
             }
             _ if self.is_straggler() => {
@@ -350,9 +351,9 @@ impl Permit {
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;
         if overdue {
-            recorder.count(Tally::Late)
+            recorder.count(Tally::Late);
         } else if slow {
-            recorder.count(Tally::Slow)
+            recorder.count(Tally::Slow);
         }
         let one = |is: bool| u64::from(is);
         let counts = Outcome {

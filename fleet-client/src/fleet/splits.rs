@@ -147,7 +147,8 @@ impl WatchedSplit {
             .versions
             .iter()
             .any(|outcomes| outcomes.failed + outcomes.slow > 0.0);
-        if now.since(self.taken_at) < if has_trouble { least_interval } else { CALM } {
+        let interval = if has_trouble { least_interval } else { CALM };
+        if now.since(self.taken_at) < interval {
             return None;
         }
         self.taken_own = own;

@@ -139,13 +139,12 @@ impl Control {
     /// control plane: per route, and also per service during a rollout.
     pub(super) fn watch_traffic(&mut self, now: Timestamp) {
         let has_part = !self.stage.told.rollout.is_empty();
-        if now.since(self.traffic.read_at)
-            < if has_part {
-                rollout::EVERY
-            } else {
-                traffic::EVERY
-            }
-        {
+        let interval = if has_part {
+            rollout::EVERY
+        } else {
+            traffic::EVERY
+        };
+        if now.since(self.traffic.read_at) < interval {
             return;
         }
         self.read_traffic(now);

@@ -139,11 +139,11 @@ impl Control {
             || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
             if !all {
-                tracing::info!(%backend, "an endpoint is healthy again in this backend")
+                tracing::info!(%backend, "an endpoint is healthy again in this backend");
             } else if targets.is_empty() {
                 tracing::warn!(%backend, "backend has no ready endpoint");
             } else {
-                tracing::warn!(%backend, "every endpoint is unhealthy in this backend")
+                tracing::warn!(%backend, "every endpoint is unhealthy in this backend");
             }
         }
         shared.addresses.set_unhealthy(Unhealthy(unhealthy));

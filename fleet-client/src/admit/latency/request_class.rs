@@ -56,7 +56,7 @@ impl RequestClass {
             folder = url;
             url = joined(url, segment.hash());
             segment = Segment::default();
-            ended = ended + 1;
+            ended += 1;
             if ended == MAX_SEGMENTS {
                 break;
             }

@@ -70,7 +70,7 @@ impl Drop for PendingOutcome {
             if self.is_waiting {
                 permit.latency = None;
             } else {
-                permit.finish(class, None)
+                permit.finish(class, None);
             }
         }
     }
