@@ -10,12 +10,15 @@ pub mod retry_after;
 
 use std::time::Duration;
 
-pub use self::reason::RefusalReason;
+pub use self::reason::RejectionReason;
 use crate::{
     breaker::{Circuit, Ramp},
     policy::Mode,
     time::Timestamp,
 };
+
+#[doc(hidden)]
+pub use crate::released::admission::*;
 
 /// The period over which `Retry-After` values are randomly spread when an operator's override
 /// blocks a backend. The period is fixed because the time at which the override will end is not
@@ -79,14 +82,14 @@ impl<'a> PopDecision<'a> {
         if own_binds { own } else { self.fleet }
     }
 
-    fn shut(&self, now: Timestamp) -> Option<Shut> {
+    fn shut(&self, now: Timestamp) -> Option<Blocked> {
         let (reason, until) = match self.circuit(now) {
             _ if !self.fresh => return None,
             Circuit::Closed { .. } => return None,
-            Circuit::Open { until, .. } => (RefusalReason::Open, *until),
-            Circuit::HalfOpen { .. } => (RefusalReason::HalfOpen, AT_ONCE),
+            Circuit::Open { until, .. } => (RejectionReason::Open, *until),
+            Circuit::HalfOpen { .. } => (RejectionReason::HalfOpen, AT_ONCE),
         };
-        Some(Shut {
+        Some(Blocked {
             reason,
             until,
             ramp: self.ramp_duration,
@@ -112,14 +115,14 @@ impl<'a> LocalCircuit<'a> {
         }
     }
 
-    fn shut(&self, now: Timestamp) -> Option<Shut> {
+    fn shut(&self, now: Timestamp) -> Option<Blocked> {
         let until = match self.circuit {
             Circuit::Closed { .. } => return None,
             Circuit::Open { until, .. } => *until,
             Circuit::HalfOpen { .. } => now,
         };
-        Some(Shut {
-            reason: RefusalReason::Local,
+        Some(Blocked {
+            reason: RejectionReason::Local,
             until,
             ramp: self.ramp_duration,
         })
@@ -133,7 +136,7 @@ impl<'a> LocalCircuit<'a> {
 pub struct Limits {
     /// Why and for how long the backend is blocked for everything except trial requests. `None` if
     /// the backend is not blocked.
-    pub shut: Option<Shut>,
+    pub shut: Option<Blocked>,
     /// The shares of requests that are admitted while the backend is not blocked.
     pub shares: Shares,
     /// Whether the breaker is in SHADOW mode, a dry run in which requests that would be rejected
@@ -145,9 +148,9 @@ pub struct Limits {
 /// which test whether it has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Shut {
+pub struct Blocked {
     /// The reason reported for requests that are rejected because the backend is blocked.
-    pub reason: RefusalReason,
+    pub reason: RejectionReason,
     /// The approximate time at which the next trial request may be sent to test whether the backend
     /// has recovered.
     pub until: Timestamp,
@@ -155,9 +158,9 @@ pub struct Shut {
     pub ramp: Duration,
 }
 
-impl Shut {
+impl Blocked {
     const BY_OVERRIDE: Self = Self {
-        reason: RefusalReason::Override,
+        reason: RejectionReason::Override,
         until: AT_ONCE,
         ramp: OVERRIDE_WAIT,
     };
@@ -176,7 +179,7 @@ impl Limits {
     ) -> Self {
         let shut = match mode {
             Mode::Disabled | Mode::ForcedClosed => return Self::default(),
-            Mode::ForcedOpen => Some(Shut::BY_OVERRIDE),
+            Mode::ForcedOpen => Some(Blocked::BY_OVERRIDE),
             Mode::Enforce | Mode::Shadow => {
                 let by_fleet = decision.and_then(|decision| decision.shut(now));
                 by_fleet.or_else(|| local?.shut(now))
@@ -199,7 +202,7 @@ impl Limits {
     /// `planned` is true if an up-to-date failover plan routes the requests to this backend. Such a
     /// plan already restores traffic gradually after a recovery, so the fleet-wide breaker's own
     /// gradual increase (ramp) is then skipped.
-    pub fn binding(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
+    pub fn binding(&self, now: Timestamp, planned: bool) -> Option<(f64, RejectionReason)> {
         match self.shut {
             _ if self.shadow => None,
             Some(shut) => Some((0.0, shut.reason)),
@@ -261,14 +264,15 @@ impl Shares {
     /// true, the fleet-wide ramp is skipped because the failover plan has already applied that
     /// ramp.
     #[inline]
-    pub fn smallest(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
+    pub fn smallest(&self, now: Timestamp, planned: bool) -> Option<(f64, RejectionReason)> {
         let ramp = |ramp: &Option<Ramp>, reason| ramp.map(|ramp| (ramp.admission(now), reason));
         let fleet = self.fleet.filter(|_| !planned);
         let shares = [
-            ramp(&fleet, RefusalReason::Ramp),
-            ramp(&self.pop, RefusalReason::Ramp),
-            ramp(&self.local, RefusalReason::Local),
-            self.throttle.map(|share| (share, RefusalReason::Throttle)),
+            ramp(&fleet, RejectionReason::Ramp),
+            ramp(&self.pop, RejectionReason::Ramp),
+            ramp(&self.local, RejectionReason::Local),
+            self.throttle
+                .map(|share| (share, RejectionReason::Throttle)),
         ];
         let shares = shares
             .into_iter()

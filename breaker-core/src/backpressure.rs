@@ -4,32 +4,35 @@
 //! |---|---|
 //! | `cohorts` | groups requests by send time and measures their latency |
 //! | `demand` | tracks agents' request rates, requests in flight and queues |
-//! | `usual` | keeps a backend's steady-state baseline |
+//! | `baseline` | keeps a backend's steady-state baseline |
 //! | `model` | estimates a backend's workers and its latency without queueing |
-//! | `law` | computes the limit |
+//! | `algorithm` | computes the limit |
 //! | `overload` | distinguishes a sustained overload from a burst |
 //! | `limit` | divides the limit among priorities and agents |
 //!
-//! The control plane runs the limit algorithm ([`Law`]) for the fleet. Each agent runs its own copy
+//! The control plane runs the limit algorithm ([`LimitAlgorithm`]) for the fleet. Each agent runs its own copy
 //! for when the control plane is unreachable. Times are in seconds, rates are in requests per
 //! second, and a request is in flight until its response headers arrive.
 
+mod algorithm;
+mod baseline;
 mod cohorts;
 mod demand;
-mod law;
 mod limit;
 mod model;
 mod overload;
 #[cfg(test)]
 mod tests;
-mod usual;
 
 pub use self::{
+    algorithm::{LearnedState, LimitAlgorithm, LimitInputs},
     cohorts::{STEP_MS, Step, speed},
-    demand::{Demand, Meter, Sample},
-    law::{Law, Memory, Terms},
+    demand::{Demand, DemandTracker, Sample},
     limit::{Grant, Limit},
 };
+
+#[doc(hidden)]
+pub use crate::released::backpressure::*;
 
 /// A backend with at most this many requests in flight is never considered to have a queue.
 const NO_QUEUE_IN_FLIGHT: f64 = 2.5;

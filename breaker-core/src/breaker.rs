@@ -1,10 +1,10 @@
 //! The committed state of one backend's circuit breaker, which replicas store and send to agents.
 
-mod happening;
+mod event;
 
 use std::{collections::BTreeMap, time::Duration};
 
-pub use self::happening::{Happening, Input, Step, TrialOutcome};
+pub use self::event::{BreakerEvent, Input, Step, TrialOutcome};
 pub use crate::trial::{TrialCandidate, choose_trial};
 use crate::{
     admission::{Limits, PopDecision},
@@ -15,6 +15,9 @@ use crate::{
     throttle::{self, Throttle},
     time::Timestamp,
 };
+
+#[doc(hidden)]
+pub use crate::released::breaker::*;
 
 /// The version of a decision about one backend, used to tell which of two decisions is newer.
 /// Versions are compared by `epoch`, which increases after events such as data loss in the store,

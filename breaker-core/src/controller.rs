@@ -1,7 +1,7 @@
 //! Makes every automatic decision about one backend's breaker.
 //!
 //! The controller takes observations and the current time. It returns decisions, whether agents
-//! should report immediately, and when the next evaluation (a `look`) is due.
+//! should report immediately, and when the next evaluation (a `evaluation`) is due.
 //!
 //! The controller chooses the [`Input`](crate::breaker::Input)s of a [`Breaker`], and the calling
 //! code commits them. Another replica may commit first, so the controller proposes one input at a
@@ -21,18 +21,18 @@
 //! simulators all use this loop. They differ only in the observations that they supply. A rule
 //! whose observations are missing does nothing.
 
+mod evaluation;
 mod in_flight;
-mod look;
+mod low_traffic;
 mod observations;
 mod opening;
 mod outage;
-mod refusals;
+mod overload_cause;
 mod schedule;
 mod trials;
-mod unwanted;
 
 pub use self::{
-    look::{ATTEMPTS, Conclusion, Decision, Look},
+    evaluation::{ATTEMPTS, Conclusion, Decision, Evaluation},
     observations::{CANDIDATES_TOLD, Observations, Surroundings},
     schedule::{CALM, HOT, SPACING},
     trials::{IDLE_FOR, TrialResult},
@@ -43,9 +43,12 @@ use crate::{
     policy::BreakerPolicy,
     queue::{Limiter, QueueMonitor, QueueState},
     time::Timestamp,
-    vantage::FleetView,
+    verdict::FleetView,
     window::Counts,
 };
+
+#[doc(hidden)]
+pub use crate::released::controller::*;
 
 /// Request outcomes are used to learn a backend's normal failure rate only once they are this many
 /// seconds old. The delay keeps the first failures of a fault from being learned as normal.
@@ -66,12 +69,12 @@ pub struct Controller {
     /// Measures how requests queue at the backend. `None` until the first request.
     queue: Option<Box<QueueMonitor>>,
     limiter: Limiter,
-    refusals: refusals::Refusals,
+    refusals: overload_cause::OverloadCause,
     in_flight: in_flight::InFlight,
     /// The time at which the current outage began, which is when the breaker first opened,
     /// fleet-wide or at any point of presence. `None` while the breaker is CLOSED everywhere.
     down_since: Option<Timestamp>,
-    unwanted: unwanted::Unwanted,
+    unwanted: low_traffic::LowTraffic,
     /// The results of trial requests that have ended but are not committed yet.
     trials: Vec<TrialResult>,
 }
@@ -106,8 +109,8 @@ impl Controller {
         &'a mut self,
         observed: &'a Observations<'a>,
         policy: &'a BreakerPolicy,
-    ) -> Look<'a> {
-        Look::new(self, observed, policy)
+    ) -> Evaluation<'a> {
+        Evaluation::new(self, observed, policy)
     }
 
     /// Updates the backend's normal failure rates from the request outcomes of one second. Does

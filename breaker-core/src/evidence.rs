@@ -11,9 +11,9 @@ use std::{cmp::Ordering, time::Duration};
 
 pub use crate::baseline::{Baseline, LEARNED};
 use crate::{
-    accused::Blamed,
     ids::{AgentId, PopId},
     outcome::FailureCounts,
+    outliers::Outlier,
     policy::BreakerPolicy,
     time::Timestamp,
     window::{Counts, Seen, Window, first_slot, slot_start},
@@ -126,7 +126,7 @@ pub struct Rule {
     /// backend may look worse than it is.
     known: Timestamp,
     /// The time up to which a sample of the agents has reported its request outcomes. The sample
-    /// contains at least one in [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents. If there are
+    /// contains at least one in [`HEARD_SHARE`](crate::verdict::HEARD_SHARE) agents. If there are
     /// enough overload responses, the sample is sufficient to open the breaker before all agents
     /// have reported.
     partly_known: Timestamp,
@@ -403,7 +403,7 @@ pub struct Evidence {
     /// 0 to 1.
     pub coverage: f64,
     /// The single URL, client or endpoint that causes the failures, if there is one.
-    pub blamed: Option<Blamed>,
+    pub blamed: Option<Outlier>,
     /// The failures of the last ten seconds, by kind.
     pub failures: FailureCounts,
 }

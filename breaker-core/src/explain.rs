@@ -1,21 +1,24 @@
 //! Describes evidence, throttles and queues in text for operators. Each text is a lower-case
 //! fragment without a full stop, meant to follow a colon.
 
-mod happening;
+mod event;
 pub mod steering;
 
 use std::fmt::Write as _;
 
-pub use self::happening::{happening, suspect};
+pub use self::event::{happening, suspect};
 use crate::{
-    accused::AccusedKind,
     backpressure::Limit,
     evidence::{CONVICT_SCORE, Evidence, PopEvidence, Score, TripReason},
     ids::PopId,
     outcome::FailureCounts,
+    outliers::OutlierKind,
     queue::QueueState,
     shed::{Mix, Priority},
 };
+
+#[doc(hidden)]
+pub use crate::released::explain::*;
 
 /// The text that [`evidence`] returns for a backend without failed or slow requests.
 pub const NO_TROUBLE: &str = "no sign of failure in recent requests";
@@ -43,8 +46,8 @@ pub fn evidence(evidence: &Evidence) -> String {
         );
     } else if let Some(blamed) = &evidence.blamed {
         let cause = match blamed.kind {
-            AccusedKind::Url => "to a single URL",
-            AccusedKind::Caller => "from a single client",
+            OutlierKind::Url => "to a single URL",
+            OutlierKind::Caller => "from a single client",
         };
         let bad = blamed.bad;
         let requests = blamed.requests;

@@ -3,15 +3,16 @@
 //! Nothing here reads a clock, draws a random number, awaits, logs or serialises. Time and
 //! randomness are arguments, and the next deadline is a return value. Every rule can therefore be
 //! tested in virtual time, and replicas that see the same statistics make the same decision.
+//!
+//! This crate is internal to Rampmeter and is not an API. Paths that have been released keep
+//! working, but applications should depend on `rampmeter-tower`.
 
 #![warn(missing_docs)]
 
-pub mod accused;
 pub mod admission;
-pub mod asking;
 pub mod backpressure;
 mod baseline;
-pub mod blast;
+pub mod blast_radius;
 pub mod breaker;
 pub mod capacity;
 mod comparison;
@@ -20,18 +21,21 @@ pub mod endpoints;
 pub mod evidence;
 pub mod explain;
 pub mod health;
-pub mod heavy;
+pub mod heavy_clients;
 pub mod histogram;
 pub mod ids;
 pub mod load;
 pub mod local;
 pub mod outcome;
+pub mod outliers;
 pub mod plan;
 pub mod policy;
 pub mod probing;
 pub mod queue;
 pub mod quota;
 pub mod region;
+mod released;
+pub mod report_requests;
 pub mod reporting;
 pub mod rollout;
 pub mod session;
@@ -44,21 +48,24 @@ pub mod text;
 pub mod throttle;
 pub mod time;
 pub mod trial;
-pub mod vantage;
+pub mod verdict;
 pub mod waits;
 pub mod weights;
 pub mod window;
 
-pub use accused::{Accused, AccusedKind};
 pub use breaker::{Breaker, Circuit, Ramp, TrialLease, Version};
 pub use evidence::{Baseline, Evidence, TripReason};
 pub use ids::{AgentId, BackendName, PopId};
 pub use outcome::{FailureCounts, FailureKind, OutcomeClass};
+pub use outliers::{OutlierCandidate, OutlierKind};
 pub use plan::Plan;
 pub use policy::{BreakerPolicy, Mode, Tuning};
 pub use shed::{ByPriority, Mix, Priority};
 pub use steering::Steering;
 pub use throttle::{Load, Throttle};
 pub use time::Timestamp;
-pub use vantage::{FleetView, PopView, Verdict, Witness};
+pub use verdict::{AgentView, FleetView, PopView, Verdict};
 pub use window::{Counts, Seen, Window};
+
+#[doc(hidden)]
+pub use crate::released::root::*;

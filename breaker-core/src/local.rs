@@ -9,16 +9,18 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    accused::Accused,
-    breaker::{Breaker, Circuit, Happening, StateName, TrialCandidate, TrialLease, TrialOutcome},
+    breaker::{
+        Breaker, BreakerEvent, Circuit, StateName, TrialCandidate, TrialLease, TrialOutcome,
+    },
     controller::{Controller, Observations, Surroundings, TrialResult},
     evidence::{Baseline, Rule, TripReason},
     health::TROUBLE_SCORE,
     ids::{AgentId, PopId},
+    outliers::OutlierCandidate,
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
     time::Timestamp,
-    vantage::{FleetView, PopView},
+    verdict::{FleetView, PopView},
     window::{Seen, Window, reach},
 };
 
@@ -54,7 +56,7 @@ pub struct Situation<'a> {
     pub alone: bool,
     /// The URLs and clients whose requests are failing. The breaker stays closed if a single one of
     /// them causes the failures.
-    pub accused: &'a [Accused],
+    pub accused: &'a [OutlierCandidate],
     /// Which breaker settings the fleet file sets explicitly. Those settings are never adjusted
     /// automatically.
     pub tuning: Tuning,
@@ -229,7 +231,7 @@ impl LocalBreaker {
         situation: &Situation<'_>,
         trial: Option<TrialResult>,
         now: Timestamp,
-    ) -> Vec<Happening> {
+    ) -> Vec<BreakerEvent> {
         self.choose_policy(situation, now);
         if let Some(trial) = trial {
             self.outdated &= trial.outcome != TrialOutcome::Failed;

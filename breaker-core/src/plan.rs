@@ -38,6 +38,9 @@ use crate::{
     time::Timestamp,
 };
 
+#[doc(hidden)]
+pub use crate::released::plan::*;
+
 /// The relative rise in demand that causes a failover plan to be recomputed. Until then, a region
 /// can get up to this much more traffic than planned, so the value is kept small.
 pub(crate) const RISE: f64 = 0.03;
@@ -82,7 +85,7 @@ pub struct Plan {
     /// The plan for each group of POPs, keyed by the group's order of preferred regions.
     pub origins: BTreeMap<RegionOrder, OriginPlan>,
     /// Each region's capacity and state, and the load that the plan assigns to it.
-    pub regions: BTreeMap<RegionName, RegionFigures>,
+    pub regions: BTreeMap<RegionName, RegionStatistics>,
     /// The requests per second that are shed because no region has capacity for them.
     pub shed: f64,
     /// The time at which the plan was computed.
@@ -108,7 +111,7 @@ pub struct OriginPlan {
 
 /// A region's capacity, state and assigned load in a failover plan.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct RegionFigures {
+pub struct RegionStatistics {
     /// The region's capacity in requests per second. If unknown (`None`), the plan does not limit
     /// the region.
     pub capacity: Option<f64>,
@@ -290,7 +293,7 @@ impl OriginPlan {
     }
 }
 
-impl RegionFigures {
+impl RegionStatistics {
     /// Returns whether the region accepts any requests.
     pub const fn takes(&self) -> bool {
         self.admission > 0.0 && !self.drained

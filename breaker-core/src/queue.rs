@@ -10,18 +10,18 @@
 //! [`Limiter`] turns them into a share of the demand to admit, for agents that do not support the
 //! [learned limit](crate::backpressure).
 
+pub(crate) mod client_timeout;
 mod limiter;
 mod mean;
 mod monitor;
-mod patience;
-mod released;
 
 use std::time::Duration;
 
-pub use self::limiter::{Limiter, Terms};
+pub use self::limiter::{Limiter, LimiterInputs};
 pub use self::monitor::QueueMonitor;
+
 #[doc(hidden)]
-pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
+pub use crate::released::queue::*;
 
 /// The extra delay, in seconds, that a busy host or a longer network route can explain without any
 /// queue.
@@ -30,7 +30,7 @@ const NOISE: f64 = 0.3;
 /// Caps the predicted time that a new request spends in a backend's queue. The cap is this multiple
 /// of the latency of the backend's fastest recent responses. Fast responses prove that new requests
 /// do not wait behind all pending requests.
-const OVERTAKES: f64 = 4.0;
+pub(crate) const OVERTAKES: f64 = 4.0;
 
 /// The share of clients that must give up waiting for a backend to count as serving almost nobody.
 const NEARLY_ALL: f64 = 0.75;

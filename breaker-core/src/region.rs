@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::{
     breaker::{Breaker, StateName},
     time::Timestamp,
-    vantage::{FleetView, run::Run},
+    verdict::{FleetView, streak::Streak},
 };
 
 /// A region counts as down if at least `SEVERAL` of its services are down. There must also be at
@@ -46,7 +46,7 @@ impl Sign {
         }
         let has_trouble = view.has_trouble_since(breaker.evidence_since());
         match if has_trouble {
-            Run::longest(view).bad
+            Streak::longest(view).bad
         } else {
             0
         } {

@@ -3,7 +3,7 @@
 //!
 //! | rate | when | how often |
 //! |---|---|---|
-//! | calm | in steady state | once per second, for all backends together ([`CalmRound`]) |
+//! | calm | in steady state | once per second, for all backends together ([`SteadyStateSchedule`]) |
 //! | hot | after a failure, and while traffic is restricted | every 100 ms |
 //! | prompt | after the control plane asks for reports | every 20 ms slot, or less often if empty |
 //! | expedited | a failure is not yet reported ([`Urgency`]) | immediately, within a budget ([`Pace`]) |
@@ -14,6 +14,9 @@ use crate::{
     time::Timestamp,
     window::{Counts, SLOT},
 };
+
+#[doc(hidden)]
+pub use crate::released::reporting::*;
 
 /// The default interval between an agent's reports to the control plane in steady state. The
 /// control plane can set a different interval.
@@ -51,14 +54,14 @@ const URGENT_BURST: f64 = 5.0;
 /// Decides when an agent next reports one backend's or service's request outcomes to the control
 /// plane.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Rhythm {
+pub struct ReportSchedule {
     urgent: bool,
     hot_until: Timestamp,
     prompt_until: Timestamp,
     sent: Timestamp,
 }
 
-impl Rhythm {
+impl ReportSchedule {
     /// Records a failed request. The agent then reports to the control plane immediately, and
     /// switches to its faster reporting rate.
     pub fn failed(&mut self, now: Timestamp) {
@@ -174,11 +177,11 @@ fn after(start: Timestamp, interval: Duration) -> Timestamp {
 /// The schedule for an agent's steady-state report, which covers all healthy backends and services
 /// in one message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CalmRound {
+pub struct SteadyStateSchedule {
     next: Timestamp,
 }
 
-impl CalmRound {
+impl SteadyStateSchedule {
     /// Returns when the next steady-state report is due.
     pub fn due_at(&self) -> Timestamp {
         self.next

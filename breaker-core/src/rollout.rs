@@ -3,23 +3,27 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `meter` | measures one service's responses at one agent, before and during the rollout |
+//! | `responses` | measures one service's responses at one agent, before and during the rollout |
 //! | `evidence` | compares agents that have the new file with the other agents, and with their own past |
 //! | `stages` | chooses the agents for each stage |
 
 mod evidence;
-mod meter;
+mod responses;
 mod stages;
 #[cfg(test)]
 mod tests;
 
 pub use self::{
-    evidence::{Evidence, Judge, ServiceEvidence, Witness},
-    meter::{
-        Answer, Counts, LATENCY_BUCKETS, Meter, Totals, Windows, bucket_of, bucket_start, quantile,
+    evidence::{AgentReport, Evidence, ServiceEvidence, StageEvaluator},
+    responses::{
+        Counts, LATENCY_BUCKETS, ResponseClass, ResponseTracker, Totals, Windows, bucket_of,
+        bucket_start, quantile,
     },
     stages::{Candidate, Stages},
 };
+
+#[doc(hidden)]
+pub use crate::released::rollout::*;
 
 /// During the rollout of a new fleet file, agents report their request outcomes and the control
 /// plane evaluates them at this interval.

@@ -13,6 +13,9 @@ use crate::{
     comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
 };
 
+#[doc(hidden)]
+pub use crate::released::split::*;
+
 /// The four time scales, in seconds, over which the two versions of a traffic split are compared.
 /// Each is the time constant of a set of exponentially decaying counts.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
@@ -40,7 +43,7 @@ pub struct Outcomes {
     /// The number of requests that failed or were rejected.
     pub failed: f64,
     /// The number of requests whose response headers took longer than the [slow-request
-    /// threshold](UsualLatency::slow_from).
+    /// threshold](BaselineLatency::slow_from).
     pub slow: f64,
 }
 
@@ -147,7 +150,7 @@ impl Comparison {
             let others = others[scale];
             let other_users = other_users[scale];
             let is_alone = others[1].requests < (1.0 - ONLY_WITNESS) * all[1].requests;
-            [Trouble::Fails, Trouble::Slow]
+            [Symptom::Fails, Symptom::Slow]
                 .into_iter()
                 .find_map(|trouble| {
                     let is_confirmed = is_alone || trouble.evidence(others) >= CONFIRMING;
@@ -212,14 +215,14 @@ impl UserGroups {
 /// The request outcomes that one control-plane replica's agents report for one traffic split, in
 /// total and per agent.
 #[derive(Debug, Clone, Default)]
-pub struct Witnesses {
+pub struct OutcomesByAgent {
     all: Comparison,
     agents: BTreeMap<AgentId, Comparison>,
     worst: Option<AgentId>,
     swept: Timestamp,
 }
 
-impl Witnesses {
+impl OutcomesByAgent {
     /// Records an agent's new request outcomes for the original service and the split target, and
     /// updates which agent has the worst results.
     pub fn add(&mut self, agent: &AgentId, new: [Outcomes; 2], now: Timestamp) {
@@ -252,12 +255,12 @@ impl Witnesses {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trouble {
+enum Symptom {
     Fails,
     Slow,
 }
 
-impl Trouble {
+impl Symptom {
     fn bad(self, outcomes: Outcomes) -> f64 {
         let bad = match self {
             Self::Fails => outcomes.failed,
@@ -285,7 +288,7 @@ impl Trouble {
 /// The reason why a traffic split's target is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Verdict {
-    trouble: Trouble,
+    trouble: Symptom,
     outcomes: [Outcomes; 2],
 }
 
@@ -294,8 +297,8 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [own, target] = self.outcomes;
         let what = match self.trouble {
-            Trouble::Fails => "failed",
-            Trouble::Slow => "took over three times the median latency",
+            Symptom::Fails => "failed",
+            Symptom::Slow => "took over three times the median latency",
         };
         write!(
             f,
@@ -313,9 +316,9 @@ impl fmt::Display for Verdict {
 /// a traffic split are slow. Both versions are judged against this one value, so an inaccurate
 /// estimate favours neither.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct UsualLatency(Option<Duration>);
+pub struct BaselineLatency(Option<Duration>);
 
-impl UsualLatency {
+impl BaselineLatency {
     /// Updates the running estimate of the median latency by moving it one step towards `took`. The
     /// estimate settles at the median, where upward and downward steps are equally frequent.
     #[must_use]

@@ -28,6 +28,9 @@ use crate::{
     time::Timestamp,
 };
 
+#[doc(hidden)]
+pub use crate::released::steering::*;
+
 /// The stored state that decides which regions get one service's traffic: the failover plan, the
 /// drained regions and the failure drill.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -80,7 +83,7 @@ pub struct Drill {
     /// The POPs at which the fault is injected. An empty set means all POPs.
     pub pops: BTreeSet<PopId>,
     /// The conditions that abort the drill.
-    pub guard: Guard,
+    pub guard: AbortConditions,
     /// The drill passes only if at least this share of the service's requests is succeeding when
     /// the drill ends. In (0, 1].
     pub success_rate: f64,
@@ -113,7 +116,7 @@ pub enum Fault {
 
 /// The conditions that abort a drill.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Guard {
+pub struct AbortConditions {
     /// The drill is aborted if the share of the service's requests that succeed falls below this
     /// value, from 0 to 1.
     pub min_success_rate: f64,
@@ -245,9 +248,9 @@ pub struct DrillObservation {
     /// where the drill runs.
     pub open: bool,
     /// The outcomes that clients saw in the last second.
-    pub recent: Callers,
+    pub recent: ClientOutcomes,
     /// The outcomes that clients saw since the drill started.
-    pub total: Callers,
+    pub total: ClientOutcomes,
     /// The p99 latency of the last second, or `None` if there were too few requests.
     pub latency_p99: Option<Duration>,
     /// The requests per second in each region, measured over one second.
@@ -259,7 +262,7 @@ pub struct DrillObservation {
 
 /// Counts of a service's requests by the outcome that the client saw.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Callers {
+pub struct ClientOutcomes {
     /// The number of requests that were served.
     pub succeeded: f64,
     /// The number of requests that failed at a backend or on the way to it.
@@ -268,7 +271,7 @@ pub struct Callers {
     pub refused: f64,
 }
 
-impl Callers {
+impl ClientOutcomes {
     /// Returns the total number of requests.
     pub fn requests(&self) -> f64 {
         self.succeeded + self.failed + self.refused
@@ -283,7 +286,7 @@ impl Callers {
 
 /// An event produced by a change to a service's failover plan, drains or drill.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Steered {
+pub enum SteeringEvent {
     /// A new failover plan that moves traffic between regions became active.
     PlanChanged {
         /// The newly active plan.
@@ -323,7 +326,7 @@ pub struct SteeringStep {
     pub next: Option<Steering>,
     /// The events that the input caused, in order. The list is empty if the state did not change
     /// (`next` is `None`).
-    pub happenings: Vec<Steered>,
+    pub happenings: Vec<SteeringEvent>,
     /// The latest time at which the service must be evaluated again.
     pub wake_at: Option<Timestamp>,
 }

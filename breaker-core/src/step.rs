@@ -2,9 +2,9 @@
 //! code commits.
 
 mod entering;
-mod metering;
 mod overrides;
 mod reset;
+mod throttling;
 mod ticks;
 mod trials;
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 pub(crate) use ticks::served_part;
 
 use crate::{
-    breaker::{Breaker, Happening, Input, Step, TrialOutcome},
+    breaker::{Breaker, BreakerEvent, Input, Step, TrialOutcome},
     policy::BreakerPolicy,
     time::Timestamp,
 };
@@ -141,7 +141,7 @@ struct Stepping<'a> {
     policy: &'a BreakerPolicy,
     now: Timestamp,
     changed: bool,
-    happenings: Vec<Happening>,
+    happenings: Vec<BreakerEvent>,
 }
 
 impl Stepping<'_> {
@@ -155,7 +155,7 @@ impl Stepping<'_> {
         }
     }
 
-    fn happened(&mut self, happening: Happening) {
+    fn happened(&mut self, happening: BreakerEvent) {
         self.changed = true;
         self.happenings.push(happening);
     }

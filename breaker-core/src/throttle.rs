@@ -10,17 +10,17 @@
 //! time before the overload and react late.
 
 mod mix;
-mod witnesses;
+mod reporting_agents;
 
 use std::time::Duration;
 
 pub(crate) use self::mix::next_mix;
-use self::witnesses::{confirmed, trusted};
+use self::reporting_agents::{confirmed, trusted};
 use crate::{
     evidence::Suspect,
     shed::ByPriority,
     time::Timestamp,
-    vantage::FleetView,
+    verdict::FleetView,
     window::{Counts, Window},
 };
 

@@ -18,18 +18,21 @@
 
 mod recent;
 
-pub use self::recent::{Ends, Recent};
+pub use self::recent::{ProxyOutcomes, Recent};
 use crate::{
-    admission::{Limits, PopDecision, RefusalReason},
+    admission::{Limits, PopDecision, RejectionReason},
     breaker::Breaker,
     ids::PopId,
     plan::{
-        bands::{Bands, Placed},
+        bands::{AssignedRegion, Bands},
         strategy::Strategy,
     },
     policy::BreakerPolicy,
     time::Timestamp,
 };
+
+#[doc(hidden)]
+pub use crate::released::weights::*;
 
 /// To turn a failover plan into routing weights, this many evenly spaced sample requests are routed
 /// by the plan and counted per region.
@@ -83,13 +86,17 @@ impl Region {
         }
     }
 
-    fn refusal_helps(&self, reason: RefusalReason) -> bool {
+    fn refusal_helps(&self, reason: RejectionReason) -> bool {
         match reason {
-            RefusalReason::Override => true,
-            RefusalReason::Open | RefusalReason::HalfOpen => self.is_alone && self.recent.is_down(),
-            RefusalReason::Ramp => self.has_wanted_ramp,
-            RefusalReason::Throttle => self.has_tested_throttle,
-            RefusalReason::Local | RefusalReason::Limit | RefusalReason::QueueTimeout => false,
+            RejectionReason::Override => true,
+            RejectionReason::Open | RejectionReason::HalfOpen => {
+                self.is_alone && self.recent.is_down()
+            }
+            RejectionReason::Ramp => self.has_wanted_ramp,
+            RejectionReason::Throttle => self.has_tested_throttle,
+            RejectionReason::Local | RejectionReason::Limit | RejectionReason::QueueTimeout => {
+                false
+            }
         }
     }
 }
@@ -106,7 +113,7 @@ pub struct Weight {
     /// addition to what the failover plan moves.
     pub moved: f64,
     /// The reason why the region does not admit all requests, if any.
-    pub limit: Option<RefusalReason>,
+    pub limit: Option<RejectionReason>,
     /// Whether the region is drained or admits only trial requests.
     pub is_out: bool,
     /// Whether the proxy temporarily lets one request at a time through to this region as a trial,
@@ -168,7 +175,7 @@ impl Weights {
         let automatic = self
             .0
             .iter_mut()
-            .filter(|weight| weight.limit != Some(RefusalReason::Override));
+            .filter(|weight| weight.limit != Some(RejectionReason::Override));
         automatic.for_each(|weight| weight.refused = 0.0);
     }
 }
@@ -251,7 +258,7 @@ impl<'a> Spread<'a> {
     fn by_plan(&mut self, bands: &Bands) {
         let step = 1.0 / f64::from(POSITIONS);
         for position in (0..POSITIONS).map(|nth| (f64::from(nth) + 0.5) * step) {
-            let Some(Placed { region, within }) = bands.place(position) else {
+            let Some(AssignedRegion { region, within }) = bands.place(position) else {
                 let is_refused = !self.weights[self.home].is_out || self.refusal_helps(self.home);
                 self.leave(self.home, step, is_refused);
                 continue;
@@ -261,7 +268,7 @@ impl<'a> Spread<'a> {
                 self.weights[region].share += step;
                 continue;
             }
-            let refused = Placed {
+            let refused = AssignedRegion {
                 region,
                 within: (within - admitted) / (1.0 - admitted),
             };
@@ -282,7 +289,7 @@ impl<'a> Spread<'a> {
     fn relieve_overrun(&mut self, now: Timestamp) {
         let home = &self.regions[self.home];
         let mut excess = 0.0;
-        if home.is_drained || self.weights[self.home].limit == Some(RefusalReason::Override) {
+        if home.is_drained || self.weights[self.home].limit == Some(RejectionReason::Override) {
             return;
         }
         for at in self.home + 1..self.regions.len() {

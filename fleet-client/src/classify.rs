@@ -14,6 +14,9 @@ use breaker_core::{
 };
 use http::{HeaderMap, StatusCode, header};
 
+#[doc(hidden)]
+pub use crate::released::classify::*;
+
 /// The header in which language model APIs give the retry delay, in milliseconds.
 const RETRY_AFTER_MS: &str = "retry-after-ms";
 
@@ -123,7 +126,7 @@ fn retry_after(headers: &HeaderMap, now: impl Fn() -> SystemTime) -> Option<Dura
 
 /// A response in which an overloaded backend rejects a request without processing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OverloadAnswer {
+pub struct OverloadResponse {
     /// The retry delay that the backend sent, if any.
     pub(crate) wait: Option<Duration>,
 }
@@ -133,7 +136,7 @@ pub struct OverloadAnswer {
 ///
 /// Returns `None` for any other response. It also returns `None` if a gRPC pushback forbids
 /// retries, because such a response must reach the client unchanged.
-pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<OverloadAnswer> {
+pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<OverloadResponse> {
     let wait = match status {
         StatusCode::OK if grpc && headers.contains_key("grpc-status") => {
             let verdict = of_grpc(headers);
@@ -149,7 +152,7 @@ pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Ov
         }
         _ => return None,
     };
-    Some(OverloadAnswer { wait })
+    Some(OverloadResponse { wait })
 }
 
 /// Returns whether a rejection is caused by a quota (429 or `RESOURCE_EXHAUSTED`), which other
@@ -297,7 +300,7 @@ mod tests {
     fn a_refusal_says_that_there_is_too_much_to_do_and_mostly_for_how_long() {
         let refused = |seconds: Option<u64>| {
             let wait = seconds.map(Duration::from_secs);
-            Some(OverloadAnswer { wait })
+            Some(OverloadResponse { wait })
         };
         for (grpc, status, fields, expected) in [
             (false, 429, &[][..], refused(None)),

@@ -3,8 +3,10 @@
 //! and applies its decisions. It never sends a request to a backend itself.
 //!
 //! Requests read an atomically swapped table and write per-core counters. Everything that talks to
-//! the control plane runs in a background task. Most items are public only for those two crates;
-//! applications should use `rampmeter-tower`.
+//! the control plane runs in a background task.
+//!
+//! This crate is internal to Rampmeter and is not an API. Paths that have been released keep
+//! working, but applications should depend on `rampmeter-tower`.
 //!
 //! * `admit` has the admission gate, and the state that requests share with the background task.
 //! * `classify` and `load_report` interpret what a response says about its backend.
@@ -27,6 +29,7 @@ pub mod extension;
 pub mod fleet;
 pub mod health;
 pub mod load_report;
+mod released;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 

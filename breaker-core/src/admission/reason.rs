@@ -2,7 +2,7 @@
 
 /// The reason why an agent rejected a request instead of forwarding it to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum RefusalReason {
+pub enum RejectionReason {
     /// The backend's breaker is OPEN, either for the whole fleet or for this point of presence
     /// (POP).
     Open,
@@ -25,7 +25,7 @@ pub enum RefusalReason {
     Throttle,
 }
 
-impl RefusalReason {
+impl RejectionReason {
     /// Returns the reason code used in metrics, headers and error response bodies.
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{RefusalReason, Shares};
+use super::{RejectionReason, Shares};
 use crate::{breaker::Ramp, time::Timestamp};
 
 /// The minimum period over which `Retry-After` values are randomly spread, so that rejected clients
@@ -35,8 +35,8 @@ pub fn without_room(refused: f64, dice: f64) -> Duration {
 /// Returns the `Retry-After` for a request that was rejected because only a share of traffic is
 /// admitted. This happens while an overloaded backend is throttled, and while traffic is gradually
 /// restored after a recovery.
-pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
-    if reason == RefusalReason::Throttle {
+pub fn over_share(shares: &Shares, reason: RejectionReason, now: Timestamp, dice: f64) -> Duration {
+    if reason == RejectionReason::Throttle {
         return without_room(1.0 - shares.throttle.unwrap_or(1.0), dice);
     }
     let ramps = [shares.fleet, shares.pop, shares.local].into_iter();

@@ -38,7 +38,7 @@ fn limits(mode: Mode, decision: PopDecision<'_>, local: &Circuit) -> Limits {
 
 #[test]
 fn the_strictest_of_fleet_pop_throttle_and_local_breaker_binds() {
-    use RefusalReason::{Local, Open, Ramp, Throttle};
+    use RejectionReason::{Local, Open, Ramp, Throttle};
     let all = || closed(1.0);
     for (fleet, pop, throttle, local, expected) in [
         (all(), all(), None, all(), None),
@@ -62,7 +62,7 @@ fn a_plan_stands_in_for_the_fleet_s_ramp_only() {
     let pop = closed(0.8);
     let decision = PopDecision::new(&fleet, Some(&pop), None, RAMP);
     let binding = limits(Mode::Enforce, decision, &closed(1.0)).binding(NOW, true);
-    assert_eq!(binding, Some((0.8, RefusalReason::Ramp)));
+    assert_eq!(binding, Some((0.8, RejectionReason::Ramp)));
 }
 
 #[test]

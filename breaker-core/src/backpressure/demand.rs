@@ -84,13 +84,13 @@ impl AddAssign for Demand {
 /// Smooths one agent's periodic request counts into moving averages ([`Demand`]), from which the
 /// agent's share of a concurrency limit is computed.
 #[derive(Debug, Clone, Default)]
-pub struct Meter {
+pub struct DemandTracker {
     last: Sample,
     pub(super) demand: Demand,
     at: f64,
 }
 
-impl Meter {
+impl DemandTracker {
     /// Adds the request counts in `sample`, taken at `now`, to the moving averages of the agent's
     /// demand.
     pub fn add(&mut self, sample: Sample, now: f64) {

@@ -1,14 +1,14 @@
 //! Divides a backend's concurrency limit among priorities and agents, so that important requests at
 //! any agent are served first.
 
-use super::{Demand, Memory, Meter, demand::RANKS};
+use super::{Demand, DemandTracker, LearnedState, demand::RANKS};
 
 /// An active concurrency limit for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Limit {
     /// The size of the concurrency limit, and the learned state that it is based on.
-    pub memory: Memory,
+    pub memory: LearnedState,
     /// The combined demand of all agents for the backend, which determines each agent's share of
     /// the concurrency limit.
     pub demand: Demand,
@@ -49,14 +49,14 @@ pub struct Grant {
     /// The latency of the backend's most recent requests in seconds, excluding time queued at
     /// agents. Copied from [`Limit::latency`].
     pub latency: f64,
-    /// The backend's latency without queueing, in seconds. Copied from [`Memory::base`].
+    /// The backend's latency without queueing, in seconds. Copied from [`LearnedState::base`].
     pub base: f64,
 }
 
 impl Limit {
     /// Returns one agent's share of this concurrency limit. `meter` tracks that agent's demand for
     /// the backend.
-    pub fn grant(&self, meter: &Meter) -> Grant {
+    pub fn grant(&self, meter: &DemandTracker) -> Grant {
         let places = self.memory.places;
         let all = &self.demand;
         let own = &meter.demand;

@@ -11,8 +11,8 @@
 //! a slow database does not change the number of workers.
 
 use super::{
+    baseline::LoadBaseline,
     cohorts::{Cohort, NOISE},
-    usual::Usual,
 };
 
 /// The spacing of the grid of candidate values from which a backend's capacity is estimated. The
@@ -114,7 +114,7 @@ impl Model {
     /// Creates a model of a backend's capacity. The model starts from `estimate` if that includes
     /// the number of parallel workers. Otherwise it starts from the backend's normal behaviour
     /// (`usual`) and the current request `rate`.
-    pub(super) fn new(usual: &Usual, estimate: Estimate, rate: f64) -> Self {
+    pub(super) fn new(usual: &LoadBaseline, estimate: Estimate, rate: f64) -> Self {
         let latency = usual.latency.max(LEAST_BASE);
         // Choose the weight for capacity estimates that contradict the backend's normal behaviour,
         // by assuming a lower latency or fewer parallel workers. Such estimates count as unlikely
@@ -206,7 +206,7 @@ impl Model {
 
     /// Makes the model less certain that the backend is full. A tenth of the probability moves to
     /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
-    pub(super) fn doubt_queue(&mut self, mut usual: Usual, cohort: &Cohort) {
+    pub(super) fn doubt_queue(&mut self, mut usual: LoadBaseline, cohort: &Cohort) {
         usual.latency = cohort.latency;
         usual.in_flight = cohort.in_flight;
         let other = Self::new(&usual, Estimate::default(), 0.0).cells;

@@ -10,9 +10,9 @@ const TICK: f64 = 0.01;
 
 #[derive(Default)]
 struct Rig {
-    law: Law,
-    meter: Meter,
-    terms: Terms,
+    law: LimitAlgorithm,
+    meter: DemandTracker,
+    terms: LimitInputs,
     limit: Option<Limit>,
     ticks: u64,
     /// The number of requests queued at the agent, capped at two seconds' worth.
@@ -251,7 +251,7 @@ fn a_silence_that_callers_bear_ends_the_limit() {
 #[test]
 fn an_agent_that_was_granted_nothing_goes_on_alone() {
     let mut rig = Rig::warm();
-    rig.terms.leader = Some(Memory {
+    rig.terms.leader = Some(LearnedState {
         places: 0.0,
         base: 0.1,
         is_limiting: true,
@@ -292,7 +292,7 @@ fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
     let mut limit = Limit::default();
     limit.memory.places = 10.0;
     let agents = [(0, true), (2, false), (2, true), (3, false)].map(|(priority, is_standby)| {
-        let mut meter = Meter::default();
+        let mut meter = DemandTracker::default();
         let mut sample = Sample {
             is_standby,
             ..Sample::default()

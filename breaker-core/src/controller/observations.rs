@@ -11,7 +11,7 @@ use crate::{
     shed::ByPriority,
     throttle::Load,
     time::Timestamp,
-    vantage::FleetView,
+    verdict::FleetView,
     waits::Waits,
     window::Window,
 };
@@ -158,7 +158,7 @@ pub trait Surroundings {
     }
 
     /// Returns whether one more breaker may open without exceeding the [cap on recently opened
-    /// breakers](crate::blast).
+    /// breakers](crate::blast_radius).
     fn may_open(&self, _now: Timestamp) -> bool {
         true
     }

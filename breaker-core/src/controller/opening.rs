@@ -9,7 +9,7 @@ use crate::{
     policy::BreakerPolicy,
     queue::QueueState,
     time::Timestamp,
-    vantage::{FleetView, Verdict},
+    verdict::{FleetView, Verdict},
 };
 
 /// A slowdown shorter than this may be a brief pause, and does not open the breaker.

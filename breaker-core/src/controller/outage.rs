@@ -10,7 +10,7 @@ use crate::{
     breaker::{Breaker, Circuit},
     policy::{BreakerPolicy, Mode, Tuning},
     time::Timestamp,
-    vantage::FleetView,
+    verdict::FleetView,
     window::Counts,
 };
 

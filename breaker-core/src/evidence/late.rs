@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Rule, SILENCE};
 use crate::{
     time::Timestamp,
-    vantage::HEARD_SHARE,
+    verdict::HEARD_SHARE,
     window::{SLOT, slot_start},
 };
 

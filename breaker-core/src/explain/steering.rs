@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     ids::RegionName,
-    plan::{Plan, RegionFigures},
-    steering::{Drain, Drill, DrillState, Fault, Steered},
+    plan::{Plan, RegionStatistics},
+    steering::{Drain, Drill, DrillState, Fault, SteeringEvent},
     text::whole,
 };
 
@@ -15,42 +15,44 @@ const FULL: f64 = 0.995;
 
 /// Describes an event in a service's traffic routing: a change to its failover plan, its drained
 /// regions or its failure drill.
-pub fn steered(service: &str, happening: &Steered) -> String {
+pub fn steered(service: &str, happening: &SteeringEvent) -> String {
     match happening {
-        Steered::PlanChanged { plan: new, .. } => plan(service, new),
-        Steered::PlanProposed(new) => {
+        SteeringEvent::PlanChanged { plan: new, .. } => plan(service, new),
+        SteeringEvent::PlanProposed(new) => {
             format!("failover plan awaiting approval: {}", plan(service, new))
         }
-        Steered::PlanApproved(new) => format!("failover plan approved: {}", plan(service, new)),
-        Steered::ShedStarted { shed, demand } => format!(
+        SteeringEvent::PlanApproved(new) => {
+            format!("failover plan approved: {}", plan(service, new))
+        }
+        SteeringEvent::ShedStarted { shed, demand } => format!(
             "{service} is shedding {} of {} requests/s, lowest priority first: no region has \
              spare capacity",
             whole(*shed),
             whole(*demand)
         ),
-        Steered::ShedEnded => {
+        SteeringEvent::ShedEnded => {
             format!("{service} stopped shedding requests: its regions have enough capacity again")
         }
-        Steered::DrainSet(region, drain) => format!(
+        SteeringEvent::DrainSet(region, drain) => format!(
             "{} drained region {region} of {service} for {}: {}{}",
             by(&drain.actor),
             seconds(drain.expires.since(drain.created)),
             drain.reason,
             broken_glass(drain)
         ),
-        Steered::DrainEnded(region, drain, expired) => {
+        SteeringEvent::DrainEnded(region, drain, expired) => {
             let how = if *expired { "expired" } else { "was ended" };
             let actor = by(&drain.actor);
             format!("the drain of region {region} of {service}, started by {actor}, {how}")
         }
-        Steered::DrillStarted(drill) => format!(
+        SteeringEvent::DrillStarted(drill) => format!(
             "{} started a drill: {} for {}: {}",
             by(&drill.actor),
             rehearsed(drill),
             seconds(drill.ends.since(drill.started)),
             drill.reason
         ),
-        Steered::DrillEnded(drill) => drill.report.summary.clone(),
+        SteeringEvent::DrillEnded(drill) => drill.report.summary.clone(),
     }
 }
 
@@ -91,7 +93,7 @@ fn at_home(plan: &Plan, reduced: bool) -> String {
     text
 }
 
-fn reduced(name: &RegionName, figures: &RegionFigures) -> Option<String> {
+fn reduced(name: &RegionName, figures: &RegionStatistics) -> Option<String> {
     if figures.drained {
         return Some(format!("{name} is drained"));
     }
@@ -279,7 +281,7 @@ mod tests {
         };
         let plan = Plan {
             origins: ["a", "b", "c"].map(at_home).into(),
-            regions: [(name("d"), RegionFigures::default())].into(),
+            regions: [(name("d"), RegionStatistics::default())].into(),
             ..Plan::default()
         };
         let expected = "pay: d admits no requests; all 1 requests/s go to their preferred region";

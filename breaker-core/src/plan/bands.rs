@@ -10,6 +10,9 @@
 //! a fault that the fleet does not. Such requests are spread over the other regions' spare capacity
 //! in the same way, so that no region is overloaded.
 
+#[doc(hidden)]
+pub use crate::released::plan_bands::*;
+
 /// The tolerance for floating-point error when checking whether the regions' traffic shares add up
 /// to 1.
 const ROUNDING: f64 = 1e-9;
@@ -37,7 +40,7 @@ pub struct Band {
 
 /// The region that the failover plan assigns to a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Placed {
+pub struct AssignedRegion {
     /// The index of the region in the order of preference.
     pub region: usize,
     /// The request's position, in [0, 1), among the requests assigned to this region. If the region
@@ -105,10 +108,10 @@ impl Bands {
     /// Positions run from 0 to 1, and the most important requests have the lowest positions and get
     /// the most preferred region.
     #[inline]
-    pub fn place(&self, x: f64) -> Option<Placed> {
+    pub fn place(&self, x: f64) -> Option<AssignedRegion> {
         let region = self.0.iter().position(|band| x < band.to)?;
         let band = self.0[region];
-        Some(Placed {
+        Some(AssignedRegion {
             region,
             within: ((x - band.from) / band.share).clamp(0.0, 1.0),
         })
@@ -119,7 +122,11 @@ impl Bands {
     /// `placed.within` is the request's position among the requests that its region rejects, in [0,
     /// 1). `refused` returns the share of requests that a region rejects, from 0 to 1. Only regions
     /// that reject nothing are eligible.
-    pub fn alternate(&self, placed: Placed, refused: impl Fn(usize) -> f64) -> Option<usize> {
+    pub fn alternate(
+        &self,
+        placed: AssignedRegion,
+        refused: impl Fn(usize) -> f64,
+    ) -> Option<usize> {
         let mass = |at: usize| self.0[at].share * refused(at);
         // Rank this request among all rejected requests, to decide which of them get the spare
         // capacity. Requests rejected by more preferred regions rank first.
@@ -174,7 +181,7 @@ mod tests {
                     return Some(placed.region);
                 }
                 let within = (placed.within - admitted) / refused[placed.region];
-                bands.alternate(Placed { within, ..placed }, |at| refused[at])
+                bands.alternate(AssignedRegion { within, ..placed }, |at| refused[at])
             });
             got[to.unwrap_or(regions)] += 1;
         }

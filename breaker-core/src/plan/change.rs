@@ -141,7 +141,7 @@ impl Plan {
     fn both<'a>(
         &'a self,
         next: &'a Self,
-    ) -> impl Iterator<Item = (&'a super::RegionFigures, &'a super::RegionFigures)> {
+    ) -> impl Iterator<Item = (&'a super::RegionStatistics, &'a super::RegionStatistics)> {
         let regions = next.regions.iter();
         regions.filter_map(|(name, new)| Some((self.regions.get(name)?, new)))
     }

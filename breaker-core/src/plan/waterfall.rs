@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    NOTHING, OriginPlan, Plan, PlanInput, RegionFigures, RegionInput, RegionOrder, back_part,
+    NOTHING, OriginPlan, Plan, PlanInput, RegionInput, RegionOrder, RegionStatistics, back_part,
     followed, headroom, held,
 };
 use crate::{
@@ -61,7 +61,7 @@ pub(super) struct Waterfall<'a> {
 
 /// A region's limits and assigned load while a plan is being computed.
 pub(super) struct Basin {
-    figures: RegionFigures,
+    figures: RegionStatistics,
     /// The load up to which the region accepts failover traffic, in requests per second. Infinite
     /// if its capacity is unknown.
     limit: f64,
@@ -200,7 +200,7 @@ impl<'a> Waterfall<'a> {
 
 impl Basin {
     fn new(region: &RegionInput, target_utilization: f64, home: f64) -> Self {
-        let figures = RegionFigures {
+        let figures = RegionStatistics {
             capacity: region.capacity.filter(|c| c.is_finite()).map(positive),
             configured: region.configured,
             admission: share(region.admission),

@@ -101,7 +101,7 @@ enum State {
 /// The inputs to the queue limiter other than the queue measurements.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
-pub struct Terms {
+pub struct LimiterInputs {
     /// The latency to keep the backend within, if the service sets `breaker.latency_target`.
     pub latency_target: Option<Duration>,
     /// The state of the service's other regions.
@@ -118,7 +118,7 @@ impl Limiter {
         &mut self,
         monitor: &mut QueueMonitor,
         waits: &Waits,
-        terms: &Terms,
+        terms: &LimiterInputs,
         now: Timestamp,
     ) -> f64 {
         let queue = monitor.state();
@@ -255,7 +255,7 @@ impl Limiter {
         &self,
         queue: &QueueState,
         patience: Option<f64>,
-        terms: &Terms,
+        terms: &LimiterInputs,
         now: Timestamp,
     ) -> bool {
         let starved_for = self.leaving_since.map(|since| now.since(since));

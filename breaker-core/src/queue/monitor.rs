@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{
     FULL_FOR, LONG_POLL, LOSES_SAMPLE, NEARLY_ALL, NOISE, QueueState,
+    client_timeout::ClientTimeout,
     mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
-    patience::Patience,
 };
 use crate::{
     time::Timestamp,
@@ -73,7 +73,7 @@ pub struct QueueMonitor {
     /// [`restart`](Self::restart) adds that response with zero latency. The weight is tracked so
     /// that the artificial latency is not learned as the baseline.
     assumed_answer: f32,
-    patience: Patience,
+    patience: ClientTimeout,
     /// The longest time that a recent request took to fail, in seconds. A request that is pending
     /// for much longer shows that the backend is accepting work.
     fails_within: Option<f64>,
@@ -111,7 +111,7 @@ impl QueueMonitor {
             newest_answered: Timestamp::default(),
             latest: [0.0; BUCKETS],
             assumed_answer: 0.0,
-            patience: Patience::default(),
+            patience: ClientTimeout::default(),
             fails_within: None,
             served_at: now,
             usual_quick: None,

@@ -15,7 +15,7 @@ fn urgent_reports_are_bounded() {
 
 #[test]
 fn only_the_first_refusal_is_urgent() {
-    let mut rhythm = Rhythm::default();
+    let mut rhythm = ReportSchedule::default();
     rhythm.refused(at(1000));
     assert!(rhythm.is_urgent());
     rhythm.told(at(1000));
@@ -25,7 +25,7 @@ fn only_the_first_refusal_is_urgent() {
 
 #[test]
 fn a_report_between_two_calm_rounds_does_not_move_the_next() {
-    let mut round = CalmRound::default();
+    let mut round = SteadyStateSchedule::default();
     round.told(at(1000), CALM);
     round.told(at(1500), CALM);
     assert_eq!(round.due_at(), at(2000));
@@ -42,7 +42,7 @@ proptest! {
         let from = sent + wait; let sent = at(sent);
         let hot_until = at(hot_until);
         let prompt_until = at(prompt_until);
-        let rhythm = Rhythm { urgent: false, hot_until, prompt_until, sent };
+        let rhythm = ReportSchedule { urgent: false, hot_until, prompt_until, sent };
         let intervals = (Duration::from_micros(calm_us), Duration::from_micros(hot_us));
         let has_passed = |now: &Timestamp| {
             let interval = match (*now < prompt_until, calm && *now >= hot_until) {

@@ -73,7 +73,7 @@ impl Symptom {
 /// One agent's latest report during a rollout stage.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
-pub struct Witness {
+pub struct AgentReport {
     /// The POP that the agent belongs to.
     pub pop: String,
     /// Whether the agent was given the new fleet file.
@@ -170,7 +170,7 @@ impl Evidence {
     /// Recomputes the rollout stage's results from the agents' latest reports. Outages that were
     /// found earlier to be unrelated to the rollout are remembered, because their failed requests
     /// are still in the counts.
-    pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w Witness>) {
+    pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w AgentReport>) {
         (self.agents, self.vanished) = Default::default();
         for service in self.services.values_mut() {
             (service.staged, service.before, service.others) = Default::default();
@@ -263,11 +263,11 @@ impl Evidence {
 
 /// Decides whether one rollout stage must be rolled back.
 #[derive(Debug, Clone, Default)]
-pub struct Judge {
+pub struct StageEvaluator {
     suspects_since: Option<Timestamp>,
 }
 
-impl Judge {
+impl StageEvaluator {
     /// Returns the reason to roll back the new fleet file, once a problem has persisted long
     /// enough.
     pub fn verdict(&mut self, evidence: &Evidence, now: Timestamp) -> Option<String> {

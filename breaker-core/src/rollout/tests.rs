@@ -15,18 +15,18 @@ const STAGE: u64 = 60;
 
 #[derive(Debug, Clone, Copy)]
 enum Harm {
-    Answers(Answer),
+    Answers(ResponseClass),
     Slows,
     Hangs,
 }
 
 const HARMS: [Harm; 6] = [
-    Harm::Answers(Answer::Failed),
-    Harm::Answers(Answer::Refused),
-    Harm::Answers(Answer::ClientError),
+    Harm::Answers(ResponseClass::Failed),
+    Harm::Answers(ResponseClass::Refused),
+    Harm::Answers(ResponseClass::ClientError),
     Harm::Slows,
     Harm::Hangs,
-    Harm::Answers(Answer::Unrouted),
+    Harm::Answers(ResponseClass::Unrouted),
 ];
 
 #[derive(Default)]
@@ -36,7 +36,7 @@ struct Flow {
     client_errors: f64,
     latency: f64,
     totals: Totals,
-    meter: Meter,
+    meter: ResponseTracker,
 }
 
 impl Flow {
@@ -45,9 +45,9 @@ impl Flow {
             self.totals.started += 1;
             let mut latency = self.latency * (0.2 - dice.f64().max(1e-9).ln());
             let mut answer = match dice.f64() {
-                luck if luck < self.failing => Answer::Failed,
-                luck if luck < self.failing + self.client_errors => Answer::ClientError,
-                _ => Answer::Served,
+                luck if luck < self.failing => ResponseClass::Failed,
+                luck if luck < self.failing + self.client_errors => ResponseClass::ClientError,
+                _ => ResponseClass::Served,
             };
             match harm.filter(|(_, share)| dice.f64() < *share) {
                 Some((Harm::Answers(instead), _)) => answer = instead,
@@ -57,7 +57,7 @@ impl Flow {
             }
             self.totals.answers[answer as usize] += 1;
             self.totals.latencies[bucket_of(Duration::from_secs_f64(latency))] +=
-                u64::from(answer == Answer::Served);
+                u64::from(answer == ResponseClass::Served);
         }
     }
 }
@@ -82,7 +82,7 @@ fn taken_back(
     let mut fleet = Vec::from_iter((0..agents).map(|_| {
         (
             std::array::from_fn::<_, SERVICES, _>(&mut flow),
-            Witness::default(),
+            AgentReport::default(),
         )
     }));
     let start = dice.u64(STAGE - 10..3 * STAGE);
@@ -93,7 +93,7 @@ fn taken_back(
     let share = 0.05 + 1.5 * dice.f64();
     let shares = [(); 4].map(|()| share * (0.6 + 0.4 * dice.f64()));
     let mut evidence = Evidence::default();
-    let mut judge = Judge::default();
+    let mut judge = StageEvaluator::default();
     for turn in 0..3 * STAGE {
         let now = Timestamp::from_millis(500 * (turn + 1));
         for (number, (flows, witness)) in fleet.iter_mut().enumerate() {
@@ -101,10 +101,10 @@ fn taken_back(
             if turn % STAGE == 0 {
                 (evidence, judge) = Default::default();
                 flows.iter_mut().for_each(|flow| flow.meter.begin_stage());
-                *witness = Witness {
+                *witness = AgentReport {
                     pop: pop.to_string(),
                     has_file: [false, number == 0, pop == 0][(turn / STAGE) as usize],
-                    ..Witness::default()
+                    ..AgentReport::default()
                 };
             }
             for (service, flow) in flows.iter_mut().enumerate() {
@@ -173,7 +173,7 @@ fn agents_that_vanish_condemn_a_file_unless_others_vanish_too() {
             vanished,
             ..Evidence::default()
         };
-        let mut judge = Judge::default();
+        let mut judge = StageEvaluator::default();
         let verdicts = [0, 2000].map(|at| {
             judge
                 .verdict(&evidence, Timestamp::from_millis(at))

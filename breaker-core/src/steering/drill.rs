@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Callers, Drill, DrillObservation, DrillReport, DrillState};
+use super::{ClientOutcomes, Drill, DrillObservation, DrillReport, DrillState};
 use crate::{explain, ids::RegionName, plan::Plan, time::Timestamp};
 
 /// A drill is aborted for a low success rate only if the last second had at least this many
@@ -179,11 +179,11 @@ fn served(seen: &DrillObservation) -> Option<f64> {
 /// the breaker's trial requests fail by design, and at low traffic one failed trial would decide
 /// the drill's result.
 fn recent(seen: &DrillObservation) -> Option<f64> {
-    let Callers {
+    let ClientOutcomes {
         succeeded, failed, ..
     } = seen.recent;
     let trial = succeeded > 0.0 && failed <= 1.0;
-    let callers = Callers {
+    let callers = ClientOutcomes {
         failed: if trial { 0.0 } else { failed },
         ..seen.recent
     };

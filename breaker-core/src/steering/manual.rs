@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{FailoverMode, Steered, step::Stepping};
+use super::{FailoverMode, SteeringEvent, step::Stepping};
 use crate::{
     ids::RegionName,
     plan::{self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder, work_out},
@@ -74,7 +74,7 @@ impl Stepping<'_> {
             self.next.proposed = Some(wanted.clone());
             self.changed();
             if deserves_event {
-                self.happened(Steered::PlanProposed(wanted));
+                self.happened(SteeringEvent::PlanProposed(wanted));
             }
         }
     }
@@ -133,7 +133,7 @@ fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     for (order, origin) in &mut plan.origins {
         let used = order.iter().zip(used.get(order).into_iter().flatten());
         let takes = |(name, used): (_, &bool)| {
-            *used && regions.get(name).is_some_and(plan::RegionFigures::takes)
+            *used && regions.get(name).is_some_and(plan::RegionStatistics::takes)
         };
         let takes: Vec<bool> = used.map(takes).collect();
         if takes.contains(&true) {
@@ -185,7 +185,7 @@ fn begin(plan: &mut Plan, current: &Plan, part: f64) {
             continue;
         };
         let lives = |(name, share): (_, &f64)| {
-            *share <= UNUSED || regions.get(name).is_some_and(plan::RegionFigures::takes)
+            *share <= UNUSED || regions.get(name).is_some_and(plan::RegionStatistics::takes)
         };
         let back = OriginPlan::outward(origin, current);
         if current.outward(origin) > UNUSED

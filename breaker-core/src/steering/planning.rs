@@ -1,7 +1,7 @@
 //! Computes a service's next failover plan, and activates it if it differs enough from the current
 //! one.
 
-use super::{FailoverMode, Observed, Steered, step::Stepping};
+use super::{FailoverMode, Observed, SteeringEvent, step::Stepping};
 use crate::plan::{self, Bounds, Change, Plan, PlanInput, work_out};
 
 impl Stepping<'_> {
@@ -101,14 +101,14 @@ impl Stepping<'_> {
         let sheds = plan.sheds();
         let shed_before = old.as_ref().is_some_and(Plan::sheds);
         if approved {
-            self.happened(Steered::PlanApproved(plan));
+            self.happened(SteeringEvent::PlanApproved(plan));
         } else if news {
             let moved = old.map_or(0.0, |old| old.moved(&plan));
-            self.happened(Steered::PlanChanged { plan, moved });
+            self.happened(SteeringEvent::PlanChanged { plan, moved });
         }
         match (shed_before, sheds) {
-            (false, true) => self.happened(Steered::ShedStarted { shed, demand }),
-            (true, false) => self.happened(Steered::ShedEnded),
+            (false, true) => self.happened(SteeringEvent::ShedStarted { shed, demand }),
+            (true, false) => self.happened(SteeringEvent::ShedEnded),
             _ => {}
         }
     }

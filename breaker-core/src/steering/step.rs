@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    Drain, Drill, DrillState, Observed, Steered, Steering, SteeringInput, SteeringSettings,
+    Drain, Drill, DrillState, Observed, Steering, SteeringEvent, SteeringInput, SteeringSettings,
     SteeringStep, drill,
 };
 use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
@@ -80,7 +80,7 @@ pub(super) struct Stepping<'a> {
     pub(super) settings: &'a SteeringSettings,
     pub(super) now: Timestamp,
     changed: bool,
-    happenings: Vec<Steered>,
+    happenings: Vec<SteeringEvent>,
     deadlines: Vec<Timestamp>,
 }
 
@@ -108,7 +108,7 @@ impl Stepping<'_> {
         }
     }
 
-    pub(super) fn happened(&mut self, happening: Steered) {
+    pub(super) fn happened(&mut self, happening: SteeringEvent) {
         self.changed = true;
         self.happenings.push(happening);
     }
@@ -128,7 +128,7 @@ impl Stepping<'_> {
             .extract_if(.., |_, drain| drain.expires <= now)
             .collect();
         for (region, drain) in ended {
-            self.happened(Steered::DrainEnded(region, drain, true));
+            self.happened(SteeringEvent::DrainEnded(region, drain, true));
         }
     }
 
@@ -137,11 +137,11 @@ impl Stepping<'_> {
             Some(drain) if drain.expires <= self.now => {}
             Some(drain) => {
                 self.next.drains.insert(region.clone(), drain.clone());
-                self.happened(Steered::DrainSet(region, drain));
+                self.happened(SteeringEvent::DrainSet(region, drain));
             }
             None => {
                 if let Some(drain) = self.next.drains.remove(&region) {
-                    self.happened(Steered::DrainEnded(region, drain, false));
+                    self.happened(SteeringEvent::DrainEnded(region, drain, false));
                 }
             }
         }
@@ -186,7 +186,7 @@ impl Stepping<'_> {
             return;
         }
         self.next.drill = Some(drill.clone());
-        self.happened(Steered::DrillStarted(Box::new(drill)));
+        self.happened(SteeringEvent::DrillStarted(Box::new(drill)));
     }
 
     fn end_drill(&mut self, state: DrillState, seen: &super::DrillObservation) {
@@ -214,7 +214,7 @@ impl Stepping<'_> {
         self.next.drill = Some(drill.clone());
         match drill.state {
             DrillState::Running => self.changed(),
-            _ => self.happened(Steered::DrillEnded(Box::new(drill))),
+            _ => self.happened(SteeringEvent::DrillEnded(Box::new(drill))),
         }
     }
 }

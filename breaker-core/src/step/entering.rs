@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Opening, RAMP_FLOOR, Stepping};
 use crate::{
-    breaker::{Circuit, Happening, Ramp, StateName, TrialLease},
+    breaker::{BreakerEvent, Circuit, Ramp, StateName, TrialLease},
     evidence::{Evidence, TripReason},
     ids::PopId,
     policy::Mode,
@@ -100,7 +100,7 @@ impl Stepping<'_> {
         }
         let shadow = self.next.mode(self.policy) == Mode::Shadow;
         match (reason, evidence) {
-            (Some(reason), Some(evidence)) if shadow => self.happened(Happening::ShadowTrip {
+            (Some(reason), Some(evidence)) if shadow => self.happened(BreakerEvent::ShadowTrip {
                 pop: pop.cloned(),
                 reason,
                 evidence: evidence.clone(),
@@ -122,7 +122,7 @@ impl Stepping<'_> {
             (Some(over), Some(TripReason::Override)) => Some(over.expires),
             _ => self.next.circuit(pop).and_then(|c| c.changes_at()),
         };
-        self.happened(Happening::Transition {
+        self.happened(BreakerEvent::Transition {
             pop: pop.cloned(),
             from,
             to,

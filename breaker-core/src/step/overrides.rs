@@ -2,7 +2,7 @@
 
 use super::{Stepping, entering::half_open};
 use crate::{
-    breaker::{Circuit, Happening, Override},
+    breaker::{BreakerEvent, Circuit, Override},
     evidence::TripReason,
     policy::Mode,
     time::Timestamp,
@@ -35,8 +35,8 @@ impl Stepping<'_> {
         let reason = over.as_ref().map(|_| TripReason::Override);
         let old = std::mem::replace(&mut self.next.over, over.clone());
         match (&old, over) {
-            (_, Some(over)) => self.happened(Happening::OverrideSet(over)),
-            (Some(old), None) => self.happened(Happening::OverrideEnded(old.clone(), expired)),
+            (_, Some(over)) => self.happened(BreakerEvent::OverrideSet(over)),
+            (Some(old), None) => self.happened(BreakerEvent::OverrideEnded(old.clone(), expired)),
             (None, None) => return,
         }
         // When a FORCED_OPEN override ends, the backend's health is unknown, so let trial requests

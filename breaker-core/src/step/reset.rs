@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Stepping;
 use crate::{
-    breaker::{Circuit, Happening, StateName},
+    breaker::{BreakerEvent, Circuit, StateName},
     ids::PopId,
 };
 
@@ -37,7 +37,7 @@ impl Stepping<'_> {
         self.changed = true;
         for (pop, state, ramps) in before {
             match state {
-                StateName::Closed if ramps => self.happened(Happening::RampFinished { pop }),
+                StateName::Closed if ramps => self.happened(BreakerEvent::RampFinished { pop }),
                 StateName::Closed => {}
                 state => self.transition(pop.as_ref(), state, StateName::Closed, None, None),
             }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::{MIN_DWELL, Opening, RAMP_FLOOR, Stepping, entering::half_open};
 use crate::{
-    breaker::{Circuit, Happening, Ramp, StateName},
+    breaker::{BreakerEvent, Circuit, Ramp, StateName},
     evidence::{Baseline, Rule, TripReason},
     health::TROUBLE_SCORE,
     ids::PopId,
     policy::{BreakerPolicy, Mode},
-    vantage::Verdict,
+    verdict::Verdict,
 };
 
 /// The minimum time for which a backend's recovery ramp pauses after failures have cut its admitted
@@ -130,7 +130,7 @@ impl Stepping<'_> {
         if may_open {
             self.reopen(None, reason, Some(&verdict.evidence), opening);
         } else {
-            self.happenings.push(Happening::ShadowTrip {
+            self.happenings.push(BreakerEvent::ShadowTrip {
                 pop: None,
                 reason,
                 evidence: verdict.evidence.clone(),
@@ -209,7 +209,7 @@ impl Stepping<'_> {
         let admission = current.admission(now);
         if admission >= 1.0 || is_needed {
             *ramp = None;
-            self.happened(Happening::RampFinished { pop: pop.cloned() });
+            self.happened(BreakerEvent::RampFinished { pop: pop.cloned() });
         } else if cut && current.from_at <= now {
             let from = (admission / 2.0).max(RAMP_FLOOR);
             *ramp = Some(Ramp {
@@ -217,7 +217,7 @@ impl Stepping<'_> {
                 from_at: now + hold,
                 duration: current.duration,
             });
-            self.happened(Happening::RampCut {
+            self.happened(BreakerEvent::RampCut {
                 pop: pop.cloned(),
                 admission: from,
             });

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Opening, Stepping};
 use crate::{
-    breaker::{Circuit, Happening, TrialLease, TrialOutcome},
+    breaker::{BreakerEvent, Circuit, TrialLease, TrialOutcome},
     evidence::TripReason,
     ids::PopId,
     time::Timestamp,
@@ -25,7 +25,7 @@ impl Stepping<'_> {
             }
         }
         for lease in lost {
-            self.happened(Happening::TrialLost(lease));
+            self.happened(BreakerEvent::TrialLost(lease));
         }
     }
 
@@ -45,7 +45,7 @@ impl Stepping<'_> {
         }
         tried.push(lease.agent.clone());
         leases.push(lease.clone());
-        self.happened(Happening::TrialGranted(lease));
+        self.happened(BreakerEvent::TrialGranted(lease));
     }
 
     pub(super) fn end_trial(&mut self, id: &str, outcome: TrialOutcome, opening: Opening) {
@@ -60,7 +60,7 @@ impl Stepping<'_> {
             }
             failed.push(lease.agent.clone());
         }
-        self.happened(Happening::TrialEnded(lease, outcome));
+        self.happened(BreakerEvent::TrialEnded(lease, outcome));
         match outcome {
             TrialOutcome::Succeeded => self.trial_succeeded(pop.as_ref()),
             TrialOutcome::Failed => {
@@ -96,7 +96,7 @@ impl Stepping<'_> {
         // Count a successful health check towards closing the breaker only if no trial request is
         // outstanding, because a real request is better evidence.
         if wanted && fresh && leases.is_empty() {
-            self.happened(Happening::ProbeSucceeded { pop: pop.clone() });
+            self.happened(BreakerEvent::ProbeSucceeded { pop: pop.clone() });
             self.trial_succeeded(pop.as_ref());
         }
     }

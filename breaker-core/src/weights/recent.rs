@@ -42,7 +42,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// The outcomes of the requests in one report from a proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
-pub struct Ends {
+pub struct ProxyOutcomes {
     /// The number of requests that got a successful response.
     pub served: u64,
     /// The number of requests that failed or got an overload response.
@@ -53,7 +53,7 @@ pub struct Ends {
     pub waited: Duration,
 }
 
-impl Ends {
+impl ProxyOutcomes {
     fn count(&self) -> u64 {
         self.served
             .saturating_add(self.failed)
@@ -72,7 +72,7 @@ pub struct Recent {
     /// backend last served a request. If so, the backend does not count as completely down.
     keeps_waiting: bool,
     /// The outcomes that have not been evaluated yet, and the time of the first one.
-    sample: (Ends, Timestamp),
+    sample: (ProxyOutcomes, Timestamp),
     is_well: bool,
     /// The baseline latency, in seconds.
     usual: Option<f64>,
@@ -84,7 +84,7 @@ pub struct Recent {
 
 impl Recent {
     /// Records the outcomes from one proxy report.
-    pub fn record(&mut self, ends: Ends, now: Timestamp) {
+    pub fn record(&mut self, ends: ProxyOutcomes, now: Timestamp) {
         let (count, first, _) = self.failures;
         if ends.served > 0 {
             self.failures.0 = 0;
@@ -112,7 +112,7 @@ impl Recent {
         self.keeps_waiting = true;
     }
 
-    fn judge(&mut self, sample: Ends, now: Timestamp) {
+    fn judge(&mut self, sample: ProxyOutcomes, now: Timestamp) {
         let count = sample.count() as f64;
         self.is_well = sample.served as f64 >= WELL * count;
         if sample.gone > sample.count() / 2 {

@@ -8,7 +8,7 @@ use breaker_core::{
     AgentId, Baseline, Breaker, BreakerPolicy, Counts, FleetView, PopId, PopView, Timestamp,
     TrialLease, Window,
     breaker::{Input, StateName, TrialCandidate, TrialOutcome, choose_trial},
-    vantage::judge,
+    verdict::judge,
 };
 
 const SECOND: Duration = Duration::from_secs(1);

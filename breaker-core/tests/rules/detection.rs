@@ -4,8 +4,8 @@
 
 use breaker_core::{
     PopId, Timestamp,
-    breaker::{Happening, StateName},
-    vantage::judge,
+    breaker::{BreakerEvent, StateName},
+    verdict::judge,
 };
 
 use crate::sim::{Fault, Micros, Setup, World, agent_id, ms, pop_id, secs};
@@ -207,7 +207,7 @@ fn scopes_opened(world: &World) -> Vec<Option<PopId>> {
         .transitions()
         .into_iter()
         .filter_map(|happening| match happening {
-            Happening::Transition {
+            BreakerEvent::Transition {
                 pop,
                 to: StateName::Open,
                 ..

@@ -9,7 +9,7 @@ use breaker_core::{
     AgentId, Baseline, BreakerPolicy, Counts, FleetView, PopId, PopView, Timestamp, TripReason,
     Verdict, Window,
     evidence::{CONFIRM_SCORE, CONVICT_SCORE, LEAN_SCORE, score},
-    vantage::judge,
+    verdict::judge,
 };
 use proptest::prelude::*;
 

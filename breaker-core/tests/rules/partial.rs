@@ -2,7 +2,7 @@
 
 use breaker_core::{
     BreakerPolicy, Counts, Timestamp, TripReason, Window,
-    breaker::Happening,
+    breaker::BreakerEvent,
     evidence::{Baseline, score},
 };
 
@@ -22,7 +22,7 @@ fn lost(share: f64, seed: u64, policy: &BreakerPolicy) -> (f64, usize) {
     let opened = world.transitions().into_iter().filter(|h| {
         matches!(
             h,
-            Happening::Transition {
+            BreakerEvent::Transition {
                 evidence: Some(_),
                 ..
             }

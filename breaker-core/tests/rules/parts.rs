@@ -9,7 +9,7 @@ use breaker_core::{
     breaker::{Input, Override, TrialCandidate, choose_trial},
     evidence::{LEARNED, Rule, score},
     histogram::{BUCKETS, bucket, middle, quantile},
-    vantage::judge,
+    verdict::judge,
 };
 use proptest::prelude::*;
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
     BreakerPolicy, Circuit, PopId, Timestamp,
-    breaker::{Happening, StateName, Version},
+    breaker::{BreakerEvent, StateName, Version},
 };
 
 use crate::sim::{Micros, Network, Setup, World, chaos::Chaos, secs};
@@ -96,7 +96,7 @@ fn transitions_are_totally_ordered() {
             );
             last = breaker.version;
             for happening in happenings {
-                if let Happening::Transition { pop, from, to, .. } = happening {
+                if let BreakerEvent::Transition { pop, from, to, .. } = happening {
                     let was = states.insert(pop.clone(), *to).unwrap_or(StateName::Closed);
                     assert_eq!(was, *from, "{happening:?}");
                     transitions += 1;
@@ -160,8 +160,8 @@ fn while_everyone_refuses_only_leased_requests_reach_the_backend() {
         let since = world.time();
         let before = world.reached.len();
         world.run_until(secs(60));
-        let granted = |h: &&Happening| matches!(h, Happening::TrialGranted(_));
-        let later = |(at, ..): &&(Timestamp, _, Vec<Happening>)| *at >= since;
+        let granted = |h: &&BreakerEvent| matches!(h, BreakerEvent::TrialGranted(_));
+        let later = |(at, ..): &&(Timestamp, _, Vec<BreakerEvent>)| *at >= since;
         let history = world.store.history.iter().filter(later);
         let trials = history.flat_map(|(_, _, h)| h).filter(granted).count();
         // Open periods of 2, 4, 8 and 16 seconds give four rounds, with one trial request each.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use breaker_core::{
     Timestamp,
-    queue::{Limiter, QueueMonitor, QueueState, Terms},
+    queue::{Limiter, LimiterInputs, QueueMonitor, QueueState},
     waits::Waits,
 };
 
@@ -49,7 +49,7 @@ impl Backend {
             end(&mut waits, wait);
             self.monitor.observe(&waits, self.now);
             let monitor = &mut self.monitor;
-            let terms = Terms::default();
+            let terms = LimiterInputs::default();
             self.share = self.limiter.share(monitor, &waits, &terms, self.now);
         }
         self.monitor.state()
@@ -92,7 +92,7 @@ fn a_backend_keeps_its_share_after_a_stall_until_its_answers_are_overdue() {
     let mut waits = Waits::default();
     waits.answered.add(Duration::from_secs(1), 1);
     let monitor = &mut backend.monitor;
-    let terms = Terms::default();
+    let terms = LimiterInputs::default();
     monitor.observe(&waits, first);
     backend.limiter.share(monitor, &waits, &terms, first);
     backend.now = first;

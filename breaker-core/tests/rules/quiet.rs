@@ -5,7 +5,7 @@ use breaker_core::{
     AgentId, Breaker, BreakerPolicy, Counts, PopId, Timestamp, Window,
     controller::{Controller, Observations},
     evidence::Baseline,
-    vantage::{FleetView, PopView},
+    verdict::{FleetView, PopView},
     window::reach,
 };
 

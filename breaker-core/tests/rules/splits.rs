@@ -2,7 +2,7 @@
 
 use breaker_core::{
     AgentId, Timestamp,
-    split::{Outcomes, USER_GROUPS, UserGroups, Witnesses},
+    split::{Outcomes, OutcomesByAgent, USER_GROUPS, UserGroups},
 };
 
 use crate::sim::rng;
@@ -29,7 +29,7 @@ fn rollback_beside(
     let mut dice = rng::Rng::new(seed);
     let agents =
         Vec::from_iter((0..20).map(|nth| AgentId::new(&format!("a{nth}")).expect("a name")));
-    let mut witnesses = Witnesses::default();
+    let mut witnesses = OutcomesByAgent::default();
     let mut failures = 0;
     for nth in 0..seconds * RATE {
         let agent = dice.between(0, 19) as usize;

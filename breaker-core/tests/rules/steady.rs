@@ -8,7 +8,8 @@ use breaker_core::{
     ids::RegionName,
     plan::{RegionInput, RegionOrder},
     steering::{
-        Callers, Drill, DrillObservation, DrillReport, DrillState, Fault, Guard, SteeringInput,
+        AbortConditions, ClientOutcomes, Drill, DrillObservation, DrillReport, DrillState, Fault,
+        SteeringInput,
     },
 };
 use proptest::prelude::*;
@@ -211,7 +212,7 @@ proptest! {
         least in 0.0..1.0_f64,
         slowest in prop::option::of(100..1500_u64),
     ) {
-        let guard = Guard {
+        let guard = AbortConditions {
             min_success_rate: least,
             max_latency_p99: slowest.map(Duration::from_millis),
             grace: Duration::from_secs(3),
@@ -220,7 +221,7 @@ proptest! {
         service.tick(at(0));
         service.act(SteeringInput::StartDrill(Box::new(drill(guard))), at(0));
         for (second, (succeeded, failed, refused, p99)) in (1..).zip(seen) {
-            let recent = Callers { succeeded, failed, refused };
+            let recent = ClientOutcomes { succeeded, failed, refused };
             service.seen.drill = Some(DrillObservation {
                 recent,
                 latency_p99: p99.map(Duration::from_millis),
@@ -240,7 +241,7 @@ proptest! {
     }
 }
 
-fn drill(guard: Guard) -> Drill {
+fn drill(guard: AbortConditions) -> Drill {
     Drill {
         id: "d1".to_owned(),
         backend: BackendName::parse("pay/a").expect("a valid name"),

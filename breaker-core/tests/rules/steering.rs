@@ -6,8 +6,8 @@ use breaker_core::{
     BackendName, ByPriority, Priority, Timestamp, explain,
     plan::{OriginPlan, Plan},
     steering::{
-        Callers, Drain, Drill, DrillObservation, DrillReport, DrillState, FailoverMode, Fault,
-        Guard, SteeringInput,
+        AbortConditions, ClientOutcomes, Drain, Drill, DrillObservation, DrillReport, DrillState,
+        FailoverMode, Fault, SteeringInput,
     },
 };
 
@@ -308,7 +308,7 @@ fn drill(now: Timestamp, seconds: u64) -> Drill {
         fault: Fault::Dead,
         share: 1.0,
         pops: std::collections::BTreeSet::new(),
-        guard: Guard {
+        guard: AbortConditions {
             min_success_rate: 0.5,
             max_latency_p99: Some(Duration::from_secs(1)),
             grace: Duration::from_secs(3),
@@ -323,8 +323,8 @@ fn drill(now: Timestamp, seconds: u64) -> Drill {
     }
 }
 
-fn callers(succeeded: f64, failed: f64, refused: f64) -> Callers {
-    Callers {
+fn callers(succeeded: f64, failed: f64, refused: f64) -> ClientOutcomes {
+    ClientOutcomes {
         succeeded,
         failed,
         refused,
@@ -383,7 +383,7 @@ fn a_drill_that_moves_the_traffic_passes_and_says_how_fast() {
 /// Returns when a drill counts its traffic as moved. The real rate is 10 requests/s while the plan
 /// assumes 20. After a second, `left` requests/s remain at the failing region, and clients see the
 /// outcomes in `recent`.
-fn moved_with(left: f64, recent: Callers) -> Option<Duration> {
+fn moved_with(left: f64, recent: ClientOutcomes) -> Option<Duration> {
     let mut service = pair();
     service.tick(at(0));
     service.act(SteeringInput::StartDrill(Box::new(drill(at(0), 60))), at(0));
@@ -412,7 +412,11 @@ fn traffic_has_moved_when_it_left_the_region_and_callers_are_served() {
         None,
         "still there"
     );
-    assert_eq!(moved_with(0.0, Callers::default()), None, "nobody asks");
+    assert_eq!(
+        moved_with(0.0, ClientOutcomes::default()),
+        None,
+        "nobody asks"
+    );
     let trial = callers(9.0, 1.0, 0.0);
     assert!(moved_with(1.0, trial).is_some(), "a trial fails by design");
     assert_eq!(moved_with(0.0, callers(8.0, 2.0, 0.0)), None, "they fail");

@@ -5,8 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     AgentId, Breaker, BreakerPolicy, ByPriority, Circuit, Counts, FleetView, Load, Mode, PopId,
     PopView, Timestamp, TrialLease, Verdict, Window,
-    breaker::{Happening, Input, Override, StateName, TrialCandidate, TrialOutcome, choose_trial},
-    vantage::judge,
+    breaker::{
+        BreakerEvent, Input, Override, StateName, TrialCandidate, TrialOutcome, choose_trial,
+    },
+    verdict::judge,
 };
 use proptest::prelude::*;
 
@@ -265,7 +267,7 @@ impl World {
 
     fn step(&mut self, input: Input<'_>) {
         let step = self.breaker.step(input, &self.policy, self.now);
-        let shadow = |h: &Happening| matches!(h, Happening::ShadowTrip { .. });
+        let shadow = |h: &BreakerEvent| matches!(h, BreakerEvent::ShadowTrip { .. });
         match step.next {
             Some(next) => {
                 assert_eq!(next.version.epoch, self.breaker.version.epoch);
@@ -275,7 +277,7 @@ impl World {
             None => assert!(step.happenings.iter().all(shadow), "{:?}", step.happenings),
         }
         for happening in &step.happenings {
-            if let Happening::TrialGranted(lease) = happening {
+            if let BreakerEvent::TrialGranted(lease) = happening {
                 self.out.push(lease.clone());
             }
         }

@@ -3,7 +3,7 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use breaker_core::breaker::{Happening, StateName};
+use breaker_core::breaker::{BreakerEvent, StateName};
 
 use crate::sim::{Micros, Network, Setup, World, secs};
 
@@ -121,10 +121,10 @@ impl Scene {
 
     /// Returns how often any circuit has opened.
     fn trips(&self) -> usize {
-        let opened = |h: &&&Happening| {
+        let opened = |h: &&&BreakerEvent| {
             matches!(
                 h,
-                Happening::Transition {
+                BreakerEvent::Transition {
                     to: StateName::Open,
                     ..
                 }
@@ -133,7 +133,7 @@ impl Scene {
         self.world.transitions().iter().filter(opened).count()
     }
 
-    fn happened(&self, what: impl Fn(&Happening) -> bool) -> usize {
+    fn happened(&self, what: impl Fn(&BreakerEvent) -> bool) -> usize {
         let history = &self.world.store.history;
         let happenings = history.iter().flat_map(|(_, _, happenings)| happenings);
         happenings.filter(|h| what(h)).count()
@@ -403,8 +403,8 @@ fn a_few_changes_get_events_and_not_every_step() {
     scene.run(60);
     scene.set_capacity(2.0 * CASES[0].rate);
     scene.run(30);
-    let set = scene.happened(|h| matches!(h, Happening::ThrottleSet { .. }));
-    let ended = scene.happened(|h| matches!(h, Happening::ThrottleEnded(_)));
+    let set = scene.happened(|h| matches!(h, BreakerEvent::ThrottleSet { .. }));
+    let ended = scene.happened(|h| matches!(h, BreakerEvent::ThrottleEnded(_)));
     assert!((1..=8).contains(&set), "set {set} times");
     // The throttle may end once early, because its first test compares with a backend whose queue
     // was still empty.

@@ -14,7 +14,7 @@ use breaker_core::{
     TrialLease, Window,
     breaker::{Input, Override, TrialCandidate, TrialOutcome, choose_trial},
     explain,
-    vantage::judge,
+    verdict::judge,
 };
 
 use crate::describe;

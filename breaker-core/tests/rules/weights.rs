@@ -6,7 +6,7 @@ use std::time::Duration;
 use breaker_core::{
     Breaker, BreakerPolicy, Circuit, Mode, PopId, Ramp, Timestamp,
     plan::{bands::Bands, strategy::Strategy},
-    weights::{Ends, Recent, Region, Weights},
+    weights::{ProxyOutcomes, Recent, Region, Weights},
 };
 use proptest::prelude::*;
 
@@ -54,8 +54,8 @@ fn alone(circuit: Circuit, recent: Recent) -> Region {
 
 /// Builds a report from the counts of served, failed and abandoned requests, each taking `millis`
 /// milliseconds.
-fn ends(counts: [u64; 3], millis: u64) -> Ends {
-    let mut ends = Ends::default();
+fn ends(counts: [u64; 3], millis: u64) -> ProxyOutcomes {
+    let mut ends = ProxyOutcomes::default();
     [ends.served, ends.failed, ends.gone] = counts;
     ends.waited = Duration::from_millis(millis * counts.iter().sum::<u64>());
     ends

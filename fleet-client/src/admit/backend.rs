@@ -23,7 +23,7 @@ use crate::{
     addresses::Addresses,
     admit::{
         avoid::Avoid,
-        backpressure::{places::Places, queue::Queue, slots::FleetSlots},
+        backpressure::{fleet_slots::FleetSlots, learned_slots::LearnedSlots, queue::Queue},
         counts::{
             dirty_set::Mark,
             diversion::{DiversionCounters, DiversionReason},
@@ -32,17 +32,16 @@ use crate::{
         },
         departure::Departure,
         latency::{
-            baseline::{Judged, Usual, Usuals},
+            baseline::{Baselines, Judged, Usual},
             request_class::RequestClass,
             round_trip::RoundTrip,
             stall::Stall,
         },
         outliers::{
             endpoints::FailedEndpoints,
-            samples::{Moved, Notes, RecentRequests},
+            samples::{Moved, OutcomeSamples, RecentRequests},
         },
         permit::Permit,
-        released::holds::FailoverRoom,
         rule::AdmissionRule,
         service::RequestInfo,
         shed_order::ByPriority,
@@ -50,6 +49,7 @@ use crate::{
     classify,
     extension::{Attachment, Extension},
     load_report::ReportedLoad,
+    released::holds::FailoverRoom,
 };
 
 /// A backend's numeric identifier. Each backend name gets one index, which is never reused during
@@ -83,7 +83,7 @@ impl Backend {
         wake: Arc<Notify>,
         mark: Mark,
     ) -> Self {
-        let places = Arc::new(Places::new(cores));
+        let places = Arc::new(LearnedSlots::new(cores));
         let shared = Arc::new(SharedState {
             name: name.clone(),
             index,
@@ -92,7 +92,7 @@ impl Backend {
             avoid: Avoid::default(),
             addresses: Addresses::default(),
             attachment: Attachment::default(),
-            in_flight: Apart(AtomicU32::new(0)),
+            in_flight: CachePadded(AtomicU32::new(0)),
             max_concurrency: AtomicU32::new(u32::MAX),
             slots: FleetSlots::default(),
             load: ReportedLoad::default(),
@@ -121,7 +121,7 @@ impl Backend {
                 waits: WaitCounts::default(),
                 places: ByPriority::default(),
                 usuals: Mutex::default(),
-                notes: Notes::default(),
+                notes: OutcomeSamples::default(),
                 lately: RecentRequests::default(),
                 shared: shared.clone(),
             })
@@ -168,7 +168,7 @@ impl Backend {
     ) {
         let avoid = &self.shared.avoid;
         match classify::refusal(grpc, status, headers) {
-            Some(classify::OverloadAnswer { wait }) => {
+            Some(classify::OverloadResponse { wait }) => {
                 if avoid.refused(now(), wait) {
                     tracing::info!(backend = %self.name, ?wait, "backend is rejecting requests with Retry-After; trying other regions \
                          first");
@@ -195,7 +195,7 @@ impl Backend {
 /// reads of nearby data. The alignment spans two cache lines, because CPUs fetch them in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Apart<T>(T);
+struct CachePadded<T>(T);
 
 /// The part of a backend's state that requests on all cores read.
 #[derive(Debug)]
@@ -216,7 +216,7 @@ pub struct SharedState {
     pub attachment: Attachment,
     /// The number of requests in flight. All cores share this counter, because the limit applies to
     /// the whole agent.
-    in_flight: Apart<AtomicU32>,
+    in_flight: CachePadded<AtomicU32>,
     pub max_concurrency: AtomicU32,
     pub(crate) slots: FleetSlots,
     pub load: ReportedLoad,
@@ -228,7 +228,7 @@ pub struct SharedState {
     pub missed: AtomicU32,
     /// Counts the requests that are awaiting response headers, and holds the learned (adaptive)
     /// concurrency limit on that count.
-    pub(crate) places: Arc<Places>,
+    pub(crate) places: Arc<LearnedSlots>,
     /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
@@ -327,10 +327,10 @@ pub struct Shard {
     pub(crate) places: ByPriority,
     /// The baseline latency of each kind of request. The lock is practically uncontended, because
     /// only this core uses it until the background task clears the data of a removed backend.
-    usuals: Mutex<Usuals>,
+    usuals: Mutex<Baselines>,
     /// Recent request outcomes by URL and client, which are used to trace failures to a single URL
     /// or client.
-    pub(crate) notes: Notes,
+    pub(crate) notes: OutcomeSamples,
     pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
 }
@@ -394,7 +394,7 @@ impl Shard {
     /// Discards the baseline latencies that this core has learned for the backend, to free their
     /// memory.
     pub(crate) fn forget_usuals(&self) {
-        *self.usuals.lock() = Usuals::default();
+        *self.usuals.lock() = Baselines::default();
     }
 
     /// Records a request's outcome with its URL and client, so that failures can be traced to a

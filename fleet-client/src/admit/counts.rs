@@ -1,10 +1,13 @@
 //! Per-core counters that requests update and the background task reads for its reports.
 
-pub mod answers;
-pub(crate) mod callers;
+pub(crate) mod clients;
 pub mod dirty_set;
 pub mod diversion;
 pub mod errors;
 pub mod recorder;
+pub mod responses;
 pub mod split;
 pub(crate) mod waits;
+
+#[doc(hidden)]
+pub use crate::released::admit_counts::*;

@@ -26,7 +26,7 @@ use crate::{
         backend::BackendIndex,
         counts::recorder::Tally,
         permit::Permit,
-        refusal::{Denied, OverQuota},
+        rejection::{Denied, OverQuota},
         routing::RegionRouting,
         service::{RequestInfo, Service},
         snapshot::Snapshot,

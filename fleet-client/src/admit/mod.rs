@@ -14,8 +14,7 @@ pub mod outliers;
 pub mod permit;
 pub mod quota;
 pub mod ranking;
-pub mod refusal;
-pub(crate) mod released;
+pub mod rejection;
 pub mod routing;
 pub mod rule;
 pub mod service;
@@ -23,4 +22,4 @@ pub mod shed_order;
 pub mod snapshot;
 
 #[doc(hidden)]
-pub use released::*;
+pub use crate::released::admit::*;

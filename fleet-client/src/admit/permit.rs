@@ -19,7 +19,7 @@ use breaker_core::{
 
 use crate::admit::{
     backend::{BackendIndex, Shard},
-    backpressure::places::Ending,
+    backpressure::learned_slots::Ending,
     counts::{
         diversion::MovedFrom,
         recorder::{Counts, Tally},
@@ -27,13 +27,13 @@ use crate::admit::{
     latency::overdue::Waited,
     lease::Lease,
     outliers::endpoints::FailedAt,
-    refusal::RefusalReason,
+    rejection::RejectionReason,
     service::{RequestInfo, ServiceShard},
 };
 pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 
 #[doc(hidden)]
-pub use self::PendingOutcome as Owed;
+pub use crate::released::admit_permit::*;
 
 /// The permit of one admitted request, which counts as in flight until the permit is finished.
 /// Dropping an unfinished permit records that the client disconnected.
@@ -201,17 +201,17 @@ impl Permit {
     /// Records that the backend switched protocols, as in a WebSocket upgrade, which counts as a
     /// success. The returned guard holds the request's concurrency slot until the upgraded
     /// connection closes.
-    pub fn switched(mut self) -> Stay {
+    pub fn switched(mut self) -> UpgradeSlot {
         self.finished = true;
         self.end_wait();
         self.count_outcome(OutcomeClass::Success);
         self.shard.shared.tunnels.fetch_add(1, Relaxed);
-        Stay(self.shard.clone())
+        UpgradeSlot(self.shard.clone())
     }
 
     /// Ends a request that could not be sent because of a problem on this host. It counts as a
     /// rejection by the agent, not as a failure of the backend.
-    pub fn withdraw(self, reason: RefusalReason) {
+    pub fn withdraw(self, reason: RejectionReason) {
         self.counts().count(Tally::Refused);
         self.shard.count_refused(reason);
         self.end(Tally::of_refusal(reason));
@@ -402,9 +402,9 @@ impl Permit {
 /// A guard that holds the concurrency slot of an upgraded connection, such as a WebSocket, after
 /// the request's outcome has been counted. Dropping the guard releases the slot.
 #[derive(Debug)]
-pub struct Stay(Arc<Shard>);
+pub struct UpgradeSlot(Arc<Shard>);
 
-impl Drop for Stay {
+impl Drop for UpgradeSlot {
     fn drop(&mut self) {
         self.0.shared.tunnels.fetch_sub(1, Relaxed);
         self.0.leave();

@@ -10,7 +10,7 @@ use breaker_core::{
 };
 use rampmeter_api::convert::decision::Decision;
 
-use crate::admit::{lease::Lease, refusal::RefusalReason};
+use crate::admit::{lease::Lease, rejection::RejectionReason};
 
 /// The rule that decides which requests are admitted to one backend. The whole rule is replaced
 /// when a breaker or another of its inputs changes.
@@ -40,7 +40,7 @@ pub enum Rule {
     /// A request becomes a trial by claiming one of the `leases`.
     Refuse {
         /// The rejection reason for every request that is not admitted as a trial request.
-        reason: RefusalReason,
+        reason: RejectionReason,
         /// The approximate time at which the next trial request may test whether the backend has
         /// recovered.
         until: Timestamp,
@@ -54,14 +54,14 @@ pub enum Rule {
 
 /// How the admission rule treats a request at a given moment.
 #[derive(Debug)]
-pub(crate) enum Answer<'a> {
+pub(crate) enum Treatment<'a> {
     Pass,
     /// Admit only the given share of requests (0 to 1), and reject the rest with the given reason.
-    Share(f64, RefusalReason),
+    Share(f64, RejectionReason),
     /// Admit the request as a recovery trial if it can claim one of the given leases. If it cannot,
     /// reject it with the given reason.
-    Trial(&'a [Arc<Lease>], RefusalReason),
-    Refuse(RefusalReason),
+    Trial(&'a [Arc<Lease>], RejectionReason),
+    Refuse(RejectionReason),
 }
 
 /// The inputs from which an [`AdmissionRule`] is computed.
@@ -166,22 +166,22 @@ impl AdmissionRule {
     /// Returns whether this rule admits a request, rejects it, admits only a share of requests, or
     /// admits only trial requests. `planned` means that an up-to-date failover plan sends the
     /// request to this backend.
-    pub(crate) fn answer(&self, now: Timestamp, planned: bool) -> Answer<'_> {
+    pub(crate) fn answer(&self, now: Timestamp, planned: bool) -> Treatment<'_> {
         match &self.rule {
-            Rule::Pass => Answer::Pass,
+            Rule::Pass => Treatment::Pass,
             Rule::Share(shares) => match shares.smallest(now, planned) {
-                None => Answer::Pass,
-                Some((share, reason)) => Answer::Share(share, reason),
+                None => Treatment::Pass,
+                Some((share, reason)) => Treatment::Share(share, reason),
             },
-            Rule::Refuse { reason, leases, .. } if leases.is_empty() => Answer::Refuse(*reason),
-            Rule::Refuse { reason, leases, .. } => Answer::Trial(leases, *reason),
+            Rule::Refuse { reason, leases, .. } if leases.is_empty() => Treatment::Refuse(*reason),
+            Rule::Refuse { reason, leases, .. } => Treatment::Trial(leases, *reason),
         }
     }
 
     /// Evaluates the admission rule for one request, ignoring the throttle that limits the share of
     /// admitted requests. This is used while a learned concurrency limit protects the backend in
     /// place of the throttle.
-    pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Answer<'_> {
+    pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Treatment<'_> {
         let Rule::Share(shares) = &self.rule else {
             return self.answer(now, planned);
         };
@@ -191,16 +191,18 @@ impl AdmissionRule {
         };
         ramps
             .smallest(now, planned)
-            .map_or(Answer::Pass, |(share, reason)| Answer::Share(share, reason))
+            .map_or(Treatment::Pass, |(share, reason)| {
+                Treatment::Share(share, reason)
+            })
     }
 
     /// Returns the share of requests admitted at `now`, from 0 to 1.
     pub(crate) fn share(&self, now: Timestamp, planned: bool) -> f64 {
         match self.answer(now, planned) {
             _ if self.shadow => 1.0,
-            Answer::Pass => 1.0,
-            Answer::Share(share, _) => share,
-            Answer::Trial(..) | Answer::Refuse(_) => 0.0,
+            Treatment::Pass => 1.0,
+            Treatment::Share(share, _) => share,
+            Treatment::Trial(..) | Treatment::Refuse(_) => 0.0,
         }
     }
 
@@ -225,14 +227,14 @@ impl AdmissionRule {
         match &self.rule {
             Rule::Pass | Rule::Share(_) => StateName::Closed,
             Rule::Refuse { reason, .. } => match reason {
-                RefusalReason::HalfOpen => StateName::HalfOpen,
-                RefusalReason::Local => local,
-                RefusalReason::Open
-                | RefusalReason::Override
-                | RefusalReason::Ramp
-                | RefusalReason::Throttle
-                | RefusalReason::QueueTimeout
-                | RefusalReason::Limit => StateName::Open,
+                RejectionReason::HalfOpen => StateName::HalfOpen,
+                RejectionReason::Local => local,
+                RejectionReason::Open
+                | RejectionReason::Override
+                | RejectionReason::Ramp
+                | RejectionReason::Throttle
+                | RejectionReason::QueueTimeout
+                | RejectionReason::Limit => StateName::Open,
             },
         }
     }
@@ -243,16 +245,21 @@ impl AdmissionRule {
         match &self.rule {
             Rule::Pass => true,
             Rule::Share(shares) => shares.local.is_none(),
-            Rule::Refuse { reason, .. } => *reason != RefusalReason::Local,
+            Rule::Refuse { reason, .. } => *reason != RejectionReason::Local,
         }
     }
 
     /// Returns the Retry-After for a rejected request. While the breaker is open, this is the time
     /// until the next trial request plus a random part of the recovery ramp, so that clients return
     /// gradually. `dice` is a uniformly distributed random number in `[0, 1)`.
-    pub(crate) fn retry_after(&self, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
+    pub(crate) fn retry_after(
+        &self,
+        reason: RejectionReason,
+        now: Timestamp,
+        dice: f64,
+    ) -> Duration {
         match (&self.rule, reason) {
-            (_, RefusalReason::Limit) | (Rule::Pass, _) => retry_after::soon(dice),
+            (_, RejectionReason::Limit) | (Rule::Pass, _) => retry_after::soon(dice),
             (Rule::Share(shares), _) => retry_after::over_share(shares, reason, now, dice),
             (Rule::Refuse { until, ramp, .. }, _) => {
                 retry_after::while_shut(now.until(*until), *ramp, dice)
@@ -265,10 +272,10 @@ impl Inputs<'_> {
     /// Returns the unclaimed leases, each of which permits one trial request to test whether the
     /// backend has recovered. `reason` selects whether the leases come from the control plane or
     /// from the agent's local breaker.
-    fn free_leases(&self, reason: RefusalReason) -> Vec<Arc<Lease>> {
+    fn free_leases(&self, reason: RejectionReason) -> Vec<Arc<Lease>> {
         let leases = match (reason, self.local, self.local_lease) {
-            (RefusalReason::Open | RefusalReason::HalfOpen, ..) => self.leases,
-            (RefusalReason::Local, Circuit::HalfOpen { .. }, Some(lease)) => {
+            (RejectionReason::Open | RejectionReason::HalfOpen, ..) => self.leases,
+            (RejectionReason::Local, Circuit::HalfOpen { .. }, Some(lease)) => {
                 std::slice::from_ref(lease)
             }
             _ => &[],

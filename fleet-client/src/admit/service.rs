@@ -14,21 +14,22 @@ use breaker_core::{
 #[cfg(feature = "cache")]
 use response_cache::{kept::ServiceCache, store::Store};
 
-#[doc(hidden)]
-pub use self::RequestInfo as Wish;
 use crate::admit::{
     backend::Backend,
     counts::{
-        callers::Callers,
+        clients::BusiestClients,
         dirty_set::Mark,
-        errors::{Errors, What},
+        errors::{ErrorLabels, Errors},
         recorder::{Counters, Counts},
     },
     latency::request_class::RequestClass,
     quota::Quota,
     routing::RegionRouting,
-    shed_order::{ByPriority, Places},
+    shed_order::{ByPriority, ShedPositions},
 };
+
+#[doc(hidden)]
+pub use crate::released::admit_service::*;
 
 /// The state of one service under one version of the configuration.
 #[derive(Debug)]
@@ -124,7 +125,7 @@ impl Service {
 
     /// Returns the number of error responses that the agent has generated for this service, by
     /// reason and detail.
-    pub fn errors(&self) -> BTreeMap<What, u64> {
+    pub fn errors(&self) -> BTreeMap<ErrorLabels, u64> {
         let mut sum = BTreeMap::new();
         let shards = self.shards.iter().filter_map(|shard| shard.errors.get());
         for (what, count) in shards.flat_map(|errors| errors.read()) {
@@ -141,10 +142,10 @@ pub(crate) struct ServiceShard {
     /// Generates a number in `[0, 1)` for each request that has no load-shedding key. The number
     /// replaces the key's hash in deciding whether the request is shed.
     pub(crate) places: ByPriority,
-    pub(crate) callers: Callers,
+    pub(crate) callers: BusiestClients,
     /// Generates evenly spread numbers in `[0, 1)` that select the requests into which a failure
     /// drill injects its fault.
-    pub(crate) drilled: Places,
+    pub(crate) drilled: ShedPositions,
     /// The counts of error responses that the agent generated. Allocated on the first error.
     errors: OnceLock<Box<Errors>>,
 }

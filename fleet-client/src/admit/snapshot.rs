@@ -14,8 +14,8 @@ use crate::{
     admit::{
         backend::{Backend, BackendIndex},
         counts::{
-            answers::Answers,
             dirty_set::DirtySet,
+            responses::ResponseCounters,
             split::{SplitState, SplitStates},
         },
         service::Service,
@@ -32,7 +32,7 @@ pub struct Snapshot {
     /// The per-route counters of responses to clients. While this agent tests a new fleet file in a
     /// rollout, responses are still counted by the routes of the old file, which the other agents
     /// run.
-    pub(crate) answers: Arc<Answers>,
+    pub(crate) answers: Arc<ResponseCounters>,
     /// The fleet file as a `FleetConfig`, the type that earlier releases expose in their API. It is
     /// `None` if no file has been loaded yet.
     pub config: Option<Arc<FleetConfig>>,
@@ -103,7 +103,7 @@ impl Snapshot {
     }
 
     /// Returns the per-route response counters.
-    pub fn answers(&self) -> &Arc<Answers> {
+    pub fn answers(&self) -> &Arc<ResponseCounters> {
         &self.answers
     }
 
@@ -207,7 +207,7 @@ impl Snapshot {
             answers: if Arc::ptr_eq(&fleet, &self.answers.fleet) {
                 self.answers.clone()
             } else {
-                Arc::new(Answers::new(fleet.clone(), cores))
+                Arc::new(ResponseCounters::new(fleet.clone(), cores))
             },
             fleet,
             options,

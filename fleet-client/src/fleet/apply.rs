@@ -14,10 +14,13 @@ use rampmeter_api::{
     v1,
 };
 
+#[doc(hidden)]
+pub use crate::released::fleet_apply::*;
+
 /// A decision received from the control plane, with the times at which this agent applied it and
 /// the control plane last confirmed it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Held<D> {
+pub struct ReceivedDecision<D> {
     /// The decision, with its times converted to this agent's clock.
     pub decision: D,
     /// When the control plane last confirmed the decision, on this agent's clock.
@@ -50,7 +53,7 @@ impl Versioned for Steering {
 /// backends, and another holds those about services.
 #[derive(Debug)]
 pub struct Decisions<N, D> {
-    held: BTreeMap<N, Box<Held<D>>>,
+    held: BTreeMap<N, Box<ReceivedDecision<D>>>,
 }
 
 impl<N, D> Default for Decisions<N, D> {
@@ -104,7 +107,7 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
             (Offer::Confirmed, Some(held)) => held.applied_unix_ms,
             _ => unix_ms,
         };
-        let held = Held {
+        let held = ReceivedDecision {
             decision,
             heard: confirmed_at,
             applied_unix_ms,
@@ -153,7 +156,7 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
     }
 
     /// Returns the control plane's latest decision about the backend or service called `name`.
-    pub fn get(&self, name: &str) -> Option<&Held<D>> {
+    pub fn get(&self, name: &str) -> Option<&ReceivedDecision<D>> {
         self.held.get(name).map(Box::as_ref)
     }
 }
@@ -188,7 +191,7 @@ impl Decisions<ServiceName, Steering> {
     }
 }
 
-impl<D> Held<D> {
+impl<D> ReceivedDecision<D> {
     /// Returns whether the control plane has confirmed the decision within the last `valid_for`.
     pub fn is_fresh(&self, now: Timestamp, valid_for: Duration) -> bool {
         now.since(self.heard) < valid_for

@@ -21,11 +21,11 @@ use crate::{
             recorder::{Counters, Reading},
         },
         lease::Lease,
-        outliers::{counts::Blame, samples::Note},
+        outliers::{counts::OutlierTracker, samples::OutcomeSample},
         rule::{AdmissionRule, Rule},
     },
     fleet::{
-        apply::Held,
+        apply::ReceivedDecision,
         limit::{self, LocalLimit},
         local::{Identity, Local},
         queue::LocalQueue,
@@ -39,7 +39,7 @@ pub struct Context<'a> {
     /// This agent's name and POP.
     pub identity: &'a Identity,
     /// The control plane's decision for the backend, if any.
-    pub held: Option<&'a Held<Decision>>,
+    pub held: Option<&'a ReceivedDecision<Decision>>,
     /// How long a decision stays valid after the control plane last confirmed it.
     pub valid_for: Duration,
     /// Whether no other region of the service can take this backend's requests.
@@ -73,8 +73,8 @@ pub struct BackendState {
     pub pending: Pending,
     /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
     /// offender does not open the breaker for all traffic.
-    pub blame: Blame,
-    notes: Vec<Note>,
+    pub blame: OutlierTracker,
+    notes: Vec<OutcomeSample>,
     /// The leases that the control plane has granted. Each permits one trial request, which tests
     /// whether the backend has recovered.
     pub leases: Vec<Arc<Lease>>,
@@ -118,7 +118,7 @@ impl BackendState {
         Self {
             local: Local::new(&service.breaker, now),
             pending: Pending::default(),
-            blame: Blame::default(),
+            blame: OutlierTracker::default(),
             notes: Vec::new(),
             leases: Vec::new(),
             state: StateName::Closed,

@@ -6,14 +6,14 @@ use rampmeter_api::v1;
 
 /// The most recent backup received from the control plane.
 #[derive(Debug, Default)]
-pub(crate) struct HeldBackup {
+pub(crate) struct ReceivedBackup {
     /// The complete backup that the control plane has stored at this agent. It is empty until a
     /// backup arrives.
     pub(crate) whole: v1::Backup,
     pub(crate) is_unsaved: bool,
 }
 
-impl HeldBackup {
+impl ReceivedBackup {
     /// Replaces the stored backup with `next`. The control plane omits the records of parts that
     /// have not changed, so those are copied from the previous backup.
     pub(super) fn replace(&mut self, mut next: v1::Backup) {
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn only_a_part_with_the_same_digest_keeps_its_records() {
-        let mut held = HeldBackup::default();
+        let mut held = ReceivedBackup::default();
         held.replace(backup([(1, "a"), (2, "b"), (3, "c")]));
         held.replace(backup([(1, ""), (4, "d"), (5, "")]));
         assert_eq!(held.whole, backup([(1, "a"), (4, "d"), (5, "")]));

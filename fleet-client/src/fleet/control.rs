@@ -28,7 +28,7 @@ use crate::{
     fleet::{
         apply::Decisions,
         backend_state::{BackendState, Context},
-        backup::HeldBackup,
+        backup::ReceivedBackup,
         discovery::Discovery,
         endpoint_drains::EndpointDrains,
         link::{Connected, Due, Link, LinkStatus, Sources},
@@ -115,7 +115,7 @@ pub struct Control {
     pub splits: Splits,
     pub(super) stage: Stage,
     pub(super) traffic: Traffic,
-    pub(crate) backup: HeldBackup,
+    pub(crate) backup: ReceivedBackup,
     /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
@@ -194,7 +194,7 @@ impl Control {
             splits: Splits::default(),
             stage: Stage::default(),
             traffic: Traffic::default(),
-            backup: HeldBackup::default(),
+            backup: ReceivedBackup::default(),
             discovery: BTreeMap::new(),
             pace: Pace::default(),
             awake: BTreeSet::new(),

@@ -5,13 +5,16 @@ use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration
 
 use breaker_core::{
     ByPriority, Timestamp,
-    backpressure::{Grant, Law, Limit, Memory, Meter, STEP_MS, Sample, Step, Terms},
+    backpressure::{
+        DemandTracker, Grant, LearnedState, Limit, LimitAlgorithm, LimitInputs, STEP_MS, Sample,
+        Step,
+    },
     explain,
 };
 use rampmeter_api::v1;
 
 use crate::{
-    admit::{backend::Backend, backpressure::places::step_of},
+    admit::{backend::Backend, backpressure::learned_slots::step_of},
     clock, dice,
 };
 
@@ -48,8 +51,8 @@ pub(super) struct Settings {
 /// first request, or when the control plane first sends a limit for it.
 #[derive(Debug, Default)]
 pub(super) struct LocalLimit {
-    law: Law,
-    meter: Meter,
+    law: LimitAlgorithm,
+    meter: DemandTracker,
     /// The concurrency limit that the agent computed itself. It is `None` if no limit is needed,
     /// limiting is off, or the control plane sets the limit.
     own: Option<Limit>,
@@ -121,14 +124,14 @@ impl LocalLimit {
         let (sample, has_news) = self.sample(backend, settings.is_standby, now);
         self.meter.add(sample, seconds);
         let granted = self.granted.filter(|_| settings.obeys_fleet);
-        let mut terms = Terms::default();
+        let mut terms = LimitInputs::default();
         terms.own = self.meter.demand(seconds);
         terms.patience = patience;
         terms.target = settings.latency_target.map(|target| target.as_secs_f64());
         terms.is_partial = true;
         terms.unix = clock::unix_ms() as f64 / 1e3;
         terms.leader = granted.map(|grant| {
-            let mut memory = Memory::default();
+            let mut memory = LearnedState::default();
             memory.places = grant.places;
             memory.base = grant.base;
             memory.is_limiting = true;

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, Timestamp,
     ids::ServiceName,
-    reporting::{self, CalmRound},
+    reporting::{self, SteadyStateSchedule},
 };
 use prost::Message;
 use rampmeter_api::{
@@ -54,7 +54,7 @@ pub struct Link {
     pub(crate) told: Timestamp,
     /// The shared schedule on which all healthy backends and services are reported, so that their
     /// reports fit into one message.
-    pub(crate) calm_round: CalmRound,
+    pub(crate) calm_round: SteadyStateSchedule,
 }
 
 /// The sending end of the queue of messages to the control plane.
@@ -137,7 +137,7 @@ impl Link {
             calm,
             hot,
             told: Timestamp::default(),
-            calm_round: CalmRound::default(),
+            calm_round: SteadyStateSchedule::default(),
         }
     }
 

@@ -5,8 +5,8 @@
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::{
-    Accused, AgentId, BreakerPolicy, Circuit, PopId, Seen, Timestamp, TrialLease, Tuning,
-    breaker::{Happening, StateName},
+    AgentId, BreakerPolicy, Circuit, OutlierCandidate, PopId, Seen, Timestamp, TrialLease, Tuning,
+    breaker::{BreakerEvent, StateName},
     controller::TrialResult,
     ids::NameError,
     local::{LocalBreaker, Situation},
@@ -18,6 +18,9 @@ use crate::{
     config::state_dir::StateDir,
     dice::{random, uniform},
 };
+
+#[doc(hidden)]
+pub use crate::released::fleet_local::*;
 
 /// An agent's name and POP.
 #[derive(Debug, Clone)]
@@ -57,7 +60,7 @@ impl Identity {
 
 /// The inputs of one evaluation of the local breaker.
 #[derive(Debug)]
-pub struct Moment<'a> {
+pub struct EvaluationInputs<'a> {
     /// This agent's name and POP.
     pub identity: &'a Identity,
     /// The latest Retry-After that the backend sent, if any.
@@ -74,7 +77,7 @@ pub struct Moment<'a> {
     pub alone: bool,
     /// The URLs, clients and endpoints whose requests are failing, so that the breaker can evaluate
     /// the backend without the worst offender.
-    pub accused: Vec<Accused>,
+    pub accused: Vec<OutlierCandidate>,
     /// The current time.
     pub now: Timestamp,
 }
@@ -163,7 +166,7 @@ impl Local {
 
     /// Advances the local breaker, based on recent request outcomes, expired timers and finished
     /// trial requests. Returns the resulting events, such as state changes.
-    pub fn evaluate(&mut self, moment: &Moment<'_>) -> Vec<Happening> {
+    pub fn evaluate(&mut self, moment: &EvaluationInputs<'_>) -> Vec<BreakerEvent> {
         self.evaluate_with(moment, Tuning::default(), QueueState::default())
     }
 
@@ -171,10 +174,10 @@ impl Local {
     /// `evaluate`, it also considers the service's `tuning` and the backend's `queue`.
     pub(super) fn evaluate_with(
         &mut self,
-        moment: &Moment<'_>,
+        moment: &EvaluationInputs<'_>,
         tuning: Tuning,
         queue: QueueState,
-    ) -> Vec<Happening> {
+    ) -> Vec<BreakerEvent> {
         let Identity { agent, pop } = moment.identity;
         let now = moment.now;
         let lease_id = || uuid::Uuid::new_v4().to_string();

@@ -28,14 +28,5 @@ pub mod stream;
 mod traffic;
 mod usage;
 
-/// Re-exports [`service_state`] under its old path, for compatibility.
 #[doc(hidden)]
-pub mod steered {
-    pub use super::service_state::ServiceState as Steered;
-}
-
-/// Re-exports [`backend_state`] under its old path, for compatibility.
-#[doc(hidden)]
-pub mod watched {
-    pub use super::backend_state::{BackendState as Watched, Change, Context};
-}
+pub use crate::released::fleet::*;

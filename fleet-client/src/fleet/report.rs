@@ -4,9 +4,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-pub use breaker_core::reporting::{Pace, Rhythm};
+pub use breaker_core::reporting::{Pace, ReportSchedule};
 use breaker_core::{
-    AccusedKind, Counts, Seen, Timestamp, Window,
+    Counts, OutlierKind, Seen, Timestamp, Window,
     histogram::BUCKETS,
     reporting::{self, Urgency},
     window::{SLOT, slot_start},
@@ -18,8 +18,11 @@ use rampmeter_api::{
 
 use crate::admit::{
     counts::recorder::{Counters, Tally},
-    outliers::counts::Blame,
+    outliers::counts::OutlierTracker,
 };
+
+#[doc(hidden)]
+pub use crate::released::fleet_report::*;
 
 /// The age at which request counts are dropped if they are still unreported, because the control
 /// plane does not evaluate older counts.
@@ -77,7 +80,7 @@ impl Slots {
 #[derive(Debug)]
 pub struct Pending {
     slots: Slots,
-    rhythm: Rhythm,
+    rhythm: ReportSchedule,
     urgency: Urgency,
     max_retry_after: Duration,
     /// The cumulative latency histogram as of the last report.
@@ -107,7 +110,7 @@ impl Default for Pending {
     fn default() -> Self {
         Self {
             slots: Slots::default(),
-            rhythm: Rhythm::default(),
+            rhythm: ReportSchedule::default(),
             urgency: Urgency::default(),
             max_retry_after: Duration::ZERO,
             latencies: None,
@@ -277,7 +280,7 @@ impl Pending {
 
 /// Returns the report entries for the URLs and clients that have failed since the last report,
 /// worst first. Their failures are then marked as reported.
-pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
+pub fn accused(blame: &mut OutlierTracker, now: Timestamp) -> Vec<v1::Accused> {
     let slots = |outcomes: &Window| {
         let slots = outcomes.seen();
         let slots = slots.filter_map(|(index, seen)| slot(now.since(slot_start(index)), seen));
@@ -286,8 +289,8 @@ pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     let worst = blame.take_worst().into_iter();
     let named = worst.map(|accused| v1::Accused {
         kind: match accused.kind {
-            AccusedKind::Url => v1::AccusedKind::Url,
-            AccusedKind::Caller => v1::AccusedKind::Caller,
+            OutlierKind::Url => v1::AccusedKind::Url,
+            OutlierKind::Caller => v1::AccusedKind::Caller,
         }
         .into(),
         hash: accused.hash,

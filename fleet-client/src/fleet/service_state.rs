@@ -14,9 +14,9 @@ use crate::{
     },
     clock::nanos,
     fleet::{
-        apply::Held,
+        apply::ReceivedDecision,
         diversions::UnreportedDiversions,
-        report::{MAX_AGE, Rhythm, Slots},
+        report::{MAX_AGE, ReportSchedule, Slots},
     },
 };
 
@@ -35,7 +35,7 @@ pub struct ServiceState {
     /// The part of the service's state that is shared with requests.
     pub service: Arc<Service>,
     slots: Slots,
-    rhythm: Rhythm,
+    rhythm: ReportSchedule,
     read: Reading,
     pub(super) diversions: UnreportedDiversions,
     /// The last period during which the agent's process was suspended, as (end, start).
@@ -56,7 +56,7 @@ impl ServiceState {
     pub fn new(service: Arc<Service>, now: Timestamp) -> Self {
         Self {
             slots: Slots::default(),
-            rhythm: Rhythm::default(),
+            rhythm: ReportSchedule::default(),
             read: Reading::new(service.counters()),
             diversions: UnreportedDiversions::new(&service),
             stood_still: None,
@@ -144,7 +144,7 @@ impl ServiceState {
     /// * A region drain or a failure drill has expired.
     pub fn is_outdated(
         &self,
-        held: Option<&Held<Steering>>,
+        held: Option<&ReceivedDecision<Steering>>,
         valid_for: Duration,
         now: Timestamp,
     ) -> bool {
@@ -155,7 +155,7 @@ impl ServiceState {
     /// Recomputes the service's routing and publishes it to requests.
     pub fn refresh(
         &mut self,
-        held: Option<&Held<Steering>>,
+        held: Option<&ReceivedDecision<Steering>>,
         valid_for: Duration,
         pop: &PopId,
         now: Timestamp,

@@ -64,7 +64,7 @@ pub(crate) struct Session<'a> {
     to: &'a ControlPlane,
     up: mpsc::Sender<AgentMessage>,
     diversions: mpsc::Sender<v1::DiversionsReport>,
-    activity: Pulse,
+    activity: HeartbeatState,
     /// The sequence number of the newest `Decisions` message that this agent has applied, which it
     /// acknowledges to the control plane. `applied` is the time at which the message was applied.
     decisions_sequence: u64,
@@ -85,7 +85,7 @@ pub(crate) struct Session<'a> {
 
 /// An error meaning that the outgoing queue is full, because the control plane is not reading from
 /// the stream.
-struct Deaf;
+struct OutboxFull;
 
 impl<'a> Session<'a> {
     /// Starts a session after the `Welcome` message has arrived.
@@ -126,7 +126,7 @@ impl<'a> Session<'a> {
             to,
             up,
             diversions,
-            activity: Pulse::new(),
+            activity: HeartbeatState::new(),
             decisions_sequence: 0,
             applied: Instant::now(),
             acknowledge_within: within.unwrap_or_default(),
@@ -171,12 +171,12 @@ impl<'a> Session<'a> {
                         continue;
                     }
                     let beat = self.activity.next();
-                    if let Err(Deaf) = self.say(Up::Heartbeat(beat)) {
+                    if let Err(OutboxFull) = self.say(Up::Heartbeat(beat)) {
                         return deaf();
                     }
                 }
                 () = sleep_until(acknowledge_at.unwrap_or(self.applied)), if acknowledge_at.is_some() => {
-                    if let Err(Deaf) = self.acknowledge() {
+                    if let Err(OutboxFull) = self.acknowledge() {
                         return deaf();
                     }
                 }
@@ -248,8 +248,8 @@ impl<'a> Session<'a> {
 
     /// Queues a message for the control plane. Fails if the outgoing queue is full, which means
     /// that several seconds' worth of messages are unsent.
-    fn say(&self, message: Up) -> Result<(), Deaf> {
-        self.up.try_send(wrap(message)).map_err(|_| Deaf)
+    fn say(&self, message: Up) -> Result<(), OutboxFull> {
+        self.up.try_send(wrap(message)).map_err(|_| OutboxFull)
     }
 
     /// Handles one message from the control plane. Returns `Some` with the reason if the stream
@@ -335,7 +335,7 @@ impl<'a> Session<'a> {
         said.is_err().then(deaf)
     }
 
-    fn decide(&mut self, decisions: &v1::Decisions) -> Result<(), Deaf> {
+    fn decide(&mut self, decisions: &v1::Decisions) -> Result<(), OutboxFull> {
         {
             let mut control = self.control.lock();
             let now = control.clock.now();
@@ -351,7 +351,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    async fn configure(&mut self, mut config: v1::Config) -> Result<(), Deaf> {
+    async fn configure(&mut self, mut config: v1::Config) -> Result<(), OutboxFull> {
         let revision = config.revision;
         if config.unchanged {
             let control = self.control.lock();
@@ -411,7 +411,7 @@ impl<'a> Session<'a> {
 
     /// Acknowledges the decisions and configuration that this agent has applied, and includes the
     /// error if it rejected a configuration.
-    fn acknowledge(&mut self) -> Result<(), Deaf> {
+    fn acknowledge(&mut self) -> Result<(), OutboxFull> {
         // Postpone the acknowledgement if the outgoing queue is more than half full. Hundreds of
         // decisions may arrive before the connection gets a chance to write, and acknowledging each
         // would fill the queue.
@@ -458,7 +458,7 @@ fn deaf() -> End {
 
 /// The heartbeat state of one stream.
 #[derive(Debug)]
-struct Pulse {
+struct HeartbeatState {
     /// When the last message of any kind was received.
     received: Instant,
     /// The number of heartbeats sent since the last message was received.
@@ -469,7 +469,7 @@ struct Pulse {
     next: u64,
 }
 
-impl Pulse {
+impl HeartbeatState {
     fn new() -> Self {
         // Start the heartbeat nonces at a random value, so that the control plane's own nonces are
         // unlikely to be mistaken for the agent's. The value is in the lower half of the range, so

@@ -7,11 +7,11 @@ use breaker_core::{
     Timestamp,
     ids::ServiceName,
     reporting::HOT,
-    rollout::{Meter, Totals},
+    rollout::{ResponseTracker, Totals},
 };
 use rampmeter_api::v1;
 
-use crate::admit::counts::answers::Answers;
+use crate::admit::counts::responses::ResponseCounters;
 
 /// How often the per-route counters of responses to clients are read, outside of rollouts. In a
 /// small fleet, they are also reported to the control plane at this interval.
@@ -27,11 +27,11 @@ const MOST_ROUTES: usize = 250;
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    answers: Arc<Answers>,
+    answers: Arc<ResponseCounters>,
     /// For each route in the fleet file, the key that identifies the route in reports, and the
     /// service that the route belongs to.
     routes: Vec<(u64, ServiceName)>,
-    pub(super) meters: BTreeMap<ServiceName, Box<Meter>>,
+    pub(super) meters: BTreeMap<ServiceName, Box<ResponseTracker>>,
     pub(super) read_at: Timestamp,
     /// Each route's cumulative response counts as of the last traffic report, by route index. The
     /// next report contains only the increase.
@@ -42,7 +42,7 @@ pub(super) struct Traffic {
 impl Traffic {
     /// Starts reading from `answers`, the per-route response counters that were created for a new
     /// fleet file.
-    pub(super) fn configure(&mut self, answers: &Arc<Answers>, now: Timestamp) {
+    pub(super) fn configure(&mut self, answers: &Arc<ResponseCounters>, now: Timestamp) {
         if Arc::ptr_eq(answers, &self.answers) {
             return;
         }

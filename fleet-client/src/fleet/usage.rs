@@ -7,15 +7,15 @@
 //! * the load that backends report
 //! * the requests still in flight at drained backends
 
-mod callers;
+mod clients;
 mod slots;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{Priority, Timestamp, heavy::HeavyCallers};
+use breaker_core::{Priority, Timestamp, heavy_clients::HeavyClients};
 use rampmeter_api::v1;
 
-use self::callers::callers;
+use self::clients::callers;
 use crate::{
     admit::{backend::Backend, counts::recorder::Tally, service::Service, snapshot::Snapshot},
     fleet::{control::Control, link::Link},
@@ -129,7 +129,7 @@ impl Control {
                 let priority = Priority::ALL.get(caller.priority as usize)?;
                 Some((*priority, caller.key_hash, caller.share))
             });
-            let heavy = Arc::new(HeavyCallers::new(callers).with_unplanned(wire.unplanned));
+            let heavy = Arc::new(HeavyClients::new(callers).with_unplanned(wire.unplanned));
             let service_state = self.services.get(wire.service.as_str());
             for shard in service_state
                 .iter()

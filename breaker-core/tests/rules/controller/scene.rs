@@ -4,7 +4,7 @@ use std::{cell::Cell, time::Duration};
 
 use breaker_core::{
     AgentId, Breaker, BreakerPolicy, Circuit, Counts, FleetView, PopId, PopView, Timestamp, Window,
-    breaker::{Happening, StateName, TrialCandidate, TrialOutcome},
+    breaker::{BreakerEvent, StateName, TrialCandidate, TrialOutcome},
     controller::{Conclusion, Controller, HOT, Observations, Surroundings, TrialResult},
 };
 
@@ -94,7 +94,7 @@ pub(crate) struct Scene {
     pub(crate) breaker: Breaker,
     pub(crate) controller: Controller,
     pub(crate) around: Around,
-    pub(crate) happenings: Vec<Happening>,
+    pub(crate) happenings: Vec<BreakerEvent>,
     pub(crate) retry_after: [Option<Duration>; 2],
     pub(crate) check_interval: Option<Duration>,
     pub(crate) idle_interval: Option<Duration>,

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use breaker_core::{
     Breaker, BreakerPolicy, Counts, PopId, Timestamp, TrialLease,
-    asking::pace,
     breaker::{StateName, TrialOutcome, Version},
-    reporting::{CalmRound, Pace, Rhythm, Urgency},
+    report_requests::pace,
+    reporting::{Pace, ReportSchedule, SteadyStateSchedule, Urgency},
     window::SLOT,
 };
 
 use super::{
-    Event, Micros, ToAgent, ToReplica, World,
-    figures::{Report, Slot},
-    ms,
+    Event, Micros, ToAgent, ToReplica, World, ms,
+    statistics::{Report, Slot},
 };
 
 /// The backend's own latency.
@@ -41,10 +40,10 @@ pub struct Agent {
     refused: u64,
     sequence: u64,
     in_flight: u64,
-    rhythm: Rhythm,
+    rhythm: ReportSchedule,
     urgency: Urgency,
     pace: Pace,
-    calm_round: CalmRound,
+    calm_round: SteadyStateSchedule,
 }
 
 impl Agent {
@@ -63,10 +62,10 @@ impl Agent {
             refused: 0,
             sequence: 0,
             in_flight: 0,
-            rhythm: Rhythm::default(),
+            rhythm: ReportSchedule::default(),
             urgency: Urgency::default(),
             pace: Pace::default(),
-            calm_round: CalmRound::default(),
+            calm_round: SteadyStateSchedule::default(),
         }
     }
 

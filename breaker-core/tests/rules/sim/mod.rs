@@ -10,9 +10,9 @@
 
 pub mod agent;
 pub mod chaos;
-pub mod figures;
 pub mod replica;
 pub mod rng;
+pub mod statistics;
 
 use std::{
     cell::Cell,
@@ -24,12 +24,12 @@ use std::{
 use agent::Agent;
 use breaker_core::{
     AgentId, Breaker, BreakerPolicy, FleetView, PopId, Timestamp, TrialLease,
-    asking::SecondTurn,
-    breaker::{Happening, TrialOutcome},
+    breaker::{BreakerEvent, TrialOutcome},
+    report_requests::SecondRound,
 };
-use figures::{Register, Report};
 use replica::Replica;
 use rng::Rng;
+use statistics::{Register, Report};
 
 /// Microseconds of virtual time.
 pub type Micros = u64;
@@ -123,7 +123,7 @@ pub enum Event {
     AskOthers {
         replica: usize,
         life: u64,
-        turn: SecondTurn<usize>,
+        turn: SecondRound<usize>,
     },
     /// The store notifies replicas of a change.
     Hint {
@@ -187,7 +187,7 @@ pub struct Store {
     /// Each replica's snapshot of its statistics, with the time it was written.
     pub registers: BTreeMap<usize, (Timestamp, Register)>,
     /// Every breaker state ever committed, with its time and events.
-    pub history: Vec<(Timestamp, Breaker, Vec<Happening>)>,
+    pub history: Vec<(Timestamp, Breaker, Vec<BreakerEvent>)>,
 }
 
 pub struct World {
@@ -376,12 +376,12 @@ impl World {
     }
 
     /// Returns the state transitions committed so far.
-    pub fn transitions(&self) -> Vec<&Happening> {
+    pub fn transitions(&self) -> Vec<&BreakerEvent> {
         self.store
             .history
             .iter()
             .flat_map(|(_, _, happenings)| happenings)
-            .filter(|h| matches!(h, Happening::Transition { .. }))
+            .filter(|h| matches!(h, BreakerEvent::Transition { .. }))
             .collect()
     }
 }

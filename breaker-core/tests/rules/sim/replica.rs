@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use breaker_core::{
     Breaker,
-    asking::{Asking, OTHERS_AFTER, SecondTurn, Turns},
-    breaker::{Happening, StateName, Version},
+    breaker::{BreakerEvent, StateName, Version},
     controller::{CALM, Controller, HOT, Observations, SPACING, TrialResult},
+    report_requests::{OTHERS_AFTER, ReportRequests, ReportRounds, SecondRound},
 };
 
 use super::{
-    Event, Micros, ToAgent, ToReplica, World,
-    figures::{Figures, ReplicaSurroundings},
-    micros, ms,
+    Event, Micros, ToAgent, ToReplica, World, micros, ms,
+    statistics::{ReplicaSurroundings, Statistics},
 };
 
 /// The round-trip time to the store.
@@ -26,7 +25,7 @@ pub const REGISTER_LIFE: Duration = Duration::from_secs(3);
 pub struct Proposal {
     expected: Version,
     next: Breaker,
-    happenings: Vec<Happening>,
+    happenings: Vec<BreakerEvent>,
     /// The trial results that this proposal consumed, which are reused if another replica commits
     /// first.
     results: Vec<TrialResult>,
@@ -36,9 +35,9 @@ pub struct Proposal {
 pub struct Replica {
     pub up: bool,
     pub life: u64,
-    figures: Figures,
+    figures: Statistics,
     controller: Controller,
-    asking: Asking,
+    asking: ReportRequests,
     results: Vec<TrialResult>,
     /// The time of the next evaluation.
     due: Option<Micros>,
@@ -99,7 +98,7 @@ impl World {
         }
     }
 
-    fn ask_in_turns(&mut self, replica: usize, turns: Turns<usize>) {
+    fn ask_in_turns(&mut self, replica: usize, turns: ReportRounds<usize>) {
         self.ask(replica, turns.first);
         if let Some(turn) = turns.second {
             let life = self.replicas[replica].life;
@@ -114,7 +113,7 @@ impl World {
         }
     }
 
-    pub(super) fn ask_others(&mut self, replica: usize, life: u64, turn: SecondTurn<usize>) {
+    pub(super) fn ask_others(&mut self, replica: usize, life: u64, turn: SecondRound<usize>) {
         let now = self.time();
         let it = &mut self.replicas[replica];
         if it.is_in(life) {
@@ -268,7 +267,7 @@ impl World {
         it.adopted = Some(self.store.breaker.clone());
         self.publish(replica, false);
         for happening in proposal.happenings {
-            if let Happening::TrialGranted(lease) = happening
+            if let BreakerEvent::TrialGranted(lease) = happening
                 && let Some((agent, life)) = self.replicas[replica].figures.session(&lease.agent)
             {
                 self.send(|| Event::AtAgent {

@@ -4,7 +4,9 @@ use breaker_core::{
     Steering, Timestamp,
     explain::steering::steered,
     plan::RegionInput,
-    steering::{FailoverMode, Observed, Steered, SteeringInput, SteeringSettings, SteeringStep},
+    steering::{
+        FailoverMode, Observed, SteeringEvent, SteeringInput, SteeringSettings, SteeringStep,
+    },
 };
 
 use super::{admits, at, map, normal, order, region, share_of, shares, takes};
@@ -59,7 +61,7 @@ impl Service {
         } = self.steering.step(input, &self.settings, now);
         assert!(next.is_some() || happenings.is_empty());
         self.events
-            .extend(happenings.iter().map(|h: &Steered| steered("pay", h)));
+            .extend(happenings.iter().map(|h: &SteeringEvent| steered("pay", h)));
         self.wake_at = wake_at;
         assert!(wake_at.is_none_or(|wake| wake > now));
         let changed = next.is_some();

@@ -17,7 +17,7 @@ use breaker_core::{Priority, Timestamp, backpressure::Grant};
 use fleet_config::{Limits, Service, model};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::lines::Lines;
+use super::sub_queues::SubQueues;
 use crate::admit::backend::{Backend, SharedState};
 
 /// The maximum time that a request may wait in the queue during a burst or a backend stall. Each
@@ -38,7 +38,7 @@ const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
 pub struct Queue {
     pub(super) settings: ArcSwap<Settings>,
     /// The queued requests. Allocated when the first request has to wait.
-    lines: OnceLock<Box<Mutex<Lines>>>,
+    lines: OnceLock<Box<Mutex<SubQueues>>>,
     /// The total number of queued requests. `for_slots` counts those that wait because of a
     /// configured concurrency limit.
     pub(super) waiting: AtomicU32,
@@ -174,7 +174,7 @@ impl Queue {
         self.for_busy_regions(|lines| while lines.wake_next(false) {});
     }
 
-    fn for_busy_regions(&self, mut visit: impl FnMut(&mut Lines)) {
+    fn for_busy_regions(&self, mut visit: impl FnMut(&mut SubQueues)) {
         for region in self
             .regions
             .load()
@@ -186,7 +186,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Lines> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, SubQueues> {
         self.lines.get_or_init(Box::default).lock()
     }
 }
@@ -218,7 +218,8 @@ impl SharedState {
             let mut lines = self.queue.lock();
             let room = room();
             let limit = self.places.limit();
-            let reserved = |lines: &Lines| (lines.reserve() * f64::from(limit.unwrap_or(0))) as u32;
+            let reserved =
+                |lines: &SubQueues| (lines.reserve() * f64::from(limit.unwrap_or(0))) as u32;
             while lines.woken() + reserved(&lines) < room && lines.wake_next(limit == Some(0)) {}
         } else if room() > 0 {
             let mut is_taken = false;

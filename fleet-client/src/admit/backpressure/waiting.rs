@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{lines::Entry, queue::LONGEST_WAIT};
+use super::{queue::LONGEST_WAIT, sub_queues::Entry};
 use crate::{
     admit::{
         backend::{Backend, BackendIndex},
@@ -27,7 +27,7 @@ use crate::{
         gate::{Admission, CoreGate, MakeRoom, refusal},
         latency::overdue::NOTICED,
         permit::Permit,
-        refusal::{Denied, Refusal, RefusalReason},
+        rejection::{Denied, Rejected, RejectionReason},
         service::{RequestInfo, Service},
     },
     clock,
@@ -138,7 +138,7 @@ impl CoreGate {
             // caused it. Rejections by a breaker were already counted when the request arrived.
             if matches!(
                 full.reason,
-                RefusalReason::Throttle | RefusalReason::Limit | RefusalReason::QueueTimeout
+                RejectionReason::Throttle | RejectionReason::Limit | RejectionReason::QueueTimeout
             ) {
                 shard.recorder.count(Tally::of_refusal(full.reason));
             }
@@ -160,12 +160,12 @@ impl Admission<'_> {
     pub(in crate::admit) fn awaited_instead(
         &self,
         shut: &Backend,
-        reason: RefusalReason,
+        reason: RejectionReason,
     ) -> Option<usize> {
         let is_full = |(at, other): (usize, &Arc<Backend>)| {
             other.shared.is_at_limit() && self.routing.uses(at) && !other.is_shut()
         };
-        let is_stalled = reason != RefusalReason::Override
+        let is_stalled = reason != RejectionReason::Override
             && shut.shared.stall.held() > 0
             && shut.shared.queue.outlasts_opening(self.now);
         let own = || {
@@ -187,7 +187,7 @@ impl<'a> Queued<'a> {
     fn join(
         gate: &'a CoreGate,
         waiter: Waiter<'a>,
-        full: &Refusal,
+        full: &Rejected,
         arrived: Timestamp,
     ) -> Option<Self> {
         let Waiter {
@@ -205,7 +205,7 @@ impl<'a> Queued<'a> {
                 .map_or(backend, |at| &service.regions[at]);
         }
         let shared = &backend.shared;
-        let for_slot = full.reason == RefusalReason::Limit;
+        let for_slot = full.reason == RejectionReason::Limit;
         let usual = backend.shards[gate.core()]
             .usual_so_far(&info.kind)
             .map(|usual| Duration::from_micros(usual.mean_us.into()));
@@ -287,7 +287,7 @@ impl<'a> Queued<'a> {
     /// means that the request should move to another region's queue.
     async fn wait(
         &self,
-        full: &Refusal,
+        full: &Rejected,
         make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
         let shared = &self.backend.shared;
@@ -311,7 +311,7 @@ impl<'a> Queued<'a> {
                     return Err(self.refusal(
                         full,
                         if self.for_slot {
-                            RefusalReason::QueueTimeout
+                            RejectionReason::QueueTimeout
                         } else {
                             full.reason
                         },
@@ -353,7 +353,7 @@ impl<'a> Queued<'a> {
         };
         let is_full = matches!(
             refused.reason,
-            RefusalReason::Throttle | RefusalReason::Limit
+            RejectionReason::Throttle | RejectionReason::Limit
         );
         match request.route(service) {
             Ok(permit) => Some(Ok(permit)),
@@ -368,12 +368,12 @@ impl<'a> Queued<'a> {
 
     /// Builds the rejection for a queued request. Its Retry-After grows with the share of requests
     /// of the same priority that the backend cannot serve.
-    fn refusal(&self, full: &Refusal, reason: RefusalReason) -> Denied {
+    fn refusal(&self, full: &Rejected, reason: RejectionReason) -> Denied {
         let grant = self.backend.shared.queue.lock().grant;
         let refused = grant.map_or(0.0, |grant| {
             1.0 - grant.served[self.waiter.info.priority as usize]
         });
-        Denied::Refused(Refusal {
+        Denied::Refused(Rejected {
             reason,
             retry_after: retry_after::without_room(refused / 2.0, self.gate.roll()),
             ..full.clone()

@@ -37,12 +37,12 @@ const TIMES_BASE: f32 = 4.0;
 /// weight is higher if its client or its kind of request demands more of the backend's time.
 /// Sub-queues that sort lower are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Line {
+pub(super) struct SubQueueId {
     pub(super) priority: Priority,
     weight: usize,
 }
 
-impl Line {
+impl SubQueueId {
     pub(super) const fn first_of(priority: Priority) -> Self {
         Self {
             priority,
@@ -92,7 +92,7 @@ impl Weights {
         path: &str,
         takes: Option<f32>,
         base: Option<f64>,
-    ) -> Line {
+    ) -> SubQueueId {
         if self.requests == 2 * HALVED_AFTER {
             self.requests = HALVED_AFTER;
             let counts = self
@@ -127,7 +127,7 @@ impl Weights {
         self.lines[info.priority as usize][weight] += takes;
         self.all += takes;
         self.requests += 1;
-        Line {
+        SubQueueId {
             priority: info.priority,
             weight,
         }
@@ -136,7 +136,7 @@ impl Weights {
     /// Returns whether the backend has capacity for all requests of the sub-queue `line`. `share`
     /// is the fraction of the demand at that priority that the backend can serve. Sub-queues with a
     /// lower weight are served first, so their demand is counted too.
-    pub(super) fn fits(&self, line: Line, share: f64) -> bool {
+    pub(super) fn fits(&self, line: SubQueueId, share: f64) -> bool {
         let lines = &self.lines[line.priority as usize];
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }

@@ -13,7 +13,7 @@ use std::sync::{
 use crate::admit::{
     backend::{Backend, BackendIndex, Shard, SharedState},
     permit::Permit,
-    refusal::RefusalReason,
+    rejection::RejectionReason,
 };
 
 /// Why a request was diverted from its intended backend, that is, sent to another region or
@@ -98,16 +98,16 @@ impl DiversionReason {
 
     /// Returns the diversion reason for a request that this backend's admission check has just
     /// rejected.
-    pub(in crate::admit) fn of_refusal(reason: RefusalReason, shared: &SharedState) -> Self {
+    pub(in crate::admit) fn of_refusal(reason: RejectionReason, shared: &SharedState) -> Self {
         match reason {
-            RefusalReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
-            RefusalReason::Local => Self::LocalRamp,
-            RefusalReason::Limit | RefusalReason::QueueTimeout => Self::Limit,
-            RefusalReason::Open
-            | RefusalReason::HalfOpen
-            | RefusalReason::Ramp
-            | RefusalReason::Override
-            | RefusalReason::Throttle => Self::Decision,
+            RejectionReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
+            RejectionReason::Local => Self::LocalRamp,
+            RejectionReason::Limit | RejectionReason::QueueTimeout => Self::Limit,
+            RejectionReason::Open
+            | RejectionReason::HalfOpen
+            | RejectionReason::Ramp
+            | RejectionReason::Override
+            | RejectionReason::Throttle => Self::Decision,
         }
     }
 }
@@ -203,7 +203,7 @@ impl Shard {
 
     /// Counts a request that was not admitted to this backend and that no other region took.
     #[cold]
-    pub(in crate::admit) fn count_refused(&self, reason: RefusalReason) {
+    pub(in crate::admit) fn count_refused(&self, reason: RejectionReason) {
         let reason = DiversionReason::of_refusal(reason, &self.shared);
         self.diversions.of(reason).refused.fetch_add(1, Relaxed);
     }

@@ -7,18 +7,21 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+#[doc(hidden)]
+pub use crate::released::admit_counts_errors::*;
+
 /// The number of entries in the table that counts the agent's own error responses. Each (reason,
 /// detail) pair needs one entry, so this number must exceed the number of pairs in the code.
 const PLACES: usize = 128;
 
 /// The labels under which an error response is counted: first the reason, then a detail that tells
 /// several causes of that reason apart.
-pub type What = (&'static str, &'static str);
+pub type ErrorLabels = (&'static str, &'static str);
 
 /// Counts the error responses that the agent has generated itself since it started, by reason and
 /// detail.
 #[derive(Debug)]
-pub struct Errors(Box<[(OnceLock<What>, AtomicU64)]>);
+pub struct Errors(Box<[(OnceLock<ErrorLabels>, AtomicU64)]>);
 
 impl Default for Errors {
     fn default() -> Self {
@@ -40,7 +43,7 @@ impl Errors {
 
     /// Returns how many error responses the agent has generated for each (reason, detail) pair that
     /// has occurred.
-    pub fn read(&self) -> impl Iterator<Item = (What, u64)> {
+    pub fn read(&self) -> impl Iterator<Item = (ErrorLabels, u64)> {
         let places = self.0.iter();
         places.map_while(|(what, count)| Some((*what.get()?, count.load(Relaxed))))
     }

@@ -16,7 +16,7 @@ use breaker_core::{
     shed::{ByPriority, Priority},
 };
 
-use crate::admit::{counts::dirty_set::Mark, refusal::RefusalReason};
+use crate::admit::{counts::dirty_set::Mark, rejection::RejectionReason};
 
 /// Identifies one of the request counters that are kept for each backend or, where noted, for each
 /// service.
@@ -164,17 +164,17 @@ pub const RETRIES: [(&str, Tally); 3] = [
 
 /// The counters of rejected requests, with the name of each rejection reason.
 pub const REFUSALS: [(&str, Tally); 8] = [
-    (RefusalReason::Open.as_str(), Tally::RefusedOpen),
-    (RefusalReason::HalfOpen.as_str(), Tally::RefusedHalfOpen),
-    (RefusalReason::Ramp.as_str(), Tally::RefusedRamp),
-    (RefusalReason::Local.as_str(), Tally::RefusedLocal),
-    (RefusalReason::Limit.as_str(), Tally::RefusedLimit),
+    (RejectionReason::Open.as_str(), Tally::RefusedOpen),
+    (RejectionReason::HalfOpen.as_str(), Tally::RefusedHalfOpen),
+    (RejectionReason::Ramp.as_str(), Tally::RefusedRamp),
+    (RejectionReason::Local.as_str(), Tally::RefusedLocal),
+    (RejectionReason::Limit.as_str(), Tally::RefusedLimit),
     (
-        RefusalReason::QueueTimeout.as_str(),
+        RejectionReason::QueueTimeout.as_str(),
         Tally::RefusedQueueTimeout,
     ),
-    (RefusalReason::Override.as_str(), Tally::RefusedOverride),
-    (RefusalReason::Throttle.as_str(), Tally::RefusedThrottle),
+    (RejectionReason::Override.as_str(), Tally::RefusedOverride),
+    (RejectionReason::Throttle.as_str(), Tally::RefusedThrottle),
 ];
 
 /// Outcomes of a service's requests, with their names in metrics and in `/state`.
@@ -211,16 +211,16 @@ impl Tally {
     }
 
     /// Returns the counter for a rejection reason.
-    pub const fn of_refusal(reason: RefusalReason) -> Self {
+    pub const fn of_refusal(reason: RejectionReason) -> Self {
         match reason {
-            RefusalReason::Open => Self::RefusedOpen,
-            RefusalReason::HalfOpen => Self::RefusedHalfOpen,
-            RefusalReason::Ramp => Self::RefusedRamp,
-            RefusalReason::Local => Self::RefusedLocal,
-            RefusalReason::Limit => Self::RefusedLimit,
-            RefusalReason::QueueTimeout => Self::RefusedQueueTimeout,
-            RefusalReason::Override => Self::RefusedOverride,
-            RefusalReason::Throttle => Self::RefusedThrottle,
+            RejectionReason::Open => Self::RefusedOpen,
+            RejectionReason::HalfOpen => Self::RefusedHalfOpen,
+            RejectionReason::Ramp => Self::RefusedRamp,
+            RejectionReason::Local => Self::RefusedLocal,
+            RejectionReason::Limit => Self::RefusedLimit,
+            RejectionReason::QueueTimeout => Self::RefusedQueueTimeout,
+            RejectionReason::Override => Self::RefusedOverride,
+            RejectionReason::Throttle => Self::RefusedThrottle,
         }
     }
 

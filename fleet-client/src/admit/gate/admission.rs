@@ -14,9 +14,9 @@ use crate::admit::{
     counts::recorder::Tally,
     lease::Lease,
     permit::{Admitted, Permit},
-    refusal::{Denied, Refusal, RefusalReason},
+    rejection::{Denied, Rejected, RejectionReason},
     routing::{RegionRouting, Strategy},
-    rule::{AdmissionRule, Answer},
+    rule::{AdmissionRule, Treatment},
     service::{RequestInfo, Service, ServiceShard},
     shed_order::ByPriority,
 };
@@ -46,7 +46,7 @@ pub(in crate::admit) struct Admission<'a> {
 /// The details of why one backend did not admit a request.
 #[derive(Clone, Copy)]
 pub(in crate::admit) struct Refused {
-    pub(in crate::admit) reason: RefusalReason,
+    pub(in crate::admit) reason: RejectionReason,
     /// A number in `[0, 1)` that is used to choose an alternative region for the rejected request.
     /// It is the request's relative position within the share of traffic that the backend rejects.
     /// `None` means that the backend rejects all requests.
@@ -109,7 +109,7 @@ impl Admission<'_> {
         if rule.shadow
             && asked
                 .as_ref()
-                .is_err_and(|(why, _)| *why != RefusalReason::Limit)
+                .is_err_and(|(why, _)| *why != RejectionReason::Limit)
         {
             shard.recorder.count(Tally::Shadowed);
             self.served.counts.count(Tally::Shadowed);
@@ -135,22 +135,22 @@ impl Admission<'_> {
         shard: &Shard,
         rule: &AdmissionRule,
         planned: bool,
-    ) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
+    ) -> Result<Option<Arc<Lease>>, (RejectionReason, Option<f64>)> {
         let answer = if shard.shared.places.replaces_throttle.load(Relaxed) {
             rule.answer_without_throttle(self.now, planned)
         } else {
             rule.answer(self.now, planned)
         };
         match answer {
-            Answer::Refuse(reason) => Err((reason, None)),
-            Answer::Trial(leases, reason) => {
+            Treatment::Refuse(reason) => Err((reason, None)),
+            Treatment::Trial(leases, reason) => {
                 let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
             // The backend admits only a share of requests. A request that waited in the queue was
             // within that share when it arrived, so do not check it again.
-            Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
-            Answer::Share(share, reason) => {
+            Treatment::Share(..) if self.has_waited(shard) => self.pass(shard),
+            Treatment::Share(share, reason) => {
                 let rank = self.rank(shard, rule);
                 if rank < share {
                     self.pass(shard)
@@ -158,11 +158,11 @@ impl Admission<'_> {
                     Err((reason, Some((rank - share) / (1.0 - share))))
                 }
             }
-            Answer::Pass => self.pass(shard),
+            Treatment::Pass => self.pass(shard),
         }
     }
 
-    fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
+    fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RejectionReason, Option<f64>)> {
         let is_full = if self.has_waited(shard) {
             !self.is_drawn || shard.shared.places.free() == 0
         } else {
@@ -170,12 +170,12 @@ impl Admission<'_> {
         };
         if is_full {
             shard.shared.queue.note_wanted();
-            return Err((RefusalReason::Throttle, None));
+            return Err((RejectionReason::Throttle, None));
         }
         if self.enter(shard) {
             Ok(None)
         } else {
-            Err((RefusalReason::Limit, None))
+            Err((RejectionReason::Limit, None))
         }
     }
 
@@ -200,8 +200,8 @@ impl Admission<'_> {
         &self,
         shard: &Shard,
         leases: &[Arc<Lease>],
-        reason: RefusalReason,
-    ) -> Result<Arc<Lease>, RefusalReason> {
+        reason: RejectionReason,
+    ) -> Result<Arc<Lease>, RejectionReason> {
         let now = self.now;
         let idempotent = self.info.idempotent;
         // Before taking a concurrency slot, check that a lease (permission to send a trial request)
@@ -212,7 +212,7 @@ impl Admission<'_> {
             return Err(reason);
         }
         if !self.enter(shard) {
-            return Err(RefusalReason::Limit);
+            return Err(RejectionReason::Limit);
         }
         let claimed = leases.iter().find(|lease| lease.claim(now, idempotent));
         if claimed.is_none() {
@@ -258,7 +258,7 @@ impl Admission<'_> {
     pub(in crate::admit) fn refused(
         &self,
         rule: &AdmissionRule,
-        reason: RefusalReason,
+        reason: RejectionReason,
         among: Option<f64>,
     ) -> Refused {
         Refused {
@@ -336,15 +336,15 @@ impl Refused {
     /// enabled.
     fn may_wait(&self, backend: &Backend) -> bool {
         match self.reason {
-            RefusalReason::Limit => backend.shared.queue.is_on(),
-            RefusalReason::Throttle => self.among.is_none(),
+            RejectionReason::Limit => backend.shared.queue.is_on(),
+            RejectionReason::Throttle => self.among.is_none(),
             _ => false,
         }
     }
 }
 
-pub(in crate::admit) fn refusal(backend: &Backend, refused: Refused) -> Refusal {
-    Refusal {
+pub(in crate::admit) fn refusal(backend: &Backend, refused: Refused) -> Rejected {
+    Rejected {
         reason: refused.reason,
         retry_after: refused.retry_after,
         version: refused.version,

@@ -1,16 +1,16 @@
 //! Decides whether a failed request may be retried, and in which region, because retries must pass
 //! admission control too.
 
-use breaker_core::plan::bands::Placed;
+use breaker_core::plan::bands::AssignedRegion;
 
 use crate::{
     admit::{
         backend::BackendIndex,
         gate::{Admission, CoreGate},
         permit::Permit,
-        refusal::{Refusal, RefusalReason},
+        rejection::{Rejected, RejectionReason},
         routing::Strategy,
-        rule::Answer,
+        rule::Treatment,
         service::{RequestInfo, Service},
     },
     clock, dice,
@@ -44,26 +44,26 @@ impl CoreGate {
         let planned = matches!(routing.course, Strategy::Planned(_));
         match rule.answer(request.now, planned) {
             _ if rule.shadow || permit.is_trial() => true,
-            Answer::Pass => true,
-            Answer::Share(share, _) => request.rank(&permit.shard, &rule) < share,
-            Answer::Trial(..) | Answer::Refuse(_) => false,
+            Treatment::Pass => true,
+            Treatment::Share(share, _) => request.rank(&permit.shard, &rule) < share,
+            Treatment::Trial(..) | Treatment::Refuse(_) => false,
         }
     }
 
     /// Checks whether an operator has forced the backend's breaker open after this request was
     /// admitted. If so, returns the rejection for the request, which is still waiting for the
     /// backend.
-    pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Refusal> {
+    pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Rejected> {
         let rule = permit.shard.shared.stance.load();
         let now = self.now();
-        let Answer::Refuse(reason @ RefusalReason::Override) = rule.answer(now, false) else {
+        let Treatment::Refuse(reason @ RejectionReason::Override) = rule.answer(now, false) else {
             return None;
         };
         let backend = service
             .regions
             .iter()
             .find(|backend| backend.index == permit.backend())?;
-        Some(Refusal {
+        Some(Rejected {
             reason,
             retry_after: rule.retry_after(reason, now, dice::uniform()),
             version: rule.version,
@@ -106,7 +106,7 @@ impl Admission<'_> {
         {
             return Some(permit);
         }
-        let placed = Placed {
+        let placed = AssignedRegion {
             region: failed,
             within: position,
         };

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use breaker_core::{
     admission::retry_after,
-    plan::bands::{Bands, Placed},
+    plan::bands::{AssignedRegion, Bands},
 };
 
 use crate::admit::{
@@ -13,8 +13,8 @@ use crate::admit::{
     counts::{diversion::DiversionReason, recorder::Tally},
     gate::{Admission, Refused},
     permit::Permit,
-    refusal::{Denied, Shed},
-    rule::Answer,
+    rejection::{Denied, Shed},
+    rule::Treatment,
     service::Service,
 };
 
@@ -120,7 +120,7 @@ impl Admission<'_> {
     pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
-        placed: Placed,
+        placed: AssignedRegion,
         refused: impl Fn(usize) -> f64,
     ) -> Option<usize> {
         let first = bands.alternate(placed, &refused)?;
@@ -167,14 +167,19 @@ impl Admission<'_> {
         bands: &Bands,
         service: &Service,
     ) -> Result<Permit, Denied> {
-        let placed = Placed {
+        let placed = AssignedRegion {
             region: home,
             within: self.position(service),
         };
         self.ask_placed(bands, placed, false)
     }
 
-    fn ask_placed(&self, bands: &Bands, placed: Placed, planned: bool) -> Result<Permit, Denied> {
+    fn ask_placed(
+        &self,
+        bands: &Bands,
+        placed: AssignedRegion,
+        planned: bool,
+    ) -> Result<Permit, Denied> {
         let backend = &self.regions[placed.region];
         if (self.avoids(placed.region) || self.is_busier(placed.region))
             && let Some(permit) = self.ask_instead(bands, placed, planned)
@@ -185,7 +190,7 @@ impl Admission<'_> {
             Ok(permit) => return Ok(permit),
             Err(refused) => refused,
         };
-        let placed = Placed {
+        let placed = AssignedRegion {
             within: refused.among.unwrap_or(placed.within),
             ..placed
         };
@@ -219,7 +224,7 @@ impl Admission<'_> {
 
     /// Tries to admit the request to an alternative region that has no known problems, and that has
     /// spare capacity according to the failover plan.
-    fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
+    fn ask_instead(&self, bands: &Bands, placed: AssignedRegion, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| {
             if at == placed.region || self.avoids(at) {
                 1.0
@@ -251,7 +256,7 @@ impl Admission<'_> {
         match rule.answer(self.now, true) {
             // No region admits any requests, so report why this POP's first-choice region rejects
             // them.
-            Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
+            Treatment::Refuse(reason) | Treatment::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
                 if self.waited_for.is_none() {
                     shard.recorder.count(Tally::of_refusal(reason));
@@ -275,7 +280,7 @@ impl Admission<'_> {
             let shuts = shard.shared.shuts.load(Relaxed);
             let rule = shard.shared.stance.load();
             match rule.answer(self.now, true) {
-                Answer::Trial(leases, reason) if !rule.shadow => {
+                Treatment::Trial(leases, reason) if !rule.shadow => {
                     let lease = self.claim(shard, leases, reason).ok()?;
                     Some(self.permit(shard, &rule, shuts, Some(lease)))
                 }

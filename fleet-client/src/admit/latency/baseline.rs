@@ -114,7 +114,7 @@ struct Learned {
 
 /// The normal (baseline) latencies that one core has learned for one backend, per kind of request.
 #[derive(Debug, Default)]
-pub(crate) struct Usuals(Vec<Option<Box<(u64, Learned)>>>);
+pub(crate) struct Baselines(Vec<Option<Box<(u64, Learned)>>>);
 
 /// The result of comparing one response's latency with the baseline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +125,7 @@ pub(crate) struct Judged {
     pub(crate) slow: bool,
 }
 
-impl Usuals {
+impl Baselines {
     /// Returns the baseline latency of this kind of request.
     pub(crate) fn of(&self, kind: &RequestClass) -> Option<Usual> {
         self.find(kind)?.usual

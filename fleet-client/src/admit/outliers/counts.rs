@@ -4,9 +4,12 @@
 
 use std::time::Duration;
 
-use breaker_core::{AccusedKind, BreakerPolicy, Seen, Timestamp, Window};
+use breaker_core::{BreakerPolicy, OutlierKind, Seen, Timestamp, Window};
 
-use crate::admit::outliers::{endpoints::EndpointFailures, samples::Note};
+use crate::admit::outliers::{endpoints::EndpointFailures, samples::OutcomeSample};
+
+#[doc(hidden)]
+pub use crate::released::admit_outliers_counts::*;
 
 /// The maximum number of failing URLs that are tracked at a time. The same limit applies separately
 /// to failing clients. A small table is enough, because only the worst offenders matter.
@@ -30,7 +33,7 @@ const WELL: u64 = 10;
 
 /// The property by which failing requests are grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum By {
+pub enum GroupBy {
     /// Groups failing requests by URL, ignoring identifiers such as numbers and UUIDs in the path.
     Url,
     /// Groups failing requests by the client that sent them.
@@ -39,9 +42,9 @@ pub enum By {
 
 /// The statistics of one URL or client whose requests are failing.
 #[derive(Debug, Clone)]
-pub struct Accused {
+pub struct CandidateCounts {
     /// Whether this entry tracks a URL or a client.
-    pub by: By,
+    pub by: GroupBy,
     /// The hash that identifies the failing URL or client.
     pub hash: u64,
     /// The outcomes of this URL's or client's requests, counted from its first failed or slow
@@ -71,8 +74,8 @@ pub struct Accused {
 /// Tracks which URLs, clients and endpoints of one backend are failing, so that the backend's
 /// health can be evaluated without the worst offender.
 #[derive(Debug, Default)]
-pub struct Blame {
-    accused: Vec<Accused>,
+pub struct OutlierTracker {
+    accused: Vec<CandidateCounts>,
     pub(crate) endpoints: EndpointFailures,
 }
 
@@ -84,18 +87,23 @@ fn bad(seen: Seen) -> u64 {
     counts.failures + counts.overloads + counts.slow
 }
 
-impl Blame {
+impl OutlierTracker {
     /// Returns the statistics of every URL and client that is being tracked because its requests
     /// are failing.
-    pub fn accused(&self) -> &[Accused] {
+    pub fn accused(&self) -> &[CandidateCounts] {
         &self.accused
     }
 
     /// Adds the request outcomes in `notes` to the per-URL and per-client statistics, dated `now`.
     /// `part` supplies the traffic share of a URL or client that has just started failing.
-    pub fn add(&mut self, notes: &[Note], now: Timestamp, part: impl Fn(By, u64) -> Part) {
+    pub fn add(
+        &mut self,
+        notes: &[OutcomeSample],
+        now: Timestamp,
+        part: impl Fn(GroupBy, u64) -> Part,
+    ) {
         for note in notes {
-            for (by, hash) in [(By::Url, note.url), (By::Caller, note.caller)] {
+            for (by, hash) in [(GroupBy::Url, note.url), (GroupBy::Caller, note.caller)] {
                 self.add_one(by, hash, note.seen, now, &part);
             }
         }
@@ -103,11 +111,11 @@ impl Blame {
 
     fn add_one(
         &mut self,
-        by: By,
+        by: GroupBy,
         hash: u64,
         seen: Seen,
         now: Timestamp,
-        part: &impl Fn(By, u64) -> Part,
+        part: &impl Fn(GroupBy, u64) -> Part,
     ) {
         let mut known = false;
         for accused in self.accused.iter_mut().filter(|accused| accused.by == by) {
@@ -120,7 +128,7 @@ impl Blame {
         }
         if !known && bad(seen) > 0 && self.has_place(by, now) {
             let (own, all) = part(by, hash);
-            let mut accused = Accused {
+            let mut accused = CandidateCounts {
                 by,
                 hash,
                 outcomes: Window::default(),
@@ -139,7 +147,7 @@ impl Blame {
 
     /// Returns whether there is room to track another failing URL or client. If the table is full,
     /// tries to make room by evicting an entry that has only one failure.
-    fn has_place(&mut self, by: By, now: Timestamp) -> bool {
+    fn has_place(&mut self, by: GroupBy, now: Timestamp) -> bool {
         let alike = self.accused.iter().filter(|accused| accused.by == by);
         if alike.count() < MAX_ACCUSED {
             return true;
@@ -166,7 +174,7 @@ impl Blame {
     /// Returns the URLs that keep failing while the backend serves all other URLs. The counts of
     /// each returned URL are reset, so it is returned again only if it keeps failing.
     pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
-        let urls = self.accused.iter_mut().filter(|a| a.by == By::Url);
+        let urls = self.accused.iter_mut().filter(|a| a.by == GroupBy::Url);
         let alone = urls.filter(|accused| accused.fails_alone(policy));
         let named = alone.map(|accused| {
             (accused.own, accused.others, accused.others_later) = Default::default();
@@ -178,8 +186,8 @@ impl Blame {
     /// Returns the worst-failing URLs and clients for a report to the control plane, and marks
     /// their outcomes as reported. They are ranked by their number of failed or slow requests.
     /// Those without unreported outcomes are skipped.
-    pub fn take_worst(&mut self) -> Vec<breaker_core::Accused> {
-        let mut worst: Vec<&mut Accused> = self.accused.iter_mut().collect();
+    pub fn take_worst(&mut self) -> Vec<breaker_core::OutlierCandidate> {
+        let mut worst: Vec<&mut CandidateCounts> = self.accused.iter_mut().collect();
         worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));
         let mut left = [MAX_REPORTED; 2];
         let named = worst.into_iter().filter(|accused| {
@@ -198,18 +206,18 @@ impl Blame {
     }
 }
 
-impl Accused {
-    /// Returns this URL's or client's outcomes and traffic share as a `breaker_core::Accused`,
+impl CandidateCounts {
+    /// Returns this URL's or client's outcomes and traffic share as a `breaker_core::OutlierCandidate`,
     /// which the breaker can evaluate.
-    pub fn evidence(&self) -> breaker_core::Accused {
+    pub fn evidence(&self) -> breaker_core::OutlierCandidate {
         self.with(self.outcomes.clone())
     }
 
-    fn with(&self, window: Window) -> breaker_core::Accused {
-        breaker_core::Accused {
+    fn with(&self, window: Window) -> breaker_core::OutlierCandidate {
+        breaker_core::OutlierCandidate {
             kind: match self.by {
-                By::Url => AccusedKind::Url,
-                By::Caller => AccusedKind::Caller,
+                GroupBy::Url => OutlierKind::Url,
+                GroupBy::Caller => OutlierKind::Caller,
             },
             hash: self.hash,
             window,
@@ -269,8 +277,8 @@ mod tests {
         Timestamp::from_millis(millis)
     }
 
-    fn note(url: u64, caller: u64, counts: Counts) -> Note {
-        Note {
+    fn note(url: u64, caller: u64, counts: Counts) -> OutcomeSample {
+        OutcomeSample {
             url,
             caller,
             seen: counts.into(),
@@ -278,8 +286,8 @@ mod tests {
     }
 
     /// Records one request every 20 ms, each from a different client.
-    fn blame(requests: u64, of: impl Fn(u64) -> (u64, Counts)) -> Blame {
-        let mut blame = Blame::default();
+    fn blame(requests: u64, of: impl Fn(u64) -> (u64, Counts)) -> OutlierTracker {
+        let mut blame = OutlierTracker::default();
         for nth in 0..requests {
             let (url, counts) = of(nth);
             blame.add(&[note(url, 1000 + nth, counts)], at(20 * nth), |_, _| {
@@ -295,7 +303,7 @@ mod tests {
             4 | 6 => (1, FAILED),
             _ => (1, GOOD),
         });
-        let accused = blame.accused().iter().find(|a| a.by == By::Url);
+        let accused = blame.accused().iter().find(|a| a.by == GroupBy::Url);
         let total = accused.map(|a| a.outcomes.total_since(at(0)));
         let expected = Counts {
             requests: 6,
@@ -303,7 +311,7 @@ mod tests {
             ..Counts::default()
         };
         assert_eq!(total, Some(expected));
-        let callers = blame.accused().iter().filter(|a| a.by == By::Caller);
+        let callers = blame.accused().iter().filter(|a| a.by == GroupBy::Caller);
         assert_eq!(callers.count(), 2);
     }
 
@@ -349,7 +357,7 @@ mod tests {
         let first = blame.take_worst();
         let urls: Vec<_> = first
             .iter()
-            .filter(|a| a.kind == AccusedKind::Url)
+            .filter(|a| a.kind == OutlierKind::Url)
             .collect();
         assert_eq!(urls.len(), MAX_REPORTED);
         assert_eq!(urls[0].hash, 7);

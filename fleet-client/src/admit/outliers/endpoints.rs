@@ -3,7 +3,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window, shed::ShedKey};
+use breaker_core::{
+    Counts, FailureKind, OutcomeClass, OutlierCandidate, Timestamp, Window, shed::ShedKey,
+};
 use parking_lot::Mutex;
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
@@ -123,17 +125,19 @@ impl EndpointFailures {
         });
     }
 
-    pub(crate) fn evidence(&self) -> impl Iterator<Item = Accused> {
+    pub(crate) fn evidence(&self) -> impl Iterator<Item = OutlierCandidate> {
         self.0
             .iter()
-            .map(|tracked| Accused::endpoint(tracked.key, tracked.failures.clone()))
+            .map(|tracked| OutlierCandidate::endpoint(tracked.key, tracked.failures.clone()))
     }
 
-    pub(super) fn take_unreported(&mut self) -> impl Iterator<Item = Accused> {
+    pub(super) fn take_unreported(&mut self) -> impl Iterator<Item = OutlierCandidate> {
         let new = self
             .0
             .iter_mut()
             .filter(|tracked| !tracked.unreported.is_empty());
-        new.map(|tracked| Accused::endpoint(tracked.key, std::mem::take(&mut tracked.unreported)))
+        new.map(|tracked| {
+            OutlierCandidate::endpoint(tracked.key, std::mem::take(&mut tracked.unreported))
+        })
     }
 }

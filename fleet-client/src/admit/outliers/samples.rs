@@ -21,9 +21,12 @@ use breaker_core::{Seen, Timestamp};
 use parking_lot::Mutex;
 
 use crate::admit::{
-    outliers::counts::{By, Part},
+    outliers::counts::{GroupBy, Part},
     service::RequestInfo,
 };
+
+#[doc(hidden)]
+pub use crate::released::admit_outliers_samples::*;
 
 /// The maximum number of outcomes that a core buffers between two runs of the background task,
 /// which are 20 ms apart. One core cannot serve more requests in that time.
@@ -36,7 +39,7 @@ const MAX_MOVED: usize = 8;
 /// The outcome of one request together with its URL and client, recorded so that failures can be
 /// traced to a single URL or client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Note {
+pub struct OutcomeSample {
     /// The hash of the request's method and path, from
     /// [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url). Outcomes are
     /// grouped by this hash to find a failing URL.
@@ -52,15 +55,15 @@ pub struct Note {
 /// block on this lock, because they use `try_lock`, and the background task holds it only to swap
 /// two pointers.
 #[derive(Debug, Default)]
-pub(crate) struct Notes(Mutex<Vec<Note>>);
+pub(crate) struct OutcomeSamples(Mutex<Vec<OutcomeSample>>);
 
-impl Notes {
+impl OutcomeSamples {
     pub(crate) fn add(&self, info: &RequestInfo, seen: Seen) {
         let Some(mut notes) = self.0.try_lock() else {
             return;
         };
         if notes.len() < MAX_NOTES {
-            notes.push(Note {
+            notes.push(OutcomeSample {
                 url: info.kind.url,
                 caller: info.client,
                 seen,
@@ -70,7 +73,7 @@ impl Notes {
 
     /// Takes all buffered request outcomes by swapping buffers. The caller passes an empty vector
     /// as `empty`, and finds the outcomes in it afterwards.
-    pub(crate) fn swap(&self, empty: &mut Vec<Note>) {
+    pub(crate) fn swap(&self, empty: &mut Vec<OutcomeSample>) {
         std::mem::swap(&mut *self.0.lock(), empty);
     }
 }
@@ -107,10 +110,10 @@ impl RecentRequests {
 
     /// Returns the number of recent requests with the given URL or client, and the total number of
     /// recent requests.
-    pub(crate) fn part(&self, by: By, hash: u64) -> Part {
+    pub(crate) fn part(&self, by: GroupBy, hash: u64) -> Part {
         let mask = match by {
-            By::Url => halves(u64::MAX, 0),
-            By::Caller => halves(0, u64::MAX),
+            GroupBy::Url => halves(u64::MAX, 0),
+            GroupBy::Caller => halves(0, u64::MAX),
         };
         let own = halves(hash, hash) & mask;
         let requests = self.requests.get().into_iter().flat_map(|all| all.iter());
@@ -245,16 +248,16 @@ mod tests {
     #[test]
     fn a_core_knows_whose_part_of_the_last_requests_was_how_large() {
         let lately = RecentRequests::default();
-        assert_eq!(lately.part(By::Url, 7), (0, 0));
+        assert_eq!(lately.part(GroupBy::Url, 7), (0, 0));
         for nth in 0..200_u64 {
             let mut info = RequestInfo::default();
             info.kind.url = if nth % 4 == 0 { 7 } else { 8 };
             info.client = 5;
             lately.add(&info);
         }
-        assert_eq!(lately.part(By::Url, 7), (16, 64));
-        assert_eq!(lately.part(By::Caller, 5), (64, 64));
-        assert_eq!(lately.part(By::Caller, 7), (0, 64));
+        assert_eq!(lately.part(GroupBy::Url, 7), (16, 64));
+        assert_eq!(lately.part(GroupBy::Caller, 5), (64, 64));
+        assert_eq!(lately.part(GroupBy::Caller, 7), (0, 64));
     }
 
     const PAUSE: Duration = Duration::from_secs(30);

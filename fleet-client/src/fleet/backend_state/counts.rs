@@ -10,7 +10,7 @@ use crate::{
     admit::{
         backend::Backend,
         counts::recorder::{Counters, Tally},
-        outliers::counts::Blame,
+        outliers::counts::OutlierTracker,
     },
     fleet::{queue::LocalQueue, report::seen},
 };
@@ -110,7 +110,7 @@ impl BackendState {
             // them. With little traffic, the breaker looks further back than its configured window
             // and still uses them.
             if self.local.reach(now) <= self.local.configured.window {
-                self.blame = Blame::default();
+                self.blame = OutlierTracker::default();
             }
             self.notes = Vec::new();
             for shard in &self.backend.shards {

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use breaker_core::{
     Circuit, Mix, Mode, Timestamp,
-    breaker::{Happening, StateName, TrialOutcome},
+    breaker::{BreakerEvent, StateName, TrialOutcome},
     explain,
 };
 use rampmeter_api::convert::decision::Decision;
@@ -14,11 +14,11 @@ use crate::{
     admit::{
         counts::diversion::DiversionReason,
         lease::Lease,
-        refusal::RefusalReason,
+        rejection::RejectionReason,
         rule::{AdmissionRule, Inputs, Rule, ruling},
     },
     clock::unix_ms,
-    fleet::{apply::Held, local::Moment},
+    fleet::{apply::ReceivedDecision, local::EvaluationInputs},
 };
 
 /// The number of breaker state changes that are kept per backend for the admin port's `/state`
@@ -60,7 +60,7 @@ impl BackendState {
         // duration here.
         if let Rule::Refuse {
             ramp,
-            reason: RefusalReason::Local,
+            reason: RejectionReason::Local,
             ..
         } = &mut rule.rule
             && context.alone
@@ -79,7 +79,7 @@ impl BackendState {
     /// plane's decision takes precedence over the configured mode.
     pub(super) fn mode(&self, context: &Context<'_>) -> Mode {
         let configured = self.local.configured.mode;
-        let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
+        let mode = |held: &ReceivedDecision<Decision>| held.decision.mode(configured, context.now);
         context.held.map_or(configured, mode)
     }
 
@@ -131,7 +131,7 @@ impl BackendState {
             }
             _ => {}
         }
-        let moment = Moment {
+        let moment = EvaluationInputs {
             identity: context.identity,
             retry_after: (!self.retry_after.is_zero()).then_some(self.retry_after),
             total: self.total,
@@ -172,9 +172,9 @@ impl BackendState {
         }
     }
 
-    fn log(&mut self, happening: &Happening) {
+    fn log(&mut self, happening: &BreakerEvent) {
         let backend = &self.backend.name;
-        if let Happening::Transition {
+        if let BreakerEvent::Transition {
             from, to, evidence, ..
         } = happening
         {

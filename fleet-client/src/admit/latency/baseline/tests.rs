@@ -5,7 +5,7 @@ use super::*;
 /// One core's learned latencies for one backend, with a virtual clock and a deterministic random
 /// number generator.
 struct Core {
-    usuals: Usuals,
+    usuals: Baselines,
     now_us: u64,
     dice: u64,
 }
@@ -36,7 +36,7 @@ const SECOND: u64 = 1000 * MS;
 impl Core {
     fn new() -> Self {
         Self {
-            usuals: Usuals::default(),
+            usuals: Baselines::default(),
             now_us: 0,
             dice: 0x2545_f491_4f6c_dd1d,
         }

@@ -1,0 +1,539 @@
+//! The limit algorithm. Finds the concurrency at which a backend is fully busy while its internal
+//! queue stays short.
+//!
+//! In steady state the limit is generous: twice the number of requests that the backend is working
+//! on, plus the number that it serves in one second. Once latency rises, a [model](super::model)
+//! estimates how many requests the backend can process in parallel (its workers). The limit is then
+//! that number, plus a queue short enough to clear within the allowed queueing delay.
+
+use super::{
+    Demand, Limit, NO_QUEUE_IN_FLIGHT, Step,
+    baseline::LoadBaseline,
+    blend,
+    cohorts::{Cohort, Cohorts, NOISE},
+    model::{Estimate, Model, SHARED, WHOLE},
+    overload::Overload,
+};
+
+/// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
+/// (the latency without queueing). For example, a base latency of 1 s allows 0.9 s of queueing.
+const DELAY_SHARE: f64 = 0.5;
+const DELAY: f64 = 0.4;
+
+/// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
+/// This applies even if clients want faster responses, because a shorter queue would leave the
+/// backend's workers idle.
+const LEAST_DELAY_SHARE: f64 = 0.2;
+
+/// The spare room in the concurrency limit of a backend that has not shown any queueing yet, in
+/// seconds of traffic. For example, 1 s at 100 requests per second allows 100 extra requests in
+/// flight.
+const SPARE: f64 = 1.0;
+
+/// The share of the concurrency limit that must be in use for the limit to count as reached.
+const NEAR: f64 = 0.8;
+
+/// The concurrency limit is lifted after it has not been needed for this many seconds.
+const STAYS: f64 = 5.0;
+
+/// If a backend sends no response for this many seconds and its clients keep waiting, the requests
+/// may be long polls, so the concurrency limit is lifted. The value is shorter than the agents'
+/// queue timeout, so that the limit is lifted before it rejects requests.
+const LONG_POLL: f64 = 9.0;
+
+/// The assumed delay, in seconds, between deciding on a new concurrency limit and agents enforcing
+/// that limit.
+const TAKES_EFFECT: f64 = 0.3;
+
+/// An allowance for underestimating a backend's throughput: the real value may be up to this factor
+/// above the measured response rate. The allowance is needed because the measurement lags behind
+/// while the concurrency limit rises.
+const RATE_LAG: f64 = 1.3;
+
+/// The tolerance range within which the concurrency limit is left unchanged, so that it does not
+/// follow uncertain estimates. The ideal limit is estimated as a probability distribution, and the
+/// range lies between these two quantiles of that distribution.
+const BETWEEN: [f32; 2] = [0.4, 0.7];
+
+/// The maximum factor for one adjustment of the concurrency limit. The new limit may be at most
+/// this many times higher or lower than the number of requests just measured in flight.
+const MOST_CHANGE: f64 = 4.0;
+
+/// After a backend has shown queueing, its concurrency limit rises gradually towards a higher
+/// estimate. This is the time constant of that rise, in seconds.
+const RISES_WITHIN: f64 = 4.0;
+
+/// Responses count as fast if they queued in the backend for less than this share of the allowed
+/// queueing delay.
+const QUICK: f64 = 1.0 / 3.0;
+
+/// These constants control a test of whether an unusually slow backend has spare capacity. The test
+/// periodically raises the concurrency limit, because a constant limit would never reveal spare
+/// capacity.
+///
+/// The limit is raised for about `SWINGS_EVERY` response times, and then restored for just as long.
+/// In a mild overload, the increase is `SWING` times the limit. In a heavier overload, it is
+/// `SWING` times the part of the limit that exceeds what the backend can process in parallel.
+const SWING: f64 = 0.5;
+const SWINGS_EVERY: f64 = 3.0;
+
+/// Controls a periodic test of how many requests a backend can process in parallel. The test
+/// briefly lowers the concurrency limit to `TESTED_WITH` times the estimated number. The interval
+/// between tests is about `TESTED_EVERY` times as long as a request takes.
+const TESTED_EVERY: f64 = 40.0;
+const TESTED_WITH: f64 = 0.6;
+
+/// Sets the rate of probe requests, which detect when an unresponsive backend recovers. Probes are
+/// sent in addition to the concurrency limit. Their rate is this constant divided by the seconds
+/// without a response: for example, 2 per second after 2 s.
+const PROBES: f64 = 4.0;
+
+/// What the limit algorithm ([`LimitAlgorithm`]) has learned about a backend. Another replica or agent can
+/// resume from this state instead of starting over.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub struct LearnedState {
+    /// The concurrency limit, or 0 if nothing has been learned yet.
+    pub places: f64,
+    /// The backend's latency without queueing, in seconds.
+    pub base: f64,
+    /// Whether the concurrency limit is being enforced.
+    pub is_limiting: bool,
+}
+
+/// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
+/// Measurements of individual requests are supplied separately.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct LimitInputs {
+    /// The demand for the backend from the agents whose requests this replica or agent measures
+    /// itself.
+    pub own: Demand,
+    /// The demand for the backend from the agents that are connected to other control-plane
+    /// replicas.
+    pub others: Demand,
+    /// The longest time, in seconds, that agents take to report a request. Newer requests are not
+    /// evaluated yet, because their reports may still be missing.
+    pub lag: f64,
+    /// The longest recent latency that at least two agents have seen, or `None` if fewer than two
+    /// agents use the backend. Measured latencies are capped at this value, so that one agent's
+    /// broken network path does not look like a queue in the backend.
+    pub confirmed: Option<f64>,
+    /// The latency, in seconds, that responses should stay below (the service's
+    /// `breaker.latency_target`), if one is configured.
+    pub target: Option<f64>,
+    /// The time after which most clients give up, in seconds, if that has been observed.
+    pub patience: Option<f64>,
+    /// The current Unix time in seconds. Replicas and agents test a backend's capacity by briefly
+    /// changing their concurrency limits, and this shared clock makes them all do so at the same
+    /// time.
+    pub unix: f64,
+    /// Whether the backend may also get requests from agents whose traffic is not reported to this
+    /// replica or agent.
+    pub is_partial: bool,
+    /// A concurrency limit that was decided elsewhere, such as by another replica. If set, that
+    /// limit is adopted instead of computing a new one.
+    pub leader: Option<LearnedState>,
+}
+
+impl LimitInputs {
+    /// Returns how long requests may queue inside a backend whose latency without queueing is
+    /// `base`. Queueing may normally use at most half of the time between `base` and the client
+    /// timeout or latency target.
+    fn allowed(&self, base: f64) -> f64 {
+        let longest = self
+            .target
+            .into_iter()
+            .chain(self.patience)
+            .fold(f64::INFINITY, f64::min);
+        (DELAY_SHARE * base + DELAY)
+            .min((longest - base) / 2.0)
+            .max(LEAST_DELAY_SHARE * base)
+    }
+}
+
+/// The algorithm that learns one backend's concurrency limit.
+#[derive(Debug, Clone, Default)]
+pub struct LimitAlgorithm {
+    cohorts: Cohorts,
+    usual: LoadBaseline,
+    /// The model of the backend's capacity. `None` while the backend is in steady state, or while
+    /// the limit is adopted from another replica or the control plane.
+    model: Option<Box<Model>>,
+    backend: Estimate,
+    overload: Overload,
+    /// The most recently measured cohort (a group of consecutively sent requests), which gives the
+    /// backend's current latency.
+    last: Cohort,
+    places: f64,
+    /// The last time, in seconds, at which the backend needed a concurrency limit. `None` if no
+    /// limit is active.
+    needed_at: Option<f64>,
+    /// The last time at which requests were seen queueing inside the backend. `None` if no queueing
+    /// has been seen while the current concurrency limit has been active.
+    queued_at: Option<f64>,
+    /// The estimate of the backend's latency without queueing, as it stood when the last capacity
+    /// test began. Such a test briefly lowers the concurrency limit to check this estimate.
+    tested_base: Option<f64>,
+    /// The start of the current test, which briefly lowers the concurrency limit to check the
+    /// capacity estimate. `None` if no test is running.
+    test_since: Option<f64>,
+    /// Whether the limit is temporarily raised to look for spare capacity.
+    is_swung: bool,
+    /// The time since which the backend has had pending requests without sending any response.
+    /// `None` if nothing is pending, or if a response has arrived after the last call to `decide`.
+    answered_at: Option<f64>,
+    /// The time, in seconds, at which the concurrency limit was last computed by `decide`.
+    at: f64,
+    unix: f64,
+}
+
+impl LimitAlgorithm {
+    /// Records counts of sent and completed requests, from which the backend's latency is measured.
+    /// `at` identifies their time step: it is the time in milliseconds divided by
+    /// [`STEP_MS`](super::STEP_MS).
+    pub fn record(&mut self, at: u64, step: Step) {
+        self.answered_at.take_if(|_| step.answered > 0.0);
+        self.cohorts.record(at, step);
+    }
+
+    /// Returns what the algorithm has learned, so that another replica or agent can resume from it.
+    pub fn memory(&self) -> LearnedState {
+        let tested = self.test_since.map_or(f64::INFINITY, |_| {
+            (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
+        });
+        LearnedState {
+            places: (self.places + self.swing()).min(tested),
+            base: self.backend.base,
+            is_limiting: self.needed_at.is_some(),
+        }
+    }
+
+    /// Returns the concurrency limit, or `None` if no limit is needed. Call this once per time step
+    /// while a limit may be needed.
+    pub fn decide(&mut self, terms: &LimitInputs, now: f64) -> Option<Limit> {
+        let passed = (now - std::mem::replace(&mut self.at, now)).clamp(0.0, 1.0);
+        let unix_before = std::mem::replace(&mut self.unix, terms.unix);
+        let mut all = terms.own;
+        let confirmed = terms.confirmed.unwrap_or(f64::INFINITY);
+        all += terms.others;
+        for mut cohort in self
+            .cohorts
+            .take(terms.own.in_flight, self.backend.base, now - terms.lag)
+        {
+            cohort.in_flight *=
+                1.0 + terms.others.mean_in_flight / terms.own.mean_in_flight.max(0.1);
+            cohort.latency = cohort.latency.min(confirmed);
+            self.judge(cohort, &all, terms);
+        }
+        self.answered_at = (terms.own.in_flight > 0.0).then(|| self.answered_at.unwrap_or(now));
+        let silent = self
+            .answered_at
+            .map_or(0.0, |at| now - terms.lag - at)
+            .min(confirmed);
+        let latency = self
+            .last
+            .latency
+            .max(silent)
+            .max(self.cohorts.at_least.min(confirmed));
+        match terms.leader {
+            Some(leader) => self.follow(leader, terms),
+            None if silent > LONG_POLL + self.backend.base
+                && all.unserved < 0.1
+                && self.queued_at.is_none() =>
+            {
+                self.needed_at = None;
+            }
+            // Keep the concurrency limit at 1 or more. The limit may have been initialised from one
+            // agent's share of the fleet's limit, and that share can be less than 1.
+            None if self.is_needed(latency, &all, terms) => {
+                self.needed_at = Some(now);
+                self.places = self.places.max(1.0);
+            }
+            None => self.needed_at = self.needed_at.filter(|at| now - at < STAYS),
+        }
+        if self.needed_at.is_none() {
+            (
+                self.overload,
+                self.queued_at,
+                self.tested_base,
+                self.test_since,
+                self.is_swung,
+            ) = Default::default();
+            return None;
+        }
+        let is_silent = silent > SPARE + self.last.latency.min(2.0 * self.backend.base);
+        let is_busy = !is_silent
+            && self
+                .queued_at
+                .is_some_and(|at| now - at < 2.0 * (SPARE + self.backend.base));
+        self.overload
+            .follow(&all, is_busy, self.usual.latency, passed);
+        self.follow_swing();
+        if self.test_since.is_none() && self.needs_test(unix_before, terms) {
+            self.test_since = Some(now + TAKES_EFFECT);
+            self.tested_base = Some(self.backend.base);
+        }
+        let reserve = self.rate(&all) * self.allowed(terms) / self.places.max(1.0);
+        Some(Limit {
+            memory: self.memory(),
+            demand: self.overload.demand,
+            latency: self.last.latency,
+            share: 1.0 - self.overload.unserved,
+            probes: if is_silent {
+                PROBES / silent
+            } else {
+                self.probes_while_wasted()
+            },
+            reserve: self.queued_at.map_or(0.0, |_| reserve.min(NEAR)),
+            capacity: self.overload.capacity(),
+        })
+    }
+
+    fn allowed(&self, terms: &LimitInputs) -> f64 {
+        terms.allowed(self.backend.base)
+    }
+
+    /// Returns the requests per second that the backend recently served, estimated as requests in
+    /// flight divided by latency. The estimate is capped near the measured response rate, so that
+    /// long polls in flight do not inflate it.
+    fn rate(&self, all: &Demand) -> f64 {
+        (self.last.in_flight / self.last.latency).min(RATE_LAG * all.answered)
+    }
+
+    /// Returns whether a concurrency limit is needed. A limit starts when requests are slow and
+    /// accumulate. It stays active while requests are queued or the number in flight is close to
+    /// the limit.
+    fn is_needed(&self, latency: f64, all: &Demand, terms: &LimitInputs) -> bool {
+        let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
+        let piles_up = all.in_flight > self.places / 2.0
+            || (all.in_flight > NO_QUEUE_IN_FLIGHT && self.is_too_late(terms));
+        let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.places;
+        (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
+    }
+
+    /// Returns whether the most recently measured requests were too slow: either most of their
+    /// clients got no response, or their latency exceeded the configured target.
+    fn is_too_late(&self, terms: &LimitInputs) -> bool {
+        self.last.in_vain > 0.5
+            || terms
+                .target
+                .is_some_and(|target| self.last.latency > target)
+    }
+
+    /// Returns how many extra requests per second may bypass the concurrency limit to detect a
+    /// recovery. The result is 0 unless almost all clients are giving up. In that case abandoned
+    /// requests may occupy every slot, so about 50 % more requests are sent.
+    fn probes_while_wasted(&self) -> f64 {
+        f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
+    }
+
+    /// Returns whether to lower the concurrency limit briefly to check the capacity estimate. At a
+    /// constant limit, a backend that lost workers looks the same as one whose workers slowed down.
+    /// Lowering the limit tells them apart, because latency falls only in the first case.
+    fn needs_test(&self, unix_before: f64, terms: &LimitInputs) -> bool {
+        let Estimate { base, workers } = self.backend;
+        let is_doubtful = self
+            .tested_base
+            .map_or(!self.usual.is_known(), |before| base < NEAR * before);
+        let is_due = is_doubtful
+            || self.turn(TESTED_EVERY, terms.unix) > self.turn(TESTED_EVERY, unix_before);
+        let is_settled =
+            self.queued_at.is_some() && self.last.in_flight < (1.0 + SWING) * self.places;
+        is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
+    }
+
+    /// Returns whether to vary the concurrency limit in order to test the estimate of the backend's
+    /// capacity. Both of these must hold:
+    ///
+    /// - The backend is in a sustained overload.
+    /// - Its estimated latency without queueing is well above normal, or its normal latency is not
+    ///   known yet.
+    fn is_exploring(&self) -> bool {
+        let is_unusual = !self.usual.is_known()
+            || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
+        is_unusual && self.overload.is_lasting && self.model.is_some()
+    }
+
+    /// Starts or ends a test for spare capacity, which periodically raises the backend's
+    /// concurrency limit. In a mild overload, each test also makes the capacity model less certain
+    /// that the backend is full, because the limit itself may be causing the overload.
+    fn follow_swing(&mut self) {
+        let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
+        let was_up = std::mem::replace(&mut self.is_swung, is_up);
+        if is_up
+            && !was_up
+            && self.overload.is_mild()
+            && let Some(model) = &mut self.model
+        {
+            model.doubt_queue(self.usual, &self.last);
+        }
+    }
+
+    fn swing(&self) -> f64 {
+        let steady = if self.overload.is_mild() {
+            0.0
+        } else {
+            self.backend.workers
+        };
+        f64::from(self.is_swung) * SWING * (self.places - steady).max(0.0)
+    }
+
+    /// Divides Unix time into equal periods, and returns the index of the period that contains
+    /// `unix`. A period is about `latencies` times the backend's latency without queueing. Its
+    /// length is rounded up to a power of two, so that replicas and agents with slightly different
+    /// estimates use the same periods.
+    fn turn(&self, latencies: f64, unix: f64) -> u64 {
+        (unix
+            / (latencies * (self.backend.base + NOISE))
+                .log2()
+                .ceil()
+                .exp2()) as u64
+    }
+
+    fn follow(&mut self, leader: LearnedState, terms: &LimitInputs) {
+        let LearnedState {
+            places,
+            base,
+            is_limiting,
+        } = leader;
+        self.places = places;
+        self.backend = Estimate { base, workers: 0.0 };
+        self.model = None;
+        self.test_since = None;
+        self.needed_at = is_limiting.then_some(self.at);
+        if is_limiting {
+            self.places = places.max(f64::MIN_POSITIVE);
+            self.queued_at.get_or_insert(self.at);
+            self.backend.workers =
+                places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
+            self.usual.guess(base, self.backend.workers);
+        }
+    }
+
+    fn judge(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
+        let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
+        self.test_since.take_if(|since| cohort.began >= *since);
+        self.usual.guess(cohort.latency, cohort.in_flight);
+        if self.is_calm(terms) {
+            self.usual.learn(&cohort, all.rate(), seconds);
+            self.model = None;
+            self.backend.base = self.usual.latency;
+            self.backend.workers = 0.0;
+            let generous = self.generous(all, terms);
+            blend(&mut self.places, generous, 1.0 - NEAR);
+            self.places = self.places.max(generous);
+        } else if cohort.is_wasted() {
+            // Almost all clients gave up, so the measured latency reflects their timeout and not
+            // the backend. Assume that the backend has a queue, and lower the concurrency limit
+            // without using that latency.
+            self.queued_at = Some(self.at);
+            self.places = self.places.min(
+                (cohort.in_flight / 2.0)
+                    .max(self.usual.in_flight)
+                    .max(NO_QUEUE_IN_FLIGHT),
+            );
+        } else if terms.leader.is_none() {
+            self.follow_model(seconds, all, terms);
+        }
+    }
+
+    /// Returns whether the backend is in steady state: no concurrency limit is active, and the
+    /// latest measured latency is close to normal.
+    fn is_calm(&self, terms: &LimitInputs) -> bool {
+        let delay = self.last.latency - self.usual.latency;
+        // Tolerate less extra latency when more requests are in flight than normal. Otherwise the
+        // delay from a slowly growing queue would be learned as the backend's normal latency.
+        let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
+        let share = if may_queue { QUICK } else { 1.0 };
+        self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
+    }
+
+    /// Returns the concurrency limit for a healthy backend: twice the number of requests that it is
+    /// working on, plus the number that it serves in one second.
+    fn generous(&self, all: &Demand, terms: &LimitInputs) -> f64 {
+        let Cohort {
+            in_flight, latency, ..
+        } = self.last;
+        let waiting = self.rate(all) * (latency - self.backend.base).max(0.0);
+        let served = all
+            .answered
+            .max(in_flight / (latency + NOISE))
+            .min(all.rate());
+        2.0 * (in_flight - waiting)
+            + served * terms.target.map_or(SPARE, |target| target.min(SPARE))
+            + NO_QUEUE_IN_FLIGHT
+    }
+
+    /// Estimates how many long-running requests, such as long polls, are in flight while newer
+    /// requests complete. The estimate is the number of requests in flight beyond what the request
+    /// rate and latency explain. Such requests may be waiting in a different queue, so they are
+    /// left out when estimating the backend's capacity.
+    fn overtaken(&self, all: &Demand) -> f64 {
+        let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
+        (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
+    }
+
+    fn follow_model(&mut self, seconds: f64, all: &Demand, terms: &LimitInputs) {
+        let overtaken = self.overtaken(all);
+        let in_flight = self.last.in_flight - overtaken;
+        let cohort = Cohort {
+            in_flight,
+            ..self.last
+        };
+        let model = self
+            .model
+            .get_or_insert_with(|| Box::new(Model::new(&self.usual, self.backend, all.rate())));
+        let is_shared = terms.is_partial && self.queued_at.is_some();
+        model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
+        self.backend = model.estimate();
+        let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
+
+        let has_queue = in_flight > self.backend.workers;
+        // A queue inside the backend is a reason to lower the concurrency limit if at least one of
+        // these holds:
+        //
+        // - Harmful queueing was already seen under the current limit.
+        // - The limit is nearly reached.
+        // - Requests arrive faster than the backend serves them.
+        // - Responses are too late for clients or for the latency target.
+        let is_harmful = has_queue
+            && (self.queued_at.is_some()
+                || in_flight > NEAR * self.places
+                || all.rate() * cohort.latency > RATE_LAG * in_flight
+                || self.is_too_late(terms));
+        // Make the capacity model less certain that the backend has a queue. The backend still
+        // serves most of the demand, so it may just have slowed down, which also raises the number
+        // of requests in flight. The latency measured after the concurrency limit is lowered will
+        // show whether there is a queue.
+        if is_harmful
+            && all.answered > NEAR * all.rate()
+            && most < NEAR * self.places
+            && let Some(model) = &mut self.model
+        {
+            model.doubt_queue(self.usual, &cohort);
+        }
+        match self.needed_at {
+            Some(_) if is_harmful => self.queued_at = Some(self.at),
+            None if !has_queue => self.usual.adapt(&cohort, seconds),
+            _ => {}
+        }
+        if is_harmful && self.places > most && in_flight > NEAR * most {
+            self.places = self
+                .places
+                .min(most.max(in_flight / MOST_CHANGE))
+                .max(NO_QUEUE_IN_FLIGHT);
+        } else {
+            let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
+            // Raise the concurrency limit by the number of long-running requests, such as long
+            // polls. Do so only if recent responses were fast, which shows that the long-running
+            // requests are not delaying other requests.
+            let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
+            let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
+                .min(wanted.max(self.generous(all, terms)))
+                .max(self.places);
+            let weight = self.queued_at.map_or(1.0, |_| seconds / RISES_WITHIN);
+            blend(&mut self.places, higher, weight);
+        }
+    }
+}

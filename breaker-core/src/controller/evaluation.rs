@@ -1,0 +1,463 @@
+//! Runs one evaluation (a `Evaluation`) of a backend. Defines the order of the rules, and what is retried
+//! when another replica commits first.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::{
+    Controller, Observations, Surroundings,
+    opening::Opening,
+    outage,
+    overload_cause::{OverloadCause, Statistics},
+    schedule, trials,
+};
+use crate::{
+    breaker::{Breaker, BreakerEvent, Input, StateName, Step},
+    ids::PopId,
+    policy::BreakerPolicy,
+    queue::{Limiter, LimiterInputs, QueueMonitor, QueueState},
+    throttle::Load,
+    time::Timestamp,
+    verdict::{
+        Known, Verdict, awaits_reports, judge_with,
+        streak::{Prior, judge_run},
+    },
+};
+
+/// The maximum number of attempts to commit a decision when other replicas keep committing first.
+/// Giving up is safe, because each conflict means that another replica has updated the breaker.
+pub const ATTEMPTS: usize = 4;
+
+/// A throttle update is skipped if it would change the admitted share by less than 1/`SHARE_PARTS`
+/// of its current value (5 %).
+const SHARE_PARTS: f64 = 20.0;
+
+/// An evaluation of one backend that is in progress. See the [module](super) for the loop that
+/// drives it.
+#[derive(Debug)]
+pub struct Evaluation<'a> {
+    controller: &'a mut Controller,
+    observed: &'a Observations<'a>,
+    policy: &'a BreakerPolicy,
+    stage: Stage,
+    /// The number of breaker changes that may still be proposed before the evaluation moves on to
+    /// its next stage. Retries after a conflict with another replica count too.
+    attempts_left: usize,
+    /// The breakers that the current step of the evaluation has yet to process, once each. An entry
+    /// names a point of presence (POP), or is `None` for the fleet-wide breaker.
+    circuits: VecDeque<Option<PopId>>,
+    /// The share of the demand that can be admitted without overloading the backend's queue.
+    share: f64,
+    verdict: Option<Verdict>,
+    load: Option<Load>,
+    wake_at: Option<Timestamp>,
+    wanted_reports: bool,
+}
+
+/// A change that the controller proposes, for the calling code to apply and commit.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Decision<'a> {
+    /// The input to apply to the breaker. The calling code commits any resulting change.
+    pub input: Input<'a>,
+    /// Whether to ask agents for immediate reports before applying this decision. The backend is
+    /// failing, and its breaker will open if those reports show no recent successes.
+    pub wants_reports: bool,
+}
+
+/// The result of one evaluation of a backend.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Conclusion {
+    /// Whether the recent request outcomes justify opening the breaker. Slow calls caused by a
+    /// traffic spike or a brief pause do not count as a reason to open.
+    pub verdict: Verdict,
+    /// The time of the breaker's next scheduled change, such as the end of the open period.
+    pub wake_at: Option<Timestamp>,
+    /// The time until the next evaluation, unless a failure is reported sooner.
+    pub next_look: Duration,
+    /// Whether the next report from an agent may be enough to open the breaker. If so, the next
+    /// evaluation should not wait for the usual minimum interval ([`SPACING`](super::SPACING)).
+    pub is_about_to_open: bool,
+    /// Whether any [`Decision`] in this evaluation asked for immediate reports from agents.
+    pub wanted_reports: bool,
+}
+
+/// The stages of one evaluation of a backend's breaker, in the order in which they run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Reset,
+    EndTrials,
+    LimitQueue,
+    Judge,
+    ProbesAsTrials,
+    CloseUnwanted,
+    GrantTrials,
+    Done,
+}
+
+/// A proposed change to a backend's breaker. It is later turned into an `Input` for the breaker's
+/// state machine, by adding references to data that the running evaluation owns.
+enum Proposal {
+    Input(Input<'static>),
+    EndTrial,
+    Meter { admission: f64 },
+    Tick { may_open: bool, wants_reports: bool },
+}
+
+impl<'a> Evaluation<'a> {
+    pub(super) fn new(
+        controller: &'a mut Controller,
+        observed: &'a Observations<'a>,
+        policy: &'a BreakerPolicy,
+    ) -> Self {
+        Self {
+            controller,
+            observed,
+            policy,
+            stage: Stage::Reset,
+            attempts_left: ATTEMPTS,
+            circuits: VecDeque::new(),
+            share: 1.0,
+            verdict: None,
+            load: None,
+            wake_at: None,
+            wanted_reports: false,
+        }
+    }
+
+    /// Returns the next proposed change to the breaker, or `None` when the evaluation is finished.
+    /// Call [`applied`](Self::applied) after committing each change. Without that call, this method
+    /// assumes that another replica committed first, and makes the previous decision again from the
+    /// breaker's current state.
+    pub fn next(
+        &mut self,
+        breaker: &Breaker,
+        around: &impl Surroundings,
+        now: Timestamp,
+    ) -> Option<Decision<'_>> {
+        while self.stage != Stage::Done {
+            if self.attempts_left > 0 {
+                self.attempts_left -= 1;
+                if let Some(proposal) = self.propose(breaker, around, now) {
+                    return self.decision(proposal);
+                }
+            }
+            self.enter_next_stage(breaker, around, now);
+        }
+        None
+    }
+
+    /// Tells the evaluation that its last decision was committed or changed nothing, so that the
+    /// decision is not retried. `step` is the result of applying the decision to the breaker.
+    pub fn applied(&mut self, step: &Step) {
+        match self.stage {
+            Stage::EndTrials => {
+                self.controller.trials.pop();
+                self.attempts_left = ATTEMPTS;
+            }
+            Stage::LimitQueue => self.attempts_left = 0,
+            Stage::Judge => {
+                self.wake_at = step.wake_at;
+                self.attempts_left = 0;
+            }
+            Stage::GrantTrials if step.next.is_none() => self.attempts_left = 0,
+            Stage::Reset
+            | Stage::ProbesAsTrials
+            | Stage::GrantTrials
+            | Stage::CloseUnwanted
+            | Stage::Done => {}
+        }
+    }
+
+    /// Finishes the evaluation of a backend and updates its learned normal failure rates. Returns
+    /// whether the backend is failing and when to evaluate it next.
+    pub fn finish(mut self, breaker: &Breaker, now: Timestamp) -> Conclusion {
+        let verdict = self.verdict.take();
+        let verdict = verdict.unwrap_or_else(|| self.judge(breaker, &(), now));
+        let evidence = &verdict.evidence;
+        let second = self.controller.second_to_learn(now);
+        if let (Some(second), Some(own)) = (second, self.observed.own_view) {
+            self.controller.learn(own, breaker, evidence, second);
+        }
+        // Keep evaluating the backend frequently for a while after an overload, because its queue
+        // often builds up again once traffic is no longer limited.
+        let is_full =
+            self.controller.queue().is_full || self.controller.limiter.was_overloaded(now);
+        let interval = schedule::interval(breaker, evidence, is_full, self.observed);
+        Conclusion {
+            wake_at: self.wake_at,
+            next_look: schedule::next_look(interval, self.wake_at, now),
+            is_about_to_open: schedule::is_about_to_open(breaker, evidence, now),
+            wanted_reports: self.wanted_reports,
+            verdict,
+        }
+    }
+
+    /// Evaluates the backend and applies all resulting changes to the breaker in one call. Use this
+    /// only for a breaker that no other replica changes. Returns the evaluation's conclusion and
+    /// the events that it produced.
+    pub fn run(
+        mut self,
+        breaker: &mut Breaker,
+        around: &impl Surroundings,
+        now: Timestamp,
+    ) -> (Conclusion, Vec<BreakerEvent>) {
+        let policy = self.policy;
+        let mut happenings = Vec::new();
+        while let Some(decision) = self.next(breaker, around, now) {
+            let step = breaker.step(decision.input, policy, now);
+            self.applied(&step);
+            happenings.extend(step.happenings);
+            if let Some(next) = step.next {
+                *breaker = next;
+            }
+        }
+        (self.finish(breaker, now), happenings)
+    }
+
+    fn enter_next_stage(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) {
+        let observed = self.observed;
+        let policy = self.policy;
+        self.attempts_left = ATTEMPTS;
+        self.stage = match self.stage {
+            Stage::Reset => {
+                self.share = self.measure_queue(breaker, now);
+                let accepted = trials::accepted(breaker, &self.queue(), policy, now);
+                let unused = trials::unused_leases(breaker, around, policy);
+                for ended in unused.into_iter().chain(accepted) {
+                    self.controller.trial_ended(ended);
+                }
+                Stage::EndTrials
+            }
+            Stage::EndTrials => Stage::LimitQueue,
+            Stage::LimitQueue => Stage::Judge,
+            Stage::Judge => {
+                self.controller.unwanted.update(breaker, observed, now);
+                self.visit(
+                    self.controller
+                        .unwanted
+                        .tried_by_probes(breaker, observed, policy, now),
+                );
+                Stage::ProbesAsTrials
+            }
+            Stage::ProbesAsTrials => {
+                self.visit(
+                    self.controller
+                        .unwanted
+                        .to_close(breaker, observed, policy, now),
+                );
+                Stage::CloseUnwanted
+            }
+            Stage::CloseUnwanted => Stage::GrantTrials,
+            Stage::GrantTrials | Stage::Done => Stage::Done,
+        };
+    }
+
+    /// Sets the breakers (fleet-wide or per point of presence) that the current step of the
+    /// evaluation will process, with one commit attempt each. If another replica commits first, the
+    /// change waits for the next evaluation.
+    fn visit(&mut self, circuits: Vec<Option<PopId>>) {
+        self.attempts_left = circuits.len();
+        self.circuits = circuits.into();
+    }
+
+    /// Returns the next change that the current step of the evaluation proposes for the breaker, or
+    /// `None` if that step has nothing more to propose.
+    fn propose(
+        &mut self,
+        breaker: &Breaker,
+        around: &impl Surroundings,
+        now: Timestamp,
+    ) -> Option<Proposal> {
+        match self.stage {
+            Stage::Reset => {
+                let is_outdated = around.has_been_away()
+                    && outage::is_over_for_agents(breaker, self.observed.view, self.policy, now);
+                let is_replaced = around.has_new_endpoints() && !breaker.is_steady();
+                let resets = is_outdated || is_replaced || around.is_left_by_drill(breaker, now);
+                resets.then_some(Proposal::Input(Input::Reset))
+            }
+            Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
+            Stage::LimitQueue => {
+                let share = share_to_commit(self.share, breaker);
+                let admission = share.filter(|_| around.meters())?;
+                let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
+                // Correct the demand figure in the throttle event that operators see. Demand
+                // counted from request outcomes omits requests that are still queued, so use the
+                // demand from the queue measurements if that is higher.
+                let wanted = self.queue().wanted * load.span.as_secs_f64();
+                load.wanted = load.wanted.max(wanted as u64);
+                self.load = Some(load);
+                Some(Proposal::Meter { admission })
+            }
+            Stage::Judge => Some(self.tick(breaker, around, now)),
+            Stage::ProbesAsTrials => {
+                let interval = self.observed.check_interval?;
+                let mut circuits = std::iter::from_fn(|| self.circuits.pop_front());
+                let probe = circuits.find_map(|pop| trials::probe_as_trial(pop, interval, around));
+                probe.map(Proposal::Input)
+            }
+            Stage::GrantTrials => {
+                trials::grant(breaker, around, self.policy, now).map(Proposal::Input)
+            }
+            Stage::CloseUnwanted => {
+                let pop = self.circuits.pop_front()?;
+                Some(Proposal::Input(Input::Unwanted { pop }))
+            }
+            Stage::Done => None,
+        }
+    }
+
+    fn judge(&self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Verdict {
+        let since = breaker.evidence_since();
+        let opening = Opening {
+            policy: self.policy,
+            view: self.observed.view,
+            queue: self.queue(),
+            in_flight: &self.controller.in_flight,
+            sees_fleet: self.observed.metered.is_some(),
+        };
+        let known = Known {
+            open_locally: self.observed.open_locally,
+            ..Known::default()
+        };
+        let verdict = judge_with(self.observed.view, self.policy, since, now, known);
+        let prior = Prior {
+            demand: self.observed.demand.unwrap_or_default(),
+            is_on_probation: breaker.fleet.is_steady() && breaker.fleet.trips() > 0,
+            is_region_down: &|| around.is_region_down(now),
+        };
+        let is_undecided = !verdict.fleet && breaker.fleet.state() == StateName::Closed;
+        let by_run =
+            is_undecided.then(|| judge_run(self.observed.view, self.policy, &prior, since, now));
+        opening.restrict(by_run.flatten().unwrap_or(verdict), now)
+    }
+
+    fn queue(&self) -> QueueState {
+        self.observed.queue.unwrap_or(self.controller.queue())
+    }
+
+    /// Updates the queue measurements, and returns the share of the demand that the backend has
+    /// capacity for.
+    fn measure_queue(&mut self, breaker: &Breaker, now: Timestamp) -> f64 {
+        let Controller {
+            queue,
+            limiter,
+            in_flight,
+            ..
+        } = &mut *self.controller;
+        if let Some(queue) = self.observed.queue {
+            in_flight.record(queue.waiting as u64, now);
+        }
+        let waits = self.observed.waits;
+        let Some(waits) = waits.filter(|waits| queue.is_some() || waits.wanted > 0) else {
+            return 1.0;
+        };
+        let queue = queue.get_or_insert_with(|| Box::new(QueueMonitor::new(now)));
+        queue.expect(self.observed.elsewhere.stay);
+        queue.observe(waits, now);
+        in_flight.record(waits.in_flight, now);
+        if breaker.fleet.state() != StateName::Closed {
+            *limiter = Limiter::default();
+            return 1.0;
+        }
+        if !self.observed.needs_share {
+            *limiter = Limiter::default();
+            return self.observed.served_share;
+        }
+        let terms = LimiterInputs {
+            latency_target: self.observed.latency_target,
+            elsewhere: self.observed.elsewhere,
+            mix: breaker.mix,
+        };
+        limiter
+            .share(queue, waits, &terms, now)
+            .min(self.observed.served_share)
+    }
+
+    /// Returns the load statistics from which the throttle is adjusted to the backend's overload
+    /// responses.
+    fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
+        let suspects = &verdict.evidence.suspects;
+        let load = self
+            .observed
+            .load(suspects, breaker.evidence_since(), now)?;
+        if breaker.is_metered_for_slowness() {
+            self.controller.refusals = OverloadCause::default();
+            return Some(load);
+        }
+        let in_flight = &self.controller.in_flight;
+        let figures = Statistics {
+            view: self.observed.view,
+            metered: self.observed.metered?,
+            suspects,
+            load: in_flight.as_sent(load, now),
+            in_flight,
+            queue: self.controller.queue(),
+            now,
+        };
+        let admission = breaker.throttle.map_or(1.0, |held| held.admission);
+        self.controller.refusals.load(admission, &figures)
+    }
+
+    fn tick(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Proposal {
+        let verdict = self.judge(breaker, around, now);
+        let since = breaker.evidence_since();
+        let wants_reports = breaker.fleet.state() == StateName::Closed
+            && !verdict.fleet
+            && around.can_ask()
+            && awaits_reports(self.observed.view, self.policy, since, now);
+        let opens = verdict.fleet || !verdict.pops.is_empty();
+        self.load = if around.meters() {
+            self.load(breaker, &verdict, now)
+        } else {
+            None
+        };
+        self.verdict = Some(verdict);
+        self.wanted_reports |= wants_reports;
+        // Schedule an immediate re-evaluation of the backend in case this change cannot be
+        // committed. A successful commit overwrites `wake_at`, so this only takes effect if every
+        // attempt conflicts with another replica's commit.
+        self.wake_at = Some(now);
+        Proposal::Tick {
+            may_open: !opens || around.may_open(now),
+            wants_reports,
+        }
+    }
+
+    fn decision(&self, proposal: Proposal) -> Option<Decision<'_>> {
+        let wants_reports =
+            matches!(proposal, Proposal::Tick { wants_reports, .. } if wants_reports);
+        let input = match proposal {
+            Proposal::Input(input) => input,
+            Proposal::EndTrial => self.controller.trials.last()?.input(self.observed),
+            Proposal::Meter { admission } => Input::Meter {
+                admission,
+                load: self.load.as_ref()?,
+            },
+            Proposal::Tick { may_open, .. } => Input::Tick {
+                verdict: self.verdict.as_ref()?,
+                retry_after: self.observed.believed_retry_after(),
+                jitter: self.observed.jitter,
+                may_open,
+                load: self.load.as_ref(),
+            },
+        };
+        Some(Decision {
+            input,
+            wants_reports,
+        })
+    }
+}
+
+/// Returns `share`, the new share of requests to admit, if it differs enough from the current
+/// throttle to justify an update to every agent. A share of 1 removes the throttle.
+fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
+    let held = breaker.throttle.map_or(1.0, |held| held.admission);
+    let differs = (share - held).abs() >= held / SHARE_PARTS;
+    if breaker.is_metered_for_slowness() {
+        (differs || share >= 1.0).then_some(share)
+    } else {
+        (differs && share < held).then_some(share)
+    }
+}

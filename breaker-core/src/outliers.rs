@@ -1,0 +1,155 @@
+//! Detects when a single URL, client or endpoint causes a backend's failures.
+//!
+//! One broken URL, one client that repeats a bad request, or one dead instance says nothing about
+//! the backend's other traffic. The breaker therefore stays closed unless the failures are also
+//! evident in the remaining requests. The same principle protects against a single agent with a
+//! broken network path.
+
+mod endpoint;
+
+pub(crate) use self::endpoint::blame_endpoint;
+use crate::{
+    evidence::Rule,
+    time::Timestamp,
+    window::{Window, slot_start},
+};
+
+/// The property that failing requests have in common.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum OutlierKind {
+    /// The requests have the same method and path, ignoring identifiers in the path.
+    Url,
+    /// The requests come from the same client.
+    Caller,
+}
+
+/// A URL or client with failed requests, tracked to check whether it alone causes a backend's
+/// failures.
+#[derive(Debug, Clone, PartialEq)]
+pub struct OutlierCandidate {
+    /// Whether this entry tracks a URL or a client.
+    pub kind: OutlierKind,
+    /// The hash that identifies the URL or client. Every agent computes the same value.
+    pub hash: u64,
+    /// The outcomes of this URL's or client's requests, counted from its first failure. They are
+    /// subtracted from the backend's totals to check whether the remaining traffic is healthy.
+    pub window: Window,
+    /// The share of the backend's requests that belonged to this URL or client before its first
+    /// failure, from 0 to 1.
+    pub share: f64,
+    /// The size of the sample behind `share` (this URL's or client's share of the traffic), in
+    /// requests summed over all agents.
+    pub share_of: u64,
+}
+
+/// The maximum number of failing URLs and clients tracked for one backend, across all agents.
+pub const ACCUSED_KEPT: usize = 16;
+
+/// The share of a backend's traffic from which one failing URL or client makes the whole backend
+/// count as failing. At this share or more, too little other traffic remains to show that the
+/// backend is healthy.
+const NEARLY_ALL: f64 = 0.8;
+
+/// The minimum number of requests needed to measure a URL's or client's share of the traffic.
+/// Smaller samples mislead: an agent's first request is always 100 % of its traffic.
+pub const LEAST_SHARED: u64 = 20;
+
+/// The single URL or client that causes a backend's failures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Outlier {
+    /// Whether a URL or a client causes the failures.
+    pub kind: OutlierKind,
+    /// The number of requests that the blamed URL or client has had, counted from its first
+    /// failure.
+    pub requests: u64,
+    /// The number of the blamed URL's or client's requests that failed or were slow.
+    pub bad: u64,
+}
+
+/// Merges the failing URLs and clients reported by other agents or replicas into `all`.
+pub fn merge(all: &mut Vec<OutlierCandidate>, others: &[OutlierCandidate]) {
+    for other in others {
+        let same = |a: &&mut OutlierCandidate| (a.kind, a.hash) == (other.kind, other.hash);
+        match all.iter_mut().find(same) {
+            Some(known) => {
+                known.window.merge(&other.window);
+                known.add_share(other);
+            }
+            None => all.push(other.clone()),
+        }
+    }
+    if all.len() > ACCUSED_KEPT {
+        all.sort_by_key(|a| (std::cmp::Reverse(a.bad()), a.kind, a.hash));
+        all.truncate(ACCUSED_KEPT);
+    }
+}
+
+impl OutlierCandidate {
+    /// Returns how many of this URL's or client's requests failed, got an overload response or were
+    /// slow.
+    fn bad(&self) -> u64 {
+        let all = self.window.total_since(Timestamp::default());
+        all.failures + all.overloads + all.slow
+    }
+
+    /// Returns this URL's or client's share of the backend's requests. Normally this is the share
+    /// measured before its failures began. If that measurement covers too few requests, the share
+    /// is computed from the requests after the time `since` instead.
+    fn known_share(&self, seen: &Window, since: Timestamp) -> f64 {
+        if self.share_of >= LEAST_SHARED {
+            return self.share;
+        }
+        let requests = |window: &Window| window.total_since(since).requests as f64;
+        requests(&self.window) / requests(seen).max(1.0)
+    }
+
+    /// Merges the traffic share that `other` measured for the same URL or client into this entry.
+    /// The two shares are averaged, each weighted by the number of requests it was measured over.
+    fn add_share(&mut self, other: &Self) {
+        let of = self.share_of.saturating_add(other.share_of);
+        if of > 0 {
+            let part = |one: &Self| one.share * one.share_of as f64 / of as f64;
+            self.share = part(self) + part(other);
+            self.share_of = of;
+        }
+    }
+}
+
+/// Returns the one URL or client that explains the backend's failures, if there is one. Such
+/// failures should not open the breaker, because the other requests are healthy.
+///
+/// `seen` holds all of the backend's request outcomes, and only failures after the time `since`
+/// count. `lately` is the start of the recent period whose length is the policy's `window` setting.
+pub(crate) fn blame(
+    rule: &Rule,
+    seen: &Window,
+    accused: &[OutlierCandidate],
+    since: Timestamp,
+    lately: Timestamp,
+) -> Option<Outlier> {
+    let alone = |one: &OutlierCandidate| {
+        let own = rule.total(&one.window, since);
+        let bad = rule.bad_of(own);
+        let began = one
+            .window
+            .oldest_slot(|seen| rule.bad_of(rule.of(seen)) > 0)?;
+        let others = seen.without(&one.window);
+        let others = rule.score(&others, slot_start(began).max(since));
+        let counts = bad > 0 && one.known_share(seen, since.max(lately)) < NEARLY_ALL;
+        (counts && others.nats < rule.lean()).then_some(Outlier {
+            kind: one.kind,
+            requests: own.requests,
+            bad,
+        })
+    };
+    let all = rule.bad_of(rule.total(seen, since));
+    // Blame a URL or client only if it accounts for at least half of the failures. If most failures
+    // are elsewhere, the backend itself is the cause.
+    let worst = accused
+        .iter()
+        .filter(|one| !one.is_endpoint())
+        .filter_map(alone);
+    worst
+        .filter(|one| 2 * one.bad >= all)
+        .max_by_key(|one| one.bad)
+}

@@ -1,0 +1,452 @@
+//! Decides whether the evidence from agents and POPs justifies opening a breaker. The evidence must
+//! hold without its worst source, both within each POP and across the fleet.
+//!
+//! One agent with most of the traffic and a broken uplink would trip any simple failure ratio. Each
+//! POP is therefore evaluated without its worst agent, and the fleet without its worst POP. An
+//! agent whose failures nobody confirms is a suspect, and its outcomes are excluded from the
+//! fleet's totals.
+
+pub(crate) mod streak;
+mod unreported;
+mod view;
+
+use std::borrow::Cow;
+
+pub use view::{AgentView, FleetView, PopView};
+
+use crate::{
+    evidence::{Evidence, METERED_VOLUME, PopEvidence, Rule, Score, Suspect},
+    ids::PopId,
+    outcome::FailureCounts,
+    outliers::{self, Outlier},
+    policy::BreakerPolicy,
+    time::Timestamp,
+    window::{Counts, FINE, Window, reach},
+};
+
+/// The sample of agents that must report before the control plane can tell whether a backend still
+/// serves requests. Of the agents that have seen no failures, one in this many must have reported.
+pub(crate) const HEARD_SHARE: usize = 4;
+
+/// If only one agent in each POP has seen failures, more POPs than the normal quorum are needed to
+/// open the breaker, because one agent can see a failure by chance. The extra number is
+/// `MORE_POPS_SHARE` of all POPs with traffic, but at least `MIN_MORE_POPS`.
+const MORE_POPS_SHARE: f64 = 0.1;
+const MIN_MORE_POPS: usize = 2;
+
+/// The conclusion drawn from a backend's recent outcomes: whether it is failing, and for whom.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Verdict {
+    /// The evidence behind the verdict, whether or not the backend is failing.
+    pub evidence: Evidence,
+    /// Whether the backend is failing for the whole fleet.
+    pub fleet: bool,
+    /// The POPs for which the backend is failing, if it is not failing for the whole fleet.
+    pub pops: Vec<PopId>,
+    /// Whether the backend appears to be failing fleet-wide, but too few agents are reporting for
+    /// the breaker to be opened.
+    pub thin: bool,
+    /// The fleet's request outcomes in the last second, without agents whose failures no other
+    /// agent confirms. They show whether the backend is healthy while its breaker closes or its
+    /// traffic ramps up.
+    pub recent: Counts,
+    /// The fleet's request outcomes over the whole period that the verdict covers. Agents whose
+    /// failures no other agent confirms are excluded. These counts decide when the breaker's trip
+    /// count is cleared.
+    pub seen: Counts,
+}
+
+/// Decides whether a backend is failing, fleet-wide or at single POPs. Only request outcomes after
+/// `since` count (see `Breaker::evidence_since`), and only up to the [maximum age of
+/// evidence](reach).
+pub fn judge(
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    since: Timestamp,
+    now: Timestamp,
+) -> Verdict {
+    judge_with(view, policy, since, now, Known::default())
+}
+
+/// Additional facts about the agents that are used, together with their reported request outcomes,
+/// to decide whether a backend is failing.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Known {
+    /// If set, every agent is assumed to have reported its outcomes up to this time, even if its
+    /// last actual report is older.
+    pub(crate) heard: Option<Timestamp>,
+    /// The number of agents whose local breakers are open.
+    pub(crate) open_locally: u32,
+}
+
+/// Decides whether a backend is failing, like [`judge`]. `known` adds what is known about the
+/// agents beyond their reported outcomes.
+pub(crate) fn judge_with(
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    since: Timestamp,
+    now: Timestamp,
+    known: Known,
+) -> Verdict {
+    let since = oldest_evidence(view, policy, since, now);
+    let mut rules = Rule::all(policy, view.baseline);
+    // Skip each rule for opening the breaker (failures, overload, slow calls) that no request has
+    // matched, because such a rule cannot trigger. Always keep the first rule, so that there is a
+    // verdict to return.
+    let has_bad = |rule: &Rule| {
+        view.pops
+            .iter()
+            .any(|pop| rule.first_bad(&pop.total).is_some())
+    };
+    let mut is_first = true;
+    rules.retain(|rule| std::mem::take(&mut is_first) || has_bad(rule));
+    // Evaluate each rule for opening the breaker (failures, overload, slow calls), and return the
+    // most severe verdict. The first rule wins ties.
+    rules
+        .iter()
+        .map(|rule| (rule, judge_by(rule, view, policy, since, now, known)))
+        .reduce(|a, b| if weight(&b) > weight(&a) { b } else { a })
+        .map(|(_, verdict)| verdict)
+        .expect("failures and overloads are always judged")
+}
+
+/// Returns the time from which request outcomes count as evidence for opening a breaker. This is
+/// normally the start of the policy's `window`. To give a low-traffic backend enough evidence,
+/// older outcomes also count if both of these hold:
+///
+/// - A recent request failed or was slow.
+/// - Another region can serve.
+fn oldest_evidence(
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    since: Timestamp,
+    now: Timestamp,
+) -> Timestamp {
+    let within = since.max(now - policy.window);
+    if since < within && !policy.is_alone && view.has_trouble_since(within) {
+        since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now))
+    } else {
+        within
+    }
+}
+
+/// Returns whether the control plane should ask agents for immediate reports. It should ask if the
+/// outcomes so far would open the breaker fleet-wide, but unreported successes could still change
+/// that. This applies only to overload responses, and only while the throttle is enabled.
+pub fn awaits_reports(
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    since: Timestamp,
+    now: Timestamp,
+) -> bool {
+    let of_late = since.max(now - FINE);
+    let refused = view.pops.iter().map(|pop| pop.total.total_since(of_late));
+    let refused: u64 = refused.map(|counts| counts.overloads).sum();
+    let known = Known {
+        heard: Some(now),
+        ..Known::default()
+    };
+    policy.overload_throttle
+        && refused >= METERED_VOLUME
+        && judge_with(view, policy, since, now, known).fleet
+}
+
+fn weight((rule, verdict): &(&Rule, Verdict)) -> (bool, bool, usize, usize, bool) {
+    let Evidence {
+        suspects, overall, ..
+    } = &verdict.evidence;
+    let leans = overall.nats >= rule.lean();
+    (
+        verdict.fleet,
+        verdict.thin,
+        verdict.pops.len(),
+        suspects.len(),
+        leans,
+    )
+}
+
+fn judge_by(
+    rule: &Rule,
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    since: Timestamp,
+    now: Timestamp,
+    known: Known,
+) -> Verdict {
+    let active: Vec<&PopView> = view
+        .pops
+        .iter()
+        .filter(|p| rule.total(&p.total, since).requests > 0)
+        .collect();
+    let heard = |pop: &PopView| {
+        let reported = [pop.heard, pop.partly_heard];
+        known.heard.map_or(reported, |at| [at; 2])
+    };
+    let all = active.iter().map(|pop| heard(pop));
+    let all = all.reduce(|[a, b], [c, d]| [a.min(c), b.min(d)]);
+    let mut judged: Vec<PopVerdict<'_>> = active
+        .iter()
+        .map(|pop| PopVerdict::new(&rule.known_until(heard(pop), now), pop, since, now))
+        .collect();
+    let rule = &rule.known_until(all.unwrap_or([now; 2]), now).forgiving();
+
+    let sum = Window::sum(judged.iter().map(|pop| &*pop.trusted));
+    let needed = votes_needed(judged.len(), policy.quorum);
+    let score = match &judged[..] {
+        [only] => only.evidence.score,
+        _ => weakest(
+            judged
+                .iter()
+                .map(|p| rule.score_without(&sum, &p.trusted, since)),
+        ),
+    };
+    let may_convict =
+        judged.len() > 1 && score.failing && convicts(rule, &sum, &active, since, now);
+    if may_convict && votes(&judged) < needed {
+        let more = (MORE_POPS_SHARE * judged.len() as f64).ceil() as usize;
+        count_single_witnesses(rule, &mut judged, needed + more.max(MIN_MORE_POPS), since);
+    }
+    let votes = votes(&judged);
+    let coverage = coverage(view);
+    // If only one agent uses the backend, that agent's own uplink may be causing the failures. Its
+    // evidence can then open the breaker for its POP at most, and not fleet-wide.
+    let lone = active.len() == 1
+        && active[0].agents == 1
+        && active[0].connected > 0
+        && view.agents_known > 1;
+    let mut convicted = match &judged[..] {
+        [only] => only.evidence.failing && !lone,
+        _ => may_convict && votes >= needed,
+    };
+    let overall = Window::sum(active.iter().map(|pop| &pop.total));
+    let still_fails = overall.total_since(since.max(now - FINE)).failures > 0;
+    let all_open = votes >= needed && still_fails && is_open_everywhere(view, known.open_locally);
+    convicted |= all_open;
+    let blamed = blame(rule, &overall, &active, since, now - policy.window);
+    convicted &= blamed.is_none();
+    let thin = convicted
+        && (coverage < policy.min_coverage || unreported::may_lack_pops(view, &active, since, now));
+    let fleet = convicted && !thin;
+    let mut failures = FailureCounts::default();
+    active.iter().for_each(|pop| failures += pop.failures);
+    let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
+    // Clear the list of agents with unconfirmed failures if the backend is failing fleet-wide.
+    // Those agents were simply the first to see the fault.
+    suspects.retain(|_| !convicted);
+    let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
+    if !convicted && blamed.is_none() {
+        suspects.extend(lone_witnesses.filter_map(|pop| lone_suspect(rule, pop, since)));
+    }
+    let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
+    let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
+    // When requests fail at every POP, one POP may briefly look worst by chance. While the failures
+    // are that new, do not open the breaker for a single POP.
+    let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
+    let is_early =
+        |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
+    let failing = pops
+        .iter()
+        .filter(|p| p.failing && !fleet && blamed.is_none() && !lone(&p.pop) && !is_early(p));
+    let failing = failing.map(|p| p.pop.clone()).collect();
+    pops.sort_by(|a, b| {
+        let order = b.score.cmp_strength(&a.score);
+        order.then_with(|| a.pop.cmp(&b.pop))
+    });
+    let mut overall = rule.score(&overall, since);
+    overall.failing |= all_open;
+    Verdict {
+        fleet,
+        pops: failing,
+        thin,
+        recent: rule.total(&sum, since.max(now - FINE)),
+        seen: rule.total(&sum, since),
+        evidence: Evidence {
+            rule: rule.reason,
+            score,
+            overall,
+            tolerated: rule.tolerated,
+            intolerable: rule.intolerable,
+            pops_active: active.len().try_into().unwrap_or(u32::MAX),
+            pops_failing: votes.try_into().unwrap_or(u32::MAX),
+            pops_needed: needed.try_into().unwrap_or(u32::MAX),
+            pops,
+            suspects,
+            coverage,
+            blamed,
+            failures,
+        },
+    }
+}
+
+/// Returns whether every agent in the POPs that use the backend has opened its local breaker, and
+/// there are at least two such agents. The check is needed because these agents then send almost no
+/// requests, so the fleet's evidence could stay just below the threshold forever.
+fn is_open_everywhere(view: &FleetView, open: u32) -> bool {
+    let agents = view.pops.iter().map(|pop| pop.connected.max(pop.agents));
+    open >= agents.fold(0, u32::saturating_add).max(2)
+}
+
+/// Returns whether the outcomes in `seen` justify opening the breaker, even allowing for successes
+/// that the agents of `pops` have not reported yet.
+fn convicts(
+    rule: &Rule,
+    seen: &Window,
+    pops: &[&PopView],
+    since: Timestamp,
+    now: Timestamp,
+) -> bool {
+    let score = rule.score(seen, since);
+    score.failing && !unreported::may_outweigh(rule, &score, pops, now)
+}
+
+fn votes(judged: &[PopVerdict<'_>]) -> usize {
+    judged.iter().filter(|p| p.evidence.votes_failing).count()
+}
+
+/// Lets a POP vote that the backend is failing even if only one of its agents has seen failures. In
+/// a fleet of many POPs, that is how an outage first appears.
+///
+/// At least `needed` POPs must see failures. The fleet's evidence must also hold after excluding
+/// the agent with the most failures from every POP. One broken agent per POP, such as a canary,
+/// therefore cannot open the breaker.
+fn count_single_witnesses(
+    rule: &Rule,
+    judged: &mut [PopVerdict<'_>],
+    needed: usize,
+    since: Timestamp,
+) {
+    let leans = |pop: &PopVerdict<'_>| rule.score(&pop.trusted, since).nats >= rule.lean();
+    let leaning: Vec<bool> = judged.iter().map(leans).collect();
+    if leaning.iter().filter(|leans| **leans).count() < needed {
+        return;
+    }
+    let others: Vec<_> = judged.iter().map(PopVerdict::without_worst).collect();
+    let others = Window::sum(others.iter());
+    if !rule.confirms(&others, since).failing {
+        return;
+    }
+    for (pop, leans) in judged.iter_mut().zip(leaning) {
+        pop.evidence.votes_failing |= leans;
+    }
+}
+
+/// Returns the single URL, client or endpoint that accounts for a backend's failures across all
+/// POPs, if there is one. The breaker does not open in that case. `lately` is the start of the
+/// policy's `window`.
+fn blame(
+    rule: &Rule,
+    seen: &Window,
+    pops: &[&PopView],
+    since: Timestamp,
+    lately: Timestamp,
+) -> Option<Outlier> {
+    let mut accused = Vec::new();
+    for pop in pops {
+        outliers::merge(&mut accused, &pop.accused);
+    }
+    if accused.is_empty() || rule.bad_of(rule.total(seen, since)) == 0 {
+        return None;
+    }
+    outliers::blame_endpoint(rule, seen, &accused, since)
+        .or_else(|| outliers::blame(rule, seen, &accused, since, lately))
+}
+
+/// Checks a POP in which only one agent has traffic. If that agent's outcomes alone would open the
+/// breaker, returns it as a suspect: an agent whose failures nobody else confirms.
+fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect> {
+    let witness = pop.worst.first()?;
+    let score = rule.score(&witness.window, since);
+    score.failing.then(|| Suspect {
+        agent: witness.agent.clone(),
+        pop: pop.pop.clone(),
+        score,
+    })
+}
+
+/// The result of checking one POP's request outcomes against one rule for opening the breaker
+/// (failures, overload or slow calls).
+struct PopVerdict<'a> {
+    evidence: PopEvidence,
+    suspect: Option<Suspect>,
+    /// The POP's request outcomes, leaving out any agent whose failures no other agent confirms.
+    trusted: Cow<'a, Window>,
+    /// `total` holds all of the POP's request outcomes. `worst` holds those of the agent with the
+    /// worst results, which is left out when the POP is scored.
+    total: &'a Window,
+    worst: Option<&'a Window>,
+}
+
+impl<'a> PopVerdict<'a> {
+    fn new(rule: &Rule, view: &'a PopView, since: Timestamp, now: Timestamp) -> Self {
+        let everyone = rule.total(&view.total, since).requests;
+        let others = |w: &AgentView| everyone.saturating_sub(rule.total(&w.window, since).requests);
+        let worst = view
+            .worst
+            .iter()
+            .map(|w| (rule.score_without(&view.total, &w.window, since), w))
+            .min_by(|(a, _), (b, _)| a.cmp_strength(b));
+        // Score the POP without its worst agent. If that agent is the only one with traffic,
+        // include it, because there is no other evidence.
+        let (score, left_out) = match worst {
+            Some((without, w)) if others(w) > 0 => (without, Some(w)),
+            _ => (rule.score(&view.total, since), None),
+        };
+        let votes_failing = score.nats >= rule.lean();
+        let suspect = left_out
+            .filter(|_| !score.failing)
+            .map(|w| (w, rule.score(&w.window, since)))
+            .filter(|(_, own)| own.failing);
+        let trusted = match suspect {
+            Some((w, _)) => Cow::Owned(view.total.without(&w.window)),
+            None => Cow::Borrowed(&view.total),
+        };
+        Self {
+            evidence: PopEvidence {
+                pop: view.pop.clone(),
+                score,
+                agents: view.agents,
+                votes_failing,
+                failing: score.failing && convicts(rule, &view.total, &[view], since, now),
+                left_out: left_out.map(|w| w.agent.clone()),
+            },
+            suspect: suspect.map(|(w, score)| Suspect {
+                agent: w.agent.clone(),
+                pop: view.pop.clone(),
+                score,
+            }),
+            trusted,
+            total: &view.total,
+            worst: left_out.map(|w| &w.window),
+        }
+    }
+
+    /// Returns the POP's request outcomes without those of its worst agent. The result is empty if
+    /// the POP has no other agent.
+    fn without_worst(&self) -> Window {
+        let worst = self.worst.map(|worst| self.total.without(worst));
+        worst.unwrap_or_default()
+    }
+}
+
+/// Returns the number of POP votes needed to open the breaker fleet-wide: the `quorum` share of the
+/// POPs with traffic, and at least two if several have traffic.
+fn votes_needed(active: usize, quorum: f64) -> usize {
+    match active {
+        0 | 1 => 1,
+        _ => ((quorum * active as f64).ceil() as usize).max(2),
+    }
+}
+
+fn coverage(view: &FleetView) -> f64 {
+    match view.agents_known {
+        0 => 1.0,
+        known => (f64::from(view.agents_reporting) / f64::from(known)).min(1.0),
+    }
+}
+
+/// Returns the score with the weakest evidence that a backend is failing. Each of the `scores`
+/// leaves out a different POP, so the result shows how strong the evidence is without the worst
+/// POP.
+fn weakest(scores: impl Iterator<Item = Score>) -> Score {
+    scores.min_by(Score::cmp_strength).unwrap_or_default()
+}

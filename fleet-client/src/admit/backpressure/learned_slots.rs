@@ -1,0 +1,349 @@
+//! Counts and times the requests in flight under a backend's learned concurrency limit.
+//!
+//! A request occupies a concurrency slot (a "place") until its response headers arrive. Each core
+//! counts its own requests without a lock, and the counts are summed only while a limit is active.
+//! The limit is soft: cores that race for the last slot may all get it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, OnceLock,
+        atomic::{
+            AtomicBool, AtomicU32, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
+        mpsc,
+    },
+    time::{Duration, Instant},
+};
+
+use breaker_core::{
+    Priority, Timestamp,
+    backpressure::{STEP_MS, Step, speed},
+};
+use parking_lot::Mutex;
+
+use crate::{
+    admit::{backend::Shard, latency::overdue::NOTICED, permit::Permit},
+    clock,
+};
+
+/// The number of entries in each core's ring buffer of request counters. Each entry counts the
+/// requests sent in one short interval (time step). A response is counted in the ring only if it
+/// arrives within `RING / 2` steps, which leaves the background task time to read an entry before
+/// the entry is reused.
+const RING: u64 = 32;
+
+/// The amount that is added to a packed `u64` counter to count one sent request. The counter holds
+/// three numbers: requests sent (top 16 bits), responses received (next 16 bits), and the sum of
+/// those responses' speeds in thousandths (low 32 bits).
+const SENT: u64 = 1 << 48;
+const ANSWERED: u64 = 1 << 32;
+
+/// The maximum number of finished requests whose outcomes a core buffers until the background task
+/// reads them. Further outcomes are dropped.
+const MOST_ENDINGS: u32 = 1 << 16;
+
+/// How slowly a backend's past rejections are forgotten, as the time constant of an exponential
+/// decay in milliseconds. When standby regions are compared by load, recent rejections count as
+/// requests in flight, so that a region that rejects requests looks busy.
+const REFUSAL_FADES: f64 = 30_000.0;
+
+/// The cutoff for a backend's count of recent rejections, which decays over time. A count below
+/// this value is treated as zero.
+const LEAST_REFUSALS: f64 = 0.1;
+
+/// Counts this agent's requests in flight to one backend, and holds the agent's share of the
+/// learned concurrency limit on them.
+#[derive(Debug)]
+pub(crate) struct LearnedSlots {
+    /// The agent's share of the learned concurrency limit, or `u32::MAX` if there is no limit.
+    limit: AtomicU32,
+    /// Whether to ignore the throttle (the share of requests to admit) that the control plane has
+    /// set. The throttle is ignored when it only restates this concurrency limit, because applying
+    /// both would limit traffic twice.
+    pub(crate) replaces_throttle: AtomicBool,
+    /// Stores the count of the backend's recent 503 and 429 responses, which decays over time. The
+    /// stored value is the time at which the count will reach zero, in milliseconds on the agent's
+    /// clock. The current count is computed from that time.
+    refusals_end: AtomicU64,
+    /// The counters of requests in flight, one set per CPU core. Each set is allocated on its
+    /// core's first request.
+    cores: Box<[OnceLock<Box<Counts>>]>,
+}
+
+#[derive(Debug)]
+struct Counts {
+    in_flight: [AtomicU32; Priority::ALL.len()],
+    ring: [AtomicU64; RING as usize],
+    /// A channel that passes the outcomes of slow or unserved requests to the background task. Only
+    /// that task locks the receiver, `received`.
+    endings: mpsc::Sender<(Timestamp, Duration, Ending)>,
+    received: Mutex<mpsc::Receiver<(Timestamp, Duration, Ending)>>,
+    unread: AtomicU32,
+}
+
+/// The outcome of a request at the time it released its concurrency slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    Served,
+    /// The backend served the request after the client had given up.
+    Wasted,
+    Unserved,
+}
+
+impl LearnedSlots {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self {
+            limit: AtomicU32::new(u32::MAX),
+            replaces_throttle: AtomicBool::new(false),
+            refusals_end: AtomicU64::new(0),
+            cores: (0..cores).map(|_| OnceLock::new()).collect(),
+        }
+    }
+
+    pub(crate) fn limit(&self) -> Option<u32> {
+        Some(self.limit.load(SeqCst)).filter(|limit| *limit < u32::MAX)
+    }
+
+    pub(crate) fn set_limit(&self, limit: Option<u32>) {
+        self.limit.store(limit.unwrap_or(u32::MAX), SeqCst);
+    }
+
+    /// Returns the number of requests in flight for each priority.
+    pub(crate) fn by_priority(&self) -> [u32; Priority::ALL.len()] {
+        let cores = || self.cores.iter().filter_map(OnceLock::get);
+        std::array::from_fn(|at| cores().map(|core| core.in_flight[at].load(SeqCst)).sum())
+    }
+
+    pub(crate) fn in_flight(&self) -> u32 {
+        self.by_priority().iter().sum()
+    }
+
+    /// Records that the backend responded with 503 or 429.
+    pub(crate) fn count_refusal(&self, now: Timestamp) {
+        let left = REFUSAL_FADES * ((self.refusals(now) + 1.0) / LEAST_REFUSALS).ln();
+        self.refusals_end
+            .store(now.as_millis() + left as u64, Relaxed);
+    }
+
+    /// Returns how many requests the backend has recently rejected, with older rejections counting
+    /// exponentially less. Without this count, a backend that rejects requests immediately would
+    /// look idle.
+    pub(crate) fn refusals(&self, now: Timestamp) -> f64 {
+        match self
+            .refusals_end
+            .load(Relaxed)
+            .saturating_sub(now.as_millis())
+        {
+            0 => 0.0,
+            left => LEAST_REFUSALS * (left as f64 / REFUSAL_FADES).exp(),
+        }
+    }
+
+    /// Returns how many more requests fit under the backend's learned concurrency limit. A limit of
+    /// 0 is treated as one slot, which only a random fraction of the queued requests may use.
+    pub(crate) fn free(&self) -> u32 {
+        self.limit().map_or(u32::MAX, |limit| {
+            limit.max(1).saturating_sub(self.in_flight())
+        })
+    }
+
+    fn of(&self, core: usize) -> &Counts {
+        self.cores[core].get_or_init(|| {
+            let (endings, received) = mpsc::channel();
+            Box::new(Counts {
+                in_flight: Default::default(),
+                ring: Default::default(),
+                endings,
+                received: Mutex::new(received),
+                unread: AtomicU32::new(0),
+            })
+        })
+    }
+
+    /// Takes the request statistics that all cores have collected after the previous call, grouped
+    /// into short intervals (time steps) and keyed by the interval's number.
+    pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
+        let mut steps = BTreeMap::<u64, Step>::new();
+        for core in self.cores.iter().filter_map(OnceLock::get) {
+            // Read the request counts from every entry of this core's ring buffer, newest first.
+            // Start one interval (time step) after `now`, because the core's clock may be that far
+            // ahead.
+            for at in (0..RING).filter_map(|age| (step_of(now) + 1).checked_sub(age)) {
+                // Read the counter before resetting it, because most counters are zero and a write
+                // would slow down the core that owns them.
+                if core.word(at).load(Relaxed) > 0 {
+                    let word = core.word(at).swap(0, Relaxed);
+                    let step = steps.entry(at).or_default();
+                    step.sent += (word / SENT) as f64;
+                    step.answered += (word % SENT / ANSWERED) as f64;
+                    step.speed += (word % ANSWERED) as f64 / 1e3;
+                }
+            }
+            core.unread.store(0, Relaxed);
+            for (sent, took, ending) in core.received.lock().try_iter() {
+                ending.add_to(steps.entry(step_of(sent)).or_default(), took);
+            }
+        }
+        let ended = steps
+            .values()
+            .map(|step| step.answered + step.lost + step.ignored)
+            .sum();
+        if ended > 0.0 {
+            // Record how many requests have finished. Their exact finish times are unknown, but lie
+            // within the last `STEP_MS` milliseconds, so date them to the middle of that interval.
+            steps
+                .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
+                .or_default()
+                .ended = ended;
+        }
+        steps
+    }
+}
+
+pub(crate) const fn step_of(time: Timestamp) -> u64 {
+    time.as_millis() / STEP_MS
+}
+
+impl Counts {
+    fn word(&self, step: u64) -> &AtomicU64 {
+        &self.ring[(step % RING) as usize]
+    }
+}
+
+impl Ending {
+    fn add_to(self, step: &mut Step, took: Duration) {
+        match self {
+            Self::Served | Self::Wasted => {
+                step.answered += 1.0;
+                step.speed += speed(took.as_secs_f64());
+                step.wasted += f64::from(self == Self::Wasted);
+            }
+            Self::Unserved if took >= NOTICED => {
+                step.lost += 1.0;
+                step.lost_speed += speed(took.as_secs_f64());
+            }
+            Self::Unserved => step.ignored += 1.0,
+        }
+    }
+}
+
+impl Shard {
+    pub(crate) fn take_place(&self, priority: Priority, now: Timestamp) {
+        let counts = self.shared.places.of(self.core);
+        counts.in_flight[priority as usize].fetch_add(1, SeqCst);
+        counts.word(step_of(now)).fetch_add(SENT, Relaxed);
+    }
+
+    /// Releases a request's concurrency slot, and records its latency `took`. `is_recent` means
+    /// that the request was sent (at `sent`) no more than `took` ago. That is known only for
+    /// requests without a large body to upload.
+    pub(crate) fn leave_place(
+        &self,
+        priority: Priority,
+        (sent, is_recent): (Timestamp, bool),
+        took: Duration,
+        ending: Ending,
+    ) {
+        let counts = self.shared.places.of(self.core);
+        if ending == Ending::Served && is_recent && took < Duration::from_millis(STEP_MS * RING / 2)
+        {
+            counts
+                .word(step_of(sent))
+                .fetch_add(ANSWERED + (1e3 * speed(took.as_secs_f64())) as u64, Relaxed);
+        } else if counts.unread.fetch_add(1, Relaxed) < MOST_ENDINGS {
+            // Sending cannot fail, because the receiver lives as long as the sender.
+            let _ = counts.endings.send((sent, took, ending));
+        }
+        counts.in_flight[priority as usize].fetch_sub(1, SeqCst);
+        self.shared.offer_room();
+    }
+}
+
+/// The concurrency slot of a request whose client has gone. The slot stays occupied because the
+/// backend may still be working on the request.
+#[derive(Debug)]
+pub struct KeptSlot {
+    shard: Arc<Shard>,
+    priority: Priority,
+    sent: Timestamp,
+    started: Instant,
+    ending: Ending,
+}
+
+impl KeptSlot {
+    /// Records that the backend served a request whose client had already disconnected, and
+    /// releases the request's concurrency slot.
+    pub fn served(mut self) {
+        self.ending = Ending::Wasted;
+    }
+}
+
+impl Drop for KeptSlot {
+    fn drop(&mut self) {
+        self.shard.leave_place(
+            self.priority,
+            (self.sent, false),
+            clock::elapsed(self.started),
+            self.ending,
+        );
+    }
+}
+
+impl Permit {
+    /// Keeps a request's concurrency slot occupied after its client disconnects, because the
+    /// backend may still be working on it. Returns `None`, and keeps nothing, if the backend is
+    /// below its concurrency limit.
+    pub fn keep_place(&self) -> Option<KeptSlot> {
+        self.shard.shared.is_at_limit().then_some(())?;
+        let sent = self.place.take()?;
+        Some(KeptSlot {
+            shard: self.shard.clone(),
+            priority: self.info.priority,
+            sent,
+            started: self.started + sent.since(self.admitted),
+            ending: Ending::Unserved,
+        })
+    }
+
+    /// Stops counting an upload or stream against the learned concurrency limit before it ends,
+    /// because the duration of such a request depends on the client and says nothing about the
+    /// backend's queue.
+    pub fn give_back_place(&self) {
+        self.leave_place(|| Duration::ZERO, Ending::Unserved);
+    }
+
+    /// Records that an error response arrived after `latency`. Call this before
+    /// [`answered`](Self::answered), so that a quick error is not mistaken for a quick backend.
+    pub fn answered_error(&self, latency: Duration) {
+        self.leave_place(|| latency, Ending::Unserved);
+    }
+
+    pub(crate) fn leave_place(&self, took: impl FnOnce() -> Duration, ending: Ending) {
+        if let Some(sent) = self.place.take() {
+            self.shard.leave_place(
+                self.info.priority,
+                (sent, self.info.kind.size == 0),
+                took(),
+                ending,
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_add_up_and_fade() {
+        let places = LearnedSlots::new(1);
+        let now = Timestamp::from_millis(5000);
+        let after = |seconds| (100.0 * places.refusals(now + Duration::from_secs(seconds))).round();
+        assert_eq!(after(0), 0.0);
+        places.count_refusal(now);
+        places.count_refusal(now);
+        assert_eq!([0, 30, 90].map(after), [200.0, 74.0, 0.0]);
+    }
+}

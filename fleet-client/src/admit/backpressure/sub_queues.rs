@@ -1,0 +1,296 @@
+//! Decides the order in which queued requests are served.
+//!
+//! Requests are ordered first by [sub-queue](SubQueueId), which depends on a request's priority and on
+//! how much backend time it demands. Within a sub-queue, the oldest request goes first. If not all
+//! requests can be served in time, the newest goes first instead, because its client has the most
+//! time left.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use breaker_core::{Priority, Timestamp, backpressure::Grant};
+use tokio::sync::Notify;
+
+use super::weights::{SubQueueId, Weights};
+
+/// The sort key of a queued request: its sub-queue (`SubQueueId`) and its arrival sequence number.
+pub(super) type Key = (SubQueueId, u64);
+
+/// One request that waits in a backend's queue.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) key: Key,
+    pub(super) arrived: Timestamp,
+    pub(super) bytes: usize,
+    /// A random number in `[0, 1)` that decides which queued requests are served when the backend
+    /// cannot serve them all. Lower numbers are preferred.
+    pub(super) luck: f64,
+    /// Whether the request's random number (`luck`) is a hash of its shed key, which typically
+    /// identifies the user. If so, the number is the same at every agent.
+    pub(super) has_shed_key: bool,
+    pub(super) wake: Notify,
+    /// Whether the request has been removed from the queue and must be rejected.
+    pub(super) is_refused: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SubQueues {
+    asleep: BTreeMap<Key, Arc<Entry>>,
+    /// The waiting requests that have a shed key (typically a user ID), ordered by sub-queue, then
+    /// by the key's hash (`luck`), then by arrival. This order lets all agents serve the same users
+    /// during an overload.
+    by_luck: BTreeSet<(SubQueueId, u64, u64)>,
+    /// The number of queued requests per priority, including those that were woken but have not run
+    /// yet.
+    pub(super) counts: [u32; Priority::ALL.len()],
+    pub(super) bytes: usize,
+    pub(super) arrivals: u64,
+    pub(super) weights: Weights,
+    pub(super) grant: Option<Grant>,
+    /// Whether clients have recently given up waiting. If so, the queue serves the newest request
+    /// first.
+    pub(super) callers_leave: bool,
+}
+
+impl Entry {
+    fn by_luck(&self) -> (SubQueueId, u64, u64) {
+        (self.key.0, self.luck.to_bits(), self.key.1)
+    }
+}
+
+impl SubQueues {
+    pub(super) fn len(&self) -> u32 {
+        self.counts.iter().sum()
+    }
+
+    pub(super) fn woken(&self) -> u32 {
+        self.len() - self.asleep.len() as u32
+    }
+
+    pub(super) fn add(&mut self, entry: &Arc<Entry>) {
+        self.counts[entry.key.0.priority as usize] += 1;
+        self.bytes += entry.bytes;
+        self.put_to_sleep(entry);
+    }
+
+    pub(super) fn put_to_sleep(&mut self, entry: &Arc<Entry>) {
+        self.asleep.insert(entry.key, entry.clone());
+        self.by_luck
+            .extend(entry.has_shed_key.then(|| entry.by_luck()));
+    }
+
+    pub(super) fn remove(&mut self, entry: &Entry) {
+        self.take(entry.key);
+        self.counts[entry.key.0.priority as usize] -= 1;
+        self.bytes -= entry.bytes;
+    }
+
+    fn take(&mut self, key: Key) -> Option<Arc<Entry>> {
+        let entry = self.asleep.remove(&key)?;
+        self.by_luck.remove(&entry.by_luck());
+        Some(entry)
+    }
+
+    /// Returns whether the backend has enough capacity to eventually serve every request in this
+    /// sub-queue.
+    fn fits(&self, line: SubQueueId) -> bool {
+        self.grant.is_none_or(|grant| {
+            self.weights
+                .fits(line, grant.served[line.priority as usize])
+        })
+    }
+
+    /// Returns whether a queued request has been randomly selected for forwarding to the backend.
+    /// Random selection is used when the agent's share of the concurrency limit is less than one
+    /// request.
+    pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
+        self.grant
+            .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
+    }
+
+    /// Returns the fraction of the concurrency slots that the next queued request must leave free.
+    /// The fraction is 0 unless only long-running requests are next in the queue.
+    ///
+    /// The concurrency limit is usually higher than the backend's number of workers, so some
+    /// requests queue inside the backend. That adds little delay if requests are quick, but seconds
+    /// if they are long-running. Long-running requests therefore leave some slots free, unless the
+    /// free slots would only go to requests of a lower priority.
+    pub(super) fn reserve(&self) -> f64 {
+        let mut firsts = Priority::ALL.iter().filter_map(|priority| {
+            self.asleep
+                .range((SubQueueId::first_of(*priority), 0)..)
+                .next()
+        });
+        self.grant
+            .filter(|_| firsts.all(|((line, _), _)| line.is_long()))
+            .map_or(0.0, |grant| grant.reserve)
+    }
+
+    /// Wakes the next queued request, and returns whether there was one. If `by_lot` is set, only
+    /// requests that were randomly selected for forwarding (see `is_drawn`) are considered.
+    pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
+        let next = self.next(by_lot).and_then(|key| self.take(key));
+        next.inspect(|entry| entry.wake.notify_one()).is_some()
+    }
+
+    fn next(&self, by_lot: bool) -> Option<Key> {
+        let may_go = |(_, entry): &(&Key, &Arc<Entry>)| !by_lot || self.is_drawn(entry);
+        let (&oldest @ (line, _), _) = self.asleep.iter().find(may_go)?;
+        let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
+        let fits = self.fits(line);
+        if fits && !self.callers_leave {
+            Some(oldest)
+        } else if !fits && entry.has_shed_key {
+            // Not all queued requests can be served. Choose by the hash of the shed key (typically
+            // a user ID), so that all agents serve the same users.
+            self.by_luck
+                .range((line, 0, 0)..)
+                .next()
+                .map(|(.., number)| (line, *number))
+        } else {
+            Some(newest)
+        }
+    }
+
+    /// Makes space in the queue for a new request that belongs in sub-queue `new`, by rejecting the
+    /// queued request that would be served last. Nothing is rejected if the new request would
+    /// itself be last. Returns whether a request was rejected.
+    pub(super) fn displace(&mut self, new: SubQueueId) -> bool {
+        let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
+            return false;
+        };
+        let last = if self.fits(line) && !self.callers_leave {
+            Some(newest).filter(|_| new < line)
+        } else {
+            self.asleep
+                .range((line, 0)..)
+                .next()
+                .map(|(key, _)| *key)
+                .filter(|_| new <= line)
+        };
+        last.map(|key| self.refuse(key)).is_some()
+    }
+
+    /// Rejects queued requests that the backend is unlikely to serve. A request is rejected if both
+    /// of these hold:
+    ///
+    /// * It has waited for at least the duration `longest`.
+    /// * The backend lacks the capacity to serve all requests in its sub-queue.
+    pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
+        let is_excess =
+            |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);
+        for key in Vec::from_iter(
+            self.asleep
+                .values()
+                .filter(is_excess)
+                .map(|entry| entry.key),
+        ) {
+            self.refuse(key);
+        }
+    }
+
+    fn refuse(&mut self, key: Key) {
+        if let Some(entry) = self.take(key) {
+            self.remove(&entry);
+            entry.is_refused.store(true, Relaxed);
+            entry.wake.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
+
+    /// Returns a queue in a sustained overload that serves CRITICAL, HIGH and half of NORMAL.
+    fn overloaded() -> SubQueues {
+        let mut grant = Grant::default();
+        grant.served = [1.0, 1.0, 0.5, 0.0];
+        grant.reserve = 0.5;
+        SubQueues {
+            grant: Some(grant),
+            ..SubQueues::default()
+        }
+    }
+
+    fn join(lines: &mut SubQueues, priority: Priority, client: u64, path: &str) -> Arc<Entry> {
+        let info = RequestInfo {
+            priority,
+            client,
+            kind: RequestClass::of("GET", path, Some(0)),
+            ..RequestInfo::default()
+        };
+        let takes = if path.starts_with("/report") {
+            3.0
+        } else {
+            0.05
+        };
+        lines.arrivals += 1;
+        let entry = Arc::new(Entry {
+            key: (
+                lines.weights.add(&info, path, Some(takes), Some(0.05)),
+                lines.arrivals,
+            ),
+            arrived: Timestamp::default(),
+            bytes: 0,
+            luck: 0.5,
+            has_shed_key: false,
+            wake: Notify::new(),
+            is_refused: AtomicBool::new(false),
+        });
+        lines.add(&entry);
+        entry
+    }
+
+    #[test]
+    fn the_oldest_goes_first_unless_not_all_can_be_served_in_time() {
+        let leaving = SubQueues {
+            callers_leave: true,
+            ..SubQueues::default()
+        };
+        for (mut lines, first) in [(SubQueues::default(), 0), (overloaded(), 1), (leaving, 1)] {
+            let both = [1, 2].map(|client| join(&mut lines, Priority::Normal, client, "/"));
+            assert_eq!(lines.next(false), Some(both[first].key));
+        }
+    }
+
+    #[test]
+    fn a_lasting_overload_refuses_the_heavy_caller_and_low_priorities_only() {
+        let mut lines = overloaded();
+        let heavy = (0..50)
+            .map(|_| join(&mut lines, Priority::Normal, 1, "/"))
+            .max_by_key(|entry| entry.key)
+            .unwrap();
+        let [light, critical, low] = [
+            (Priority::Normal, 2),
+            (Priority::Critical, 1),
+            (Priority::Low, 3),
+        ]
+        .map(|(priority, client)| join(&mut lines, priority, client, "/"));
+        assert!(critical.key < light.key && light.key < heavy.key);
+        lines.refuse_excess(Duration::ZERO, Timestamp::default());
+        assert_eq!(
+            [critical, light, heavy, low].map(|entry| entry.is_refused.load(Relaxed)),
+            [false, false, true, true]
+        );
+    }
+
+    #[test]
+    fn an_expensive_route_waits_last_leaves_places_free_and_is_named() {
+        let mut lines = overloaded();
+        for client in 0..20 {
+            join(&mut lines, Priority::Normal, client, "/report/1234");
+        }
+        assert_eq!(lines.reserve(), 0.5);
+        let item = join(&mut lines, Priority::Normal, 1, "/item/1");
+        assert_eq!((lines.next(false), lines.reserve()), (Some(item.key), 0.0));
+        assert_eq!(lines.weights.heavy_path().unwrap().0, "/report/*");
+    }
+}
