@@ -10,7 +10,7 @@
 //! | `overload` | distinguishes a sustained overload from a burst |
 //! | `limit` | divides the limit among priorities and agents |
 //!
-//! The control plane runs the limit algorithm ([`LimitAlgorithm`]) for the fleet. Each agent runs its own copy
+//! The control plane runs the [`LimitAlgorithm`] for the fleet. Each agent runs its own copy
 //! for when the control plane is unreachable. Times are in seconds, rates are in requests per
 //! second, and a request is in flight until its response headers arrive.
 

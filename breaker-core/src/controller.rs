@@ -1,7 +1,7 @@
 //! Makes every automatic decision about one backend's breaker.
 //!
 //! The controller takes observations and the current time. It returns decisions, whether agents
-//! should report immediately, and when the next evaluation (a `evaluation`) is due.
+//! should report immediately, and when the next evaluation is due.
 //!
 //! The controller chooses the [`Input`](crate::breaker::Input)s of a [`Breaker`], and the calling
 //! code commits them. Another replica may commit first, so the controller proposes one input at a

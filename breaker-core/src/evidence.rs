@@ -91,7 +91,7 @@ pub const LEAN_SCORE: f64 = 3.0;
 /// The minimum number of requests needed for overload responses to open a breaker while the
 /// throttle is enabled. This keeps a merely overloaded backend from looking dead: one that accepts
 /// half of its requests has only a 0.4 % chance of rejecting this many in a row.
-pub(crate) const METERED_VOLUME: u64 = 8;
+pub(crate) const THROTTLED_VOLUME: u64 = 8;
 
 /// An agent that has not reported for this long is assumed to have had no traffic. Agents with
 /// traffic report at least once per second.
@@ -169,7 +169,7 @@ impl Rule {
             bad: (p1 / p0).ln(),
             good: ((1.0 - p1) / (1.0 - p0)).ln(),
             volume: if metered {
-                volume.max(METERED_VOLUME)
+                volume.max(THROTTLED_VOLUME)
             } else {
                 volume
             },

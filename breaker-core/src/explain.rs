@@ -17,9 +17,6 @@ use crate::{
     shed::{Mix, Priority},
 };
 
-#[doc(hidden)]
-pub use crate::released::explain::*;
-
 /// The text that [`evidence`] returns for a backend without failed or slow requests.
 pub const NO_TROUBLE: &str = "no sign of failure in recent requests";
 

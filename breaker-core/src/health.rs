@@ -26,7 +26,7 @@ use crate::{
 
 /// The score, in nats, at which a backend counts as showing signs of failure. This is half of the
 /// score that opens its breaker.
-pub(crate) const TROUBLE_SCORE: f64 = CONVICT_SCORE / 2.0;
+pub(crate) const FAULT_SCORE: f64 = CONVICT_SCORE / 2.0;
 
 /// The conditions that determine whether one region of a service can serve requests, such as its
 /// breaker, drains and health checks.
@@ -285,14 +285,14 @@ impl Evidence {
     /// Returns whether the outcomes of all agents together show no signs of a fault. Occasional
     /// failures do not count.
     pub fn is_calm(&self) -> bool {
-        self.overall.nats < TROUBLE_SCORE
+        self.overall.nats < FAULT_SCORE
     }
 
     /// Returns whether the backend shows no signs of a fault when the point of presence (POP) with
     /// the most failures is ignored. If there is only one POP, the agent with the most failures is
     /// ignored instead.
     pub fn is_calm_without_worst_witness(&self) -> bool {
-        self.score.nats < TROUBLE_SCORE
+        self.score.nats < FAULT_SCORE
     }
 
     /// Returns whether the backend shows no sign of a fault at all. Unlike with `is_calm`, a single

@@ -34,7 +34,7 @@ const MOST_UNPLANNED: f64 = 0.9;
 pub struct HeavyClients {
     /// For each priority, the hash of each heavy client's key and its share of that priority's
     /// demand.
-    callers: [Vec<(u64, f64)>; 4],
+    clients: [Vec<(u64, f64)>; 4],
     unplanned: f64,
 }
 
@@ -42,13 +42,13 @@ impl HeavyClients {
     /// Creates the set of heavy clients. Each entry holds a priority, the hash of a client's key,
     /// and that client's share of the priority's requests. Shares are capped so that they add up to
     /// at most 1 per priority.
-    pub fn new(callers: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
+    pub fn new(clients: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
         let mut all = Self::default();
-        for (priority, hash, share) in callers {
-            let callers = &mut all.callers[priority as usize];
-            let left = 1.0 - callers.iter().map(|(_, share)| share).sum::<f64>();
+        for (priority, hash, share) in clients {
+            let clients = &mut all.clients[priority as usize];
+            let left = 1.0 - clients.iter().map(|(_, share)| share).sum::<f64>();
             if share >= HEAVY && left >= HEAVY {
-                callers.push((hash, share.min(left)));
+                clients.push((hash, share.min(left)));
             }
         }
         all
@@ -77,10 +77,10 @@ impl HeavyClients {
         usual: f64,
         next: impl FnOnce() -> f64,
     ) -> f64 {
-        let callers = &self.callers[priority as usize];
-        let shares = callers.iter().map(|(_, share)| *share);
+        let clients = &self.clients[priority as usize];
+        let shares = clients.iter().map(|(_, share)| *share);
         let light = (1.0 - shares.clone().sum::<f64>()).max(0.0);
-        match callers
+        match clients
             .iter()
             .find(|(hash, _)| Some(*hash) == key.map(ShedKey::bits))
         {

@@ -14,7 +14,7 @@ use crate::{
     },
     controller::{Controller, Observations, Surroundings, TrialResult},
     evidence::{Baseline, Rule, TripReason},
-    health::TROUBLE_SCORE,
+    health::FAULT_SCORE,
     ids::{AgentId, PopId},
     outliers::OutlierCandidate,
     policy::{BreakerPolicy, Tuning},
@@ -303,7 +303,7 @@ impl LocalBreaker {
         let policy = &self.configured;
         let since = self.breaker.evidence_since().max(now - policy.window);
         let rule = Rule::new(TripReason::FailureRate, policy, Baseline::default());
-        rule.is_some_and(|rule| rule.score(&self.window, since).nats >= TROUBLE_SCORE)
+        rule.is_some_and(|rule| rule.score(&self.window, since).nats >= FAULT_SCORE)
     }
 
     /// Returns the minimum number of requests needed to open the local breaker. The number is

@@ -104,7 +104,7 @@ pub struct QueueState {
     /// Holds the age in seconds of the newest such request, or `None` if there is no such request.
     pub(crate) outlasts_failures: Option<f64>,
     /// The requests per second that the backend serves while there is no queue.
-    usual_rate: f64,
+    baseline_rate: f64,
     /// The backend's peak `latency` during its current slow period, in seconds. Another region must
     /// be clearly faster than this to take over the traffic.
     worst: f64,
@@ -117,7 +117,7 @@ pub struct QueueState {
     overtaken: f64,
     /// Whether a traffic spike slowed the backend before clients began to give up. If so, the extra
     /// demand is real and not just retries by those clients.
-    began_with_crowd: bool,
+    began_with_spike: bool,
     /// The time that has passed since the last traffic spike. A spike is demand above twice the
     /// backend's normal request rate.
     since_surge: Option<Duration>,
@@ -140,7 +140,7 @@ impl QueueState {
     /// Returns whether the backend is in a traffic spike. Demand must be more than twice the normal
     /// request rate, and the rise must be too large to be chance.
     pub(crate) fn is_surging(&self) -> bool {
-        self.is_in_demand && self.wanted > 2.0 * self.usual_rate
+        self.is_in_demand && self.wanted > 2.0 * self.baseline_rate
     }
 
     /// Returns whether the latest responses belong to requests that were sent before a traffic
@@ -152,9 +152,9 @@ impl QueueState {
 
     /// Returns the share of the current demand that equals the backend's normal request rate,
     /// capped at 1. Returns `None` unless a traffic spike occurred less than `within` ago.
-    pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
+    pub(crate) fn baseline_share(&self, within: Duration) -> Option<f64> {
         let has_surged = self.since_surge.is_some_and(|since| since < within);
-        has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
+        has_surged.then(|| (self.baseline_rate / self.wanted).min(1.0))
     }
 
     /// Returns the seconds that requests spend in the backend's queue.
@@ -170,7 +170,7 @@ impl QueueState {
     /// has stalled. Returns 0 if a traffic spike has already shown that the backend cannot serve
     /// all demand.
     pub fn recovery(&self) -> f64 {
-        if self.began_with_crowd {
+        if self.began_with_spike {
             0.0
         } else {
             RECOVERY * self.usual
@@ -201,7 +201,7 @@ impl QueueState {
             served: self.served * factor,
             waiting: self.waiting * factor,
             held: self.held * factor,
-            usual_rate: self.usual_rate * factor,
+            baseline_rate: self.baseline_rate * factor,
             ..self
         }
     }
@@ -212,7 +212,7 @@ impl QueueState {
     /// Returns false during a traffic spike, because a request can then overtake others by reaching
     /// an endpoint with a shorter queue.
     fn is_slow_without_queue(&self) -> bool {
-        self.overtaken > 0.5 && !self.began_with_crowd
+        self.overtaken > 0.5 && !self.began_with_spike
     }
 
     /// Returns the requests per second that leave the backend's queue, whether served or abandoned.

@@ -44,7 +44,7 @@ impl Sign {
         if breaker.fleet.state() != StateName::Closed {
             return Self::Down;
         }
-        let has_trouble = view.has_trouble_since(breaker.evidence_since());
+        let has_trouble = view.has_fault_since(breaker.evidence_since());
         match if has_trouble {
             Streak::longest(view).bad
         } else {

@@ -11,6 +11,7 @@ pub(crate) mod root {
         AgentView as Witness, OutlierCandidate as Accused, OutlierKind as AccusedKind,
     };
 
+    #[doc(hidden)]
     pub mod accused {
         pub use crate::outliers::{
             ACCUSED_KEPT, LEAST_SHARED, Outlier as Blamed, OutlierCandidate as Accused,
@@ -18,6 +19,7 @@ pub(crate) mod root {
         };
     }
 
+    #[doc(hidden)]
     pub mod asking {
         pub use crate::report_requests::{
             OTHERS_AFTER, RecentOverloads as Refusals, ReportRequests as Asking,
@@ -25,14 +27,17 @@ pub(crate) mod root {
         };
     }
 
+    #[doc(hidden)]
     pub mod blast {
         pub use crate::blast_radius::{is_confined, may_open};
     }
 
+    #[doc(hidden)]
     pub mod heavy {
         pub use crate::heavy_clients::{HeavyClients as HeavyCallers, is_heavy};
     }
 
+    #[doc(hidden)]
     pub mod vantage {
         pub use crate::verdict::{
             AgentView as Witness, FleetView, PopView, Verdict, awaits_reports, judge,
@@ -56,10 +61,6 @@ pub(crate) mod breaker {
 
 pub(crate) mod controller {
     pub use crate::controller::Evaluation as Look;
-}
-
-pub(crate) mod explain {
-    pub use crate::explain::event as happening;
 }
 
 pub(crate) mod plan {

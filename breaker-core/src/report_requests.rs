@@ -11,9 +11,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{breaker::StateName, ids::PopId, time::Timestamp};
 
-/// Agents are asked for immediate reports once a backend returns `REFUSALS` overload responses
+/// Agents are asked for immediate reports once a backend returns `OVERLOADS` overload responses
 /// within `REFUSING_FOR`.
-const REFUSALS: u32 = 3;
+const OVERLOADS: u32 = 3;
 const REFUSING_FOR: Duration = Duration::from_millis(500);
 
 /// The minimum interval between two calls on agents to report immediately about a backend that may
@@ -61,7 +61,7 @@ impl RecentOverloads {
             self.count = 0;
         }
         self.count = self.count.saturating_add(overloads);
-        self.count >= REFUSALS
+        self.count >= OVERLOADS
     }
 }
 
@@ -96,8 +96,8 @@ pub struct ReportRequests {
 
 impl ReportRequests {
     /// Returns whether enough time has passed to ask agents again for reports about an overloaded
-    /// backend (see [`RecentOverloads`]). If so, restarts the timer, and the caller may select the agents
-    /// to ask with [`for_throttle`](Self::for_throttle).
+    /// backend (see [`RecentOverloads`]). If so, restarts the timer, and the caller may select the
+    /// agents to ask with [`for_throttle`](Self::for_throttle).
     pub fn is_due_for_throttle(&mut self, now: Timestamp) -> bool {
         take_if_due(&mut self.for_throttle, AGAIN_AFTER, now)
     }

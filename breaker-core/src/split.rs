@@ -22,7 +22,7 @@ const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 
 /// Rolling back a traffic split normally needs evidence from several agents. One agent is enough if
 /// it handles at least this share of the new version's requests.
-const ONLY_WITNESS: f64 = 0.75;
+const ONLY_REPORTING_AGENT: f64 = 0.75;
 
 /// The users of a traffic split's new version are hashed into this many groups. The group with the
 /// most failed or slow requests is left out of the evidence, so that one user cannot cause a
@@ -57,14 +57,14 @@ impl Outcomes {
         }
     }
 
-    fn figures(self) -> [f64; 3] {
+    fn statistics(self) -> [f64; 3] {
         [self.requests, self.failed, self.slow]
     }
 
     /// Returns the weighted sum `self * own_weight + other * weight`.
     fn combined(self, own_weight: f64, other: Self, weight: f64) -> Self {
-        let own = self.figures();
-        let other = other.figures();
+        let own = self.statistics();
+        let other = other.statistics();
         Self::new([0, 1, 2].map(|at| own[at] * own_weight + other[at] * weight))
     }
 }
@@ -98,24 +98,24 @@ impl Comparison {
     }
 
     /// Returns the counts, decayed to `now`, as a flat list to share with other replicas.
-    pub fn figures(&self, now: Timestamp) -> Vec<f64> {
+    pub fn statistics(&self, now: Timestamp) -> Vec<f64> {
         let scales = self.merged(&Self::default(), now).scales;
         scales
             .as_flattened()
             .iter()
-            .flat_map(|outcomes| outcomes.figures())
+            .flat_map(|outcomes| outcomes.statistics())
             .collect()
     }
 
-    /// Rebuilds a comparison from the list returned by [`figures`](Self::figures).
-    pub fn from_figures(figures: &[f64], now: Timestamp) -> Self {
+    /// Rebuilds a comparison from the list returned by [`statistics`](Self::statistics).
+    pub fn from_figures(statistics: &[f64], now: Timestamp) -> Self {
         let mut scales = Self::default().scales;
-        for (outcomes, figures) in scales
+        for (outcomes, statistics) in scales
             .as_flattened_mut()
             .iter_mut()
-            .zip(figures.as_chunks().0)
+            .zip(statistics.as_chunks().0)
         {
-            *outcomes = Outcomes::new(*figures);
+            *outcomes = Outcomes::new(*statistics);
         }
         Self { scales, faded: now }
     }
@@ -149,15 +149,15 @@ impl Comparison {
             let all = all[scale];
             let others = others[scale];
             let other_users = other_users[scale];
-            let is_alone = others[1].requests < (1.0 - ONLY_WITNESS) * all[1].requests;
+            let is_alone = others[1].requests < (1.0 - ONLY_REPORTING_AGENT) * all[1].requests;
             [Symptom::Fails, Symptom::Slow]
                 .into_iter()
-                .find_map(|trouble| {
-                    let is_confirmed = is_alone || trouble.evidence(others) >= CONFIRMING;
-                    (trouble.evidence(all).min(trouble.evidence(other_users)) >= CERTAIN
+                .find_map(|symptom| {
+                    let is_confirmed = is_alone || symptom.evidence(others) >= CONFIRMING;
+                    (symptom.evidence(all).min(symptom.evidence(other_users)) >= CERTAIN
                         && is_confirmed)
                         .then_some(Verdict {
-                            trouble,
+                            symptom,
                             outcomes: all,
                         })
                 })
@@ -288,7 +288,7 @@ impl Symptom {
 /// The reason why a traffic split's target is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Verdict {
-    trouble: Symptom,
+    symptom: Symptom,
     outcomes: [Outcomes; 2],
 }
 
@@ -296,7 +296,7 @@ pub struct Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [own, target] = self.outcomes;
-        let what = match self.trouble {
+        let what = match self.symptom {
             Symptom::Fails => "failed",
             Symptom::Slow => "took over three times the median latency",
         };
@@ -304,9 +304,9 @@ impl fmt::Display for Verdict {
             f,
             "{:.0} of its last {:.0} requests {what}, compared with {:.0} of {:.0} for the other \
              version",
-            self.trouble.bad(target),
+            self.symptom.bad(target),
             target.requests,
-            self.trouble.bad(own),
+            self.symptom.bad(own),
             own.requests
         )
     }

@@ -56,9 +56,9 @@ impl Breaker {
                 };
                 stepping.tick(verdict, opening, may_open);
                 if stepping.has_own_answer(verdict, opening) {
-                    stepping.unmeter();
+                    stepping.remove_throttle();
                 } else {
-                    stepping.meter(load);
+                    stepping.update_throttle(load);
                 }
             }
             Input::Grant { pop, lease } => stepping.grant(pop, lease),
@@ -88,7 +88,7 @@ impl Breaker {
                 },
             ),
             Input::Unwanted { pop } => stepping.close_unwanted(pop.as_ref()),
-            Input::Meter { admission, load } => stepping.meter_slow(admission, load),
+            Input::Meter { admission, load } => stepping.throttle_for_slowness(admission, load),
             Input::Probe {
                 pop,
                 succeeded,

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 pub use view::{AgentView, FleetView, PopView};
 
 use crate::{
-    evidence::{Evidence, METERED_VOLUME, PopEvidence, Rule, Score, Suspect},
+    evidence::{Evidence, PopEvidence, Rule, Score, Suspect, THROTTLED_VOLUME},
     ids::PopId,
     outcome::FailureCounts,
     outliers::{self, Outlier},
@@ -123,7 +123,7 @@ fn oldest_evidence(
     now: Timestamp,
 ) -> Timestamp {
     let within = since.max(now - policy.window);
-    if since < within && !policy.is_alone && view.has_trouble_since(within) {
+    if since < within && !policy.is_alone && view.has_fault_since(within) {
         since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now))
     } else {
         within
@@ -147,7 +147,7 @@ pub fn awaits_reports(
         ..Known::default()
     };
     policy.overload_throttle
-        && refused >= METERED_VOLUME
+        && refused >= THROTTLED_VOLUME
         && judge_with(view, policy, since, now, known).fleet
 }
 
@@ -204,7 +204,7 @@ fn judge_by(
         judged.len() > 1 && score.failing && convicts(rule, &sum, &active, since, now);
     if may_convict && votes(&judged) < needed {
         let more = (MORE_POPS_SHARE * judged.len() as f64).ceil() as usize;
-        count_single_witnesses(rule, &mut judged, needed + more.max(MIN_MORE_POPS), since);
+        count_single_reporters(rule, &mut judged, needed + more.max(MIN_MORE_POPS), since);
     }
     let votes = votes(&judged);
     let coverage = coverage(view);
@@ -233,12 +233,16 @@ fn judge_by(
     // Clear the list of agents with unconfirmed failures if the backend is failing fleet-wide.
     // Those agents were simply the first to see the fault.
     suspects.retain(|_| !convicted);
-    let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
+    let lone_witnesses = active.iter().filter(|pop| pop.has_single_reporter());
     if !convicted && blamed.is_none() {
         suspects.extend(lone_witnesses.filter_map(|pop| lone_suspect(rule, pop, since)));
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
-    let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
+    let lone = |pop: &PopId| {
+        active
+            .iter()
+            .any(|p| p.pop == *pop && p.has_single_reporter())
+    };
     // When requests fail at every POP, one POP may briefly look worst by chance. While the failures
     // are that new, do not open the breaker for a single POP.
     let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
@@ -309,7 +313,7 @@ fn votes(judged: &[PopVerdict<'_>]) -> usize {
 /// At least `needed` POPs must see failures. The fleet's evidence must also hold after excluding
 /// the agent with the most failures from every POP. One broken agent per POP, such as a canary,
 /// therefore cannot open the breaker.
-fn count_single_witnesses(
+fn count_single_reporters(
     rule: &Rule,
     judged: &mut [PopVerdict<'_>],
     needed: usize,

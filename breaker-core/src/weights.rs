@@ -86,7 +86,7 @@ impl Region {
         }
     }
 
-    fn refusal_helps(&self, reason: RejectionReason) -> bool {
+    fn rejection_helps(&self, reason: RejectionReason) -> bool {
         match reason {
             RejectionReason::Override => true,
             RejectionReason::Open | RejectionReason::HalfOpen => {
@@ -222,10 +222,10 @@ impl<'a> Spread<'a> {
         })
     }
 
-    fn refusal_helps(&self, at: usize) -> bool {
+    fn rejection_helps(&self, at: usize) -> bool {
         self.weights[at]
             .limit
-            .is_some_and(|reason| self.regions[at].refusal_helps(reason))
+            .is_some_and(|reason| self.regions[at].rejection_helps(reason))
     }
 
     /// Assigns requests that no region admits to the region at index `at`. `share` is their share
@@ -250,7 +250,7 @@ impl<'a> Spread<'a> {
             .copied()
             .find(|at| self.admitted[*at] > 0.0)
             .unwrap_or(self.home);
-        self.leave(last, left, self.refusal_helps(last));
+        self.leave(last, left, self.rejection_helps(last));
         let first = &mut self.weights[self.home];
         first.moved = 1.0 - first.share;
     }
@@ -259,7 +259,7 @@ impl<'a> Spread<'a> {
         let step = 1.0 / f64::from(POSITIONS);
         for position in (0..POSITIONS).map(|nth| (f64::from(nth) + 0.5) * step) {
             let Some(AssignedRegion { region, within }) = bands.place(position) else {
-                let is_refused = !self.weights[self.home].is_out || self.refusal_helps(self.home);
+                let is_refused = !self.weights[self.home].is_out || self.rejection_helps(self.home);
                 self.leave(self.home, step, is_refused);
                 continue;
             };
@@ -278,7 +278,7 @@ impl<'a> Spread<'a> {
                     self.weights[region].moved += step;
                 }
                 None if self.regions[region].is_missing => self.leave(self.home, step, false),
-                None => self.leave(region, step, self.refusal_helps(region)),
+                None => self.leave(region, step, self.rejection_helps(region)),
             }
         }
     }
@@ -314,7 +314,7 @@ impl<'a> Spread<'a> {
 
     fn finish(mut self) -> Weights {
         for at in 0..self.weights.len() {
-            let refuses_all = self.regions[at].limits.shut.is_some() && self.refusal_helps(at);
+            let refuses_all = self.regions[at].limits.shut.is_some() && self.rejection_helps(at);
             let weight = &mut self.weights[at];
             weight.refused = if refuses_all {
                 1.0

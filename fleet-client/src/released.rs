@@ -4,9 +4,9 @@
 //! re-exports them with one hidden glob import.
 
 pub(crate) mod holds;
+mod unwind_safety;
 
 pub(crate) mod admit {
-
     pub use crate::admit::{
         counts::{dirty_set, diversion, errors, recorder, split},
         latency::{overdue, request_class, round_trip},
@@ -15,30 +15,36 @@ pub(crate) mod admit {
 
     /// The agent does not detect repeated requests, so a client's retry waits in the queue
     /// like any other request.
+    #[doc(hidden)]
     pub mod repeats {
         pub use crate::released::holds::Fingerprint;
     }
 
+    #[doc(hidden)]
     pub mod kind {
         pub use crate::admit::latency::request_class::RequestClass as Kind;
     }
 
+    #[doc(hidden)]
     pub mod stance {
         pub use breaker_core::admission::Shares;
 
         pub use crate::admit::rule::{AdmissionRule as Stance, Inputs, Rule, ruling};
     }
 
+    #[doc(hidden)]
     pub mod steer {
         pub use breaker_core::plan::bands::{AssignedRegion as Placed, Band, Bands};
     }
 
+    #[doc(hidden)]
     pub mod way {
         pub use crate::admit::routing::{
             Directions, Injection, RegionRouting as Way, Strategy as Course,
         };
     }
 
+    #[doc(hidden)]
     pub mod refusal {
         pub use crate::admit::rejection::{
             Denied, OverQuota, Rejected as Refusal, RejectionReason as RefusalReason, Shed,
@@ -51,7 +57,7 @@ pub(crate) mod admit_backpressure {
 }
 
 pub(crate) mod admit_counts {
-
+    #[doc(hidden)]
     pub mod answers {
         pub use crate::admit::counts::responses::{Counted, ResponseCounters as Answers};
     }
@@ -89,10 +95,12 @@ pub(crate) mod classify {
 }
 
 pub(crate) mod fleet {
+    #[doc(hidden)]
     pub mod steered {
         pub use crate::fleet::service_state::ServiceState as Steered;
     }
 
+    #[doc(hidden)]
     pub mod watched {
         pub use crate::fleet::backend_state::{BackendState as Watched, Change, Context};
     }

@@ -88,7 +88,7 @@ const TESTED_WITH: f64 = 0.6;
 /// without a response: for example, 2 per second after 2 s.
 const PROBES: f64 = 4.0;
 
-/// What the limit algorithm ([`LimitAlgorithm`]) has learned about a backend. Another replica or agent can
+/// What the [`LimitAlgorithm`] has learned about a backend. Another replica or agent can
 /// resume from this state instead of starting over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
@@ -156,7 +156,7 @@ impl LimitInputs {
 #[derive(Debug, Clone, Default)]
 pub struct LimitAlgorithm {
     cohorts: Cohorts,
-    usual: LoadBaseline,
+    baseline: LoadBaseline,
     /// The model of the backend's capacity. `None` while the backend is in steady state, or while
     /// the limit is adopted from another replica or the control plane.
     model: Option<Box<Model>>,
@@ -165,7 +165,7 @@ pub struct LimitAlgorithm {
     /// The most recently measured cohort (a group of consecutively sent requests), which gives the
     /// backend's current latency.
     last: Cohort,
-    places: f64,
+    concurrency: f64,
     /// The last time, in seconds, at which the backend needed a concurrency limit. `None` if no
     /// limit is active.
     needed_at: Option<f64>,
@@ -203,7 +203,7 @@ impl LimitAlgorithm {
             (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
         });
         LearnedState {
-            places: (self.places + self.swing()).min(tested),
+            places: (self.concurrency + self.swing()).min(tested),
             base: self.backend.base,
             is_limiting: self.needed_at.is_some(),
         }
@@ -248,7 +248,7 @@ impl LimitAlgorithm {
             // agent's share of the fleet's limit, and that share can be less than 1.
             None if self.is_needed(latency, &all, terms) => {
                 self.needed_at = Some(now);
-                self.places = self.places.max(1.0);
+                self.concurrency = self.concurrency.max(1.0);
             }
             None => self.needed_at = self.needed_at.filter(|at| now - at < STAYS),
         }
@@ -268,13 +268,13 @@ impl LimitAlgorithm {
                 .queued_at
                 .is_some_and(|at| now - at < 2.0 * (SPARE + self.backend.base));
         self.overload
-            .follow(&all, is_busy, self.usual.latency, passed);
+            .follow(&all, is_busy, self.baseline.latency, passed);
         self.follow_swing();
         if self.test_since.is_none() && self.needs_test(unix_before, terms) {
             self.test_since = Some(now + TAKES_EFFECT);
             self.tested_base = Some(self.backend.base);
         }
-        let reserve = self.rate(&all) * self.allowed(terms) / self.places.max(1.0);
+        let reserve = self.rate(&all) * self.allowed(terms) / self.concurrency.max(1.0);
         Some(Limit {
             memory: self.memory(),
             demand: self.overload.demand,
@@ -305,10 +305,11 @@ impl LimitAlgorithm {
     /// accumulate. It stays active while requests are queued or the number in flight is close to
     /// the limit.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &LimitInputs) -> bool {
-        let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
-        let piles_up = all.in_flight > self.places / 2.0
+        let is_late =
+            self.concurrency > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
+        let piles_up = all.in_flight > self.concurrency / 2.0
             || (all.in_flight > NO_QUEUE_IN_FLIGHT && self.is_too_late(terms));
-        let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.places;
+        let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
         (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
     }
 
@@ -325,7 +326,7 @@ impl LimitAlgorithm {
     /// recovery. The result is 0 unless almost all clients are giving up. In that case abandoned
     /// requests may occupy every slot, so about 50 % more requests are sent.
     fn probes_while_wasted(&self) -> f64 {
-        f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
+        f64::from(self.last.is_wasted()) * self.concurrency / 2.0 / self.last.latency.max(SPARE)
     }
 
     /// Returns whether to lower the concurrency limit briefly to check the capacity estimate. At a
@@ -335,11 +336,11 @@ impl LimitAlgorithm {
         let Estimate { base, workers } = self.backend;
         let is_doubtful = self
             .tested_base
-            .map_or(!self.usual.is_known(), |before| base < NEAR * before);
+            .map_or(!self.baseline.is_known(), |before| base < NEAR * before);
         let is_due = is_doubtful
             || self.turn(TESTED_EVERY, terms.unix) > self.turn(TESTED_EVERY, unix_before);
         let is_settled =
-            self.queued_at.is_some() && self.last.in_flight < (1.0 + SWING) * self.places;
+            self.queued_at.is_some() && self.last.in_flight < (1.0 + SWING) * self.concurrency;
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
@@ -350,9 +351,9 @@ impl LimitAlgorithm {
     /// - Its estimated latency without queueing is well above normal, or its normal latency is not
     ///   known yet.
     fn is_exploring(&self) -> bool {
-        let is_unusual = !self.usual.is_known()
-            || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
-        is_unusual && self.overload.is_lasting && self.model.is_some()
+        let is_unusual = !self.baseline.is_known()
+            || self.backend.base + NOISE > 1.4 * (self.baseline.latency + NOISE);
+        is_unusual && self.overload.is_sustained && self.model.is_some()
     }
 
     /// Starts or ends a test for spare capacity, which periodically raises the backend's
@@ -366,7 +367,7 @@ impl LimitAlgorithm {
             && self.overload.is_mild()
             && let Some(model) = &mut self.model
         {
-            model.doubt_queue(self.usual, &self.last);
+            model.doubt_queue(self.baseline, &self.last);
         }
     }
 
@@ -376,7 +377,7 @@ impl LimitAlgorithm {
         } else {
             self.backend.workers
         };
-        f64::from(self.is_swung) * SWING * (self.places - steady).max(0.0)
+        f64::from(self.is_swung) * SWING * (self.concurrency - steady).max(0.0)
     }
 
     /// Divides Unix time into equal periods, and returns the index of the period that contains
@@ -397,40 +398,40 @@ impl LimitAlgorithm {
             base,
             is_limiting,
         } = leader;
-        self.places = places;
+        self.concurrency = places;
         self.backend = Estimate { base, workers: 0.0 };
         self.model = None;
         self.test_since = None;
         self.needed_at = is_limiting.then_some(self.at);
         if is_limiting {
-            self.places = places.max(f64::MIN_POSITIVE);
+            self.concurrency = places.max(f64::MIN_POSITIVE);
             self.queued_at.get_or_insert(self.at);
             self.backend.workers =
                 places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
-            self.usual.guess(base, self.backend.workers);
+            self.baseline.guess(base, self.backend.workers);
         }
     }
 
     fn judge(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
         let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
         self.test_since.take_if(|since| cohort.began >= *since);
-        self.usual.guess(cohort.latency, cohort.in_flight);
-        if self.is_calm(terms) {
-            self.usual.learn(&cohort, all.rate(), seconds);
+        self.baseline.guess(cohort.latency, cohort.in_flight);
+        if self.is_steady(terms) {
+            self.baseline.learn(&cohort, all.rate(), seconds);
             self.model = None;
-            self.backend.base = self.usual.latency;
+            self.backend.base = self.baseline.latency;
             self.backend.workers = 0.0;
             let generous = self.generous(all, terms);
-            blend(&mut self.places, generous, 1.0 - NEAR);
-            self.places = self.places.max(generous);
+            blend(&mut self.concurrency, generous, 1.0 - NEAR);
+            self.concurrency = self.concurrency.max(generous);
         } else if cohort.is_wasted() {
             // Almost all clients gave up, so the measured latency reflects their timeout and not
             // the backend. Assume that the backend has a queue, and lower the concurrency limit
             // without using that latency.
             self.queued_at = Some(self.at);
-            self.places = self.places.min(
+            self.concurrency = self.concurrency.min(
                 (cohort.in_flight / 2.0)
-                    .max(self.usual.in_flight)
+                    .max(self.baseline.in_flight)
                     .max(NO_QUEUE_IN_FLIGHT),
             );
         } else if terms.leader.is_none() {
@@ -440,13 +441,13 @@ impl LimitAlgorithm {
 
     /// Returns whether the backend is in steady state: no concurrency limit is active, and the
     /// latest measured latency is close to normal.
-    fn is_calm(&self, terms: &LimitInputs) -> bool {
-        let delay = self.last.latency - self.usual.latency;
+    fn is_steady(&self, terms: &LimitInputs) -> bool {
+        let delay = self.last.latency - self.baseline.latency;
         // Tolerate less extra latency when more requests are in flight than normal. Otherwise the
         // delay from a slowly growing queue would be learned as the backend's normal latency.
-        let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
+        let may_queue = self.last.in_flight > 1.5 * self.baseline.in_flight;
         let share = if may_queue { QUICK } else { 1.0 };
-        self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
+        self.needed_at.is_none() && delay <= share * terms.allowed(self.baseline.latency)
     }
 
     /// Returns the concurrency limit for a healthy backend: twice the number of requests that it is
@@ -471,7 +472,7 @@ impl LimitAlgorithm {
     /// left out when estimating the backend's capacity.
     fn overtaken(&self, all: &Demand) -> f64 {
         let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
-        (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
+        (self.last.in_flight - self.baseline.in_flight.max(1.0) - ahead).max(0.0)
     }
 
     fn follow_model(&mut self, seconds: f64, all: &Demand, terms: &LimitInputs) {
@@ -483,11 +484,11 @@ impl LimitAlgorithm {
         };
         let model = self
             .model
-            .get_or_insert_with(|| Box::new(Model::new(&self.usual, self.backend, all.rate())));
+            .get_or_insert_with(|| Box::new(Model::new(&self.baseline, self.backend, all.rate())));
         let is_shared = terms.is_partial && self.queued_at.is_some();
         model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
         self.backend = model.estimate();
-        let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
+        let [least, most] = model.ideal_limit(BETWEEN, |base| terms.allowed(base));
 
         let has_queue = in_flight > self.backend.workers;
         // A queue inside the backend is a reason to lower the concurrency limit if at least one of
@@ -499,7 +500,7 @@ impl LimitAlgorithm {
         // - Responses are too late for clients or for the latency target.
         let is_harmful = has_queue
             && (self.queued_at.is_some()
-                || in_flight > NEAR * self.places
+                || in_flight > NEAR * self.concurrency
                 || all.rate() * cohort.latency > RATE_LAG * in_flight
                 || self.is_too_late(terms));
         // Make the capacity model less certain that the backend has a queue. The backend still
@@ -508,19 +509,19 @@ impl LimitAlgorithm {
         // show whether there is a queue.
         if is_harmful
             && all.answered > NEAR * all.rate()
-            && most < NEAR * self.places
+            && most < NEAR * self.concurrency
             && let Some(model) = &mut self.model
         {
-            model.doubt_queue(self.usual, &cohort);
+            model.doubt_queue(self.baseline, &cohort);
         }
         match self.needed_at {
             Some(_) if is_harmful => self.queued_at = Some(self.at),
-            None if !has_queue => self.usual.adapt(&cohort, seconds),
+            None if !has_queue => self.baseline.adapt(&cohort, seconds),
             _ => {}
         }
-        if is_harmful && self.places > most && in_flight > NEAR * most {
-            self.places = self
-                .places
+        if is_harmful && self.concurrency > most && in_flight > NEAR * most {
+            self.concurrency = self
+                .concurrency
                 .min(most.max(in_flight / MOST_CHANGE))
                 .max(NO_QUEUE_IN_FLIGHT);
         } else {
@@ -531,9 +532,9 @@ impl LimitAlgorithm {
             let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
             let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
                 .min(wanted.max(self.generous(all, terms)))
-                .max(self.places);
+                .max(self.concurrency);
             let weight = self.queued_at.map_or(1.0, |_| seconds / RISES_WITHIN);
-            blend(&mut self.places, higher, weight);
+            blend(&mut self.concurrency, higher, weight);
         }
     }
 }

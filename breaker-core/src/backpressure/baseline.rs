@@ -5,7 +5,7 @@ use super::{blend, cohorts::Cohort, model::LEAST_BASE};
 
 /// The time constant, in seconds, of the moving averages that track a backend's normal behaviour.
 /// After this time, an average has moved two thirds of the way to a changed value.
-const USUAL_AFTER: f64 = 120.0;
+const BASELINE_TIME_CONSTANT: f64 = 120.0;
 
 /// The number of latency measurements in steady state that are needed before the backend's learned
 /// normal behaviour is trusted.
@@ -61,7 +61,7 @@ impl LoadBaseline {
     /// requests that was sent over `seconds` while the backend was in steady state.
     pub(super) fn learn(&mut self, cohort: &Cohort, rate: f64, seconds: f64) {
         self.cohorts += 1.0;
-        let weight = self.cohorts.recip().max(seconds / USUAL_AFTER);
+        let weight = self.cohorts.recip().max(seconds / BASELINE_TIME_CONSTANT);
         let error = ((cohort.latency + LEAST_BASE) / (self.latency + LEAST_BASE)).ln();
         // Count at most 20 samples when estimating the variance, because requests that are sent
         // together do not have independent latencies.
@@ -74,7 +74,7 @@ impl LoadBaseline {
     /// Slowly moves the backend's normal latency and concurrency towards those of `cohort`, a group
     /// of requests that was slow even though it did not queue.
     pub(super) fn adapt(&mut self, cohort: &Cohort, seconds: f64) {
-        self.move_to(cohort, (seconds / USUAL_AFTER).min(MOST_WEIGHT));
+        self.move_to(cohort, (seconds / BASELINE_TIME_CONSTANT).min(MOST_WEIGHT));
     }
 
     fn move_to(&mut self, cohort: &Cohort, weight: f64) {

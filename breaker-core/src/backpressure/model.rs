@@ -113,13 +113,13 @@ pub(super) struct Model {
 impl Model {
     /// Creates a model of a backend's capacity. The model starts from `estimate` if that includes
     /// the number of parallel workers. Otherwise it starts from the backend's normal behaviour
-    /// (`usual`) and the current request `rate`.
-    pub(super) fn new(usual: &LoadBaseline, estimate: Estimate, rate: f64) -> Self {
-        let latency = usual.latency.max(LEAST_BASE);
+    /// (`baseline`) and the current request `rate`.
+    pub(super) fn new(baseline: &LoadBaseline, estimate: Estimate, rate: f64) -> Self {
+        let latency = baseline.latency.max(LEAST_BASE);
         // Choose the weight for capacity estimates that contradict the backend's normal behaviour,
         // by assuming a lower latency or fewer parallel workers. Such estimates count as unlikely
         // once the normal behaviour is known.
-        let unlikely = if usual.is_known() { 0.03 } else { 1.0 };
+        let unlikely = if baseline.is_known() { 0.03 } else { 1.0 };
         let new_base = distribution(|at| {
             let times = base_at(at) / latency;
             let any = if times > 1.0 {
@@ -135,7 +135,7 @@ impl Model {
         // 50 % chance of having at least 4n.
         let any_workers = |fewer: f64| {
             distribution::<WORKERS>(|at| {
-                let times = workers_at(at) / usual.least_workers(rate);
+                let times = workers_at(at) / baseline.least_workers(rate);
                 if times > 1.0 {
                     times.sqrt().recip()
                 } else {
@@ -160,7 +160,7 @@ impl Model {
             new_base,
             new_workers: any_workers(0.3),
             has_jumped: f32::from(!is_known),
-            variance: usual.variance,
+            variance: baseline.variance,
         }
     }
 
@@ -206,10 +206,10 @@ impl Model {
 
     /// Makes the model less certain that the backend is full. A tenth of the probability moves to
     /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
-    pub(super) fn doubt_queue(&mut self, mut usual: LoadBaseline, cohort: &Cohort) {
-        usual.latency = cohort.latency;
-        usual.in_flight = cohort.in_flight;
-        let other = Self::new(&usual, Estimate::default(), 0.0).cells;
+    pub(super) fn doubt_queue(&mut self, mut baseline: LoadBaseline, cohort: &Cohort) {
+        baseline.latency = cohort.latency;
+        baseline.in_flight = cohort.in_flight;
+        let other = Self::new(&baseline, Estimate::default(), 0.0).cells;
         for (cell, other) in self.cells.iter_mut().flatten().zip(other.iter().flatten()) {
             *cell += (other - *cell) / 10.0;
         }
@@ -227,7 +227,11 @@ impl Model {
     /// Estimates the ideal concurrency limit, at which requests queue for exactly the allowed
     /// delay. Returns the two given quantiles of that estimate. `allowed` computes the allowed
     /// delay from the latency without queueing.
-    pub(super) fn places(&self, quantiles: [f32; 2], allowed: impl Fn(f64) -> f64) -> [f64; 2] {
+    pub(super) fn ideal_limit(
+        &self,
+        quantiles: [f32; 2],
+        allowed: impl Fn(f64) -> f64,
+    ) -> [f64; 2] {
         let mut shares = [0.0; WORKERS + BASES];
         for b in 0..BASES {
             let base = base_at(b as f64);

@@ -28,7 +28,7 @@ const SOME: f64 = 0.03;
 
 /// During a sustained overload, request and response rates are averaged over about this many
 /// responses.
-const ANSWERS: f64 = 20.0;
+const RESPONSES: f64 = 20.0;
 
 /// The smallest change in an overloaded backend's share of served requests that is worth
 /// publishing. Smaller changes are skipped because every update must be sent to the whole fleet.
@@ -39,7 +39,7 @@ pub(super) struct Overload {
     /// How long, in seconds, agents have had a backlog of requests for the backend. This determines
     /// whether the overload counts as sustained.
     stood: f64,
-    pub(super) is_lasting: bool,
+    pub(super) is_sustained: bool,
     /// The current demand, with rates smoothed further during a sustained overload.
     pub(super) demand: Demand,
     /// The share of the demand that is not served.
@@ -54,7 +54,7 @@ impl Overload {
         let has_backlog =
             now.waiting > now.answered + NO_QUEUE_IN_FLIGHT && now.rate() > FITS * now.answered;
         let stands = has_backlog || (now.waiting > 0.0 && loses(SOME));
-        let pace = if stands && self.is_lasting {
+        let pace = if stands && self.is_sustained {
             1.0
         } else if stands && is_busy {
             let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
@@ -64,11 +64,11 @@ impl Overload {
         };
         let longest = LASTS_AFTER + usual;
         self.stood = (self.stood + pace * passed).clamp(0.0, longest);
-        self.is_lasting = self.stood >= longest || (self.is_lasting && self.stood > 0.0);
+        self.is_sustained = self.stood >= longest || (self.is_sustained && self.stood > 0.0);
 
         let before = std::mem::replace(&mut self.demand, *now);
-        if self.is_lasting {
-            let kept = (-passed * now.answered.max(NO_QUEUE_IN_FLIGHT) / ANSWERS).exp();
+        if self.is_sustained {
+            let kept = (-passed * now.answered.max(NO_QUEUE_IN_FLIGHT) / RESPONSES).exp();
             blend(&mut self.demand.answered, before.answered, kept);
             for (rate, before) in self.demand.wanted.iter_mut().zip(before.wanted) {
                 blend(rate, before, kept);
@@ -76,7 +76,7 @@ impl Overload {
         }
         // Even without a sustained overload, report part of the demand as unserved if many requests
         // are rejected or abandoned. This happens when clients give up on a stalled backend.
-        let is_losing = self.is_lasting
+        let is_losing = self.is_sustained
             || (loses(if self.unserved > 0.0 {
                 SHARE_STEP
             } else {
@@ -100,7 +100,7 @@ impl Overload {
     /// Returns the requests per second that are certain to be served, or infinity outside a
     /// sustained overload.
     pub(super) fn capacity(&self) -> f64 {
-        if self.is_lasting {
+        if self.is_sustained {
             FITS * self.demand.answered
         } else {
             f64::INFINITY

@@ -10,7 +10,7 @@ const TICK: f64 = 0.01;
 
 #[derive(Default)]
 struct Rig {
-    law: LimitAlgorithm,
+    algorithm: LimitAlgorithm,
     meter: DemandTracker,
     terms: LimitInputs,
     limit: Option<Limit>,
@@ -48,7 +48,7 @@ impl Rig {
             let now = self.ticks;
             for (sent, _) in self.working.extract_if(.., |(_, end)| *end <= now) {
                 let took = (now - sent) as f64 * TICK;
-                self.law.record(
+                self.algorithm.record(
                     sent / 10,
                     Step {
                         answered: 1.0,
@@ -56,7 +56,7 @@ impl Rig {
                         ..Step::default()
                     },
                 );
-                self.law.record(
+                self.algorithm.record(
                     now / 10,
                     Step {
                         ended: 1.0,
@@ -97,7 +97,7 @@ impl Rig {
         {
             self.waiting -= 1.0;
             self.queued.push_back(self.ticks);
-            self.law.record(
+            self.algorithm.record(
                 self.ticks / 10,
                 Step {
                     sent: 1.0,
@@ -113,7 +113,7 @@ impl Rig {
         self.meter.add(std::mem::take(&mut self.sample), now);
         self.terms.own = self.meter.demand(now);
         self.terms.unix = now;
-        self.limit = self.law.decide(&self.terms, now);
+        self.limit = self.algorithm.decide(&self.terms, now);
     }
 }
 
@@ -207,7 +207,7 @@ fn the_law_recovers_from_absurd_reports() {
             ended: count,
             ..Step::default()
         };
-        rig.law.record(rig.ticks / 10, step);
+        rig.algorithm.record(rig.ticks / 10, step);
         let served = rig.run(60.0, 300.0, 10, 0.1);
         assert!(
             served.rate > 95.0 && served.latency < 1.0,
@@ -274,7 +274,7 @@ fn waits_that_no_second_agent_confirms_set_no_limit() {
 fn a_wave_of_long_polls_beside_quick_answers_sets_no_limit() {
     let mut rig = Rig::warm();
     for _ in 0..100 {
-        rig.law.record(
+        rig.algorithm.record(
             rig.ticks / 10,
             Step {
                 sent: 20.0,

@@ -1,4 +1,4 @@
-//! Runs one evaluation (a `Evaluation`) of a backend. Defines the order of the rules, and what is retried
+//! Runs one evaluation of a backend. Defines the order of the rules, and what is retried
 //! when another replica commits first.
 
 use std::{collections::VecDeque, time::Duration};
@@ -88,7 +88,7 @@ enum Stage {
     Reset,
     EndTrials,
     LimitQueue,
-    Judge,
+    Evaluate,
     ProbesAsTrials,
     CloseUnwanted,
     GrantTrials,
@@ -100,7 +100,7 @@ enum Stage {
 enum Proposal {
     Input(Input<'static>),
     EndTrial,
-    Meter { admission: f64 },
+    Throttle { admission: f64 },
     Tick { may_open: bool, wants_reports: bool },
 }
 
@@ -156,7 +156,7 @@ impl<'a> Evaluation<'a> {
                 self.attempts_left = ATTEMPTS;
             }
             Stage::LimitQueue => self.attempts_left = 0,
-            Stage::Judge => {
+            Stage::Evaluate => {
                 self.wake_at = step.wake_at;
                 self.attempts_left = 0;
             }
@@ -230,8 +230,8 @@ impl<'a> Evaluation<'a> {
                 Stage::EndTrials
             }
             Stage::EndTrials => Stage::LimitQueue,
-            Stage::LimitQueue => Stage::Judge,
-            Stage::Judge => {
+            Stage::LimitQueue => Stage::Evaluate,
+            Stage::Evaluate => {
                 self.controller.unwanted.update(breaker, observed, now);
                 self.visit(
                     self.controller
@@ -288,9 +288,9 @@ impl<'a> Evaluation<'a> {
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
-                Some(Proposal::Meter { admission })
+                Some(Proposal::Throttle { admission })
             }
-            Stage::Judge => Some(self.tick(breaker, around, now)),
+            Stage::Evaluate => Some(self.tick(breaker, around, now)),
             Stage::ProbesAsTrials => {
                 let interval = self.observed.check_interval?;
                 let mut circuits = std::iter::from_fn(|| self.circuits.pop_front());
@@ -431,7 +431,7 @@ impl<'a> Evaluation<'a> {
         let input = match proposal {
             Proposal::Input(input) => input,
             Proposal::EndTrial => self.controller.trials.last()?.input(self.observed),
-            Proposal::Meter { admission } => Input::Meter {
+            Proposal::Throttle { admission } => Input::Meter {
                 admission,
                 load: self.load.as_ref()?,
             },

@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// Throttling starts when the backend rejects at least `START_SHARE` of its requests, and has
-/// rejected at least `START_REFUSALS` within `START_WITHIN`. With fewer rejections, testing whether
-/// throttling helps would harm more clients than it could benefit.
+/// rejected at least `START_REJECTIONS` within `START_WITHIN`. With fewer rejections, testing
+/// whether throttling helps would harm more clients than it could benefit.
 const START_SHARE: f64 = 0.2;
-const START_REFUSALS: u64 = 20;
+const START_REJECTIONS: u64 = 20;
 const START_WITHIN: Duration = Duration::from_millis(2400);
 
 /// If a backend's overload responses are concentrated on at most this many URLs or clients, those
@@ -95,7 +95,7 @@ enum State {
     },
     /// The backend is throttled, because load was confirmed as the cause of its rejections.
     /// `accepted` is its throughput under the throttle, in requests per second.
-    Metered {
+    Throttled {
         accepted: f64,
         /// The time at which the throttle was tightened to test for overload, and the measurements
         /// from just before. They are kept to check that the test did not pass by chance.
@@ -173,10 +173,10 @@ impl Statistics<'_> {
     /// Returns the recent load if the backend is rejecting many requests across many URLs and
     /// clients.
     fn overload(&self) -> Option<Load> {
-        if !self.load.confirmed || self.load.overloads() < START_REFUSALS {
+        if !self.load.confirmed || self.load.overloads() < START_REJECTIONS {
             return None;
         }
-        let load = self.latest(|load| load.overloads() >= START_REFUSALS)?;
+        let load = self.latest(|load| load.overloads() >= START_REJECTIONS)?;
         (load.refused() >= START_SHARE && load.span <= START_WITHIN && self.is_of_all())
             .then_some(load)
     }
@@ -226,35 +226,35 @@ impl OverloadCause {
     /// Returns the backend's load statistics from which to adjust the throttle, or `None` to leave
     /// the throttle unchanged. `admission` is the share of requests that the throttle currently
     /// admits.
-    pub(super) fn load(&mut self, admission: f64, figures: &Statistics<'_>) -> Option<Load> {
-        let queue = &figures.queue;
+    pub(super) fn load(&mut self, admission: f64, statistics: &Statistics<'_>) -> Option<Load> {
+        let queue = &statistics.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
-        let is_too_deep = admission < DEEP && figures.calm().is_some();
+        let is_too_deep = admission < DEEP && statistics.calm().is_some();
         // Remove the throttle, because the traffic spike or burst of rejections that caused it is
         // over. Also suspend throttling briefly, because the retries of rejected clients would look
         // like another spike.
         if is_too_deep || (self.has_surged && !queue.is_in_demand) {
-            self.state = State::paused(figures.now + FIRST_PAUSE, &figures.load);
+            self.state = State::paused(statistics.now + FIRST_PAUSE, &statistics.load);
             self.throttled.take_if(|_| self.has_surged);
-            return Some(figures.not_by_load());
+            return Some(statistics.not_by_load());
         }
         if admission >= 1.0 {
-            return (self.resume(figures)).or_else(|| self.state.load(admission, figures));
+            return (self.resume(statistics)).or_else(|| self.state.load(admission, statistics));
         }
         if !matches!(self.state, State::Paused { .. }) {
-            self.throttled = Some((figures.now, Before::of(&figures.load)));
+            self.throttled = Some((statistics.now, Before::of(&statistics.load)));
         }
-        self.state.load(admission, figures)
+        self.state.load(admission, statistics)
     }
 
     /// Checks whether a throttle that was just removed must be restored, because the backend
     /// rejects far more requests without it. If so, returns the load statistics from which to set
     /// it.
-    fn resume(&mut self, figures: &Statistics<'_>) -> Option<Load> {
-        let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < FIRST_PAUSE;
+    fn resume(&mut self, statistics: &Statistics<'_>) -> Option<Load> {
+        let is_recent = |(at, _): &(Timestamp, Before)| statistics.now.since(*at) < FIRST_PAUSE;
         let (ended, before) = self.throttled.filter(is_recent)?;
-        let load = figures.overload()?;
-        let after = figures.since(ended);
+        let load = statistics.overload()?;
+        let after = statistics.since(ended);
         let odds = |refused: f64| refused / (1.0 - refused);
         if !before.has_worsened(&after) || odds(after.refused()) <= RELAPSE * odds(before.refused) {
             return None;
@@ -265,15 +265,15 @@ impl OverloadCause {
 }
 
 impl State {
-    fn load(&mut self, admission: f64, figures: &Statistics<'_>) -> Option<Load> {
-        let now = figures.now;
-        let not_by_load = figures.not_by_load();
+    fn load(&mut self, admission: f64, statistics: &Statistics<'_>) -> Option<Load> {
+        let now = statistics.now;
+        let not_by_load = statistics.not_by_load();
         let is_cut = admission < 1.0;
-        let accepted_now = figures.load.per_second(figures.load.accepted);
+        let accepted_now = statistics.load.per_second(statistics.load.accepted);
         match *self {
             Self::Testing { cut_at, before } if is_cut => {
                 let cut_at = cut_at.unwrap_or(now);
-                let after = figures.since(cut_at + before.settles_in());
+                let after = statistics.since(cut_at + before.settles_in());
                 let accepted = after.per_second(after.accepted);
                 let paused = Self::paused(now + before.pause, &after);
                 *self = match before.helps(&after, now.since(cut_at)) {
@@ -282,7 +282,7 @@ impl State {
                         *self = Self::Testing { cut_at, before };
                         return None;
                     }
-                    Some(true) => Self::Metered {
+                    Some(true) => Self::Throttled {
                         accepted,
                         test: Some((cut_at, before)),
                     },
@@ -299,28 +299,29 @@ impl State {
                     }
                     _ => paused,
                 };
-                self.load(admission, figures)
+                self.load(admission, statistics)
             }
-            Self::Metered { accepted, test } if is_cut => {
+            Self::Throttled { accepted, test } if is_cut => {
                 if let Some((cut_at, before)) = test.filter(|(at, _)| now.since(*at) < LONGEST) {
-                    let after = figures.since(cut_at + before.settles_in());
+                    let after = statistics.since(cut_at + before.settles_in());
                     if before.passed_by_chance(&after) {
                         *self = Self::paused(now + before.pause, &after);
                         return Some(not_by_load);
                     }
                 }
-                let is_of_few = figures.load.refused() >= START_SHARE && !figures.is_of_all();
+                let is_of_few = statistics.load.refused() >= START_SHARE && !statistics.is_of_all();
                 if accepted_now < LOST * accepted || is_of_few {
                     return Some(not_by_load);
                 }
                 // Follow a rise in throughput slowly, because rates measured over one second are
                 // noisy.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
-                *self = Self::Metered { accepted, test };
-                Some(figures.calm().unwrap_or(figures.load))
+                *self = Self::Throttled { accepted, test };
+                Some(statistics.calm().unwrap_or(statistics.load))
             }
             Self::Paused { until, wanted }
-                if now < until && figures.load.per_second(figures.load.wanted) < 1.5 * wanted =>
+                if now < until
+                    && statistics.load.per_second(statistics.load.wanted) < 1.5 * wanted =>
             {
                 Some(not_by_load)
             }
@@ -328,17 +329,17 @@ impl State {
             // the throttle without first testing whether it helps.
             Self::Free | Self::Paused { .. } if is_cut => {
                 *self = Self::untested(0.0);
-                Some(figures.load)
+                Some(statistics.load)
             }
-            _ => match figures.overload() {
-                Some(load) => self.start(load, figures),
+            _ => match statistics.overload() {
+                Some(load) => self.start(load, statistics),
                 None => {
                     // Check whether throttling recently failed to help. If so, stay in the `Paused`
                     // state while the backend still rejects any requests, so that a brief dip in
                     // the rejection rate does not erase the record of that failure.
                     let has_failed =
                         matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
-                    if !has_failed || figures.load.overloads() == 0 {
+                    if !has_failed || statistics.load.overloads() == 0 {
                         *self = Self::Free;
                     }
                     Some(not_by_load)
@@ -351,15 +352,18 @@ impl State {
     /// During or just after a traffic spike, the throttle admits at least the normal request rate.
     /// A limit based on the measured throughput would be too low at that time, because the backend
     /// is still clearing the spike's backlog.
-    fn start(&mut self, load: Load, figures: &Statistics<'_>) -> Option<Load> {
-        let usual = figures.queue.usual_share(START_WITHIN).unwrap_or_default();
+    fn start(&mut self, load: Load, statistics: &Statistics<'_>) -> Option<Load> {
+        let usual = statistics
+            .queue
+            .baseline_share(START_WITHIN)
+            .unwrap_or_default();
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
         self.cut(load, load.per_second(load.accepted));
         Some(Load { accepted, ..load })
     }
 
     const fn untested(accepted: f64) -> Self {
-        Self::Metered {
+        Self::Throttled {
             accepted,
             test: None,
         }
@@ -380,7 +384,7 @@ impl State {
             pause: match self {
                 Self::Testing { before, .. } => before.pause,
                 Self::Paused { .. } => LATER_PAUSE,
-                Self::Free | Self::Metered { .. } => FIRST_PAUSE,
+                Self::Free | Self::Throttled { .. } => FIRST_PAUSE,
             },
         };
         *self = Self::Testing {
@@ -427,7 +431,7 @@ impl Before {
     /// Returns whether the backend's rejection rate in `after` exceeds the earlier rate in `self`
     /// by more than chance can explain.
     fn has_worsened(&self, after: &Load) -> bool {
-        after.overloads() >= START_REFUSALS
+        after.overloads() >= START_REJECTIONS
             && HELD * after.refused() > self.refused
             && self.nats_for(after.refused(), after) >= DECIDES
     }

@@ -27,10 +27,10 @@ const CERTAIN: f64 = 17.0;
 /// of the ejected endpoint's error rate. Failures beyond that rate are excess.
 const TOLERATED: f64 = 5.0;
 
-/// After an ejection, the remaining endpoints count as overloaded if `QUEUED_ANSWERS` consecutive
+/// After an ejection, the remaining endpoints count as overloaded if `QUEUED_RESPONSES` consecutive
 /// responses are slow. Slow means more than `QUEUED_FACTOR` times the ejected endpoint's mean
 /// latency.
-const QUEUED_ANSWERS: u32 = 8;
+const QUEUED_RESPONSES: u32 = 8;
 const QUEUED_FACTOR: f64 = 1.5;
 
 /// The latency below which a response never counts as a sign that ejecting one endpoint has
@@ -250,6 +250,6 @@ impl Review {
         }
         let expected = if self.served_some() { 0 } else { in_flight };
         self.excess < TOLERATED + self.allowed * expected as f64
-            && self.queued_in_a_row < QUEUED_ANSWERS
+            && self.queued_in_a_row < QUEUED_RESPONSES
     }
 }

@@ -33,7 +33,7 @@ pub struct Misses {
     /// Two counts of the endpoint's latest consecutive requests. The first counts requests that
     /// failed or were rejected, and the second counts only rejected requests.
     errors_in_a_row: u8,
-    refusals_in_a_row: u8,
+    rejections_in_a_row: u8,
     share: f64,
 }
 
@@ -48,7 +48,7 @@ impl Misses {
             Ending::Served(_) => Self {
                 in_a_row: 0,
                 errors_in_a_row: 0,
-                refusals_in_a_row: 0,
+                rejections_in_a_row: 0,
                 // Round tiny values to zero, because arithmetic on subnormal numbers is slow.
                 share: if kept < f64::EPSILON { 0.0 } else { kept },
             },
@@ -59,8 +59,8 @@ impl Misses {
                 } else {
                     0
                 },
-                refusals_in_a_row: match ending {
-                    Ending::Refused => self.refusals_in_a_row.saturating_add(1),
+                rejections_in_a_row: match ending {
+                    Ending::Refused => self.rejections_in_a_row.saturating_add(1),
                     _ => 0,
                 },
                 share: kept + 1.0 / LATELY,
@@ -71,7 +71,7 @@ impl Misses {
     /// Returns whether the endpoint rejected its last two requests as overloaded.
     #[inline]
     pub const fn keeps_refusing(self) -> bool {
-        self.refusals_in_a_row >= 2
+        self.rejections_in_a_row >= 2
     }
 
     /// Returns whether the endpoint seems to serve no requests at all. This is so once it has had

@@ -12,21 +12,21 @@ use std::time::Duration;
 pub const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
 /// The number of responses that an endpoint must send before its broken connections stop counting
-/// against it. Each broken connection requires `ANSWERS_PER_RESET` responses, up to a total of
-/// `MAX_ANSWERS_OWED`.
-const ANSWERS_PER_RESET: u8 = 6;
-const MAX_ANSWERS_OWED: u8 = 18;
+/// against it. Each broken connection requires `RESPONSES_PER_RESET` responses, up to a total of
+/// `MAX_RESPONSES_OWED`.
+const RESPONSES_PER_RESET: u8 = 6;
+const MAX_RESPONSES_OWED: u8 = 18;
 
 /// The minimum time for which connections must keep breaking before a region is avoided. The delay
 /// prevents a reaction to a restart, which breaks many connections in one instant. Under heavy
 /// traffic, the breaker reacts to a real fault sooner than this anyway.
-const LASTING: Duration = Duration::from_secs(1);
+const SUSTAINED_FOR: Duration = Duration::from_secs(1);
 
 /// Tracks one endpoint's recently broken connections. They are forgotten once the endpoint has sent
 /// enough responses.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resets {
-    answers_due: u8,
+    responses_due: u8,
     /// The time at which the first of the endpoint's recently broken connections broke. It shows
     /// for how long connections have kept breaking.
     since: Duration,
@@ -37,7 +37,7 @@ impl Resets {
     #[must_use]
     pub fn broke(self, now: Duration) -> Self {
         Self {
-            answers_due: (self.answers_due + ANSWERS_PER_RESET).min(MAX_ANSWERS_OWED),
+            responses_due: (self.responses_due + RESPONSES_PER_RESET).min(MAX_RESPONSES_OWED),
             since: self.first().unwrap_or(now),
         }
     }
@@ -47,12 +47,12 @@ impl Resets {
     #[inline]
     #[must_use]
     pub const fn answered(mut self) -> Self {
-        self.answers_due = self.answers_due.saturating_sub(1);
+        self.responses_due = self.responses_due.saturating_sub(1);
         self
     }
 
     fn first(self) -> Option<Duration> {
-        (self.answers_due > 0).then_some(self.since)
+        (self.responses_due > 0).then_some(self.since)
     }
 }
 
@@ -60,7 +60,7 @@ impl Resets {
 /// usable `endpoints`. If so, agents prefer another region.
 pub fn keep_breaking(mut endpoints: impl Iterator<Item = Resets>, now: Duration) -> bool {
     let first = endpoints.try_fold(now, |first, resets| Some(first.min(resets.first()?)));
-    first.is_some_and(|first| now - first >= LASTING)
+    first.is_some_and(|first| now - first >= SUSTAINED_FOR)
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(crate) fn work_out(input: &PlanInput, bounds: Bounds<'_>, now: Timestamp) ->
     let held_back = water.pour(true);
     water.pour(false);
     water.put_priorities_first();
-    water.place_idle();
+    water.assign_idle();
     Planned {
         plan: water.finish(now),
         held_back,
@@ -153,7 +153,7 @@ impl<'a> Waterfall<'a> {
 
     /// Gives a region to each group of POPs that currently has no demand. The group gets its most
     /// preferred region that admits requests, favouring regions with spare capacity.
-    fn place_idle(&mut self) {
+    fn assign_idle(&mut self) {
         for flow in self.flows.iter_mut().filter(|flow| flow.demand <= 0.0) {
             let open = |at: &usize| flow.outlets.get(*at).is_some_and(|o| o.most > 0.0);
             let all = || (0..flow.order.len()).filter(open);

@@ -15,7 +15,7 @@ use crate::{
 
 /// The base of the client timeout that is assumed until clients are seen to give up, in seconds.
 /// Three times the backend's baseline latency is added. A plain proxy waits about as long.
-const DEFAULT_PATIENCE: f64 = 60.0;
+const DEFAULT_CLIENT_TIMEOUT: f64 = 60.0;
 
 /// The safety margin between the longest allowed queueing time and the client timeout. The margin
 /// is `RESERVE_SHARE` of the timeout, but at most `MAX_RESERVE_SECONDS`.
@@ -130,7 +130,7 @@ impl Limiter {
         // clients have given up. At the allowed queueing time (`limit`), only some responses would
         // arrive too late.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
-            (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
+            (None, 0.0) => limit.max(client_timeout_of(&queue, patience) - queue.usual),
             _ => limit,
         };
         let unusual = terms.latency_target.map_or(QUEUED * queue.usual, |_| 0.0);
@@ -195,7 +195,7 @@ impl Limiter {
             // abandoned. More requests would add to its backlog, and fewer would delay noticing
             // that it has caught up.
             State::Draining { abandoned } => {
-                let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.usual_rate);
+                let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.baseline_rate);
                 least.max(self.capacity / (MIN_IN_FLIGHT + abandoned).sqrt()) / queue.wanted
             }
         };
@@ -210,7 +210,7 @@ impl Limiter {
     fn follow(&mut self, queue: &QueueState, now: Timestamp) {
         let passed = now.since(std::mem::replace(&mut self.at, now));
         if !queue.is_slow() && self.state == State::Free && !self.was_overloaded(now) {
-            self.capacity = queue.served.max(queue.usual_rate);
+            self.capacity = queue.served.max(queue.baseline_rate);
         } else if (queue.is_answering || !queue.is_slow()) && queue.leaving < 0.4 {
             let kept = (-passed.as_secs_f64() / CAPACITY_SPAN).exp();
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
@@ -262,7 +262,7 @@ impl Limiter {
         let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
             patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > NEARLY_ALL
         });
-        let is_working = queue.served >= WORKING * queue.usual_rate;
+        let is_working = queue.served >= WORKING * queue.baseline_rate;
         let is_by_load = (is_working && queue.is_answering)
             || (queue.is_in_demand && terms.elsewhere.sends_callers);
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
@@ -301,14 +301,14 @@ impl Limiter {
     }
 }
 
-fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
-    learned.unwrap_or(DEFAULT_PATIENCE + 3.0 * queue.usual)
+fn client_timeout_of(queue: &QueueState, learned: Option<f64>) -> f64 {
+    learned.unwrap_or(DEFAULT_CLIENT_TIMEOUT + 3.0 * queue.usual)
 }
 
 /// Returns the longest time, in seconds, that a request can queue and still be served before its
 /// client gives up. The result is capped at the latency `target`, if there is one.
 fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
-    let patience = patience_of(queue, patience);
+    let patience = client_timeout_of(queue, patience);
     // Keep a safety margin below the client timeout, because some requests take longer than the
     // mean.
     let reserve = (RESERVE_SHARE * patience).min(MAX_RESERVE_SECONDS) + 1.5 * queue.usual;
@@ -369,7 +369,7 @@ impl QueueState {
     pub fn room(&self) -> f64 {
         let served = match (self.is_full, self.was_full) {
             (true, _) => self.served,
-            (false, true) => self.served.max(self.usual_rate),
+            (false, true) => self.served.max(self.baseline_rate),
             (false, false) => return f64::INFINITY,
         };
         // Estimate the spare capacity as if no client gave up, so that abandoned requests do not

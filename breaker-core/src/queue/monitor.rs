@@ -24,7 +24,7 @@ const SPARE: f64 = 0.3;
 
 /// How slowly a backend's baseline rate and latency adapt. After this many seconds, the baseline
 /// has moved about two thirds of the way to a new value.
-const USUAL_AFTER: f64 = 120.0;
+const BASELINE_TIME_CONSTANT: f64 = 120.0;
 
 /// The weight of a measurement in a backend's baseline while the backend has a queue. The weight is
 /// far below the normal 1, so that an overload is not quickly learned as normal.
@@ -72,7 +72,7 @@ pub struct QueueMonitor {
     /// The weight that one artificial response still has in the `latest` latency histogram.
     /// [`restart`](Self::restart) adds that response with zero latency. The weight is tracked so
     /// that the artificial latency is not learned as the baseline.
-    assumed_answer: f32,
+    assumed_response: f32,
     patience: ClientTimeout,
     /// The longest time that a recent request took to fail, in seconds. A request that is pending
     /// for much longer shows that the backend is accepting work.
@@ -81,10 +81,10 @@ pub struct QueueMonitor {
     /// is measured from this time.
     served_at: Timestamp,
     /// The baseline latency of the backend's fast responses, in seconds.
-    usual_quick: Option<f64>,
-    usual_latency: Mean,
-    usual_rate: Mean,
-    usual_stay: Mean,
+    baseline_quick: Option<f64>,
+    baseline_latency: Mean,
+    baseline_rate: Mean,
+    baseline_stay: Mean,
     /// The mean time that a request stays in flight in another region, in seconds.
     expected_stay: f64,
     /// The minimum throughput assumed for the backend just after its queue has drained, in requests
@@ -110,14 +110,14 @@ impl QueueMonitor {
             overtaken: Mean::default(),
             newest_answered: Timestamp::default(),
             latest: [0.0; BUCKETS],
-            assumed_answer: 0.0,
+            assumed_response: 0.0,
             patience: ClientTimeout::default(),
             fails_within: None,
             served_at: now,
-            usual_quick: None,
-            usual_latency: Mean::default(),
-            usual_rate: Mean::default(),
-            usual_stay: Mean::default(),
+            baseline_quick: None,
+            baseline_latency: Mean::default(),
+            baseline_rate: Mean::default(),
+            baseline_stay: Mean::default(),
             expected_stay: 0.0,
             assumed_capacity: 0.0,
             recovered_at: now,
@@ -143,7 +143,7 @@ impl QueueMonitor {
     /// Returns the normal time, in seconds, that a request is in flight. Uses the value from other
     /// regions if [`expect`](Self::expect) set one, and otherwise this backend's own. Returns 0 if
     /// neither is known.
-    pub(super) fn expected(&self) -> f64 {
+    pub(crate) fn expected(&self) -> f64 {
         if self.expected_stay > 0.0 {
             self.expected_stay
         } else {
@@ -175,7 +175,7 @@ impl QueueMonitor {
         self.at = now;
         // Ignore clients that gave up sooner than the backend normally responds, because they say
         // nothing about the backend.
-        let mut gave_up = waits.left.longer_than(self.usual_latency.get());
+        let mut gave_up = waits.left.longer_than(self.baseline_latency.get());
         let answered = waits.answered.total() as f64;
         let left = gave_up.total() as f64;
         self.wanted
@@ -184,7 +184,7 @@ impl QueueMonitor {
         // queue changes slowly, and estimating the queueing time needs a precise rate.
         let span = SAMPLE_SECONDS.max(self.state.delay / 2.0);
         if answered > 0.0 && self.has_stalled() {
-            self.served = Mean::of_rate(self.state.usual_rate);
+            self.served = Mean::of_rate(self.state.baseline_rate);
         }
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE_REQUESTS / 2.0).max(SAMPLE_SECONDS * self.served.get());
@@ -206,9 +206,9 @@ impl QueueMonitor {
         self.lost.add(lost, all, (-all / LOSES_SAMPLE).exp());
         let kept = (-answered / latest).exp() as f32;
         self.latest.iter_mut().for_each(|count| *count *= kept);
-        self.assumed_answer *= kept;
+        self.assumed_response *= kept;
         add(&mut self.latest, &waits.answered);
-        gave_up.merge(&waits.deadlines.longer_than(self.usual_latency.get()));
+        gave_up.merge(&waits.deadlines.longer_than(self.baseline_latency.get()));
         self.patience.add(&waits.answered, &gave_up, passed);
         if waits.in_flight == 0 && left == 0.0 && self.state.leaving < 0.5 {
             self.served_at = now;
@@ -244,23 +244,24 @@ impl QueueMonitor {
         let silent = self.silent_for();
         queue.is_slow()
             && silent > queue.short_wait()
-            && silent * queue.usual_rate > SAMPLE_REQUESTS / 2.0
+            && silent * queue.baseline_rate > SAMPLE_REQUESTS / 2.0
     }
 
     fn measure(&mut self, waits: &Waits, now: Timestamp) {
         let confirmed = waits.confirmed.as_secs_f64();
         let silent = self.silent_for().min(confirmed);
         let quick = self.quick().map(|quick| quick.min(confirmed));
-        let usual = self.usual_latency.get();
+        let usual = self.baseline_latency.get();
         let patience = self.patience.seconds(&waits.waiting);
-        let excess = match (quick, self.usual_quick) {
-            (Some(quick), Some(usual_quick)) => {
+        let excess = match (quick, self.baseline_quick) {
+            (Some(quick), Some(baseline_quick)) => {
                 // Lower the threshold for abnormal latency if the client timeout is short. The
                 // normal threshold is twice the baseline latency, but clients with a short timeout
                 // would give up before that.
                 let spare =
-                    patience.map_or(f64::INFINITY, |all| SPARE * (all - usual_quick) - NOISE);
-                (quick - usual_quick - spare.min(usual_quick).max(0.0)).max(silent - 3.0 * usual)
+                    patience.map_or(f64::INFINITY, |all| SPARE * (all - baseline_quick) - NOISE);
+                (quick - baseline_quick - spare.min(baseline_quick).max(0.0))
+                    .max(silent - 3.0 * usual)
             }
             _ => 0.0,
         };
@@ -289,9 +290,9 @@ impl QueueMonitor {
             delay: quick.unwrap_or_default().max(silent),
             excess: if is_used { excess.max(0.0) } else { 0.0 },
             patience,
-            usual_rate: self.usual_rate.get(),
-            stay: if self.usual_rate.weight >= LONGEST_SAMPLE {
-                self.usual_stay.get().max(usual)
+            baseline_rate: self.baseline_rate.get(),
+            stay: if self.baseline_rate.weight >= LONGEST_SAMPLE {
+                self.baseline_stay.get().max(usual)
             } else {
                 self.expected_stay
             },
@@ -303,14 +304,14 @@ impl QueueMonitor {
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
         let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
-        state.is_in_demand = state.wanted > (1.1 + chance) * self.usual_demand();
+        state.is_in_demand = state.wanted > (1.1 + chance) * self.baseline_demand();
         state.is_slow_by_demand =
             state.is_slow() && (state.is_in_demand || self.state.is_slow_by_demand);
         if state.is_surging() {
             self.surged_at = Some(now);
         }
         state.since_surge = self.surged_at.map(|at| now.since(at));
-        if state.is_in_demand && state.served >= 0.8 * state.usual_rate {
+        if state.is_in_demand && state.served >= 0.8 * state.baseline_rate {
             self.crowded_at = Some(now);
         }
         let backed_up = state.waiting - BY_CHANCE > state.wanted * (2.0 * state.stay + NOISE);
@@ -333,7 +334,7 @@ impl QueueMonitor {
         state.is_crowded = within(self.crowded_at, CROWDED_FOR);
         let is_first =
             state.is_crowded && state.is_slow() && state.leaving < FEW_LEAVE && waits.held == 0;
-        state.began_with_crowd = state.is_in_demand && (is_first || self.state.began_with_crowd);
+        state.began_with_spike = state.is_in_demand && (is_first || self.state.began_with_spike);
         state.was_full = within(self.full_at, FULL_FOR);
         self.state = state;
     }
@@ -348,39 +349,40 @@ impl QueueMonitor {
         let weight = if self.state.is_full { WHILE_FULL } else { 1.0 };
         let count = weight * answered.total() as f64;
         let passed = weight * passed;
-        let kept = (-passed / USUAL_AFTER).exp();
+        let kept = (-passed / BASELINE_TIME_CONSTANT).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
         // While the backend has a queue, cap the latency that enters its baseline, because waits of
         // many seconds would outweigh all other samples.
-        let latency = if self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
+        let latency = if self.state.is_full && self.baseline_latency.weight >= SAMPLE_REQUESTS {
             mean(counts).min(self.state.short_wait())
         } else {
             mean(counts)
         };
-        self.usual_latency.add(latency * count, count, kept);
+        self.baseline_latency.add(latency * count, count, kept);
         // Update the baseline request rate only after the first response and while there is demand,
         // so that idle periods do not lower it.
-        if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
-            self.usual_rate.add(count, passed, kept);
+        if self.baseline_quick.is_some() && self.wanted.sum >= 1.0 {
+            self.baseline_rate.add(count, passed, kept);
             let waiting = self.state.waiting;
             let wanted = self.state.wanted;
-            self.usual_stay.add(waiting * passed, wanted * passed, kept);
+            self.baseline_stay
+                .add(waiting * passed, wanted * passed, kept);
         }
-        let is_measured = self.assumed_answer <= QUICK * self.latest.iter().sum::<f32>();
+        let is_measured = self.assumed_response <= QUICK * self.latest.iter().sum::<f32>();
         if let Some(quick) = self.quick().filter(|_| is_measured) {
             let risen = |usual: f64| usual * kept + quick * (1.0 - kept);
-            self.usual_quick = Some(self.usual_quick.map_or(quick, risen).min(quick));
+            self.baseline_quick = Some(self.baseline_quick.map_or(quick, risen).min(quick));
         }
     }
 
     /// Returns the baseline demand in requests per second. This exceeds the baseline throughput,
     /// because some requests fail or are abandoned.
-    fn usual_demand(&self) -> f64 {
-        let wanted = self.usual_stay.weight;
-        let seconds = self.usual_rate.weight;
+    fn baseline_demand(&self) -> f64 {
+        let wanted = self.baseline_stay.weight;
+        let seconds = self.baseline_rate.weight;
         // Before the first response, the division is 0 / 0. The resulting NaN is harmless, because
         // `max` ignores it.
-        (wanted / seconds).max(self.usual_rate.get())
+        (wanted / seconds).max(self.baseline_rate.get())
     }
 
     /// Returns the latency of the fastest fifth of recent responses, in seconds.
@@ -410,7 +412,7 @@ impl QueueMonitor {
         self.leaving = Mean::default();
         self.latest = [0.0; BUCKETS];
         self.latest[0] = 1.0;
-        self.assumed_answer = 1.0;
+        self.assumed_response = 1.0;
         self.state.served = capacity;
         self.state.leaving = 0.0;
         self.state.delay = 0.0;

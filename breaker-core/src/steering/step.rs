@@ -11,7 +11,7 @@ use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 
 /// The interval at which a running drill is evaluated. A drill that crosses its safety limits must
 /// be aborted within a second.
-const DRILL_LOOK: Duration = Duration::from_millis(100);
+const DRILL_EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// For this long after a failure drill ends, traffic may return to the drill's target region all at
 /// once instead of gradually. The period leaves time for another replica to close the breaker, in
@@ -97,7 +97,7 @@ impl Stepping<'_> {
     fn finish(mut self) -> SteeringStep {
         let expiries = self.next.drains.values().map(|drain| drain.expires);
         let drill = self.next.running_drill();
-        let look = drill.map(|drill| drill.ends.min(self.now + DRILL_LOOK));
+        let look = drill.map(|drill| drill.ends.min(self.now + DRILL_EVALUATION_INTERVAL));
         let deadlines = expiries.chain(look).chain(self.deadlines);
         let wake_at = deadlines.filter(|at| *at > self.now).min();
         self.next.version.revision += 1;

@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Stepping<'_> {
-    pub(super) fn meter(&mut self, load: Option<&Load>) {
+    pub(super) fn update_throttle(&mut self, load: Option<&Load>) {
         let decides = match self.next.mode(self.policy) {
             Mode::Enforce | Mode::Shadow => true,
             Mode::ForcedOpen | Mode::ForcedClosed | Mode::Disabled => false,
@@ -30,15 +30,16 @@ impl Stepping<'_> {
 
     /// Removes the backend's throttle if overload responses caused it. A throttle caused by
     /// queueing at the backend is kept, because it would be set again immediately.
-    pub(super) fn unmeter(&mut self) {
+    pub(super) fn remove_throttle(&mut self) {
         if !self.next.is_metered_for_slowness() {
             self.set_throttle(None, None);
         }
     }
 
     /// Throttles a backend to the share `admission` of its demand. This is the counterpart of
-    /// [`meter`](Self::meter) for a backend that queues excess requests instead of rejecting them.
-    pub(super) fn meter_slow(&mut self, admission: f64, load: &Load) {
+    /// [`update_throttle`](Self::update_throttle) for a backend that queues excess requests instead
+    /// of rejecting them.
+    pub(super) fn throttle_for_slowness(&mut self, admission: f64, load: &Load) {
         let acts = matches!(self.next.mode(self.policy), Mode::Enforce | Mode::Shadow);
         let closed = self.next.fleet.state() == StateName::Closed;
         if acts && closed && self.policy.overload_throttle {

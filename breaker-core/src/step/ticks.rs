@@ -7,7 +7,7 @@ use super::{MIN_DWELL, Opening, RAMP_FLOOR, Stepping, entering::half_open};
 use crate::{
     breaker::{BreakerEvent, Circuit, Ramp, StateName},
     evidence::{Baseline, Rule, TripReason},
-    health::TROUBLE_SCORE,
+    health::FAULT_SCORE,
     ids::PopId,
     policy::{BreakerPolicy, Mode},
     verdict::Verdict,
@@ -198,7 +198,7 @@ impl Stepping<'_> {
         // reduces traffic in response to them.
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
-        let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
+        let cut = bad_recently && !metered && nats >= FAULT_SCORE;
         // Skip the rest of the recovery ramp if no other region can serve any more, because the
         // requests that the ramp holds back would be rejected.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();

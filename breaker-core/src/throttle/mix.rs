@@ -5,9 +5,9 @@ use super::LONGEST;
 use crate::shed::{ByPriority, Mix};
 
 /// A priority's share of a backend's requests is stored again only if it has changed by at least
-/// this much. `MIX_STEP_CALM` applies normally, and `MIX_STEP_SHEDDING` while requests are being
+/// this much. `MIX_STEP_STEADY` applies normally, and `MIX_STEP_SHEDDING` while requests are being
 /// shed.
-const MIX_STEP_CALM: f64 = 0.05;
+const MIX_STEP_STEADY: f64 = 0.05;
 const MIX_STEP_SHEDDING: f64 = 0.02;
 
 /// Returns the backend's new mix of request priorities, or `None` if the stored mix (`held`) is
@@ -21,7 +21,7 @@ pub(crate) fn next_mix(held: Mix, directed: ByPriority, admission: f64) -> Optio
     let (step, sigmas) = if admission < 1.0 {
         (MIX_STEP_SHEDDING, 1.0)
     } else {
-        (MIX_STEP_CALM, 2.0)
+        (MIX_STEP_STEADY, 2.0)
     };
     let least = (sigmas / requests.sqrt()).max(step);
     let next = Mix::of(directed);

@@ -123,7 +123,7 @@ pub(crate) fn judge_run(
 ) -> Option<Verdict> {
     if policy.is_alone
         || prior.demand <= 0.0
-        || !view.has_trouble_since(since.max(now - policy.window))
+        || !view.has_fault_since(since.max(now - policy.window))
     {
         return None;
     }

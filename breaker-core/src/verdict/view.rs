@@ -166,7 +166,7 @@ impl PopView {
 
     /// Returns whether the POP has several connected agents, but only one of them sends requests to
     /// the backend.
-    pub(super) const fn has_lone_witness(&self) -> bool {
+    pub(super) const fn has_single_reporter(&self) -> bool {
         self.agents == 1 && self.connected > 1
     }
 }
@@ -222,7 +222,7 @@ pub struct FleetView {
 
 impl FleetView {
     /// Returns whether any request after `since` failed, got an overload response or was slow.
-    pub(crate) fn has_trouble_since(&self, since: Timestamp) -> bool {
+    pub(crate) fn has_fault_since(&self, since: Timestamp) -> bool {
         self.pops.iter().any(|pop| {
             let seen = pop.total.seen_since(since);
             seen.counts.failures + seen.counts.overloads + seen.counts.slow + seen.overdue > 0

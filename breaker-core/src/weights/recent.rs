@@ -26,10 +26,10 @@ const FULL_FACTOR: f64 = 2.0;
 const FULL_EXTRA_SECONDS: f64 = 0.05;
 
 /// The weights of a new sample in the moving average that gives a backend's baseline latency.
-/// `USUAL_FALLS_BY` applies to a sample that is faster than the baseline, and `USUAL_RISES_BY` to a
-/// slower one. The baseline therefore falls quickly and rises slowly.
-const USUAL_FALLS_BY: f64 = 0.5;
-const USUAL_RISES_BY: f64 = 0.01;
+/// `BASELINE_FALLS_BY` applies to a sample that is faster than the baseline, and
+/// `BASELINE_RISES_BY` to a slower one. The baseline therefore falls quickly and rises slowly.
+const BASELINE_FALLS_BY: f64 = 0.5;
+const BASELINE_RISES_BY: f64 = 0.01;
 
 /// A backend gets less failover traffic after most of its clients gave up waiting. The share that
 /// it may receive then rises again by this much per second.
@@ -75,7 +75,7 @@ pub struct Recent {
     sample: (ProxyOutcomes, Timestamp),
     is_well: bool,
     /// The baseline latency, in seconds.
-    usual: Option<f64>,
+    baseline: Option<f64>,
     full: Option<Timestamp>,
     /// The last time that most clients gave up waiting, and the share of failover traffic that the
     /// backend was allowed then.
@@ -121,19 +121,19 @@ impl Recent {
         }
         let took = sample.waited.as_secs_f64() / count;
         if self
-            .usual
-            .is_some_and(|usual| took > FULL_FACTOR * usual + FULL_EXTRA_SECONDS)
+            .baseline
+            .is_some_and(|baseline| took > FULL_FACTOR * baseline + FULL_EXTRA_SECONDS)
         {
             self.full = Some(now);
         }
         if self.is_well {
-            let usual = self.usual.get_or_insert(took);
-            let follows = if took < *usual {
-                USUAL_FALLS_BY
+            let baseline = self.baseline.get_or_insert(took);
+            let follows = if took < *baseline {
+                BASELINE_FALLS_BY
             } else {
-                USUAL_RISES_BY
+                BASELINE_RISES_BY
             };
-            *usual += follows * (took - *usual);
+            *baseline += follows * (took - *baseline);
         }
     }
 

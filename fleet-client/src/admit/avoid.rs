@@ -27,7 +27,7 @@ pub const AVOID_REASONS: [DiversionReason; 4] = [
 /// The number of consecutive requests that a backend must reject before this agent prefers other
 /// regions. One or two rejections are not enough, because they may be due to one client's quota or
 /// to one endpoint shutting down.
-const REFUSALS: u32 = 3;
+const REJECTIONS: u32 = 3;
 
 /// How long a backend must keep rejecting requests before this agent prefers other regions. The
 /// delay lets the control plane react first when traffic is high. Diverting requests sooner would
@@ -50,7 +50,7 @@ pub struct Avoid {
     until_ms: AtomicU64,
     /// The number of consecutive requests that the backend has rejected. A served request resets
     /// the count.
-    refusals: AtomicU32,
+    rejections: AtomicU32,
     /// The time at which the backend's current run of consecutive rejections began, in milliseconds
     /// on the agent's clock.
     refused_ms: AtomicU64,
@@ -68,20 +68,20 @@ impl Avoid {
     /// Records that the backend rejected a request, with the Retry-After (`wait`) if it sent one.
     /// Returns `true` if the agent now starts to prefer other regions because of this.
     pub fn refused(&self, now: Timestamp, wait: Option<Duration>) -> bool {
-        let before = self.refusals.fetch_add(1, Relaxed);
+        let before = self.rejections.fetch_add(1, Relaxed);
         if before == 0 {
             self.refused_ms.store(now.as_millis(), Relaxed);
         }
         let first = Timestamp::from_millis(self.refused_ms.load(Relaxed));
-        let again = before >= REFUSALS - 1 && now.since(first) >= REFUSED_FOR;
+        let again = before >= REJECTIONS - 1 && now.since(first) >= REFUSED_FOR;
         wait.is_some_and(|wait| again && self.extend(&self.retry_after_until_ms, now, wait))
     }
 
     /// Records that the backend served a request, which resets the count of consecutive rejections.
     pub fn served(&self) {
         // Check before storing, because an unnecessary write would slow down other cores.
-        if self.refusals.load(Relaxed) > 0 {
-            self.refusals.store(0, Relaxed);
+        if self.rejections.load(Relaxed) > 0 {
+            self.rejections.store(0, Relaxed);
         }
     }
 

@@ -83,7 +83,7 @@ impl Backend {
         wake: Arc<Notify>,
         mark: Mark,
     ) -> Self {
-        let places = Arc::new(LearnedSlots::new(cores));
+        let learned_slots = Arc::new(LearnedSlots::new(cores));
         let shared = Arc::new(SharedState {
             name: name.clone(),
             index,
@@ -102,8 +102,8 @@ impl Backend {
             queue: Queue::default(),
             stall: Stall::default(),
             round_trip: RoundTrip::default(),
-            failover: FailoverRoom(places.clone()),
-            places,
+            failover: FailoverRoom(learned_slots.clone()),
+            learned_slots,
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
             answered_ms: AtomicU64::new(0),
@@ -119,8 +119,8 @@ impl Backend {
                 recorder: Recorder::marking(mark.clone()),
                 diversions: DiversionCounters::default(),
                 waits: WaitCounts::default(),
-                places: ByPriority::default(),
-                usuals: Mutex::default(),
+                shed_positions: ByPriority::default(),
+                baselines: Mutex::default(),
                 notes: OutcomeSamples::default(),
                 lately: RecentRequests::default(),
                 shared: shared.clone(),
@@ -182,7 +182,7 @@ impl Backend {
     /// Returns this agent's share of the backend's learned concurrency limit, or `None` if no limit
     /// is active.
     pub fn learned_limit(&self) -> Option<u32> {
-        self.shared.places.limit()
+        self.shared.learned_slots.limit()
     }
 
     /// Returns the current number of requests in flight.
@@ -228,7 +228,7 @@ pub struct SharedState {
     pub missed: AtomicU32,
     /// Counts the requests that are awaiting response headers, and holds the learned (adaptive)
     /// concurrency limit on that count.
-    pub(crate) places: Arc<LearnedSlots>,
+    pub(crate) learned_slots: Arc<LearnedSlots>,
     /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
@@ -324,10 +324,10 @@ pub struct Shard {
     /// Generates a number in `[0, 1)` that decides whether an anonymous request is rejected when
     /// load is shed. Other requests use the hash of their shed key (a value that identifies the
     /// user) instead.
-    pub(crate) places: ByPriority,
+    pub(crate) shed_positions: ByPriority,
     /// The baseline latency of each kind of request. The lock is practically uncontended, because
     /// only this core uses it until the background task clears the data of a removed backend.
-    usuals: Mutex<Baselines>,
+    baselines: Mutex<Baselines>,
     /// Recent request outcomes by URL and client, which are used to trace failures to a single URL
     /// or client.
     pub(crate) notes: OutcomeSamples,
@@ -369,13 +369,13 @@ impl Shard {
     /// Returns the normal (baseline) latency that this core has learned for this kind of request,
     /// or `None` if it is not known yet.
     pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
-        self.usuals.try_lock()?.of(kind)
+        self.baselines.try_lock()?.of(kind)
     }
 
     /// Returns the baseline latency for this kind of request, even if it is based on very few
     /// responses.
-    pub(crate) fn usual_so_far(&self, kind: &RequestClass) -> Option<Usual> {
-        self.usuals.try_lock()?.so_far(kind)
+    pub(crate) fn baseline_so_far(&self, kind: &RequestClass) -> Option<Usual> {
+        self.baselines.try_lock()?.so_far(kind)
     }
 
     /// Compares a served request's latency (`took`) with the normal latency for its kind, to detect
@@ -387,14 +387,14 @@ impl Shard {
         at: Timestamp,
     ) -> Option<Judged> {
         let (_, factor) = self.shared.slow_calls();
-        let mut usuals = self.usuals.try_lock()?;
-        Some(usuals.answered(kind, took, at, factor))
+        let mut baselines = self.baselines.try_lock()?;
+        Some(baselines.answered(kind, took, at, factor))
     }
 
     /// Discards the baseline latencies that this core has learned for the backend, to free their
     /// memory.
-    pub(crate) fn forget_usuals(&self) {
-        *self.usuals.lock() = Baselines::default();
+    pub(crate) fn forget_baselines(&self) {
+        *self.baselines.lock() = Baselines::default();
     }
 
     /// Records a request's outcome with its URL and client, so that failures can be traced to a

@@ -142,17 +142,17 @@ impl CoreGate {
     ) -> Result<Permit, Denied> {
         let served = &service.shards[self.core];
         served.counts.count(Tally::wanted(info.priority));
-        served.callers.count(info.priority, info.key);
+        served.clients.count(info.priority, info.key);
         let routing = service.way.load();
         let request = Admission {
             make_room,
             time_left,
-            ..self.asking(service, &routing, info, started)
+            ..self.admission_request(service, &routing, info, started)
         };
         request.admit(service)
     }
 
-    pub(super) fn asking<'a>(
+    pub(super) fn admission_request<'a>(
         &'a self,
         service: &'a Service,
         routing: &'a RegionRouting,

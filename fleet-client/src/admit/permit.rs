@@ -51,7 +51,7 @@ pub struct Admitted {
     pub(crate) waits: bool,
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
     /// is released.
-    pub(crate) place: cell::Cell<Option<Timestamp>>,
+    pub(crate) slot_taken_at: cell::Cell<Option<Timestamp>>,
     /// How long the request waited in the backend's admission queue before it was admitted.
     pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
@@ -141,7 +141,7 @@ impl Permit {
     /// backend. Time spent waiting for the client is excluded, because it says nothing about the
     /// backend. Without this call, the request's whole duration is used as its latency.
     pub fn answered(&mut self, latency: Duration) {
-        self.leave_place(|| latency + self.delay, Ending::Served);
+        self.release_learned_slot(|| latency + self.delay, Ending::Served);
         self.waited_for(latency);
         self.has_header = true;
         self.shard.answered(self.admitted + latency);
@@ -165,14 +165,14 @@ impl Permit {
         if !std::mem::replace(&mut self.waits, true) {
             self.shard.start_wait(self.admitted);
             let now = self.admitted + clock::elapsed(self.started);
-            self.shard.take_place(self.info.priority, now);
-            self.place.set(Some(now));
+            self.shard.take_learned_slot(self.info.priority, now);
+            self.slot_taken_at.set(Some(now));
         }
     }
 
     fn end_wait(&mut self) {
         if std::mem::take(&mut self.waits) {
-            self.leave_place(|| clock::elapsed(self.started), Ending::Unserved);
+            self.release_learned_slot(|| clock::elapsed(self.started), Ending::Unserved);
             self.shard.recorder.count(Tally::Waited);
             self.shard.waits.end(self.admitted);
         }
@@ -283,7 +283,7 @@ impl Permit {
                     self.shard
                         .shared
                         .queue
-                        .caller_left(self.admitted + clock::elapsed(self.started));
+                        .client_left(self.admitted + clock::elapsed(self.started));
                 }
                 let tally = if abandoned {
                     Tally::Abandoned
@@ -346,7 +346,7 @@ impl Permit {
         }
         recorder.count(Tally::of_outcome(class));
         if class == OutcomeClass::Overload {
-            self.shard.shared.places.count_refusal(self.admitted);
+            self.shard.shared.learned_slots.count_refusal(self.admitted);
         }
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;

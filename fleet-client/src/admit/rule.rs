@@ -166,7 +166,7 @@ impl AdmissionRule {
     /// Returns whether this rule admits a request, rejects it, admits only a share of requests, or
     /// admits only trial requests. `planned` means that an up-to-date failover plan sends the
     /// request to this backend.
-    pub(crate) fn answer(&self, now: Timestamp, planned: bool) -> Treatment<'_> {
+    pub(crate) fn treatment(&self, now: Timestamp, planned: bool) -> Treatment<'_> {
         match &self.rule {
             Rule::Pass => Treatment::Pass,
             Rule::Share(shares) => match shares.smallest(now, planned) {
@@ -181,9 +181,13 @@ impl AdmissionRule {
     /// Evaluates the admission rule for one request, ignoring the throttle that limits the share of
     /// admitted requests. This is used while a learned concurrency limit protects the backend in
     /// place of the throttle.
-    pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Treatment<'_> {
+    pub(crate) fn treatment_without_throttle(
+        &self,
+        now: Timestamp,
+        planned: bool,
+    ) -> Treatment<'_> {
         let Rule::Share(shares) = &self.rule else {
-            return self.answer(now, planned);
+            return self.treatment(now, planned);
         };
         let ramps = Shares {
             throttle: None,
@@ -198,7 +202,7 @@ impl AdmissionRule {
 
     /// Returns the share of requests admitted at `now`, from 0 to 1.
     pub(crate) fn share(&self, now: Timestamp, planned: bool) -> f64 {
-        match self.answer(now, planned) {
+        match self.treatment(now, planned) {
             _ if self.shadow => 1.0,
             Treatment::Pass => 1.0,
             Treatment::Share(share, _) => share,

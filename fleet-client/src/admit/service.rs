@@ -141,8 +141,8 @@ pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
     /// Generates a number in `[0, 1)` for each request that has no load-shedding key. The number
     /// replaces the key's hash in deciding whether the request is shed.
-    pub(crate) places: ByPriority,
-    pub(crate) callers: BusiestClients,
+    pub(crate) shed_positions: ByPriority,
+    pub(crate) clients: BusiestClients,
     /// Generates evenly spread numbers in `[0, 1)` that select the requests into which a failure
     /// drill injects its fault.
     pub(crate) drilled: ShedPositions,

@@ -165,10 +165,10 @@ impl BackendState {
             .shared
             .stance
             .store(Arc::new(AdmissionRule::pass()));
-        self.backend.shared.places.set_limit(None);
+        self.backend.shared.learned_slots.set_limit(None);
         self.backend.shared.offer_room();
         for shard in &self.backend.shards {
-            shard.forget_usuals();
+            shard.forget_baselines();
         }
     }
 

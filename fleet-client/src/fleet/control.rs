@@ -458,7 +458,7 @@ impl Control {
         let hot = link.hot;
         // Backends and services without problems all report at the same moment, so that their
         // reports fit into one message.
-        let calm = if link.calm_round.due_at() <= now {
+        let calm = if link.steady_schedule.due_at() <= now {
             Duration::ZERO
         } else {
             Duration::MAX
@@ -491,7 +491,7 @@ impl Control {
             due_services.map(|service_state| Due::Service(service_state.service.name.clone()));
         let due: Vec<_> = due.chain(due_services).collect();
         if !due.is_empty() {
-            link.calm_round.told(now, link.calm);
+            link.steady_schedule.told(now, link.calm);
         }
         let mut sources = Sources {
             backends,

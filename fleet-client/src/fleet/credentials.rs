@@ -4,7 +4,7 @@
 //! `cert.pem` holds both the certificate and its key, so that a crash cannot leave them mismatched.
 //! A team that runs its own CA may keep the key in `key.pem`, and must renew both itself.
 
-mod admin;
+pub(crate) mod admin;
 mod files;
 mod shared_folder;
 
@@ -56,7 +56,7 @@ const JOINED: &str = "joined-with";
 const PROBE: &str = "probe";
 
 /// How often a connected agent checks whether its certificate needs renewal.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// The period over which agents randomly spread their certificate renewals after the fleet's CA has
 /// changed, so that they do not all renew at once.
@@ -393,12 +393,12 @@ impl Credentials {
         while Joined::read(&self.folder).is_none() {
             // This certificate comes from an external CA, so the agent does not renew it. Reread
             // the files regularly anyway, so that an invalid replacement is logged.
-            sleep(LOOK_EVERY).await;
+            sleep(CHECK_EVERY).await;
             drop(self.files());
         }
         loop {
             tokio::select! {
-                () = sleep(LOOK_EVERY.mul_f64(0.5 + uniform())) => {}
+                () = sleep(CHECK_EVERY.mul_f64(0.5 + uniform())) => {}
                 // Wait a random time before renewing the certificate, because all agents learn of a
                 // CA change at the same moment.
                 () = self.trusts_others.notified() => sleep(SPREAD.mul_f64(uniform())).await,

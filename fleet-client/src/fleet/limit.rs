@@ -51,14 +51,14 @@ pub(super) struct Settings {
 /// first request, or when the control plane first sends a limit for it.
 #[derive(Debug, Default)]
 pub(super) struct LocalLimit {
-    law: LimitAlgorithm,
-    meter: DemandTracker,
+    algorithm: LimitAlgorithm,
+    demand_tracker: DemandTracker,
     /// The concurrency limit that the agent computed itself. It is `None` if no limit is needed,
     /// limiting is off, or the control plane sets the limit.
     own: Option<Limit>,
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
-    is_in_force: bool,
+    is_active: bool,
     /// The time, in seconds, for which the agent may still use one extra concurrency slot. This is
     /// how fractional limits work: a limit of 2.25, for example, gives two slots all the time and a
     /// third slot for a quarter of the time.
@@ -90,10 +90,10 @@ impl LocalLimit {
     /// Returns whether a concurrency limit is active or may be needed soon, in which case the agent
     /// reports to the control plane more often.
     pub(super) fn is_hot(&self) -> bool {
-        let own = self.law.memory();
+        let own = self.algorithm.memory();
         let is_near =
             own.places > 0.0 && self.unreported.in_flight.iter().sum::<f64>() > NEAR * own.places;
-        self.is_in_force || self.granted.is_some() || own.is_limiting || is_near
+        self.is_active || self.granted.is_some() || own.is_limiting || is_near
     }
 
     /// Returns whether any requests have arrived, are queued or are in flight. While this is
@@ -122,10 +122,10 @@ impl LocalLimit {
         self.sampled = now;
         let seconds = now.as_millis() as f64 / 1e3;
         let (sample, has_news) = self.sample(backend, settings.is_standby, now);
-        self.meter.add(sample, seconds);
+        self.demand_tracker.add(sample, seconds);
         let granted = self.granted.filter(|_| settings.obeys_fleet);
         let mut terms = LimitInputs::default();
-        terms.own = self.meter.demand(seconds);
+        terms.own = self.demand_tracker.demand(seconds);
         terms.patience = patience;
         terms.target = settings.latency_target.map(|target| target.as_secs_f64());
         terms.is_partial = true;
@@ -138,7 +138,7 @@ impl LocalLimit {
             memory
         });
         let own = self
-            .law
+            .algorithm
             .decide(&terms, seconds)
             .filter(|_| settings.is_on && !settings.obeys_fleet);
         if let (None, Some(limit)) = (&self.own, &own) {
@@ -148,8 +148,8 @@ impl LocalLimit {
         self.own = own;
         let grant = granted
             .filter(|_| settings.is_on)
-            .or(own.map(|limit| limit.grant(&self.meter)));
-        if grant.is_some() || self.is_in_force {
+            .or(own.map(|limit| limit.grant(&self.demand_tracker)));
+        if grant.is_some() || self.is_active {
             self.apply(backend, grant, now);
         }
         if grant.is_some() || !backend.shared.queue.is_idle() {
@@ -163,14 +163,14 @@ impl LocalLimit {
         let mut sample = Sample::default();
         sample.wanted = std::mem::take(&mut self.wanted).0;
         sample.unserved = shared.queue.unserved.swap(0, Relaxed).into();
-        sample.in_flight = shared.places.by_priority().map(f64::from);
+        sample.in_flight = shared.learned_slots.by_priority().map(f64::from);
         sample.waiting = shared.queue.by_priority().map(f64::from);
         sample.is_standby = is_standby;
-        let steps = shared.places.take_steps(now);
+        let steps = shared.learned_slots.take_steps(now);
         let has_news = !steps.is_empty() || sample.waiting != self.unreported.waiting;
         for (at, step) in steps {
             sample.answered += step.answered + step.ignored;
-            self.law.record(at, step);
+            self.algorithm.record(at, step);
             *self.steps.entry(at).or_default() += step;
         }
         while self.steps.len() > MOST_STEPS {
@@ -184,22 +184,22 @@ impl LocalLimit {
 
     fn apply(&mut self, backend: &Backend, grant: Option<Grant>, now: Timestamp) {
         let shared = &backend.shared;
-        self.is_in_force = grant.is_some();
+        self.is_active = grant.is_some();
         let replaces_throttle =
-            self.is_in_force && (self.own.is_some() || self.granted_replaces_throttle);
+            self.is_active && (self.own.is_some() || self.granted_replaces_throttle);
         shared
-            .places
+            .learned_slots
             .replaces_throttle
             .store(replaces_throttle, Relaxed);
         shared.queue.follow(grant, now);
-        shared
-            .places
-            .set_limit(grant.map(|grant| self.whole_places(&grant, shared.places.in_flight())));
+        shared.learned_slots.set_limit(
+            grant.map(|grant| self.whole_slots(&grant, shared.learned_slots.in_flight())),
+        );
     }
 
     /// Converts the granted concurrency limit, which may be fractional, to a whole number of slots
     /// for the next time step. A limit of 2.5, for example, alternates between 2 and 3.
-    fn whole_places(&mut self, grant: &Grant, in_flight: u32) -> u32 {
+    fn whole_slots(&mut self, grant: &Grant, in_flight: u32) -> u32 {
         let whole = grant.places as u32;
         let step = STEP_MS as f64 / 1e3;
         let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
@@ -238,7 +238,7 @@ impl LocalLimit {
             wire.age = u32::try_from(report.now.saturating_sub(at)).unwrap_or(u32::MAX);
             report.steps.push(wire);
         }
-        report.own_limit = Some(self.law.memory())
+        report.own_limit = Some(self.algorithm.memory())
             .filter(|memory| memory.is_limiting)
             .map(Into::into);
         (report.heavy_path, report.heavy_share) =

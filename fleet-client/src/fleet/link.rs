@@ -54,7 +54,7 @@ pub struct Link {
     pub(crate) told: Timestamp,
     /// The shared schedule on which all healthy backends and services are reported, so that their
     /// reports fit into one message.
-    pub(crate) calm_round: SteadyStateSchedule,
+    pub(crate) steady_schedule: SteadyStateSchedule,
 }
 
 /// The sending end of the queue of messages to the control plane.
@@ -137,7 +137,7 @@ impl Link {
             calm,
             hot,
             told: Timestamp::default(),
-            calm_round: SteadyStateSchedule::default(),
+            steady_schedule: SteadyStateSchedule::default(),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::{
 
 /// How often the agent checks whether it has lost the control plane, which triggers a round of
 /// connection tests to its regions. `AGAIN_AFTER` is the minimum time between two such rounds.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_LINK_EVERY: Duration = Duration::from_millis(200);
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 /// How often the agent retries connecting to a region that has failed a connection test.
@@ -52,7 +52,7 @@ pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
     let mut failing = Vec::new();
     loop {
         sleep(if failing.is_empty() {
-            LOOK_EVERY
+            POLL_LINK_EVERY
         } else {
             CHECK_EVERY
         })

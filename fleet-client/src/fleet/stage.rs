@@ -71,7 +71,7 @@ impl Control {
             self.stage.is_isolated = told.is_isolated;
         }
         self.traffic
-            .meters
+            .trackers
             .values_mut()
             .for_each(|meter| meter.begin_stage());
         self.stage.told = told;
@@ -172,7 +172,7 @@ impl Control {
         report.refusal = self.stage.refusal.clone();
         let mut all = Vec::from_iter(
             self.traffic
-                .meters
+                .trackers
                 .iter()
                 .map(|(name, meter)| (name, meter.windows())),
         );

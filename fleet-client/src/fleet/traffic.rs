@@ -31,7 +31,7 @@ pub(super) struct Traffic {
     /// For each route in the fleet file, the key that identifies the route in reports, and the
     /// service that the route belongs to.
     routes: Vec<(u64, ServiceName)>,
-    pub(super) meters: BTreeMap<ServiceName, Box<ResponseTracker>>,
+    pub(super) trackers: BTreeMap<ServiceName, Box<ResponseTracker>>,
     pub(super) read_at: Timestamp,
     /// Each route's cumulative response counts as of the last traffic report, by route index. The
     /// next report contains only the increase.
@@ -52,9 +52,9 @@ impl Traffic {
                 .routes()
                 .map(|entry| (entry.route.key(), entry.name.clone())),
         );
-        self.meters
+        self.trackers
             .retain(|name, _| answers.fleet.services.contains_key(name));
-        self.meters.values_mut().for_each(|meter| meter.restart());
+        self.trackers.values_mut().for_each(|meter| meter.restart());
         self.answers = answers.clone();
         self.reported = BTreeMap::new();
         self.reported_at = now;
@@ -69,7 +69,7 @@ impl Traffic {
             }
         }
         for (service, totals) in sums {
-            self.meters
+            self.trackers
                 .entry(service.clone())
                 .or_default()
                 .observe(&totals, is_staged, now);

@@ -135,7 +135,7 @@ impl Control {
                 .iter()
                 .flat_map(|service_state| &*service_state.service.shards)
             {
-                shard.callers.heavy.store(Some(heavy.clone()));
+                shard.clients.heavy.store(Some(heavy.clone()));
             }
         }
     }

@@ -101,7 +101,7 @@ pub struct Findings {
     by_file: bool,
     /// The time at which the agent lost its stream to the control plane, or `None` while it is
     /// connected.
-    away: Option<Timestamp>,
+    disconnected_at: Option<Timestamp>,
     /// The services for which this agent health-checks every endpoint itself, because it has no
     /// control plane to supply other agents' results.
     pub alone: BTreeSet<ServiceName>,
@@ -135,7 +135,7 @@ impl Findings {
             config: None,
             checked: Arc::default(),
             by_file: false,
-            away: Some(now),
+            disconnected_at: Some(now),
             alone: BTreeSet::new(),
             assigned: BTreeSet::new(),
             ejected: BTreeSet::new(),
@@ -179,7 +179,11 @@ impl Findings {
                 self.by_fleet.insert(backend.clone(), unhealthy);
             }
         }
-        self.away = if up { None } else { self.away.or(Some(now)) };
+        self.disconnected_at = if up {
+            None
+        } else {
+            self.disconnected_at.or(Some(now))
+        };
         self.look(now);
     }
 
@@ -191,8 +195,10 @@ impl Findings {
             return false;
         };
         let alone = |check: &HealthCheck| {
-            let away = self.away.map(|since| now.since(since));
-            self.by_file || away.is_some_and(|away| away >= check.interval * ALONE_AFTER)
+            let disconnected_at = self.disconnected_at.map(|since| now.since(since));
+            self.by_file
+                || disconnected_at
+                    .is_some_and(|disconnected_at| disconnected_at >= check.interval * ALONE_AFTER)
         };
         let services = config.services.iter();
         let alone = services

@@ -47,11 +47,11 @@ const MOST_ENDINGS: u32 = 1 << 16;
 /// How slowly a backend's past rejections are forgotten, as the time constant of an exponential
 /// decay in milliseconds. When standby regions are compared by load, recent rejections count as
 /// requests in flight, so that a region that rejects requests looks busy.
-const REFUSAL_FADES: f64 = 30_000.0;
+const REJECTION_FADES: f64 = 30_000.0;
 
 /// The cutoff for a backend's count of recent rejections, which decays over time. A count below
 /// this value is treated as zero.
-const LEAST_REFUSALS: f64 = 0.1;
+const LEAST_REJECTIONS: f64 = 0.1;
 
 /// Counts this agent's requests in flight to one backend, and holds the agent's share of the
 /// learned concurrency limit on them.
@@ -66,14 +66,14 @@ pub(crate) struct LearnedSlots {
     /// Stores the count of the backend's recent 503 and 429 responses, which decays over time. The
     /// stored value is the time at which the count will reach zero, in milliseconds on the agent's
     /// clock. The current count is computed from that time.
-    refusals_end: AtomicU64,
+    rejections_end: AtomicU64,
     /// The counters of requests in flight, one set per CPU core. Each set is allocated on its
     /// core's first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
 }
 
 #[derive(Debug)]
-struct Counts {
+pub(crate) struct Counts {
     in_flight: [AtomicU32; Priority::ALL.len()],
     ring: [AtomicU64; RING as usize],
     /// A channel that passes the outcomes of slow or unserved requests to the background task. Only
@@ -97,7 +97,7 @@ impl LearnedSlots {
         Self {
             limit: AtomicU32::new(u32::MAX),
             replaces_throttle: AtomicBool::new(false),
-            refusals_end: AtomicU64::new(0),
+            rejections_end: AtomicU64::new(0),
             cores: (0..cores).map(|_| OnceLock::new()).collect(),
         }
     }
@@ -122,22 +122,22 @@ impl LearnedSlots {
 
     /// Records that the backend responded with 503 or 429.
     pub(crate) fn count_refusal(&self, now: Timestamp) {
-        let left = REFUSAL_FADES * ((self.refusals(now) + 1.0) / LEAST_REFUSALS).ln();
-        self.refusals_end
+        let left = REJECTION_FADES * ((self.rejections(now) + 1.0) / LEAST_REJECTIONS).ln();
+        self.rejections_end
             .store(now.as_millis() + left as u64, Relaxed);
     }
 
     /// Returns how many requests the backend has recently rejected, with older rejections counting
     /// exponentially less. Without this count, a backend that rejects requests immediately would
     /// look idle.
-    pub(crate) fn refusals(&self, now: Timestamp) -> f64 {
+    pub(crate) fn rejections(&self, now: Timestamp) -> f64 {
         match self
-            .refusals_end
+            .rejections_end
             .load(Relaxed)
             .saturating_sub(now.as_millis())
         {
             0 => 0.0,
-            left => LEAST_REFUSALS * (left as f64 / REFUSAL_FADES).exp(),
+            left => LEAST_REJECTIONS * (left as f64 / REJECTION_FADES).exp(),
         }
     }
 
@@ -230,8 +230,8 @@ impl Ending {
 }
 
 impl Shard {
-    pub(crate) fn take_place(&self, priority: Priority, now: Timestamp) {
-        let counts = self.shared.places.of(self.core);
+    pub(crate) fn take_learned_slot(&self, priority: Priority, now: Timestamp) {
+        let counts = self.shared.learned_slots.of(self.core);
         counts.in_flight[priority as usize].fetch_add(1, SeqCst);
         counts.word(step_of(now)).fetch_add(SENT, Relaxed);
     }
@@ -239,14 +239,14 @@ impl Shard {
     /// Releases a request's concurrency slot, and records its latency `took`. `is_recent` means
     /// that the request was sent (at `sent`) no more than `took` ago. That is known only for
     /// requests without a large body to upload.
-    pub(crate) fn leave_place(
+    pub(crate) fn release_learned_slot(
         &self,
         priority: Priority,
         (sent, is_recent): (Timestamp, bool),
         took: Duration,
         ending: Ending,
     ) {
-        let counts = self.shared.places.of(self.core);
+        let counts = self.shared.learned_slots.of(self.core);
         if ending == Ending::Served && is_recent && took < Duration::from_millis(STEP_MS * RING / 2)
         {
             counts
@@ -282,7 +282,7 @@ impl KeptSlot {
 
 impl Drop for KeptSlot {
     fn drop(&mut self) {
-        self.shard.leave_place(
+        self.shard.release_learned_slot(
             self.priority,
             (self.sent, false),
             clock::elapsed(self.started),
@@ -297,7 +297,7 @@ impl Permit {
     /// below its concurrency limit.
     pub fn keep_place(&self) -> Option<KeptSlot> {
         self.shard.shared.is_at_limit().then_some(())?;
-        let sent = self.place.take()?;
+        let sent = self.slot_taken_at.take()?;
         Some(KeptSlot {
             shard: self.shard.clone(),
             priority: self.info.priority,
@@ -311,18 +311,18 @@ impl Permit {
     /// because the duration of such a request depends on the client and says nothing about the
     /// backend's queue.
     pub fn give_back_place(&self) {
-        self.leave_place(|| Duration::ZERO, Ending::Unserved);
+        self.release_learned_slot(|| Duration::ZERO, Ending::Unserved);
     }
 
     /// Records that an error response arrived after `latency`. Call this before
     /// [`answered`](Self::answered), so that a quick error is not mistaken for a quick backend.
     pub fn answered_error(&self, latency: Duration) {
-        self.leave_place(|| latency, Ending::Unserved);
+        self.release_learned_slot(|| latency, Ending::Unserved);
     }
 
-    pub(crate) fn leave_place(&self, took: impl FnOnce() -> Duration, ending: Ending) {
-        if let Some(sent) = self.place.take() {
-            self.shard.leave_place(
+    pub(crate) fn release_learned_slot(&self, took: impl FnOnce() -> Duration, ending: Ending) {
+        if let Some(sent) = self.slot_taken_at.take() {
+            self.shard.release_learned_slot(
                 self.info.priority,
                 (sent, self.info.kind.size == 0),
                 took(),
@@ -340,7 +340,8 @@ mod tests {
     fn refusals_add_up_and_fade() {
         let places = LearnedSlots::new(1);
         let now = Timestamp::from_millis(5000);
-        let after = |seconds| (100.0 * places.refusals(now + Duration::from_secs(seconds))).round();
+        let after =
+            |seconds| (100.0 * places.rejections(now + Duration::from_secs(seconds))).round();
         assert_eq!(after(0), 0.0);
         places.count_refusal(now);
         places.count_refusal(now);

@@ -38,7 +38,7 @@ const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
 pub struct Queue {
     pub(super) settings: ArcSwap<Settings>,
     /// The queued requests. Allocated when the first request has to wait.
-    lines: OnceLock<Box<Mutex<SubQueues>>>,
+    sub_queues: OnceLock<Box<Mutex<SubQueues>>>,
     /// The total number of queued requests. `for_slots` counts those that wait because of a
     /// configured concurrency limit.
     pub(super) waiting: AtomicU32,
@@ -138,7 +138,7 @@ impl Queue {
     }
 
     /// Records that a client gave up while its request was waiting in this queue.
-    pub(crate) fn caller_left(&self, now: Timestamp) {
+    pub(crate) fn client_left(&self, now: Timestamp) {
         self.unserved.fetch_add(1, Relaxed);
         self.left_ms.store(now.as_millis(), Relaxed);
     }
@@ -157,21 +157,21 @@ impl Queue {
     /// Applies `grant`, this agent's share of the learned concurrency limit, to the queue. Then
     /// rejects the requests that have waited too long and that the backend has no capacity for.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
-        let mut lines = self.lock();
+        let mut sub_queues = self.lock();
         let is_patient = self.settings.load().timeout.is_some();
-        lines.grant = grant;
-        if let Some(grant) = lines.grant.as_mut().filter(|_| is_patient) {
+        sub_queues.grant = grant;
+        if let Some(grant) = sub_queues.grant.as_mut().filter(|_| is_patient) {
             grant.served = [1.0; 4];
         }
-        lines.callers_leave = grant.is_some()
+        sub_queues.clients_leave = grant.is_some()
             && now.since(Timestamp::from_millis(self.left_ms.load(Relaxed))) < NEWEST_FIRST_FOR;
-        lines.refuse_excess(SHORT_WAIT, now);
+        sub_queues.refuse_excess(SHORT_WAIT, now);
     }
 
     /// Wakes all requests queued for any region of the service, so that they try again to be
     /// admitted after an admission rule has changed.
     pub(crate) fn wake_all(&self) {
-        self.for_busy_regions(|lines| while lines.wake_next(false) {});
+        self.for_busy_regions(|sub_queues| while sub_queues.wake_next(false) {});
     }
 
     fn for_busy_regions(&self, mut visit: impl FnMut(&mut SubQueues)) {
@@ -187,16 +187,16 @@ impl Queue {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, SubQueues> {
-        self.lines.get_or_init(Box::default).lock()
+        self.sub_queues.get_or_init(Box::default).lock()
     }
 }
 
 impl SharedState {
     /// Returns whether a new request must queue because of the learned concurrency limit.
     pub(crate) fn is_at_limit(&self) -> bool {
-        self.places
+        self.learned_slots
             .limit()
-            .is_some_and(|limit| self.stall.held() > 0 || self.places.in_flight() >= limit)
+            .is_some_and(|limit| self.stall.held() > 0 || self.learned_slots.in_flight() >= limit)
     }
 
     /// Wakes as many queued requests as this backend has free concurrency slots for. If this
@@ -213,18 +213,21 @@ impl SharedState {
         if self.addresses.is_empty() || self.stance.load().is_shut() {
             return;
         }
-        let room = || self.free_slots().min(self.places.free());
+        let room = || self.free_slots().min(self.learned_slots.free());
         if !self.queue.is_idle() {
-            let mut lines = self.queue.lock();
+            let mut sub_queues = self.queue.lock();
             let room = room();
-            let limit = self.places.limit();
-            let reserved =
-                |lines: &SubQueues| (lines.reserve() * f64::from(limit.unwrap_or(0))) as u32;
-            while lines.woken() + reserved(&lines) < room && lines.wake_next(limit == Some(0)) {}
+            let limit = self.learned_slots.limit();
+            let reserved = |sub_queues: &SubQueues| {
+                (sub_queues.reserve() * f64::from(limit.unwrap_or(0))) as u32
+            };
+            while sub_queues.woken() + reserved(&sub_queues) < room
+                && sub_queues.wake_next(limit == Some(0))
+            {}
         } else if room() > 0 {
             let mut is_taken = false;
             self.queue
-                .for_busy_regions(|lines| is_taken = is_taken || lines.wake_next(false));
+                .for_busy_regions(|sub_queues| is_taken = is_taken || sub_queues.wake_next(false));
             self.queue.is_wanted.store(is_taken, Relaxed);
         }
     }

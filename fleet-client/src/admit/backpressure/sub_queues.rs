@@ -1,9 +1,9 @@
 //! Decides the order in which queued requests are served.
 //!
-//! Requests are ordered first by [sub-queue](SubQueueId), which depends on a request's priority and on
-//! how much backend time it demands. Within a sub-queue, the oldest request goes first. If not all
-//! requests can be served in time, the newest goes first instead, because its client has the most
-//! time left.
+//! Requests are ordered first by [sub-queue](SubQueueId), which depends on a request's priority and
+//! on how much backend time it demands. Within a sub-queue, the oldest request goes first. If not
+//! all requests can be served in time, the newest goes first instead, because its client has the
+//! most time left.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,7 +55,7 @@ pub(super) struct SubQueues {
     pub(super) grant: Option<Grant>,
     /// Whether clients have recently given up waiting. If so, the queue serves the newest request
     /// first.
-    pub(super) callers_leave: bool,
+    pub(super) clients_leave: bool,
 }
 
 impl Entry {
@@ -144,7 +144,7 @@ impl SubQueues {
         let (&oldest @ (line, _), _) = self.asleep.iter().find(may_go)?;
         let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
         let fits = self.fits(line);
-        if fits && !self.callers_leave {
+        if fits && !self.clients_leave {
             Some(oldest)
         } else if !fits && entry.has_shed_key {
             // Not all queued requests can be served. Choose by the hash of the shed key (typically
@@ -165,7 +165,7 @@ impl SubQueues {
         let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
             return false;
         };
-        let last = if self.fits(line) && !self.callers_leave {
+        let last = if self.fits(line) && !self.clients_leave {
             Some(newest).filter(|_| new < line)
         } else {
             self.asleep
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn the_oldest_goes_first_unless_not_all_can_be_served_in_time() {
         let leaving = SubQueues {
-            callers_leave: true,
+            clients_leave: true,
             ..SubQueues::default()
         };
         for (mut lines, first) in [(SubQueues::default(), 0), (overloaded(), 1), (leaving, 1)] {

@@ -198,7 +198,7 @@ impl<'a> Queued<'a> {
         } = waiter;
         let routing = service.way.load();
         let mut backend = service.region(&full.backend)?;
-        let request = gate.asking(service, &routing, info, clock::instant());
+        let request = gate.admission_request(service, &routing, info, clock::instant());
         if backend.is_shut() {
             backend = request
                 .awaited_instead(backend, full.reason)
@@ -207,7 +207,7 @@ impl<'a> Queued<'a> {
         let shared = &backend.shared;
         let for_slot = full.reason == RejectionReason::Limit;
         let usual = backend.shards[gate.core()]
-            .usual_so_far(&info.kind)
+            .baseline_so_far(&info.kind)
             .map(|usual| Duration::from_micros(usual.mean_us.into()));
         let settings = shared.queue.settings.load();
         let most = if for_slot {
@@ -217,20 +217,20 @@ impl<'a> Queued<'a> {
                 .max_queue
                 .unwrap_or(settings.limits.max_concurrency)
         };
-        let mut lines = shared.queue.lock();
-        let base = lines.grant.map(|grant| grant.base);
-        let line = lines.weights.add(
+        let mut sub_queues = shared.queue.lock();
+        let base = sub_queues.grant.map(|grant| grant.base);
+        let line = sub_queues.weights.add(
             info,
             waiter.path,
             usual.map(|usual| usual.as_secs_f32()),
             base,
         );
-        while lines.len() >= most || lines.bytes + bytes > MOST_BYTES {
-            lines.displace(line).then_some(())?;
+        while sub_queues.len() >= most || sub_queues.bytes + bytes > MOST_BYTES {
+            sub_queues.displace(line).then_some(())?;
         }
-        lines.arrivals += 1;
+        sub_queues.arrivals += 1;
         let entry = Arc::new(Entry {
-            key: (line, lines.arrivals),
+            key: (line, sub_queues.arrivals),
             arrived,
             bytes,
             luck: info
@@ -240,9 +240,9 @@ impl<'a> Queued<'a> {
             wake: Notify::new(),
             is_refused: AtomicBool::new(false),
         });
-        lines.add(&entry);
-        let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
-        drop(lines);
+        sub_queues.add(&entry);
+        let latency = Duration::from_secs_f64(sub_queues.grant.map_or(0.0, |grant| grant.latency));
+        drop(sub_queues);
         // Compute how long the request may wait in the queue if it must be answered within `time`.
         // The backend's latency is subtracted, to leave time for the response. At least a tenth of
         // `time` is always allowed, because priorities take effect only in the queue.
@@ -307,7 +307,7 @@ impl<'a> Queued<'a> {
                 .flatten()
             {
                 None | Some(Err(Denied::Full(_))) if is_over => {
-                    shared.queue.caller_left(self.gate.now());
+                    shared.queue.client_left(self.gate.now());
                     return Err(self.refusal(
                         full,
                         if self.for_slot {
@@ -336,11 +336,13 @@ impl<'a> Queued<'a> {
         let routing = service.way.load();
         let request = Admission {
             waited_for: Some(backend.index),
-            is_drawn: backend.shared.places.limit() != Some(0)
+            is_drawn: backend.shared.learned_slots.limit() != Some(0)
                 || backend.shared.queue.lock().is_drawn(&self.entry),
             make_room,
             time_left: deadline.map(|at| at.saturating_duration_since(Instant::now())),
-            ..self.gate.asking(service, &routing, info, clock::instant())
+            ..self
+                .gate
+                .admission_request(service, &routing, info, clock::instant())
         };
         if backend.shared.departure.is_drained()
             && let Ok(permit) = request.route(service)
@@ -385,14 +387,14 @@ impl Drop for Queued<'_> {
     fn drop(&mut self) {
         let shared = &self.backend.shared;
         let now = self.gate.now();
-        let mut lines = shared.queue.lock();
+        let mut sub_queues = shared.queue.lock();
         if !self.entry.is_refused.load(Relaxed) {
-            lines.remove(&self.entry);
+            sub_queues.remove(&self.entry);
         }
-        drop(lines);
+        drop(sub_queues);
         shared.queue.waiting.fetch_sub(1, SeqCst);
         if !self.has_ended {
-            shared.queue.caller_left(now);
+            shared.queue.client_left(now);
             self.waiter.service.shards[self.gate.core()]
                 .counts
                 .count(Tally::Abandoned);

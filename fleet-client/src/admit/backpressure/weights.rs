@@ -59,7 +59,7 @@ impl SubQueueId {
 /// users can be served last. Totals are kept per client, per kind of request and per sub-queue.
 #[derive(Debug)]
 pub(super) struct Weights {
-    callers: [f32; COUNTERS],
+    clients: [f32; COUNTERS],
     kinds: [f32; COUNTERS],
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
@@ -72,7 +72,7 @@ pub(super) struct Weights {
 impl Default for Weights {
     fn default() -> Self {
         Self {
-            callers: [0.0; COUNTERS],
+            clients: [0.0; COUNTERS],
             kinds: [0.0; COUNTERS],
             lines: Default::default(),
             all: 0.0,
@@ -96,7 +96,7 @@ impl Weights {
         if self.requests == 2 * HALVED_AFTER {
             self.requests = HALVED_AFTER;
             let counts = self
-                .callers
+                .clients
                 .iter_mut()
                 .chain(&mut self.kinds)
                 .chain(self.lines.as_flattened_mut());
@@ -115,14 +115,14 @@ impl Weights {
         let is_heavy_kind = exceeds(self.kinds[kind], HEAVY[1]);
         let weight = HEAVY
             .iter()
-            .filter(|share| exceeds(self.callers[caller], **share))
+            .filter(|share| exceeds(self.clients[caller], **share))
             .count()
             + usize::from(is_heavy_kind)
             + LONG * usize::from(is_long);
         if is_heavy_kind && self.heavy.as_ref().is_none_or(|(known, _)| *known != kind) {
             self.heavy = Some((kind, without_identifiers(path)));
         }
-        self.callers[caller] += takes;
+        self.clients[caller] += takes;
         self.kinds[kind] += takes;
         self.lines[info.priority as usize][weight] += takes;
         self.all += takes;

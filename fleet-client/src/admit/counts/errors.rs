@@ -12,7 +12,7 @@ pub use crate::released::admit_counts_errors::*;
 
 /// The number of entries in the table that counts the agent's own error responses. Each (reason,
 /// detail) pair needs one entry, so this number must exceed the number of pairs in the code.
-const PLACES: usize = 128;
+const ENTRIES: usize = 128;
 
 /// The labels under which an error response is counted: first the reason, then a detail that tells
 /// several causes of that reason apart.
@@ -25,7 +25,7 @@ pub struct Errors(Box<[(OnceLock<ErrorLabels>, AtomicU64)]>);
 
 impl Default for Errors {
     fn default() -> Self {
-        Self((0..PLACES).map(|_| Default::default()).collect())
+        Self((0..ENTRIES).map(|_| Default::default()).collect())
     }
 }
 

@@ -30,7 +30,7 @@ pub struct ResponseCounters {
 }
 
 #[derive(Debug)]
-struct Counts {
+pub(crate) struct Counts {
     started: AtomicU64,
     answers: [AtomicU64; 5],
     latencies: [AtomicU64; LATENCY_BUCKETS],

@@ -136,12 +136,12 @@ impl Admission<'_> {
         rule: &AdmissionRule,
         planned: bool,
     ) -> Result<Option<Arc<Lease>>, (RejectionReason, Option<f64>)> {
-        let answer = if shard.shared.places.replaces_throttle.load(Relaxed) {
-            rule.answer_without_throttle(self.now, planned)
+        let treatment = if shard.shared.learned_slots.replaces_throttle.load(Relaxed) {
+            rule.treatment_without_throttle(self.now, planned)
         } else {
-            rule.answer(self.now, planned)
+            rule.treatment(self.now, planned)
         };
-        match answer {
+        match treatment {
             Treatment::Refuse(reason) => Err((reason, None)),
             Treatment::Trial(leases, reason) => {
                 let lease = self.claim(shard, leases, reason);
@@ -164,7 +164,7 @@ impl Admission<'_> {
 
     fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RejectionReason, Option<f64>)> {
         let is_full = if self.has_waited(shard) {
-            !self.is_drawn || shard.shared.places.free() == 0
+            !self.is_drawn || shard.shared.learned_slots.free() == 0
         } else {
             shard.shared.is_at_limit()
         };
@@ -231,7 +231,7 @@ impl Admission<'_> {
     /// Returns the request's position, from 0 to 1, among all of the service's requests. When load
     /// is shed, requests with the highest positions are rejected first.
     pub(in crate::admit) fn position(&self, service: &Service) -> f64 {
-        let place = self.place(service.salt, &self.served.places);
+        let place = self.hash_position(service.salt, &self.served.shed_positions);
         self.routing.mix.position(self.info.priority, place)
     }
 
@@ -239,19 +239,19 @@ impl Admission<'_> {
     /// shedding load. If the backend admits a share of 0.7, for example, requests with a number
     /// below 0.7 are admitted.
     pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
-        let place = self.place(shard.shared.salt, &shard.places);
+        let place = self.hash_position(shard.shared.salt, &shard.shed_positions);
         rule.mix.position(self.info.priority, place)
     }
 
     /// Returns the request's hash position, from 0 to 1, among the requests of the same priority.
     /// Requests with a higher position are rejected first when load is shed.
-    fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
+    fn hash_position(&self, salt: ShedKey, shed_positions: &ByPriority) -> f64 {
         let priority = self.info.priority;
-        let next = || places.next(self.info.priority);
+        let next = || shed_positions.next(self.info.priority);
         let key = self.info.key;
         let hour = self.gate.hour();
         let place = key.map_or_else(next, |key| key.place(salt, hour));
-        let heavy = self.served.callers.heavy();
+        let heavy = self.served.clients.heavy();
         heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
     }
 
@@ -277,11 +277,11 @@ impl Admission<'_> {
         trial: Option<Arc<Lease>>,
     ) -> Permit {
         shard.start_wait(self.now);
-        shard.take_place(self.info.priority, self.now);
+        shard.take_learned_slot(self.info.priority, self.now);
         shard.shared.moved.sent(self.info.kind.url, self.now);
         Permit(Box::new(Admitted {
             waits: true,
-            place: Some(self.now).into(),
+            slot_taken_at: Some(self.now).into(),
             queued: Duration::ZERO,
             shard: shard.clone(),
             served: self.served.clone(),

@@ -29,7 +29,7 @@ impl CoreGate {
     ) -> Option<Permit> {
         let at = service.regions.iter().position(|b| b.index == failed)?;
         let routing = service.way.load();
-        let request = self.asking(service, &routing, info, clock::instant());
+        let request = self.admission_request(service, &routing, info, clock::instant());
         request.elsewhere(at, refused, service)
     }
 
@@ -39,10 +39,10 @@ impl CoreGate {
     /// request.
     pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let routing = service.way.load();
-        let request = self.asking(service, &routing, &permit.info, clock::instant());
+        let request = self.admission_request(service, &routing, &permit.info, clock::instant());
         let rule = permit.shard.shared.stance.load();
         let planned = matches!(routing.course, Strategy::Planned(_));
-        match rule.answer(request.now, planned) {
+        match rule.treatment(request.now, planned) {
             _ if rule.shadow || permit.is_trial() => true,
             Treatment::Pass => true,
             Treatment::Share(share, _) => request.rank(&permit.shard, &rule) < share,
@@ -56,7 +56,8 @@ impl CoreGate {
     pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Rejected> {
         let rule = permit.shard.shared.stance.load();
         let now = self.now();
-        let Treatment::Refuse(reason @ RejectionReason::Override) = rule.answer(now, false) else {
+        let Treatment::Refuse(reason @ RejectionReason::Override) = rule.treatment(now, false)
+        else {
             return None;
         };
         let backend = service

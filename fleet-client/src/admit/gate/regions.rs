@@ -101,7 +101,8 @@ impl Admission<'_> {
         let region = &self.regions[at];
         let mut standbys = self.regions.iter().skip(1);
         let taken = |of: &Backend| {
-            f64::from(of.shared.places.in_flight()) + of.shared.places.refusals(self.now)
+            f64::from(of.shared.learned_slots.in_flight())
+                + of.shared.learned_slots.rejections(self.now)
         };
         let is_idler = |other: &Arc<Backend>| {
             taken(other) < taken(region) && !other.shared.is_at_limit() && !other.is_shut()
@@ -111,7 +112,7 @@ impl Admission<'_> {
     }
 
     fn is_loaded(&self, region: &Backend) -> bool {
-        region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
+        region.shared.avoid.is_loaded() || region.shared.learned_slots.rejections(self.now) > 0.0
     }
 
     /// Picks an alternative to the request's planned region, among the regions to which the
@@ -253,7 +254,7 @@ impl Admission<'_> {
             return Ok(trial);
         }
         let shed = bands.shed();
-        match rule.answer(self.now, true) {
+        match rule.treatment(self.now, true) {
             // No region admits any requests, so report why this POP's first-choice region rejects
             // them.
             Treatment::Refuse(reason) | Treatment::Trial(_, reason) if shed >= 1.0 => {
@@ -279,7 +280,7 @@ impl Admission<'_> {
             self.count_demand(shard);
             let shuts = shard.shared.shuts.load(Relaxed);
             let rule = shard.shared.stance.load();
-            match rule.answer(self.now, true) {
+            match rule.treatment(self.now, true) {
                 Treatment::Trial(leases, reason) if !rule.shadow => {
                     let lease = self.claim(shard, leases, reason).ok()?;
                     Some(self.permit(shard, &rule, shuts, Some(lease)))

@@ -18,12 +18,12 @@ use crate::admit::latency::request_class::RequestClass;
 
 /// The maximum number of request kinds whose normal latency one core learns per backend. Their
 /// histories take up to 85 KiB, allocated on demand.
-const MAX_KINDS: usize = PLACES * SETS;
+const MAX_KINDS: usize = ENTRIES * SETS;
 
 /// The number of entries per set in the table of learned latencies, which works like a
 /// set-associative cache. Each kind of request hashes to one set. Sets are small because a lookup
 /// scans the whole set.
-const PLACES: usize = 4;
+const ENTRIES: usize = 4;
 const SETS: usize = 32;
 
 /// The number of responses needed before a request kind has a baseline latency.
@@ -99,7 +99,7 @@ struct Learned {
     lately: Times,
     /// The number of responses in the current period of latency measurements. `slow` is how many of
     /// them were much slower than normal.
-    answers: f32,
+    responses: f32,
     slow: f32,
     began: Timestamp,
     /// When this kind of request became much slower than its normal latency, or `None` if it is not
@@ -202,8 +202,8 @@ impl Baselines {
 /// Returns the range of table indices in which a request kind can be stored.
 fn set(key: u64) -> std::ops::Range<usize> {
     // Use the high bits of the hash, which are better mixed.
-    let first = (key >> 32) as usize % SETS * PLACES;
-    first..first + PLACES
+    let first = (key >> 32) as usize % SETS * ENTRIES;
+    first..first + ENTRIES
 }
 
 /// Chooses the entry of the latency table to replace: the least recently used among those that have
@@ -246,7 +246,7 @@ impl Learned {
             usual: None,
             known: Times::default(),
             lately: Times::default(),
-            answers: 0.0,
+            responses: 0.0,
             slow: 0.0,
             began: at,
             slow_since: None,
@@ -257,19 +257,19 @@ impl Learned {
 
     fn answered(&mut self, took_us: u32, at: Timestamp, factor: f32) -> Judged {
         let over = match self.usual {
-            None => self.answers >= KNOWN_FROM,
-            Some(_) => self.answers > 0.0 && at.since(self.began) >= PERIOD,
+            None => self.responses >= KNOWN_FROM,
+            Some(_) => self.responses > 0.0 && at.since(self.began) >= PERIOD,
         };
         if over {
             self.judge(at);
         }
-        if self.answers == 0.0 {
+        if self.responses == 0.0 {
             self.began = at;
         }
         let usual = self.usual;
         let slow = usual.is_some_and(|usual| took_us >= usual.slow_from_us(factor));
         self.used = at;
-        self.answers += 1.0;
+        self.responses += 1.0;
         self.slow += f32::from(u8::from(slow));
         self.lately.add(took_us);
         Judged { usual, slow }
@@ -279,7 +279,7 @@ impl Learned {
     /// merged into the baseline. If many were slow, the period starts or extends a slowdown, which
     /// is kept out of the baseline.
     fn judge(&mut self, at: Timestamp) {
-        let slow = self.slow > SLOW_SHARE * self.answers;
+        let slow = self.slow > SLOW_SHARE * self.responses;
         match self.slow_since {
             None if slow => {
                 self.slow_since = Some(self.began);
@@ -308,7 +308,7 @@ impl Learned {
                 self.usual = self.known.usual();
             }
         }
-        self.answers = 0.0;
+        self.responses = 0.0;
         self.slow = 0.0;
     }
 }

@@ -17,7 +17,7 @@ impl Shard {
     /// Returns whether this kind of request normally takes longer than `time`, or `None` if no such
     /// request has had a response yet.
     pub(crate) fn is_too_short(&self, kind: &RequestClass, time: Duration) -> Option<bool> {
-        Some(time < self.usual_so_far(kind)?.needed())
+        Some(time < self.baseline_so_far(kind)?.needed())
     }
 }
 
@@ -43,7 +43,7 @@ impl Permit {
     /// Returns whether the request has waited far longer than its baseline latency, or `None` if no
     /// request of this kind has had a response yet.
     pub fn hangs(&self, waited: Duration) -> Option<bool> {
-        let usual = self.shard.usual_so_far(&self.info.kind)?;
+        let usual = self.shard.baseline_so_far(&self.info.kind)?;
         Some(waited.as_micros() >= usual.slow_from_us(HANGS_AFTER).into())
     }
 }

@@ -126,7 +126,7 @@ impl OutlierTracker {
             known = true;
             accused.add(seen, now);
         }
-        if !known && bad(seen) > 0 && self.has_place(by, now) {
+        if !known && bad(seen) > 0 && self.has_room_to_track(by, now) {
             let (own, all) = part(by, hash);
             let mut accused = CandidateCounts {
                 by,
@@ -147,7 +147,7 @@ impl OutlierTracker {
 
     /// Returns whether there is room to track another failing URL or client. If the table is full,
     /// tries to make room by evicting an entry that has only one failure.
-    fn has_place(&mut self, by: GroupBy, now: Timestamp) -> bool {
+    fn has_room_to_track(&mut self, by: GroupBy, now: Timestamp) -> bool {
         let alike = self.accused.iter().filter(|accused| accused.by == by);
         if alike.count() < MAX_ACCUSED {
             return true;
@@ -207,8 +207,8 @@ impl OutlierTracker {
 }
 
 impl CandidateCounts {
-    /// Returns this URL's or client's outcomes and traffic share as a `breaker_core::OutlierCandidate`,
-    /// which the breaker can evaluate.
+    /// Returns this URL's or client's outcomes and traffic share as a
+    /// `breaker_core::OutlierCandidate`, which the breaker can evaluate.
     pub fn evidence(&self) -> breaker_core::OutlierCandidate {
         self.with(self.outcomes.clone())
     }

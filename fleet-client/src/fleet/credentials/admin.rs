@@ -26,7 +26,7 @@ const ASK_WITHIN: Duration = Duration::from_secs(1);
 
 /// The maximum number of access tokens whose revocation status is cached. Only tokens signed by the
 /// fleet's CA are checked and cached.
-const MAX_ANSWERS: usize = 1000;
+const MAX_CACHED_TOKENS: usize = 1000;
 
 /// The access rules of the admin port.
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl AdminGuard {
         };
         let answer = self.ask(token).await.unwrap_or(last);
         let answers = &mut self.revocations.lock().answers;
-        if answers.len() >= MAX_ANSWERS {
+        if answers.len() >= MAX_CACHED_TOKENS {
             answers.clear();
         }
         answers.insert(id, (Instant::now(), answer.clone()));

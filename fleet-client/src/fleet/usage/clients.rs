@@ -9,7 +9,7 @@ use crate::admit::service::Service;
 
 /// The maximum number of clients named in a report of a service's busiest clients. The clients with
 /// the most requests are chosen.
-const CALLERS_NAMED: usize = 16;
+const CLIENTS_NAMED: usize = 16;
 
 /// Returns a report of the service's busiest clients since the last call. Clients are counted only
 /// while the service's traffic is split between regions or partly rejected.
@@ -27,11 +27,11 @@ pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersRe
     let mut all = [0_u32; Priority::ALL.len()];
     let mut keys = BTreeMap::<_, u64>::new();
     for shard in &*service.shards {
-        shard.callers.set_counting(is_cut);
+        shard.clients.set_counting(is_cut);
         if !is_cut {
             continue;
         }
-        let counts = shard.callers.take();
+        let counts = shard.clients.take();
         for (all, count) in all.iter_mut().zip(counts.all) {
             *all = all.saturating_add(count);
         }
@@ -47,7 +47,7 @@ pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersRe
     let mut report = v1::CallersReport::default();
     report.service = service.name.to_string();
     report.requests = all.to_vec();
-    for ((priority, key_hash), count) in keys.into_iter().take(CALLERS_NAMED) {
+    for ((priority, key_hash), count) in keys.into_iter().take(CLIENTS_NAMED) {
         let mut caller = v1::Caller::default();
         caller.priority = priority as u32;
         caller.key_hash = key_hash;

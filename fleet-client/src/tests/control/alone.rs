@@ -12,7 +12,7 @@ fn a_backend_that_fails_is_opened_half_opened_tried_and_ramped_closed() {
         failed += 1;
     }
     assert!((5..=8).contains(&failed), "opened after {failed} failures");
-    assert_eq!(rig.reason(), Some(RefusalReason::Local));
+    assert_eq!(rig.reason(), Some(RejectionReason::Local));
 
     rig.pass(secs(13));
     assert_eq!(rig.state(), StateName::HalfOpen);
@@ -20,7 +20,11 @@ fn a_backend_that_fails_is_opened_half_opened_tried_and_ramped_closed() {
         let permit = rig.ask(true).expect("a trial");
         assert!(permit.is_trial());
         let second = rig.ask(true).expect_err("only one at a time");
-        assert_eq!(second.reason, RefusalReason::Local, "beside trial {trial}");
+        assert_eq!(
+            second.reason,
+            RejectionReason::Local,
+            "beside trial {trial}"
+        );
         permit.finish(OutcomeClass::Success, None);
         rig.pass(millis(20));
     }
@@ -125,7 +129,7 @@ fn a_new_configuration_keeps_counts_and_state_of_what_stays() {
     installed.expect("a good configuration");
     assert_eq!(rig.state(), StateName::Open);
     assert_eq!(rig.count(Tally::Http5xx), failed);
-    assert_eq!(rig.reason(), Some(RefusalReason::Local));
+    assert_eq!(rig.reason(), Some(RejectionReason::Local));
 }
 
 #[test]

@@ -15,11 +15,11 @@ fn a_stale_open_runs_out_as_if_it_had_been_local() {
     // The decision goes stale quickly, because clients have no other region and no control plane
     // can lift it.
     rig.pass(secs(1));
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
     rig.pass(secs(3));
     assert_eq!(
         rig.reason(),
-        Some(RefusalReason::Local),
+        Some(RejectionReason::Local),
         "stale, but not over"
     );
     rig.pass(secs(37));
@@ -74,7 +74,7 @@ fn a_decision_that_is_received_again_binds_again() {
         complete: true,
         ..v1::Decisions::default()
     });
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn an_override_holds_until_the_control_plane_lifts_it() {
     });
     rig.control.disconnected(None);
     rig.pass(secs(3600));
-    assert_eq!(rig.reason(), Some(RefusalReason::Override));
+    assert_eq!(rig.reason(), Some(RejectionReason::Override));
     rig.connect();
     rig.decide_as(2, closed());
     assert_eq!(rig.reason(), None);
@@ -100,7 +100,7 @@ fn an_override_holds_until_the_control_plane_lifts_it() {
 fn an_override_ends_when_it_expires_also_when_nobody_is_there_to_say_so() {
     for (mode, then) in [
         (v1::Mode::ForcedOpen, None),
-        (v1::Mode::Disabled, Some(RefusalReason::Local)),
+        (v1::Mode::Disabled, Some(RejectionReason::Local)),
     ] {
         let mut rig = Rig::connected();
         let forced = v1::Decision {
@@ -114,7 +114,7 @@ fn an_override_ends_when_it_expires_also_when_nobody_is_there_to_say_so() {
         });
         rig.control.disconnected(None);
         rig.pass(secs(599));
-        let forced = (mode == v1::Mode::ForcedOpen).then_some(RefusalReason::Override);
+        let forced = (mode == v1::Mode::ForcedOpen).then_some(RejectionReason::Override);
         assert_eq!(rig.reason(), forced, "{mode:?}");
         rig.pass(secs(2));
         assert_eq!(rig.reason(), None, "{mode:?}: the configured mode");
@@ -161,9 +161,9 @@ fn an_override_keeps_its_expiry_and_its_reason_over_a_restart() {
         ),
         ("ada", "db corrupt")
     );
-    assert_eq!(rig.reason(), Some(RefusalReason::Override));
+    assert_eq!(rig.reason(), Some(RejectionReason::Override));
     rig.pass(secs(199));
-    assert_eq!(rig.reason(), Some(RefusalReason::Override));
+    assert_eq!(rig.reason(), Some(RejectionReason::Override));
     rig.pass(secs(2));
     assert_eq!(rig.reason(), None);
 }
@@ -171,10 +171,10 @@ fn an_override_keeps_its_expiry_and_its_reason_over_a_restart() {
 #[test]
 fn decisions_of_an_earlier_run_keep_their_age() {
     for (age_ms, reason) in [
-        (1_000, RefusalReason::Open),
+        (1_000, RejectionReason::Open),
         // The decision is stale and its 20 s open period is over, so the local breaker grants a
         // trial.
-        (40_000, RefusalReason::Local),
+        (40_000, RejectionReason::Local),
     ] {
         let mut rig = Rig::new();
         let saved = Saved {
@@ -189,7 +189,7 @@ fn decisions_of_an_earlier_run_keep_their_age() {
         rig.control.refresh_all(now);
         let asked = rig.ask(false);
         match reason {
-            RefusalReason::Open => assert_eq!(asked.err().map(|r| r.reason), Some(reason)),
+            RejectionReason::Open => assert_eq!(asked.err().map(|r| r.reason), Some(reason)),
             _ => assert!(asked.expect("a trial").is_trial()),
         }
     }

@@ -14,7 +14,7 @@ fn an_agent_that_moves_to_another_fleet_obeys_it_at_once_though_its_epoch_is_low
     let mut rig = Rig::connected();
     enter(&mut rig, "staging");
     rig.decide_as(900, open());
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
 
     enter(&mut rig, "production");
 
@@ -26,7 +26,7 @@ fn an_agent_that_moves_to_another_fleet_obeys_it_at_once_though_its_epoch_is_low
     rig.decide_as(3, closed());
     assert_eq!(rig.reason(), None);
     rig.decide_as(4, open());
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn what_a_stream_said_before_it_named_its_fleet_stands() {
     rig.decide(open());
     let now = rig.now();
     rig.control.enter("production", now);
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn within_one_fleet_an_agent_never_goes_back() {
     for fleet in ["production", ""] {
         enter(&mut rig, fleet);
         rig.decide_as(8, closed());
-        assert_eq!(rig.reason(), Some(RefusalReason::Open), "{fleet:?}");
+        assert_eq!(rig.reason(), Some(RejectionReason::Open), "{fleet:?}");
     }
 }
 

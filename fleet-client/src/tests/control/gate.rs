@@ -17,7 +17,7 @@ fn no_more_requests_are_in_flight_than_the_limit_and_each_frees_its_place() {
     let first = rig.ask(true).expect("a place");
     let second = rig.ask(true).expect("a place");
     let refused = rig.ask(true).expect_err("full");
-    assert_eq!(refused.reason, RefusalReason::Limit);
+    assert_eq!(refused.reason, RejectionReason::Limit);
     assert!(refused.retry_after >= secs(1));
     first.finish(OutcomeClass::Success, None);
     let third = rig.ask(true).expect("the first one's place");
@@ -46,7 +46,7 @@ fn somebody_makes_room_for_a_trial_and_not_for_a_refusal() {
     };
     let refused = ask(&rig).expect_err("it has no lease");
     assert!(
-        matches!(refused, Denied::Refused(refusal) if refusal.reason == RefusalReason::HalfOpen)
+        matches!(refused, Denied::Refused(refusal) if refusal.reason == RejectionReason::HalfOpen)
     );
     rig.grant("l1");
     assert!(ask(&rig).expect("a lease, and a place").is_trial());
@@ -74,7 +74,7 @@ fn our_refusals_say_nothing_about_the_backend() {
     let mut rig = Rig::connected();
     rig.decide(open());
     for _ in 0..50 {
-        assert_eq!(rig.reason(), Some(RefusalReason::Open));
+        assert_eq!(rig.reason(), Some(RejectionReason::Open));
         rig.pass(millis(20));
     }
     let reports = rig.reports();
@@ -129,7 +129,7 @@ fn what_we_could_not_send_for_want_of_room_is_our_refusal_and_no_outcome() {
     rig.decide(half_open());
     rig.grant("l1");
     let permit = rig.ask(true).expect("a trial");
-    permit.withdraw(RefusalReason::Limit);
+    permit.withdraw(RejectionReason::Limit);
     rig.pass(millis(20));
     assert_eq!(rig.count(Tally::RefusedLimit), 1);
     assert_eq!(rig.count(Tally::ClientGone), 0);

@@ -7,7 +7,7 @@ fn waiting() -> Rig {
     rig.decide(half_open());
     // Send an idempotent request first, so that leases are initially reserved for idempotent
     // requests.
-    assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+    assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
     rig.pass(millis(20));
     rig.sent();
     rig
@@ -25,13 +25,13 @@ fn a_lease_lets_one_request_through_and_its_outcome_is_reported() {
         rig.grant("l1");
         let permit = rig.ask(true).expect("a trial");
         assert!(permit.is_trial());
-        assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+        assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
         rig.pass(millis(20));
         assert_eq!(rig.results(), [], "it is still out");
         permit.finish(class, None);
         rig.pass(millis(20));
         assert_eq!(rig.results(), [("l1".to_owned(), outcome)]);
-        assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+        assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
     }
 }
 
@@ -61,7 +61,7 @@ fn a_lease_that_nobody_wants_goes_back_while_its_request_could_still_end_in_time
     rig.pass(millis(20));
     let returned = ("l1".to_owned(), v1::TrialOutcome::Returned);
     assert_eq!(rig.results(), [returned]);
-    assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+    assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
 }
 
 #[test]

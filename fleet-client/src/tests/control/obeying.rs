@@ -7,7 +7,7 @@ fn an_open_of_the_fleet_refuses_at_once_and_says_when_to_come_back() {
     let mut rig = Rig::connected();
     rig.decide(open());
     let refusal = rig.ask(true).expect_err("OPEN");
-    assert_eq!(refusal.reason, RefusalReason::Open);
+    assert_eq!(refusal.reason, RejectionReason::Open);
     assert_eq!((refusal.version.epoch, refusal.version.revision), (1, 1));
     // Retry-After is the 20 s until the trial, plus up to 10 s of ramp and 1 s of jitter.
     for _ in 0..100 {
@@ -31,13 +31,13 @@ fn of_a_pops_circuit_and_the_fleets_the_stricter_binds() {
         }
     };
     rig.apply(with_pop(1, closed(), open()));
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
     rig.apply(with_pop(2, half_open(), closed()));
-    assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+    assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
     rig.apply(with_pop(3, open(), closed()));
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
     rig.apply(with_pop(4, closed(), half_open()));
-    assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+    assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
     for (revision, fleet, own) in [(5, ramping(0.2), closed()), (6, closed(), ramping(0.2))] {
         rig.apply(with_pop(revision, fleet, own));
         let admission = rig.backend_state().stance().admission(rig.now());
@@ -56,7 +56,7 @@ fn an_override_is_obeyed_either_way() {
         ..v1::Decisions::default()
     };
     rig.apply(forced(1, v1::Mode::ForcedOpen, closed()));
-    assert_eq!(rig.reason(), Some(RefusalReason::Override));
+    assert_eq!(rig.reason(), Some(RejectionReason::Override));
     rig.apply(forced(2, v1::Mode::ForcedClosed, open()));
     assert_eq!(rig.reason(), None);
     rig.serve(50, FAILED);
@@ -78,7 +78,7 @@ fn a_ramp_admits_its_share_of_any_second() {
     // The admitted share rises from 30 % to 40 % during this second.
     assert!((67..=73).contains(&admitted), "{admitted} of 200");
     let reasons: Vec<_> = (0..10).filter_map(|_| rig.reason()).collect();
-    assert!(!reasons.is_empty() && reasons.iter().all(|r| *r == RefusalReason::Ramp));
+    assert!(!reasons.is_empty() && reasons.iter().all(|r| *r == RejectionReason::Ramp));
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_ramp_holds_while_a_learned_limit_replaces_a_lower_throttle() {
         .throttled(0.1, Default::default());
     shared.stance.store(throttled.into());
     shared
-        .places
+        .learned_slots
         .replaces_throttle
         .store(true, std::sync::atomic::Ordering::Relaxed);
     let admitted = (0..200).filter(|_| rig.ask(true).is_ok()).count();
@@ -105,7 +105,7 @@ fn the_local_breaker_acts_beside_a_closed_fleet() {
     while rig.state() == StateName::Closed {
         rig.serve(1, FAILED);
     }
-    assert_eq!(rig.reason(), Some(RefusalReason::Local));
+    assert_eq!(rig.reason(), Some(RejectionReason::Local));
 }
 
 #[test]
@@ -115,13 +115,13 @@ fn while_the_fleet_holds_a_backend_open_nobody_tries_without_a_lease() {
     for _ in 0..60 {
         rig.pass(secs(1));
         rig.confirm();
-        assert_eq!(rig.reason(), Some(RefusalReason::Open));
+        assert_eq!(rig.reason(), Some(RejectionReason::Open));
     }
     rig.decide(half_open());
     for _ in 0..60 {
         rig.pass(secs(1));
         rig.confirm();
-        assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
+        assert_eq!(rig.reason(), Some(RejectionReason::HalfOpen));
     }
     assert_eq!(rig.count(Tally::Success) + rig.count(Tally::ClientGone), 0);
 }

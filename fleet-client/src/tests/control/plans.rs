@@ -100,7 +100,7 @@ fn requests_refused_by_a_region_go_where_there_is_headroom_and_no_further() {
     rig.decide_for("a", decision(0, open()));
     about(&rig.send(100, &RequestInfo::default()), &[0, 30, 10, 60]);
     let refused = (0..20).find_map(|_| rig.reason());
-    assert_eq!(refused, Some(RefusalReason::Open), "its own region's");
+    assert_eq!(refused, Some(RejectionReason::Open), "its own region's");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn requests_refused_by_a_throttle_share_the_headroom_too() {
     );
     about(&rig.send(100, &RequestInfo::default()), &[50, 20, 0, 30]);
     let refused = (0..20).find_map(|_| rig.ask(false).err()).expect("one is");
-    assert_eq!(refused.reason, RefusalReason::Throttle);
+    assert_eq!(refused.reason, RejectionReason::Throttle);
     assert!((secs(1)..secs(7)).contains(&refused.retry_after));
 }
 
@@ -171,7 +171,7 @@ fn where_nothing_is_admitted_at_all_home_says_why() {
     for region in ["a", "b", "c"] {
         rig.decide_for(region, decision(0, open()));
     }
-    assert_eq!(rig.reason(), Some(RefusalReason::Open));
+    assert_eq!(rig.reason(), Some(RejectionReason::Open));
     rig.pass(millis(20));
     assert_eq!(rig.count_of("a", Tally::RefusedOpen), 1);
     let served = rig.served();

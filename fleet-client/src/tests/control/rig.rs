@@ -13,7 +13,7 @@ use breaker_core::{
 use rampmeter_api::v1::{self, connect_request::Message as Up};
 use tokio::sync::mpsc;
 
-use crate::{admit::{backend::BackendIndex, gate::CoreGate, permit::Permit, counts::recorder::Tally, refusal::{Denied, Refusal, RefusalReason}, service::{RequestInfo, Service}}, config::configuration::{ConfigSource, FleetText}, fleet::{backend_state::BackendState, control::Control, link::{CALM, Connected, HOT, Link, QUEUE}, local::Identity}};
+use crate::{admit::{backend::BackendIndex, gate::CoreGate, permit::Permit, counts::recorder::Tally, rejection::{Denied, Rejected, RejectionReason}, service::{RequestInfo, Service}}, config::configuration::{ConfigSource, FleetText}, fleet::{backend_state::BackendState, control::Control, link::{CALM, Connected, HOT, Link, QUEUE}, local::Identity}};
 
 const BACKEND: &str = "pay/us-east";
 
@@ -120,7 +120,7 @@ impl Rig {
         table.services["pay"].clone()
     }
 
-    fn ask(&self, idempotent: bool) -> Result<Permit, Refusal> {
+    fn ask(&self, idempotent: bool) -> Result<Permit, Rejected> {
         let info = RequestInfo {
             idempotent,
             ..RequestInfo::default()
@@ -141,7 +141,7 @@ impl Rig {
         self.gate.admit_at(service, info, at, &|_| false)
     }
 
-    fn reason(&self) -> Option<RefusalReason> {
+    fn reason(&self) -> Option<RejectionReason> {
         self.ask(true).err().map(|refusal| refusal.reason)
     }
 

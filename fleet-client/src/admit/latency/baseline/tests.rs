@@ -5,7 +5,7 @@ use super::*;
 /// One core's learned latencies for one backend, with a virtual clock and a deterministic random
 /// number generator.
 struct Core {
-    usuals: Baselines,
+    baselines: Baselines,
     now_us: u64,
     dice: u64,
 }
@@ -36,7 +36,7 @@ const SECOND: u64 = 1000 * MS;
 impl Core {
     fn new() -> Self {
         Self {
-            usuals: Baselines::default(),
+            baselines: Baselines::default(),
             now_us: 0,
             dice: 0x2545_f491_4f6c_dd1d,
         }
@@ -53,7 +53,7 @@ impl Core {
     fn call(&mut self, kind: &RequestClass, took_us: u64) -> Judged {
         let at = Timestamp::from_millis(self.now_us / MS);
         let took = Duration::from_micros(took_us);
-        self.usuals.answered(kind, took, at, 3.0)
+        self.baselines.answered(kind, took, at, 3.0)
     }
 
     /// Simulates `rate` calls per second for `seconds`. The closure `of` gives each call's kind and
@@ -214,7 +214,7 @@ fn kinds_are_bounded_and_a_flood_of_them_displaces_none_that_is_used() {
             core.call(&url("/pay"), 100 * MS);
         }
     }
-    assert_eq!(core.usuals.0.len(), MAX_KINDS);
+    assert_eq!(core.baselines.0.len(), MAX_KINDS);
     assert!(core.call(&url("/pay"), 500 * MS).slow);
 }
 
@@ -224,7 +224,7 @@ fn the_usual_latency_is_accurate_to_a_tenth() {
     for (nth, took_ms) in [1, 7, 40, 300, 2500, 50_000].into_iter().enumerate() {
         let kind = url(&format!("/{}", "x".repeat(nth)));
         core.serve(10, 30, |_| (kind, took_ms * MS));
-        let usual = core.usuals.of(&kind).expect("it is known").mean_us;
+        let usual = core.baselines.of(&kind).expect("it is known").mean_us;
         let off = f64::from(usual) / (took_ms * MS) as f64;
         assert!((0.88..1.12).contains(&off), "{took_ms} ms: {usual} us");
     }

@@ -1,0 +1,43 @@
+//! Keeps released types `UnwindSafe` and `RefUnwindSafe`.
+//!
+//! A `parking_lot` mutex prevents the compiler from deriving these traits. They are implemented for
+//! the innermost types that hold a mutex, so that the types that contain them have the traits too.
+
+use std::panic::{RefUnwindSafe, UnwindSafe};
+
+#[cfg(feature = "tls")]
+use crate::fleet::credentials::{Credentials, admin::AdminGuard};
+use crate::{
+    addresses::Addresses,
+    admit::{
+        backpressure::{learned_slots, queue::Queue},
+        counts::{clients::BusiestClients, responses},
+        departure::Departure,
+        outliers::{endpoints::FailedEndpoints, samples::OutcomeSamples},
+        quota::Quota,
+    },
+    extension::ExtensionSlot,
+};
+
+macro_rules! unwind_safe {
+    ($($holder:ty),+ $(,)?) => {$(
+        impl UnwindSafe for $holder {}
+        impl RefUnwindSafe for $holder {}
+    )+};
+}
+
+unwind_safe!(
+    Addresses,
+    BusiestClients,
+    Departure,
+    ExtensionSlot,
+    FailedEndpoints,
+    OutcomeSamples,
+    Queue,
+    Quota,
+    learned_slots::Counts,
+    responses::Counts,
+);
+
+#[cfg(feature = "tls")]
+unwind_safe!(AdminGuard, Credentials);
