@@ -13,13 +13,16 @@ use crate::{
     comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
 };
 
+#[doc(hidden)]
+pub use crate::released::split::*;
+
 /// The four time scales, in seconds, over which the two versions of a traffic split are compared.
 /// Each is the time constant of a set of exponentially decaying counts.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 
 /// Rolling back a traffic split normally needs evidence from several agents. One agent is enough if
 /// it handles at least this share of the new version's requests.
-const ONLY_WITNESS: f64 = 0.75;
+const ONLY_REPORTING_AGENT: f64 = 0.75;
 
 /// The users of a traffic split's new version are hashed into this many groups. The group with the
 /// most failed or slow requests is left out of the evidence, so that one user cannot cause a
@@ -40,7 +43,7 @@ pub struct Outcomes {
     /// The number of requests that failed or were rejected.
     pub failed: f64,
     /// The number of requests whose response headers took longer than the [slow-request
-    /// threshold](UsualLatency::slow_from).
+    /// threshold](BaselineLatency::slow_from).
     pub slow: f64,
 }
 
@@ -54,14 +57,14 @@ impl Outcomes {
         }
     }
 
-    fn figures(self) -> [f64; 3] {
+    fn statistics(self) -> [f64; 3] {
         [self.requests, self.failed, self.slow]
     }
 
     /// Returns the weighted sum `self * own_weight + other * weight`.
     fn combined(self, own_weight: f64, other: Self, weight: f64) -> Self {
-        let own = self.figures();
-        let other = other.figures();
+        let own = self.statistics();
+        let other = other.statistics();
         Self::new([0, 1, 2].map(|at| own[at] * own_weight + other[at] * weight))
     }
 }
@@ -95,24 +98,24 @@ impl Comparison {
     }
 
     /// Returns the counts, decayed to `now`, as a flat list to share with other replicas.
-    pub fn figures(&self, now: Timestamp) -> Vec<f64> {
+    pub fn statistics(&self, now: Timestamp) -> Vec<f64> {
         let scales = self.merged(&Self::default(), now).scales;
         scales
             .as_flattened()
             .iter()
-            .flat_map(|outcomes| outcomes.figures())
+            .flat_map(|outcomes| outcomes.statistics())
             .collect()
     }
 
-    /// Rebuilds a comparison from the list returned by [`figures`](Self::figures).
-    pub fn from_figures(figures: &[f64], now: Timestamp) -> Self {
+    /// Rebuilds a comparison from the list returned by [`statistics`](Self::statistics).
+    pub fn from_figures(statistics: &[f64], now: Timestamp) -> Self {
         let mut scales = Self::default().scales;
-        for (outcomes, figures) in scales
+        for (outcomes, statistics) in scales
             .as_flattened_mut()
             .iter_mut()
-            .zip(figures.as_chunks().0)
+            .zip(statistics.as_chunks().0)
         {
-            *outcomes = Outcomes::new(*figures);
+            *outcomes = Outcomes::new(*statistics);
         }
         Self { scales, faded: now }
     }
@@ -146,15 +149,15 @@ impl Comparison {
             let all = all[scale];
             let others = others[scale];
             let other_users = other_users[scale];
-            let is_alone = others[1].requests < (1.0 - ONLY_WITNESS) * all[1].requests;
-            [Trouble::Fails, Trouble::Slow]
+            let is_alone = others[1].requests < (1.0 - ONLY_REPORTING_AGENT) * all[1].requests;
+            [Symptom::Fails, Symptom::Slow]
                 .into_iter()
-                .find_map(|trouble| {
-                    let is_confirmed = is_alone || trouble.evidence(others) >= CONFIRMING;
-                    (trouble.evidence(all).min(trouble.evidence(other_users)) >= CERTAIN
+                .find_map(|symptom| {
+                    let is_confirmed = is_alone || symptom.evidence(others) >= CONFIRMING;
+                    (symptom.evidence(all).min(symptom.evidence(other_users)) >= CERTAIN
                         && is_confirmed)
                         .then_some(Verdict {
-                            trouble,
+                            symptom,
                             outcomes: all,
                         })
                 })
@@ -212,14 +215,14 @@ impl UserGroups {
 /// The request outcomes that one control-plane replica's agents report for one traffic split, in
 /// total and per agent.
 #[derive(Debug, Clone, Default)]
-pub struct Witnesses {
+pub struct OutcomesByAgent {
     all: Comparison,
     agents: BTreeMap<AgentId, Comparison>,
     worst: Option<AgentId>,
     swept: Timestamp,
 }
 
-impl Witnesses {
+impl OutcomesByAgent {
     /// Records an agent's new request outcomes for the original service and the split target, and
     /// updates which agent has the worst results.
     pub fn add(&mut self, agent: &AgentId, new: [Outcomes; 2], now: Timestamp) {
@@ -252,12 +255,12 @@ impl Witnesses {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trouble {
+enum Symptom {
     Fails,
     Slow,
 }
 
-impl Trouble {
+impl Symptom {
     fn bad(self, outcomes: Outcomes) -> f64 {
         let bad = match self {
             Self::Fails => outcomes.failed,
@@ -285,7 +288,7 @@ impl Trouble {
 /// The reason why a traffic split's target is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Verdict {
-    trouble: Trouble,
+    symptom: Symptom,
     outcomes: [Outcomes; 2],
 }
 
@@ -293,17 +296,17 @@ pub struct Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [own, target] = self.outcomes;
-        let what = match self.trouble {
-            Trouble::Fails => "failed",
-            Trouble::Slow => "took over three times the median latency",
+        let what = match self.symptom {
+            Symptom::Fails => "failed",
+            Symptom::Slow => "took over three times the median latency",
         };
         write!(
             f,
             "{:.0} of its last {:.0} requests {what}, compared with {:.0} of {:.0} for the other \
              version",
-            self.trouble.bad(target),
+            self.symptom.bad(target),
             target.requests,
-            self.trouble.bad(own),
+            self.symptom.bad(own),
             own.requests
         )
     }
@@ -313,9 +316,9 @@ impl fmt::Display for Verdict {
 /// a traffic split are slow. Both versions are judged against this one value, so an inaccurate
 /// estimate favours neither.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct UsualLatency(Option<Duration>);
+pub struct BaselineLatency(Option<Duration>);
 
-impl UsualLatency {
+impl BaselineLatency {
     /// Updates the running estimate of the median latency by moving it one step towards `took`. The
     /// estimate settles at the median, where upward and downward steps are equally frequent.
     #[must_use]

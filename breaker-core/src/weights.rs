@@ -18,18 +18,21 @@
 
 mod recent;
 
-pub use self::recent::{Ends, Recent};
+pub use self::recent::{ProxyOutcomes, Recent};
 use crate::{
-    admission::{Limits, PopDecision, RefusalReason},
+    admission::{Limits, PopDecision, RejectionReason},
     breaker::Breaker,
     ids::PopId,
     plan::{
-        bands::{Bands, Placed},
+        bands::{AssignedRegion, Bands},
         strategy::Strategy,
     },
     policy::BreakerPolicy,
     time::Timestamp,
 };
+
+#[doc(hidden)]
+pub use crate::released::weights::*;
 
 /// To turn a failover plan into routing weights, this many evenly spaced sample requests are routed
 /// by the plan and counted per region.
@@ -83,13 +86,17 @@ impl Region {
         }
     }
 
-    fn refusal_helps(&self, reason: RefusalReason) -> bool {
+    fn rejection_helps(&self, reason: RejectionReason) -> bool {
         match reason {
-            RefusalReason::Override => true,
-            RefusalReason::Open | RefusalReason::HalfOpen => self.is_alone && self.recent.is_down(),
-            RefusalReason::Ramp => self.has_wanted_ramp,
-            RefusalReason::Throttle => self.has_tested_throttle,
-            RefusalReason::Local | RefusalReason::Limit | RefusalReason::QueueTimeout => false,
+            RejectionReason::Override => true,
+            RejectionReason::Open | RejectionReason::HalfOpen => {
+                self.is_alone && self.recent.is_down()
+            }
+            RejectionReason::Ramp => self.has_wanted_ramp,
+            RejectionReason::Throttle => self.has_tested_throttle,
+            RejectionReason::Local | RejectionReason::Limit | RejectionReason::QueueTimeout => {
+                false
+            }
         }
     }
 }
@@ -106,7 +113,7 @@ pub struct Weight {
     /// addition to what the failover plan moves.
     pub moved: f64,
     /// The reason why the region does not admit all requests, if any.
-    pub limit: Option<RefusalReason>,
+    pub limit: Option<RejectionReason>,
     /// Whether the region is drained or admits only trial requests.
     pub is_out: bool,
     /// Whether the proxy temporarily lets one request at a time through to this region as a trial,
@@ -168,7 +175,7 @@ impl Weights {
         let automatic = self
             .0
             .iter_mut()
-            .filter(|weight| weight.limit != Some(RefusalReason::Override));
+            .filter(|weight| weight.limit != Some(RejectionReason::Override));
         automatic.for_each(|weight| weight.refused = 0.0);
     }
 }
@@ -215,10 +222,10 @@ impl<'a> Spread<'a> {
         })
     }
 
-    fn refusal_helps(&self, at: usize) -> bool {
+    fn rejection_helps(&self, at: usize) -> bool {
         self.weights[at]
             .limit
-            .is_some_and(|reason| self.regions[at].refusal_helps(reason))
+            .is_some_and(|reason| self.regions[at].rejection_helps(reason))
     }
 
     /// Assigns requests that no region admits to the region at index `at`. `share` is their share
@@ -243,7 +250,7 @@ impl<'a> Spread<'a> {
             .copied()
             .find(|at| self.admitted[*at] > 0.0)
             .unwrap_or(self.home);
-        self.leave(last, left, self.refusal_helps(last));
+        self.leave(last, left, self.rejection_helps(last));
         let first = &mut self.weights[self.home];
         first.moved = 1.0 - first.share;
     }
@@ -251,8 +258,8 @@ impl<'a> Spread<'a> {
     fn by_plan(&mut self, bands: &Bands) {
         let step = 1.0 / f64::from(POSITIONS);
         for position in (0..POSITIONS).map(|nth| (f64::from(nth) + 0.5) * step) {
-            let Some(Placed { region, within }) = bands.place(position) else {
-                let is_refused = !self.weights[self.home].is_out || self.refusal_helps(self.home);
+            let Some(AssignedRegion { region, within }) = bands.place(position) else {
+                let is_refused = !self.weights[self.home].is_out || self.rejection_helps(self.home);
                 self.leave(self.home, step, is_refused);
                 continue;
             };
@@ -261,7 +268,7 @@ impl<'a> Spread<'a> {
                 self.weights[region].share += step;
                 continue;
             }
-            let refused = Placed {
+            let refused = AssignedRegion {
                 region,
                 within: (within - admitted) / (1.0 - admitted),
             };
@@ -271,7 +278,7 @@ impl<'a> Spread<'a> {
                     self.weights[region].moved += step;
                 }
                 None if self.regions[region].is_missing => self.leave(self.home, step, false),
-                None => self.leave(region, step, self.refusal_helps(region)),
+                None => self.leave(region, step, self.rejection_helps(region)),
             }
         }
     }
@@ -282,7 +289,7 @@ impl<'a> Spread<'a> {
     fn relieve_overrun(&mut self, now: Timestamp) {
         let home = &self.regions[self.home];
         let mut excess = 0.0;
-        if home.is_drained || self.weights[self.home].limit == Some(RefusalReason::Override) {
+        if home.is_drained || self.weights[self.home].limit == Some(RejectionReason::Override) {
             return;
         }
         for at in self.home + 1..self.regions.len() {
@@ -297,17 +304,17 @@ impl<'a> Spread<'a> {
                 region.recent.room(now)
             };
             excess += weight.share * (1.0 - room);
-            weight.share = weight.share * room;
-            weight.refused = weight.refused * room;
+            weight.share *= room;
+            weight.refused *= room;
         }
         let first = &mut self.weights[self.home];
-        first.share = first.share + excess;
+        first.share += excess;
         first.moved = (first.moved - excess).max(0.0);
     }
 
     fn finish(mut self) -> Weights {
         for at in 0..self.weights.len() {
-            let refuses_all = self.regions[at].limits.shut.is_some() && self.refusal_helps(at);
+            let refuses_all = self.regions[at].limits.shut.is_some() && self.rejection_helps(at);
             let weight = &mut self.weights[at];
             weight.refused = if refuses_all {
                 1.0

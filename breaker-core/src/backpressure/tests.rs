@@ -10,9 +10,9 @@ const TICK: f64 = 0.01;
 
 #[derive(Default)]
 struct Rig {
-    law: Law,
-    meter: Meter,
-    terms: Terms,
+    algorithm: LimitAlgorithm,
+    meter: DemandTracker,
+    terms: LimitInputs,
     limit: Option<Limit>,
     ticks: u64,
     /// The number of requests queued at the agent, capped at two seconds' worth.
@@ -48,7 +48,7 @@ impl Rig {
             let now = self.ticks;
             for (sent, _) in self.working.extract_if(.., |(_, end)| *end <= now) {
                 let took = (now - sent) as f64 * TICK;
-                self.law.record(
+                self.algorithm.record(
                     sent / 10,
                     Step {
                         answered: 1.0,
@@ -56,7 +56,7 @@ impl Rig {
                         ..Step::default()
                     },
                 );
-                self.law.record(
+                self.algorithm.record(
                     now / 10,
                     Step {
                         ended: 1.0,
@@ -97,7 +97,7 @@ impl Rig {
         {
             self.waiting -= 1.0;
             self.queued.push_back(self.ticks);
-            self.law.record(
+            self.algorithm.record(
                 self.ticks / 10,
                 Step {
                     sent: 1.0,
@@ -113,7 +113,7 @@ impl Rig {
         self.meter.add(std::mem::take(&mut self.sample), now);
         self.terms.own = self.meter.demand(now);
         self.terms.unix = now;
-        self.limit = self.law.decide(&self.terms, now);
+        self.limit = self.algorithm.decide(&self.terms, now);
     }
 }
 
@@ -207,7 +207,7 @@ fn the_law_recovers_from_absurd_reports() {
             ended: count,
             ..Step::default()
         };
-        rig.law.record(rig.ticks / 10, step);
+        rig.algorithm.record(rig.ticks / 10, step);
         let served = rig.run(60.0, 300.0, 10, 0.1);
         assert!(
             served.rate > 95.0 && served.latency < 1.0,
@@ -251,7 +251,7 @@ fn a_silence_that_callers_bear_ends_the_limit() {
 #[test]
 fn an_agent_that_was_granted_nothing_goes_on_alone() {
     let mut rig = Rig::warm();
-    rig.terms.leader = Some(Memory {
+    rig.terms.leader = Some(LearnedState {
         places: 0.0,
         base: 0.1,
         is_limiting: true,
@@ -274,7 +274,7 @@ fn waits_that_no_second_agent_confirms_set_no_limit() {
 fn a_wave_of_long_polls_beside_quick_answers_sets_no_limit() {
     let mut rig = Rig::warm();
     for _ in 0..100 {
-        rig.law.record(
+        rig.algorithm.record(
             rig.ticks / 10,
             Step {
                 sent: 20.0,
@@ -292,7 +292,7 @@ fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
     let mut limit = Limit::default();
     limit.memory.places = 10.0;
     let agents = [(0, true), (2, false), (2, true), (3, false)].map(|(priority, is_standby)| {
-        let mut meter = Meter::default();
+        let mut meter = DemandTracker::default();
         let mut sample = Sample {
             is_standby,
             ..Sample::default()

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    NOTHING, OriginPlan, Plan, PlanInput, RegionFigures, RegionInput, RegionOrder, back_part,
+    NOTHING, OriginPlan, Plan, PlanInput, RegionInput, RegionOrder, RegionStatistics, back_part,
     followed, headroom, held,
 };
 use crate::{
@@ -47,7 +47,7 @@ pub(crate) fn work_out(input: &PlanInput, bounds: Bounds<'_>, now: Timestamp) ->
     let held_back = water.pour(true);
     water.pour(false);
     water.put_priorities_first();
-    water.place_idle();
+    water.assign_idle();
     Planned {
         plan: water.finish(now),
         held_back,
@@ -61,7 +61,7 @@ pub(super) struct Waterfall<'a> {
 
 /// A region's limits and assigned load while a plan is being computed.
 pub(super) struct Basin {
-    figures: RegionFigures,
+    figures: RegionStatistics,
     /// The load up to which the region accepts failover traffic, in requests per second. Infinite
     /// if its capacity is unknown.
     limit: f64,
@@ -153,7 +153,7 @@ impl<'a> Waterfall<'a> {
 
     /// Gives a region to each group of POPs that currently has no demand. The group gets its most
     /// preferred region that admits requests, favouring regions with spare capacity.
-    fn place_idle(&mut self) {
+    fn assign_idle(&mut self) {
         for flow in self.flows.iter_mut().filter(|flow| flow.demand <= 0.0) {
             let open = |at: &usize| flow.outlets.get(*at).is_some_and(|o| o.most > 0.0);
             let all = || (0..flow.order.len()).filter(open);
@@ -200,7 +200,7 @@ impl<'a> Waterfall<'a> {
 
 impl Basin {
     fn new(region: &RegionInput, target_utilization: f64, home: f64) -> Self {
-        let figures = RegionFigures {
+        let figures = RegionStatistics {
             capacity: region.capacity.filter(|c| c.is_finite()).map(positive),
             configured: region.configured,
             admission: share(region.admission),

@@ -4,14 +4,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    Drain, Drill, DrillState, Observed, Steered, Steering, SteeringInput, SteeringSettings,
+    Drain, Drill, DrillState, Observed, Steering, SteeringEvent, SteeringInput, SteeringSettings,
     SteeringStep, drill,
 };
 use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 
 /// The interval at which a running drill is evaluated. A drill that crosses its safety limits must
 /// be aborted within a second.
-const DRILL_LOOK: Duration = Duration::from_millis(100);
+const DRILL_EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// For this long after a failure drill ends, traffic may return to the drill's target region all at
 /// once instead of gradually. The period leaves time for another replica to close the breaker, in
@@ -80,7 +80,7 @@ pub(super) struct Stepping<'a> {
     pub(super) settings: &'a SteeringSettings,
     pub(super) now: Timestamp,
     changed: bool,
-    happenings: Vec<Steered>,
+    happenings: Vec<SteeringEvent>,
     deadlines: Vec<Timestamp>,
 }
 
@@ -97,7 +97,7 @@ impl Stepping<'_> {
     fn finish(mut self) -> SteeringStep {
         let expiries = self.next.drains.values().map(|drain| drain.expires);
         let drill = self.next.running_drill();
-        let look = drill.map(|drill| drill.ends.min(self.now + DRILL_LOOK));
+        let look = drill.map(|drill| drill.ends.min(self.now + DRILL_EVALUATION_INTERVAL));
         let deadlines = expiries.chain(look).chain(self.deadlines);
         let wake_at = deadlines.filter(|at| *at > self.now).min();
         self.next.version.revision += 1;
@@ -108,7 +108,7 @@ impl Stepping<'_> {
         }
     }
 
-    pub(super) fn happened(&mut self, happening: Steered) {
+    pub(super) fn happened(&mut self, happening: SteeringEvent) {
         self.changed = true;
         self.happenings.push(happening);
     }
@@ -128,7 +128,7 @@ impl Stepping<'_> {
             .extract_if(.., |_, drain| drain.expires <= now)
             .collect();
         for (region, drain) in ended {
-            self.happened(Steered::DrainEnded(region, drain, true));
+            self.happened(SteeringEvent::DrainEnded(region, drain, true));
         }
     }
 
@@ -137,11 +137,11 @@ impl Stepping<'_> {
             Some(drain) if drain.expires <= self.now => {}
             Some(drain) => {
                 self.next.drains.insert(region.clone(), drain.clone());
-                self.happened(Steered::DrainSet(region, drain));
+                self.happened(SteeringEvent::DrainSet(region, drain));
             }
             None => {
                 if let Some(drain) = self.next.drains.remove(&region) {
-                    self.happened(Steered::DrainEnded(region, drain, false));
+                    self.happened(SteeringEvent::DrainEnded(region, drain, false));
                 }
             }
         }
@@ -186,7 +186,7 @@ impl Stepping<'_> {
             return;
         }
         self.next.drill = Some(drill.clone());
-        self.happened(Steered::DrillStarted(Box::new(drill)));
+        self.happened(SteeringEvent::DrillStarted(Box::new(drill)));
     }
 
     fn end_drill(&mut self, state: DrillState, seen: &super::DrillObservation) {
@@ -214,7 +214,7 @@ impl Stepping<'_> {
         self.next.drill = Some(drill.clone());
         match drill.state {
             DrillState::Running => self.changed(),
-            _ => self.happened(Steered::DrillEnded(Box::new(drill))),
+            _ => self.happened(SteeringEvent::DrillEnded(Box::new(drill))),
         }
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::{MIN_DWELL, Opening, RAMP_FLOOR, Stepping, entering::half_open};
 use crate::{
-    breaker::{Circuit, Happening, Ramp, StateName},
+    breaker::{BreakerEvent, Circuit, Ramp, StateName},
     evidence::{Baseline, Rule, TripReason},
-    health::TROUBLE_SCORE,
+    health::FAULT_SCORE,
     ids::PopId,
     policy::{BreakerPolicy, Mode},
-    vantage::Verdict,
+    verdict::Verdict,
 };
 
 /// The minimum time for which a backend's recovery ramp pauses after failures have cut its admitted
@@ -130,7 +130,7 @@ impl Stepping<'_> {
         if may_open {
             self.reopen(None, reason, Some(&verdict.evidence), opening);
         } else {
-            self.happenings.push(Happening::ShadowTrip {
+            self.happenings.push(BreakerEvent::ShadowTrip {
                 pop: None,
                 reason,
                 evidence: verdict.evidence.clone(),
@@ -198,7 +198,7 @@ impl Stepping<'_> {
         // reduces traffic in response to them.
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
-        let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
+        let cut = bad_recently && !metered && nats >= FAULT_SCORE;
         // Skip the rest of the recovery ramp if no other region can serve any more, because the
         // requests that the ramp holds back would be rejected.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();
@@ -209,7 +209,7 @@ impl Stepping<'_> {
         let admission = current.admission(now);
         if admission >= 1.0 || is_needed {
             *ramp = None;
-            self.happened(Happening::RampFinished { pop: pop.cloned() });
+            self.happened(BreakerEvent::RampFinished { pop: pop.cloned() });
         } else if cut && current.from_at <= now {
             let from = (admission / 2.0).max(RAMP_FLOOR);
             *ramp = Some(Ramp {
@@ -217,7 +217,7 @@ impl Stepping<'_> {
                 from_at: now + hold,
                 duration: current.duration,
             });
-            self.happened(Happening::RampCut {
+            self.happened(BreakerEvent::RampCut {
                 pop: pop.cloned(),
                 admission: from,
             });

@@ -26,10 +26,10 @@ const FULL_FACTOR: f64 = 2.0;
 const FULL_EXTRA_SECONDS: f64 = 0.05;
 
 /// The weights of a new sample in the moving average that gives a backend's baseline latency.
-/// `USUAL_FALLS_BY` applies to a sample that is faster than the baseline, and `USUAL_RISES_BY` to a
-/// slower one. The baseline therefore falls quickly and rises slowly.
-const USUAL_FALLS_BY: f64 = 0.5;
-const USUAL_RISES_BY: f64 = 0.01;
+/// `BASELINE_FALLS_BY` applies to a sample that is faster than the baseline, and
+/// `BASELINE_RISES_BY` to a slower one. The baseline therefore falls quickly and rises slowly.
+const BASELINE_FALLS_BY: f64 = 0.5;
+const BASELINE_RISES_BY: f64 = 0.01;
 
 /// A backend gets less failover traffic after most of its clients gave up waiting. The share that
 /// it may receive then rises again by this much per second.
@@ -42,7 +42,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// The outcomes of the requests in one report from a proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
-pub struct Ends {
+pub struct ProxyOutcomes {
     /// The number of requests that got a successful response.
     pub served: u64,
     /// The number of requests that failed or got an overload response.
@@ -53,7 +53,7 @@ pub struct Ends {
     pub waited: Duration,
 }
 
-impl Ends {
+impl ProxyOutcomes {
     fn count(&self) -> u64 {
         self.served
             .saturating_add(self.failed)
@@ -72,10 +72,10 @@ pub struct Recent {
     /// backend last served a request. If so, the backend does not count as completely down.
     keeps_waiting: bool,
     /// The outcomes that have not been evaluated yet, and the time of the first one.
-    sample: (Ends, Timestamp),
+    sample: (ProxyOutcomes, Timestamp),
     is_well: bool,
     /// The baseline latency, in seconds.
-    usual: Option<f64>,
+    baseline: Option<f64>,
     full: Option<Timestamp>,
     /// The last time that most clients gave up waiting, and the share of failover traffic that the
     /// backend was allowed then.
@@ -84,7 +84,7 @@ pub struct Recent {
 
 impl Recent {
     /// Records the outcomes from one proxy report.
-    pub fn record(&mut self, ends: Ends, now: Timestamp) {
+    pub fn record(&mut self, ends: ProxyOutcomes, now: Timestamp) {
         let (count, first, _) = self.failures;
         if ends.served > 0 {
             self.failures.0 = 0;
@@ -112,7 +112,7 @@ impl Recent {
         self.keeps_waiting = true;
     }
 
-    fn judge(&mut self, sample: Ends, now: Timestamp) {
+    fn judge(&mut self, sample: ProxyOutcomes, now: Timestamp) {
         let count = sample.count() as f64;
         self.is_well = sample.served as f64 >= WELL * count;
         if sample.gone > sample.count() / 2 {
@@ -121,19 +121,19 @@ impl Recent {
         }
         let took = sample.waited.as_secs_f64() / count;
         if self
-            .usual
-            .is_some_and(|usual| took > FULL_FACTOR * usual + FULL_EXTRA_SECONDS)
+            .baseline
+            .is_some_and(|baseline| took > FULL_FACTOR * baseline + FULL_EXTRA_SECONDS)
         {
             self.full = Some(now);
         }
         if self.is_well {
-            let usual = self.usual.get_or_insert(took);
-            let follows = if took < *usual {
-                USUAL_FALLS_BY
+            let baseline = self.baseline.get_or_insert(took);
+            let follows = if took < *baseline {
+                BASELINE_FALLS_BY
             } else {
-                USUAL_RISES_BY
+                BASELINE_RISES_BY
             };
-            *usual += follows * (took - *usual);
+            *baseline += follows * (took - *baseline);
         }
     }
 

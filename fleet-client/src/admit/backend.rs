@@ -23,7 +23,7 @@ use crate::{
     addresses::Addresses,
     admit::{
         avoid::Avoid,
-        backpressure::{places::Places, queue::Queue, slots::FleetSlots},
+        backpressure::{fleet_slots::FleetSlots, learned_slots::LearnedSlots, queue::Queue},
         counts::{
             dirty_set::Mark,
             diversion::{DiversionCounters, DiversionReason},
@@ -32,17 +32,16 @@ use crate::{
         },
         departure::Departure,
         latency::{
-            baseline::{Judged, Usual, Usuals},
+            baseline::{Baselines, Judged, Usual},
             request_class::RequestClass,
             round_trip::RoundTrip,
             stall::Stall,
         },
         outliers::{
             endpoints::FailedEndpoints,
-            samples::{Moved, Notes, RecentRequests},
+            samples::{Moved, OutcomeSamples, RecentRequests},
         },
         permit::Permit,
-        released::holds::FailoverRoom,
         rule::AdmissionRule,
         service::RequestInfo,
         shed_order::ByPriority,
@@ -50,6 +49,7 @@ use crate::{
     classify,
     extension::{Attachment, Extension},
     load_report::ReportedLoad,
+    released::holds::FailoverRoom,
 };
 
 /// A backend's numeric identifier. Each backend name gets one index, which is never reused during
@@ -83,7 +83,7 @@ impl Backend {
         wake: Arc<Notify>,
         mark: Mark,
     ) -> Self {
-        let places = Arc::new(Places::new(cores));
+        let learned_slots = Arc::new(LearnedSlots::new(cores));
         let shared = Arc::new(SharedState {
             name: name.clone(),
             index,
@@ -92,7 +92,7 @@ impl Backend {
             avoid: Avoid::default(),
             addresses: Addresses::default(),
             attachment: Attachment::default(),
-            in_flight: Apart(AtomicU32::new(0)),
+            in_flight: CachePadded(AtomicU32::new(0)),
             max_concurrency: AtomicU32::new(u32::MAX),
             slots: FleetSlots::default(),
             load: ReportedLoad::default(),
@@ -102,8 +102,8 @@ impl Backend {
             queue: Queue::default(),
             stall: Stall::default(),
             round_trip: RoundTrip::default(),
-            failover: FailoverRoom(places.clone()),
-            places,
+            failover: FailoverRoom(learned_slots.clone()),
+            learned_slots,
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
             answered_ms: AtomicU64::new(0),
@@ -119,9 +119,9 @@ impl Backend {
                 recorder: Recorder::marking(mark.clone()),
                 diversions: DiversionCounters::default(),
                 waits: WaitCounts::default(),
-                places: ByPriority::default(),
-                usuals: Mutex::default(),
-                notes: Notes::default(),
+                shed_positions: ByPriority::default(),
+                baselines: Mutex::default(),
+                notes: OutcomeSamples::default(),
                 lately: RecentRequests::default(),
                 shared: shared.clone(),
             })
@@ -168,7 +168,7 @@ impl Backend {
     ) {
         let avoid = &self.shared.avoid;
         match classify::refusal(grpc, status, headers) {
-            Some(classify::OverloadAnswer { wait }) => {
+            Some(classify::OverloadResponse { wait }) => {
                 if avoid.refused(now(), wait) {
                     tracing::info!(backend = %self.name, ?wait, "backend is rejecting requests with Retry-After; trying other regions \
                          first");
@@ -182,7 +182,7 @@ impl Backend {
     /// Returns this agent's share of the backend's learned concurrency limit, or `None` if no limit
     /// is active.
     pub fn learned_limit(&self) -> Option<u32> {
-        self.shared.places.limit()
+        self.shared.learned_slots.limit()
     }
 
     /// Returns the current number of requests in flight.
@@ -195,7 +195,7 @@ impl Backend {
 /// reads of nearby data. The alignment spans two cache lines, because CPUs fetch them in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Apart<T>(T);
+struct CachePadded<T>(T);
 
 /// The part of a backend's state that requests on all cores read.
 #[derive(Debug)]
@@ -216,7 +216,7 @@ pub struct SharedState {
     pub attachment: Attachment,
     /// The number of requests in flight. All cores share this counter, because the limit applies to
     /// the whole agent.
-    in_flight: Apart<AtomicU32>,
+    in_flight: CachePadded<AtomicU32>,
     pub max_concurrency: AtomicU32,
     pub(crate) slots: FleetSlots,
     pub load: ReportedLoad,
@@ -228,7 +228,7 @@ pub struct SharedState {
     pub missed: AtomicU32,
     /// Counts the requests that are awaiting response headers, and holds the learned (adaptive)
     /// concurrency limit on that count.
-    pub(crate) places: Arc<Places>,
+    pub(crate) learned_slots: Arc<LearnedSlots>,
     /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
@@ -324,13 +324,13 @@ pub struct Shard {
     /// Generates a number in `[0, 1)` that decides whether an anonymous request is rejected when
     /// load is shed. Other requests use the hash of their shed key (a value that identifies the
     /// user) instead.
-    pub(crate) places: ByPriority,
+    pub(crate) shed_positions: ByPriority,
     /// The baseline latency of each kind of request. The lock is practically uncontended, because
     /// only this core uses it until the background task clears the data of a removed backend.
-    usuals: Mutex<Usuals>,
+    baselines: Mutex<Baselines>,
     /// Recent request outcomes by URL and client, which are used to trace failures to a single URL
     /// or client.
-    pub(crate) notes: Notes,
+    pub(crate) notes: OutcomeSamples,
     pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
 }
@@ -369,13 +369,13 @@ impl Shard {
     /// Returns the normal (baseline) latency that this core has learned for this kind of request,
     /// or `None` if it is not known yet.
     pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
-        self.usuals.try_lock()?.of(kind)
+        self.baselines.try_lock()?.of(kind)
     }
 
     /// Returns the baseline latency for this kind of request, even if it is based on very few
     /// responses.
-    pub(crate) fn usual_so_far(&self, kind: &RequestClass) -> Option<Usual> {
-        self.usuals.try_lock()?.so_far(kind)
+    pub(crate) fn baseline_so_far(&self, kind: &RequestClass) -> Option<Usual> {
+        self.baselines.try_lock()?.so_far(kind)
     }
 
     /// Compares a served request's latency (`took`) with the normal latency for its kind, to detect
@@ -387,14 +387,14 @@ impl Shard {
         at: Timestamp,
     ) -> Option<Judged> {
         let (_, factor) = self.shared.slow_calls();
-        let mut usuals = self.usuals.try_lock()?;
-        Some(usuals.answered(kind, took, at, factor))
+        let mut baselines = self.baselines.try_lock()?;
+        Some(baselines.answered(kind, took, at, factor))
     }
 
     /// Discards the baseline latencies that this core has learned for the backend, to free their
     /// memory.
-    pub(crate) fn forget_usuals(&self) {
-        *self.usuals.lock() = Usuals::default();
+    pub(crate) fn forget_baselines(&self) {
+        *self.baselines.lock() = Baselines::default();
     }
 
     /// Records a request's outcome with its URL and client, so that failures can be traced to a

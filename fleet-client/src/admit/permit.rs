@@ -19,7 +19,7 @@ use breaker_core::{
 
 use crate::admit::{
     backend::{BackendIndex, Shard},
-    backpressure::places::Ending,
+    backpressure::learned_slots::Ending,
     counts::{
         diversion::MovedFrom,
         recorder::{Counts, Tally},
@@ -27,13 +27,13 @@ use crate::admit::{
     latency::overdue::Waited,
     lease::Lease,
     outliers::endpoints::FailedAt,
-    refusal::RefusalReason,
+    rejection::RejectionReason,
     service::{RequestInfo, ServiceShard},
 };
 pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 
 #[doc(hidden)]
-pub use self::PendingOutcome as Owed;
+pub use crate::released::admit_permit::*;
 
 /// The permit of one admitted request, which counts as in flight until the permit is finished.
 /// Dropping an unfinished permit records that the client disconnected.
@@ -51,7 +51,7 @@ pub struct Admitted {
     pub(crate) waits: bool,
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
     /// is released.
-    pub(crate) place: cell::Cell<Option<Timestamp>>,
+    pub(crate) slot_taken_at: cell::Cell<Option<Timestamp>>,
     /// How long the request waited in the backend's admission queue before it was admitted.
     pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
@@ -141,7 +141,7 @@ impl Permit {
     /// backend. Time spent waiting for the client is excluded, because it says nothing about the
     /// backend. Without this call, the request's whole duration is used as its latency.
     pub fn answered(&mut self, latency: Duration) {
-        self.leave_place(|| latency + self.delay, Ending::Served);
+        self.release_learned_slot(|| latency + self.delay, Ending::Served);
         self.waited_for(latency);
         self.has_header = true;
         self.shard.answered(self.admitted + latency);
@@ -165,14 +165,14 @@ impl Permit {
         if !std::mem::replace(&mut self.waits, true) {
             self.shard.start_wait(self.admitted);
             let now = self.admitted + clock::elapsed(self.started);
-            self.shard.take_place(self.info.priority, now);
-            self.place.set(Some(now));
+            self.shard.take_learned_slot(self.info.priority, now);
+            self.slot_taken_at.set(Some(now));
         }
     }
 
     fn end_wait(&mut self) {
         if std::mem::take(&mut self.waits) {
-            self.leave_place(|| clock::elapsed(self.started), Ending::Unserved);
+            self.release_learned_slot(|| clock::elapsed(self.started), Ending::Unserved);
             self.shard.recorder.count(Tally::Waited);
             self.shard.waits.end(self.admitted);
         }
@@ -201,17 +201,17 @@ impl Permit {
     /// Records that the backend switched protocols, as in a WebSocket upgrade, which counts as a
     /// success. The returned guard holds the request's concurrency slot until the upgraded
     /// connection closes.
-    pub fn switched(mut self) -> Stay {
+    pub fn switched(mut self) -> UpgradeSlot {
         self.finished = true;
         self.end_wait();
         self.count_outcome(OutcomeClass::Success);
         self.shard.shared.tunnels.fetch_add(1, Relaxed);
-        Stay(self.shard.clone())
+        UpgradeSlot(self.shard.clone())
     }
 
     /// Ends a request that could not be sent because of a problem on this host. It counts as a
     /// rejection by the agent, not as a failure of the backend.
-    pub fn withdraw(self, reason: RefusalReason) {
+    pub fn withdraw(self, reason: RejectionReason) {
         self.counts().count(Tally::Refused);
         self.shard.count_refused(reason);
         self.end(Tally::of_refusal(reason));
@@ -283,13 +283,14 @@ impl Permit {
                     self.shard
                         .shared
                         .queue
-                        .caller_left(self.admitted + clock::elapsed(self.started));
+                        .client_left(self.admitted + clock::elapsed(self.started));
                 }
-                self.shard.recorder.count(if abandoned {
+                let tally = if abandoned {
                     Tally::Abandoned
                 } else {
                     Tally::ClientGone
-                });
+                };
+                self.shard.recorder.count(tally);
                 abandoned
             }
             _ if self.is_straggler() => {
@@ -345,14 +346,14 @@ impl Permit {
         }
         recorder.count(Tally::of_outcome(class));
         if class == OutcomeClass::Overload {
-            self.shard.shared.places.count_refusal(self.admitted);
+            self.shard.shared.learned_slots.count_refusal(self.admitted);
         }
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;
         if overdue {
-            recorder.count(Tally::Late)
+            recorder.count(Tally::Late);
         } else if slow {
-            recorder.count(Tally::Slow)
+            recorder.count(Tally::Slow);
         }
         let one = |is: bool| u64::from(is);
         let counts = Outcome {
@@ -401,9 +402,9 @@ impl Permit {
 /// A guard that holds the concurrency slot of an upgraded connection, such as a WebSocket, after
 /// the request's outcome has been counted. Dropping the guard releases the slot.
 #[derive(Debug)]
-pub struct Stay(Arc<Shard>);
+pub struct UpgradeSlot(Arc<Shard>);
 
-impl Drop for Stay {
+impl Drop for UpgradeSlot {
     fn drop(&mut self) {
         self.0.shared.tunnels.fetch_sub(1, Relaxed);
         self.0.leave();

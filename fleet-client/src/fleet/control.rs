@@ -28,7 +28,7 @@ use crate::{
     fleet::{
         apply::Decisions,
         backend_state::{BackendState, Context},
-        backup::HeldBackup,
+        backup::ReceivedBackup,
         discovery::Discovery,
         endpoint_drains::EndpointDrains,
         link::{Connected, Due, Link, LinkStatus, Sources},
@@ -115,7 +115,7 @@ pub struct Control {
     pub splits: Splits,
     pub(super) stage: Stage,
     pub(super) traffic: Traffic,
-    pub(crate) backup: HeldBackup,
+    pub(crate) backup: ReceivedBackup,
     /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
@@ -194,7 +194,7 @@ impl Control {
             splits: Splits::default(),
             stage: Stage::default(),
             traffic: Traffic::default(),
-            backup: HeldBackup::default(),
+            backup: ReceivedBackup::default(),
             discovery: BTreeMap::new(),
             pace: Pace::default(),
             awake: BTreeSet::new(),
@@ -458,7 +458,7 @@ impl Control {
         let hot = link.hot;
         // Backends and services without problems all report at the same moment, so that their
         // reports fit into one message.
-        let calm = if link.calm_round.due_at() <= now {
+        let calm = if link.steady_schedule.due_at() <= now {
             Duration::ZERO
         } else {
             Duration::MAX
@@ -491,7 +491,7 @@ impl Control {
             due_services.map(|service_state| Due::Service(service_state.service.name.clone()));
         let due: Vec<_> = due.chain(due_services).collect();
         if !due.is_empty() {
-            link.calm_round.told(now, link.calm);
+            link.steady_schedule.told(now, link.calm);
         }
         let mut sources = Sources {
             backends,

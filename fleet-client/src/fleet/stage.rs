@@ -71,7 +71,7 @@ impl Control {
             self.stage.is_isolated = told.is_isolated;
         }
         self.traffic
-            .meters
+            .trackers
             .values_mut()
             .for_each(|meter| meter.begin_stage());
         self.stage.told = told;
@@ -139,13 +139,12 @@ impl Control {
     /// control plane: per route, and also per service during a rollout.
     pub(super) fn watch_traffic(&mut self, now: Timestamp) {
         let has_part = !self.stage.told.rollout.is_empty();
-        if now.since(self.traffic.read_at)
-            < if has_part {
-                rollout::EVERY
-            } else {
-                traffic::EVERY
-            }
-        {
+        let interval = if has_part {
+            rollout::EVERY
+        } else {
+            traffic::EVERY
+        };
+        if now.since(self.traffic.read_at) < interval {
             return;
         }
         self.read_traffic(now);
@@ -173,7 +172,7 @@ impl Control {
         report.refusal = self.stage.refusal.clone();
         let mut all = Vec::from_iter(
             self.traffic
-                .meters
+                .trackers
                 .iter()
                 .map(|(name, meter)| (name, meter.windows())),
         );

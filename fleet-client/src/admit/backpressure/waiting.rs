@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{lines::Entry, queue::LONGEST_WAIT};
+use super::{queue::LONGEST_WAIT, sub_queues::Entry};
 use crate::{
     admit::{
         backend::{Backend, BackendIndex},
@@ -27,7 +27,7 @@ use crate::{
         gate::{Admission, CoreGate, MakeRoom, refusal},
         latency::overdue::NOTICED,
         permit::Permit,
-        refusal::{Denied, Refusal, RefusalReason},
+        rejection::{Denied, Rejected, RejectionReason},
         service::{RequestInfo, Service},
     },
     clock,
@@ -138,7 +138,7 @@ impl CoreGate {
             // caused it. Rejections by a breaker were already counted when the request arrived.
             if matches!(
                 full.reason,
-                RefusalReason::Throttle | RefusalReason::Limit | RefusalReason::QueueTimeout
+                RejectionReason::Throttle | RejectionReason::Limit | RejectionReason::QueueTimeout
             ) {
                 shard.recorder.count(Tally::of_refusal(full.reason));
             }
@@ -160,12 +160,12 @@ impl Admission<'_> {
     pub(in crate::admit) fn awaited_instead(
         &self,
         shut: &Backend,
-        reason: RefusalReason,
+        reason: RejectionReason,
     ) -> Option<usize> {
         let is_full = |(at, other): (usize, &Arc<Backend>)| {
             other.shared.is_at_limit() && self.routing.uses(at) && !other.is_shut()
         };
-        let is_stalled = reason != RefusalReason::Override
+        let is_stalled = reason != RejectionReason::Override
             && shut.shared.stall.held() > 0
             && shut.shared.queue.outlasts_opening(self.now);
         let own = || {
@@ -187,7 +187,7 @@ impl<'a> Queued<'a> {
     fn join(
         gate: &'a CoreGate,
         waiter: Waiter<'a>,
-        full: &Refusal,
+        full: &Rejected,
         arrived: Timestamp,
     ) -> Option<Self> {
         let Waiter {
@@ -198,16 +198,16 @@ impl<'a> Queued<'a> {
         } = waiter;
         let routing = service.way.load();
         let mut backend = service.region(&full.backend)?;
-        let request = gate.asking(service, &routing, info, clock::instant());
+        let request = gate.admission_request(service, &routing, info, clock::instant());
         if backend.is_shut() {
             backend = request
                 .awaited_instead(backend, full.reason)
                 .map_or(backend, |at| &service.regions[at]);
         }
         let shared = &backend.shared;
-        let for_slot = full.reason == RefusalReason::Limit;
+        let for_slot = full.reason == RejectionReason::Limit;
         let usual = backend.shards[gate.core()]
-            .usual_so_far(&info.kind)
+            .baseline_so_far(&info.kind)
             .map(|usual| Duration::from_micros(usual.mean_us.into()));
         let settings = shared.queue.settings.load();
         let most = if for_slot {
@@ -217,20 +217,20 @@ impl<'a> Queued<'a> {
                 .max_queue
                 .unwrap_or(settings.limits.max_concurrency)
         };
-        let mut lines = shared.queue.lock();
-        let base = lines.grant.map(|grant| grant.base);
-        let line = lines.weights.add(
+        let mut sub_queues = shared.queue.lock();
+        let base = sub_queues.grant.map(|grant| grant.base);
+        let line = sub_queues.weights.add(
             info,
             waiter.path,
             usual.map(|usual| usual.as_secs_f32()),
             base,
         );
-        while lines.len() >= most || lines.bytes + bytes > MOST_BYTES {
-            lines.displace(line).then_some(())?;
+        while sub_queues.len() >= most || sub_queues.bytes + bytes > MOST_BYTES {
+            sub_queues.displace(line).then_some(())?;
         }
-        lines.arrivals += 1;
+        sub_queues.arrivals += 1;
         let entry = Arc::new(Entry {
-            key: (line, lines.arrivals),
+            key: (line, sub_queues.arrivals),
             arrived,
             bytes,
             luck: info
@@ -240,9 +240,9 @@ impl<'a> Queued<'a> {
             wake: Notify::new(),
             is_refused: AtomicBool::new(false),
         });
-        lines.add(&entry);
-        let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
-        drop(lines);
+        sub_queues.add(&entry);
+        let latency = Duration::from_secs_f64(sub_queues.grant.map_or(0.0, |grant| grant.latency));
+        drop(sub_queues);
         // Compute how long the request may wait in the queue if it must be answered within `time`.
         // The backend's latency is subtracted, to leave time for the response. At least a tenth of
         // `time` is always allowed, because priorities take effect only in the queue.
@@ -287,7 +287,7 @@ impl<'a> Queued<'a> {
     /// means that the request should move to another region's queue.
     async fn wait(
         &self,
-        full: &Refusal,
+        full: &Rejected,
         make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
         let shared = &self.backend.shared;
@@ -307,11 +307,11 @@ impl<'a> Queued<'a> {
                 .flatten()
             {
                 None | Some(Err(Denied::Full(_))) if is_over => {
-                    shared.queue.caller_left(self.gate.now());
+                    shared.queue.client_left(self.gate.now());
                     return Err(self.refusal(
                         full,
                         if self.for_slot {
-                            RefusalReason::QueueTimeout
+                            RejectionReason::QueueTimeout
                         } else {
                             full.reason
                         },
@@ -336,11 +336,13 @@ impl<'a> Queued<'a> {
         let routing = service.way.load();
         let request = Admission {
             waited_for: Some(backend.index),
-            is_drawn: backend.shared.places.limit() != Some(0)
+            is_drawn: backend.shared.learned_slots.limit() != Some(0)
                 || backend.shared.queue.lock().is_drawn(&self.entry),
             make_room,
             time_left: deadline.map(|at| at.saturating_duration_since(Instant::now())),
-            ..self.gate.asking(service, &routing, info, clock::instant())
+            ..self
+                .gate
+                .admission_request(service, &routing, info, clock::instant())
         };
         if backend.shared.departure.is_drained()
             && let Ok(permit) = request.route(service)
@@ -353,7 +355,7 @@ impl<'a> Queued<'a> {
         };
         let is_full = matches!(
             refused.reason,
-            RefusalReason::Throttle | RefusalReason::Limit
+            RejectionReason::Throttle | RejectionReason::Limit
         );
         match request.route(service) {
             Ok(permit) => Some(Ok(permit)),
@@ -368,12 +370,12 @@ impl<'a> Queued<'a> {
 
     /// Builds the rejection for a queued request. Its Retry-After grows with the share of requests
     /// of the same priority that the backend cannot serve.
-    fn refusal(&self, full: &Refusal, reason: RefusalReason) -> Denied {
+    fn refusal(&self, full: &Rejected, reason: RejectionReason) -> Denied {
         let grant = self.backend.shared.queue.lock().grant;
         let refused = grant.map_or(0.0, |grant| {
             1.0 - grant.served[self.waiter.info.priority as usize]
         });
-        Denied::Refused(Refusal {
+        Denied::Refused(Rejected {
             reason,
             retry_after: retry_after::without_room(refused / 2.0, self.gate.roll()),
             ..full.clone()
@@ -385,14 +387,14 @@ impl Drop for Queued<'_> {
     fn drop(&mut self) {
         let shared = &self.backend.shared;
         let now = self.gate.now();
-        let mut lines = shared.queue.lock();
+        let mut sub_queues = shared.queue.lock();
         if !self.entry.is_refused.load(Relaxed) {
-            lines.remove(&self.entry);
+            sub_queues.remove(&self.entry);
         }
-        drop(lines);
+        drop(sub_queues);
         shared.queue.waiting.fetch_sub(1, SeqCst);
         if !self.has_ended {
-            shared.queue.caller_left(now);
+            shared.queue.client_left(now);
             self.waiter.service.shards[self.gate.core()]
                 .counts
                 .count(Tally::Abandoned);

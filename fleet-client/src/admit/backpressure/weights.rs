@@ -37,12 +37,12 @@ const TIMES_BASE: f32 = 4.0;
 /// weight is higher if its client or its kind of request demands more of the backend's time.
 /// Sub-queues that sort lower are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Line {
+pub(super) struct SubQueueId {
     pub(super) priority: Priority,
     weight: usize,
 }
 
-impl Line {
+impl SubQueueId {
     pub(super) const fn first_of(priority: Priority) -> Self {
         Self {
             priority,
@@ -59,7 +59,7 @@ impl Line {
 /// users can be served last. Totals are kept per client, per kind of request and per sub-queue.
 #[derive(Debug)]
 pub(super) struct Weights {
-    callers: [f32; COUNTERS],
+    clients: [f32; COUNTERS],
     kinds: [f32; COUNTERS],
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
@@ -72,7 +72,7 @@ pub(super) struct Weights {
 impl Default for Weights {
     fn default() -> Self {
         Self {
-            callers: [0.0; COUNTERS],
+            clients: [0.0; COUNTERS],
             kinds: [0.0; COUNTERS],
             lines: Default::default(),
             all: 0.0,
@@ -92,11 +92,11 @@ impl Weights {
         path: &str,
         takes: Option<f32>,
         base: Option<f64>,
-    ) -> Line {
+    ) -> SubQueueId {
         if self.requests == 2 * HALVED_AFTER {
             self.requests = HALVED_AFTER;
             let counts = self
-                .callers
+                .clients
                 .iter_mut()
                 .chain(&mut self.kinds)
                 .chain(self.lines.as_flattened_mut());
@@ -115,19 +115,19 @@ impl Weights {
         let is_heavy_kind = exceeds(self.kinds[kind], HEAVY[1]);
         let weight = HEAVY
             .iter()
-            .filter(|share| exceeds(self.callers[caller], **share))
+            .filter(|share| exceeds(self.clients[caller], **share))
             .count()
             + usize::from(is_heavy_kind)
             + LONG * usize::from(is_long);
         if is_heavy_kind && self.heavy.as_ref().is_none_or(|(known, _)| *known != kind) {
             self.heavy = Some((kind, without_identifiers(path)));
         }
-        self.callers[caller] += takes;
+        self.clients[caller] += takes;
         self.kinds[kind] += takes;
         self.lines[info.priority as usize][weight] += takes;
         self.all += takes;
         self.requests += 1;
-        Line {
+        SubQueueId {
             priority: info.priority,
             weight,
         }
@@ -136,7 +136,7 @@ impl Weights {
     /// Returns whether the backend has capacity for all requests of the sub-queue `line`. `share`
     /// is the fraction of the demand at that priority that the backend can serve. Sub-queues with a
     /// lower weight are served first, so their demand is counted too.
-    pub(super) fn fits(&self, line: Line, share: f64) -> bool {
+    pub(super) fn fits(&self, line: SubQueueId, share: f64) -> bool {
         let lines = &self.lines[line.priority as usize];
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use breaker_core::{
     admission::retry_after,
-    plan::bands::{Bands, Placed},
+    plan::bands::{AssignedRegion, Bands},
 };
 
 use crate::admit::{
@@ -13,8 +13,8 @@ use crate::admit::{
     counts::{diversion::DiversionReason, recorder::Tally},
     gate::{Admission, Refused},
     permit::Permit,
-    refusal::{Denied, Shed},
-    rule::Answer,
+    rejection::{Denied, Shed},
+    rule::Treatment,
     service::Service,
 };
 
@@ -101,7 +101,8 @@ impl Admission<'_> {
         let region = &self.regions[at];
         let mut standbys = self.regions.iter().skip(1);
         let taken = |of: &Backend| {
-            f64::from(of.shared.places.in_flight()) + of.shared.places.refusals(self.now)
+            f64::from(of.shared.learned_slots.in_flight())
+                + of.shared.learned_slots.rejections(self.now)
         };
         let is_idler = |other: &Arc<Backend>| {
             taken(other) < taken(region) && !other.shared.is_at_limit() && !other.is_shut()
@@ -111,7 +112,7 @@ impl Admission<'_> {
     }
 
     fn is_loaded(&self, region: &Backend) -> bool {
-        region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
+        region.shared.avoid.is_loaded() || region.shared.learned_slots.rejections(self.now) > 0.0
     }
 
     /// Picks an alternative to the request's planned region, among the regions to which the
@@ -120,7 +121,7 @@ impl Admission<'_> {
     pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
-        placed: Placed,
+        placed: AssignedRegion,
         refused: impl Fn(usize) -> f64,
     ) -> Option<usize> {
         let first = bands.alternate(placed, &refused)?;
@@ -167,14 +168,19 @@ impl Admission<'_> {
         bands: &Bands,
         service: &Service,
     ) -> Result<Permit, Denied> {
-        let placed = Placed {
+        let placed = AssignedRegion {
             region: home,
             within: self.position(service),
         };
         self.ask_placed(bands, placed, false)
     }
 
-    fn ask_placed(&self, bands: &Bands, placed: Placed, planned: bool) -> Result<Permit, Denied> {
+    fn ask_placed(
+        &self,
+        bands: &Bands,
+        placed: AssignedRegion,
+        planned: bool,
+    ) -> Result<Permit, Denied> {
         let backend = &self.regions[placed.region];
         if (self.avoids(placed.region) || self.is_busier(placed.region))
             && let Some(permit) = self.ask_instead(bands, placed, planned)
@@ -185,7 +191,7 @@ impl Admission<'_> {
             Ok(permit) => return Ok(permit),
             Err(refused) => refused,
         };
-        let placed = Placed {
+        let placed = AssignedRegion {
             within: refused.among.unwrap_or(placed.within),
             ..placed
         };
@@ -219,7 +225,7 @@ impl Admission<'_> {
 
     /// Tries to admit the request to an alternative region that has no known problems, and that has
     /// spare capacity according to the failover plan.
-    fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
+    fn ask_instead(&self, bands: &Bands, placed: AssignedRegion, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| {
             if at == placed.region || self.avoids(at) {
                 1.0
@@ -248,10 +254,10 @@ impl Admission<'_> {
             return Ok(trial);
         }
         let shed = bands.shed();
-        match rule.answer(self.now, true) {
+        match rule.treatment(self.now, true) {
             // No region admits any requests, so report why this POP's first-choice region rejects
             // them.
-            Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
+            Treatment::Refuse(reason) | Treatment::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
                 if self.waited_for.is_none() {
                     shard.recorder.count(Tally::of_refusal(reason));
@@ -274,8 +280,8 @@ impl Admission<'_> {
             self.count_demand(shard);
             let shuts = shard.shared.shuts.load(Relaxed);
             let rule = shard.shared.stance.load();
-            match rule.answer(self.now, true) {
-                Answer::Trial(leases, reason) if !rule.shadow => {
+            match rule.treatment(self.now, true) {
+                Treatment::Trial(leases, reason) if !rule.shadow => {
                     let lease = self.claim(shard, leases, reason).ok()?;
                     Some(self.permit(shard, &rule, shuts, Some(lease)))
                 }
