@@ -1,16 +1,17 @@
 //! The main steps of handling a request: route it, run the request filters, get a response from the
 //! cache or a backend, and run the response filters.
 
-use std::{panic::AssertUnwindSafe, rc::Rc};
+use std::{panic::AssertUnwindSafe, rc::Rc, sync::Arc};
 
 use breaker_core::rollout::Answer;
-use fleet_client::admit::service::Service;
+use fleet_client::admit::{counts::answers::Counted, service::Service};
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header};
-use response_cache::sharing;
+use response_cache::{kept::ServiceCache, sharing};
+use tokio::time::Instant;
 
 use crate::{
-    core::Core,
+    core::{Core, Table},
     request::{
         affinity::pins::NewPins,
         agent_error::AgentError,
@@ -21,10 +22,12 @@ use crate::{
         context::Context,
         counting::answer_of,
         deadline::{Deadline, bound_pushback},
+        destination::Destination,
         filter::{Notes, Stop},
         max_forwards, path_headers,
         rejection::Rejection,
-        routing, upgrade,
+        routing::{self, Checked},
+        upgrade,
     },
     serve::refused::Refused,
     telemetry::request_record::RequestRecord,
@@ -107,8 +110,11 @@ fn guarded<T>(
     })
 }
 
-/// Routes a request, runs its filters and gets its response. Returns an error if the request cannot
-/// be routed.
+/// Takes a request through its phases: routing, the request filters, the cache or a backend, and the
+/// response filters. Returns an error if the request cannot be routed.
+///
+/// The cache and the backend are awaited here, because another `async fn` around them would store
+/// its arguments in the future of every request.
 ///
 /// Backend outcomes are recorded by `Exchange` rather than here, because they must also be recorded
 /// when the client disconnects and this future is dropped.
@@ -120,20 +126,7 @@ async fn handle(
 ) -> Result<BoxedResponse, AgentError> {
     let table = core.table();
     let grpc = asked.grpc;
-    let routed = routing::route(core, &table, &client, &mut asked);
-    let count = |route| {
-        table
-            .counting
-            .begin(core.gate.core(), &client, &asked.parts, route)
-    };
-    if let Err(AgentError::NoRoute) = routed
-        && let Some(counted) = count(None)
-    {
-        counted.end(Answer::Unrouted);
-    }
-    let (destination, mut checked) = routed?;
-    let counted = count(Some(destination.number));
-    record.routed(&destination.service.name, &destination.route);
+    let (destination, mut checked, counted) = route(core, &table, &client, &mut asked, record)?;
     let mut context = Context {
         core: core.clone(),
         table: table.clone(),
@@ -141,90 +134,174 @@ async fn handle(
         destination,
         split_from: None,
     };
+
     let mut notes = Notes::default();
-    let mut passed = Ok(());
-    if context.destination.identity.may_change_route() {
-        passed = Box::pin(routing::route_by_identity(
-            &mut context,
-            &mut asked,
-            &mut notes,
-            &mut checked,
-        ))
-        .await;
-        record.routed(&context.service().name, &context.destination.route);
-    } else if let Some(filters) = &context.destination.filters {
-        passed = filters
-            .identify(&context, &mut asked, &mut notes, checked.map(drop))
-            .await;
+    let filtered = filter_request(&mut context, &mut asked, &mut notes, &mut checked, record).await;
+    let deadline = grpc.then(|| Some(Deadline::of(&asked.parts)?.at)).flatten();
+
+    let result = match filtered {
+        Ok(()) => match cache_for(&context, &asked) {
+            // Few services have a cache, so this future is boxed to avoid enlarging the future of
+            // every request.
+            Some(cache) => Box::pin(cached::run(&context, cache, asked, record))
+                .await
+                .map(|response| (Box::new(response), Source::Backend)),
+            None => attempts::run(&context, asked, record)
+                .await
+                .map(|response| (response, Source::Backend)),
+        },
+        Err(Stop::Answer(response)) => Ok((response, Source::Agent)),
+        Err(Stop::Refuse(fault)) => Err(fault.into()),
+    };
+    let (mut response, source) = match result {
+        Ok(served) => served,
+        Err(rejection) => respond_to_rejection(&context, &rejection, grpc, deadline, record),
+    };
+
+    count_response(counted, &response, source, grpc);
+    filter_response(&context, &mut response, source, notes, record).await;
+    if checked == Ok(true) {
+        upgrade::close_after(&mut response);
     }
-    passed = passed.and(checked.map(drop).map_err(Stop::Refuse));
+    Ok(response)
+}
+
+/// Where a response comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A backend sent the response, either for this request or earlier to the cache.
+    Backend,
+    /// The agent generated the response, such as a redirect or an error.
+    Agent,
+    /// Admission control rejected the request, for example because a breaker is open.
+    Admission,
+}
+
+/// Finds the request's route, and starts counting the request in the per-route statistics.
+#[inline]
+fn route<'t>(
+    core: &Core,
+    table: &'t Table,
+    client: &Client,
+    asked: &mut ClientRequest,
+    record: &mut RequestRecord,
+) -> Result<(Rc<Destination>, Checked, Option<Counted<'t>>), AgentError> {
+    let routed = routing::route(core, table, client, asked);
+    let count = |route| {
+        table
+            .counting
+            .begin(core.gate.core(), client, &asked.parts, route)
+    };
+    if let Err(AgentError::NoRoute) = routed
+        && let Some(counted) = count(None)
+    {
+        counted.end(Answer::Unrouted);
+    }
+    let (destination, checked) = routed?;
+    let counted = count(Some(destination.number));
+    record.routed(&destination.service.name, &destination.route);
+    Ok((destination, checked, counted))
+}
+
+/// Identifies the client, runs the remaining request filters and applies a traffic split. Returns an
+/// error if the request must not be forwarded.
+async fn filter_request(
+    context: &mut Context,
+    asked: &mut ClientRequest,
+    notes: &mut Notes,
+    checked: &mut Checked,
+    record: &mut RequestRecord,
+) -> Result<(), Stop> {
+    let identified = if context.destination.identity.may_change_route() {
+        let rerouted = Box::pin(routing::route_by_identity(context, asked, notes, checked)).await;
+        record.routed(&context.service().name, &context.destination.route);
+        rerouted
+    } else if let Some(filters) = &context.destination.filters {
+        filters
+            .identify(context, asked, notes, checked.map(drop))
+            .await
+    } else {
+        Ok(())
+    };
+    // The access log shows the request ID even if the request stops here.
     record.request_id(notes.request_id());
+    identified?;
+    (*checked)?;
+
     if context.client.trusted && context.destination.is_beside_guard {
         path_headers::remove(&mut asked.parts.headers);
     }
-    if let Some(filters) = context
-        .destination
-        .filters
-        .as_ref()
-        .filter(|_| passed.is_ok())
-    {
-        passed = filters.on_request(&context, &mut asked, &mut notes).await;
-        if passed.is_ok()
-            && let Some(chosen) = filters.choose_service(&context, &asked)
-        {
+    if let Some(filters) = &context.destination.filters {
+        filters.on_request(context, asked, notes).await?;
+        if let Some(chosen) = filters.choose_service(context, asked) {
             record.routed(&chosen.service.name, &chosen.route);
             context.split_from = Some(std::mem::replace(&mut context.destination, chosen));
         }
     }
-    if passed.is_ok()
-        && let Some(answer) = max_forwards::count_down(&mut asked.parts)
-    {
-        passed = Err(Stop::Answer(answer));
+    match max_forwards::count_down(&mut asked.parts) {
+        Some(response) => Err(Stop::Answer(response)),
+        None => Ok(()),
     }
-    let deadline = grpc
-        .then(|| Deadline::of(&asked.parts))
-        .flatten()
-        .map(|deadline| deadline.at);
-    let mut is_ours = passed.is_err();
-    let answered = match passed {
-        Ok(()) => match context
-            .service()
-            .kept
-            .as_ref()
-            .filter(|_| asked.upgrade.is_none())
-        {
-            // Serve the request through the service's response cache. Few services have a cache, so
-            // this future is boxed to avoid enlarging the future of every request.
-            Some(kept) => Box::pin(cached::run(&context, kept, asked, record))
-                .await
-                .map(Box::new),
-            None => attempts::run(&context, asked, record).await,
-        },
-        Err(Stop::Answer(answer)) => Ok(answer),
-        Err(Stop::Refuse(fault)) => Err(fault.into()),
-    };
-    is_ours |= answered.is_err();
-    let is_refused = answered
-        .as_ref()
-        .is_err_and(|rejection| rejection.fault().is_none());
-    let mut response = answered.unwrap_or_else(|rejection| {
-        let mut refusal = reject(core, Some(context.service()), &rejection, grpc, record);
-        if let Some(deadline) = deadline {
-            bound_pushback(deadline, refusal.headers_mut());
-        }
-        refusal
-    });
+}
+
+/// Returns the service's response cache, unless the request offers to switch protocols.
+#[inline]
+fn cache_for<'c>(context: &'c Context, asked: &ClientRequest) -> Option<&'c Arc<ServiceCache>> {
+    let cache = context.service().kept.as_ref();
+    cache.filter(|_| asked.upgrade.is_none())
+}
+
+/// Builds the error response for a routed request. `deadline` is the deadline of a gRPC call.
+fn respond_to_rejection(
+    context: &Context,
+    rejection: &Rejection,
+    grpc: bool,
+    deadline: Option<Instant>,
+    record: &mut RequestRecord,
+) -> (BoxedResponse, Source) {
+    let mut response = reject(
+        &context.core,
+        Some(context.service()),
+        rejection,
+        grpc,
+        record,
+    );
+    if let Some(deadline) = deadline {
+        bound_pushback(deadline, response.headers_mut());
+    }
+    match rejection.fault() {
+        Some(_) => (response, Source::Agent),
+        None => (response, Source::Admission),
+    }
+}
+
+/// Adds the request's outcome to the per-route statistics.
+#[inline]
+fn count_response(
+    counted: Option<Counted<'_>>,
+    response: &BoxedResponse,
+    source: Source,
+    grpc: bool,
+) {
     if let Some(counted) = counted {
-        counted.end(if is_refused {
-            Answer::Refused
-        } else {
-            answer_of(&response, grpc)
+        counted.end(match source {
+            Source::Admission => Answer::Refused,
+            Source::Backend | Source::Agent => answer_of(response, grpc),
         });
     }
-    if is_ours {
-        record.ours()
-    } else {
-        mark_as_passed_on(core, &mut response)
+}
+
+/// Adds the agent's headers and cookies to the response, and runs the response filters.
+async fn filter_response(
+    context: &Context,
+    response: &mut BoxedResponse,
+    source: Source,
+    mut notes: Notes,
+    record: &mut RequestRecord,
+) {
+    match source {
+        Source::Backend => mark_as_passed_on(&context.core, response),
+        Source::Agent | Source::Admission => record.ours(),
     }
     if context.destination.affinity.is_some()
         && let Some(NewPins(cookie)) = response.extensions_mut().remove()
@@ -233,15 +310,13 @@ async fn handle(
     }
     let sets_cookie = notes.add_to(response.headers_mut());
     if let Some(filters) = &context.destination.filters {
-        filters.on_response(&mut response, notes, is_ours).await;
+        filters
+            .on_response(response, notes, source != Source::Backend)
+            .await;
     }
     if sets_cookie {
         sharing::make_private(response.headers_mut());
     }
-    if checked == Ok(true) {
-        upgrade::close_after(&mut response);
-    }
-    Ok(response)
 }
 
 #[inline]
