@@ -5,7 +5,12 @@ mod limits;
 mod options;
 mod shown;
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
+
+use ipnet::IpNet;
 
 use crate::{
     error::{ConfigErrors, Report},
@@ -99,7 +104,7 @@ pub enum ClientAuth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressRange {
     /// The base address of the range.
-    pub address: std::net::IpAddr,
+    pub address: IpAddr,
     /// The number of leading bits that an address must share with `address` to be in the range.
     pub prefix: u8,
 }
@@ -108,35 +113,21 @@ impl AddressRange {
     /// Parses an address range written as `ADDRESS/BITS`, or as a single IP address. Returns `None`
     /// if the text is invalid.
     pub fn parse(text: &str) -> Option<Self> {
-        let (address, prefix) = text
-            .split_once('/')
-            .map_or((text, None), |(address, bits)| (address, Some(bits)));
-        let address: std::net::IpAddr = address.parse().ok()?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Some(bits), |prefix| prefix.parse().ok())?;
-        (prefix <= bits).then_some(Self { address, prefix })
+        // `IpNet`'s own parser accepts different text, such as octets with leading zeros.
+        let network = match text.split_once('/') {
+            Some((address, bits)) => IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok()?,
+            None => IpNet::from(text.parse::<IpAddr>().ok()?),
+        };
+        Some(Self {
+            address: network.addr(),
+            prefix: network.prefix_len(),
+        })
     }
 
     /// Returns whether the range contains `address`. IPv4-mapped IPv6 addresses count as IPv4.
-    pub fn contains(&self, address: std::net::IpAddr) -> bool {
-        use std::net::IpAddr::{V4, V6};
-        match (self.address, address.to_canonical()) {
-            (V4(own), V4(other)) => {
-                let shift = 32 - u32::from(self.prefix);
-                (own.to_bits() ^ other.to_bits())
-                    .checked_shr(shift)
-                    .unwrap_or(0)
-                    == 0
-            }
-            (V6(own), V6(other)) => {
-                let shift = 128 - u32::from(self.prefix);
-                (own.to_bits() ^ other.to_bits())
-                    .checked_shr(shift)
-                    .unwrap_or(0)
-                    == 0
-            }
-            _ => false,
-        }
+    pub fn contains(&self, address: IpAddr) -> bool {
+        IpNet::new(self.address, self.prefix)
+            .is_ok_and(|network| network.contains(&address.to_canonical()))
     }
 }
 
