@@ -1,6 +1,9 @@
 //! Compiles the `.proto` files in `proto/` to Rust, and writes their descriptor set for gRPC
 //! reflection. It uses `protox`, so that building needs no installed `protoc`.
 
+#[path = "proto/service_generator.rs"]
+mod service_generator;
+
 use std::{env, error::Error, fs, path::Path};
 
 use prost::Message;
@@ -83,6 +86,10 @@ const NOT_IN_RUST: [(&str, &str); 11] = [
     ("ConnectResponse", "rolled_back_splits"),
 ];
 
+/// The methods that were added to released services, as (service, method). Each has a default body
+/// that returns `UNIMPLEMENTED`, so that existing implementations of the server trait still compile.
+const ADDED_METHODS: &[(&str, &str)] = &[];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut descriptors = protox::compile(FILES.iter().chain(&NEW_FILES), ["proto"])?;
@@ -97,18 +104,21 @@ fn main() -> Result<(), Box<dyn Error>> {
         let fields = &mut message.field;
         fields.retain(|field| !NOT_IN_RUST.contains(&(name.as_str(), field.name())));
     }
-    let mut builder = tonic_prost_build::configure().build_transport(false);
+    let mut config = prost_build::Config::new();
+    config.service_generator(Box::new(service_generator::Generator {
+        added_methods: ADDED_METHODS,
+    }));
     for name in NON_EXHAUSTIVE {
-        builder = builder.type_attribute(name, "#[non_exhaustive]");
+        config.type_attribute(name, "#[non_exhaustive]");
     }
     let files = descriptors.file.iter();
     for file in files.filter(|file| NEW_FILES.contains(&file.name())) {
         let messages = file.message_type.iter().map(|message| message.name());
         for name in messages.chain(file.enum_type.iter().map(|values| values.name())) {
             let path = format!(".{}.{name}", file.package());
-            builder = builder.type_attribute(path, "#[non_exhaustive]");
+            config.type_attribute(path, "#[non_exhaustive]");
         }
     }
-    builder.compile_fds(descriptors)?;
+    config.compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! All end-to-end tests. They form a single executable, so that tests which mostly wait can run in
 //! parallel.
 
+mod added_methods;
 mod alone;
 mod bad_input;
 mod bad_start;
