@@ -18,7 +18,7 @@ READERS = {"wire": wire.surface, "keys": keys.surface, "flags": flags.surface}
 
 def recorded(part: str, folder: Path) -> Surface:
     if part == "rust":
-        return rust.Workspace(folder).record()
+        return rust.Workspace(folder).record(map(facts.read, RECORDS.glob("*/rust.tsv")))
     if part == "metrics":
         return metrics.surface(folder, lambda _: False)
     return READERS[part](folder)

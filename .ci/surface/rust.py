@@ -7,7 +7,7 @@ to another crate, as long as `pub use` keeps the old path.
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,8 +15,9 @@ from facts import NEEDS, Surface
 from rust_types import Json, Writer, tagged
 
 FORMAT = 57
-# Test and benchmark crates have no compatibility guarantee.
-UNPROMISED = ("bench::", "e2e::", "test_support::", "fleet_sim::", "worlds::")
+# Other projects may depend on these crates. All other crates are internal.
+API_CRATES = ("rampmeter_api", "rampmeter_tower")
+HIDDEN = {"other": "#[doc(hidden)]"}
 # These traits are ignored, because code cannot refer to them on stable Rust.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 # These names occur in several modules of the standard library, so they are written with their module.
@@ -43,9 +44,7 @@ class Workspace:
         self._items: dict[str, Item] = {}
         for name, crate in self._crates.items():
             self._items.update(self._walk(name, (Item(name, crate["root"]),)))
-        self._names: dict[Item, str] = {}
-        for path in sorted(self._items, key=lambda path: (path.count("::"), path)):
-            self._names.setdefault(self._items[path], path)
+        self._names = self._shortest(self._items)
         self._impls: dict[Item, list[Item]] = defaultdict(list)
         for name, crate in self._crates.items():
             for id, item in crate["index"].items():
@@ -53,27 +52,67 @@ class Workspace:
                 if impl and not impl["blanket_impl"] and (owner := self._owner(name, impl)):
                     self._impls[owner].append(Item(name, int(id)))
 
-    def record(self) -> Surface:
-        """Returns each item's facts under its shortest path. The item's other paths refer to that one."""
-        return {
-            path: self._facts(item) if self._names[item] == path else {f"same as: {self._names[item]}"}
-            for path, item in self._items.items()
-            if not path.startswith(UNPROMISED)
-        }
+    def record(self, earlier: Iterable[Surface], api_crates: Collection[str] = API_CRATES) -> Surface:
+        """Returns what a new release promises: what the API crates expose, and what `earlier` releases promised.
+
+        An item's facts are listed under its shortest promised path. Its other promised paths refer to that one.
+        """
+        paths = {path for path in self._items if path.partition("::")[0] in api_crates}
+        promised = self._exposed(paths, api_crates)
+        for release in earlier:
+            for path in release.keys() & self._items.keys():
+                item = self._items[path]
+                paths.add(path)
+                then = self._renamed(release[path], self._names)
+                # A requirement on users stays recorded, because leaving it out would promise more.
+                kept = (then & self._facts(item)) | {fact for fact in then if fact.startswith(NEEDS)}
+                promised.setdefault(item, set()).update(kept)
+        names = self._names | self._shortest(paths)
+        aliases = {path: {f"same as: {names[self._items[path]]}"} for path in paths}
+        return aliases | {names[item]: self._renamed(facts, names) for item, facts in promised.items()}
 
     def beside(self, released: Surface) -> tuple[Surface, Surface]:
         """Returns the released interface, with the paths in its facts updated, and the current interface."""
-
-        def today(path: re.Match[str]) -> str:
-            return self._names[self._items[path[0]]] if path[0] in self._items else path[0]
-
-        then = {path: {PATH.sub(today, fact) for fact in facts} for path, facts in released.items()}
+        then = {path: self._renamed(facts, self._names) for path, facts in released.items()}
         now = {}
         for path in released.keys() & self._items.keys():
             item = self._items[path]
             is_alias = any(fact.startswith("same as: ") for fact in released[path])
             now[path] = {f"same as: {self._names[item]}"} if is_alias else self._facts(item)
         return then, now
+
+    def _shortest(self, paths: Iterable[str]) -> dict[Item, str]:
+        """Returns the shortest of the given paths for each item."""
+        names: dict[Item, str] = {}
+        for path in sorted(paths, key=lambda path: (path.count("::"), path)):
+            names.setdefault(self._items[path], path)
+        return names
+
+    def _renamed(self, facts: set[str], names: dict[Item, str]) -> set[str]:
+        """Returns the facts with the path of each workspace item replaced by its path in `names`."""
+
+        def rename(path: re.Match[str]) -> str:
+            return names[self._items[path[0]]] if path[0] in self._items else path[0]
+
+        return {PATH.sub(rename, fact) for fact in facts}
+
+    def _exposed(self, paths: set[str], api_crates: Collection[str]) -> dict[Item, set[str]]:
+        """Returns the facts of the items at `paths`, and of every item that users can reach from the API crates."""
+        pending = {self._items[path] for path in paths}
+        # A conversion in an API crate is listed under the type that it produces, which may be an internal one.
+        pending.update(item for item in self._names if any(impl.crate in api_crates for impl in self._impls[item]))
+        exposed = {}
+        while pending:
+            item = pending.pop()
+            exposed[item] = self._visible_facts(item, api_crates)
+            mentioned = (path for fact in exposed[item] for path in PATH.findall(fact))
+            pending.update({self._items[path] for path in mentioned if path in self._items} - exposed.keys())
+        return exposed
+
+    def _visible_facts(self, item: Item, api_crates: Collection[str]) -> set[str]:
+        """Returns an item's facts, without hidden methods and without the impls that other internal crates add."""
+        crates = {item.crate, *api_crates}
+        return self._facts(item, lambda part: part.crate in crates and HIDDEN not in self._json(part)["attrs"])
 
     def _json(self, item: Item) -> Json:
         return self._crates[item.crate]["index"][str(item.id)]
@@ -138,7 +177,8 @@ class Workspace:
 
         return Writer(name_of)
 
-    def _facts(self, item: Item) -> set[str]:
+    def _facts(self, item: Item, include: Callable[[Item], bool] = lambda _: True) -> set[str]:
+        """Returns an item's facts. `include` selects the impls, and the members of those impls, that count."""
         write, (kind, of) = self._writer(item.crate), tagged(self._json(item)["inner"])
         facts = {f"kind: {kind}"}
         match kind:
@@ -164,8 +204,8 @@ class Workspace:
                 facts = set(_member(write, kind, self._json(item)))
         if kind in ("struct", "enum", "trait"):
             facts.add(f"parameters: {write.generics(of['generics']) or 'none'}")
-        for impl in self._impls[item]:
-            facts.update(self._implemented(impl, self._names[item]))
+        for impl in filter(include, self._impls[item]):
+            facts.update(self._implemented(impl, self._names[item], include))
         return facts
 
     def _fields(self, item: Item, prefix: str) -> Iterator[str]:
@@ -184,9 +224,9 @@ class Workspace:
             names = ", ".join(sorted(field["name"] for field in fields))
             yield f"{prefix}literal: " + ("unit" if of is None else f"({names})" if shape == "tuple" else f"{{{names}}}")
 
-    def _implemented(self, item: Item, owner: str) -> Iterator[str]:
+    def _implemented(self, item: Item, owner: str, include: Callable[[Item], bool]) -> Iterator[str]:
         write, impl = self._writer(item.crate), self._json(item)["inner"]["impl"]
-        members = [self._json(Item(item.crate, id)) for id in impl["items"]]
+        members = [self._json(Item(item.crate, id)) for id in impl["items"] if include(Item(item.crate, id))]
         subject, generics = write.type(impl["for"]), write.generics(impl["generics"])
         where = "" if subject == owner else f" for {subject}"
         if not impl["trait"]:

@@ -100,6 +100,53 @@ def documented(agent: str, core: str = "") -> rust.Workspace:
         return rust.Workspace(Path(work))
 
 
+class Recording(unittest.TestCase):
+    def test_internal_items_are_recorded_only_if_an_api_crate_exposes_them(self):
+        internal = """
+            pub struct Exported; pub struct Returned { pub field: Nested } pub struct Nested; pub struct Converted;
+            pub struct Unused; pub struct ForTests;
+        """
+        api = """
+            pub use ours::Exported;
+            pub struct Fleet;
+            impl Fleet {
+                pub fn get() -> ours::Returned { loop {} }
+                #[doc(hidden)] pub fn of(_: ours::ForTests) {}
+            }
+            impl From<Fleet> for ours::Converted { fn from(_: Fleet) -> Self { Self } }
+        """
+        workspace = documented(api, internal)
+        record = workspace.record([], ["agent"])
+        exposed = {"agent::Exported", "agent::Fleet", "ours::Returned", "ours::Nested", "ours::Converted"}
+        self.assertEqual(record.keys(), exposed)
+        self.assertEqual(list(facts.breaks(*workspace.beside(record))), [])
+        changed = documented(api, internal.replace("struct Nested;", "struct Nested(u8);"))
+        self.assertIn("ours::Nested lost", "".join(facts.breaks(*changed.beside(record))))
+
+    def test_an_impl_in_an_internal_crate_exposes_nothing(self):
+        internal = "pub struct Row; impl From<Row> for ours::Report { fn from(_: Row) -> Self { Self } }"
+        record = documented(internal, "pub struct Report;").record([], ["ours"])
+        self.assertEqual(record.keys(), {"ours::Report"})
+
+    def test_an_internal_crate_keeps_its_earlier_promises_and_gains_none(self):
+        first = documented(AGENT).record([], ["agent"])
+        additions = """
+            pub struct New;
+            pub use admit::Input as Shorter;
+            impl admit::Gate { pub fn added() -> New { New } }
+            impl Copy for admit::Wish {}
+        """
+        self.assertEqual(documented(AGENT + additions).record([first], []), first)
+
+    def test_promises_of_several_releases_are_combined(self):
+        first = documented(AGENT).record([], ["agent"])
+        workspace = documented(AGENT + "pub use admit::Gate; impl Gate { #[doc(hidden)] pub fn added() {} }")
+        second = workspace.record([], ["agent"])
+        second["agent::Gate"].add("added: fn()")
+        self.assertEqual(workspace.record([first, second], []), second)
+        self.assertEqual(list(facts.breaks(*workspace.beside(second))), [])
+
+
 class Comparison(unittest.TestCase):
     def holds(self, text, breaks_of, changes):
         """Applies each (old, new, expected) change to `text`. The report must contain `expected`; None means empty."""
@@ -117,7 +164,7 @@ class Comparison(unittest.TestCase):
         self.holds(text, lambda changed: facts.breaks(released, surface(changed)), changes)
 
     def test_changes_of_rust_items(self):
-        released = documented(AGENT).record()
+        released = documented(AGENT).record([], ["agent"])
         self.holds(
             AGENT,
             lambda changed: facts.breaks(*documented(changed).beside(released)),
@@ -145,7 +192,7 @@ class Comparison(unittest.TestCase):
         )
 
     def test_rust_items_may_move_and_be_renamed_behind_an_alias(self):
-        released = documented(AGENT).record()
+        released = documented(AGENT).record([], ["agent"])
         moved = f"{WISH} {INPUT}".replace("Wish ", "Request ").replace("(Wish)", "(Request)")
         public, private = f"pub mod rule {{ {moved} }}", f"mod inner {{ {moved} }} pub mod rule {{ pub use crate::inner::*; }}"
         for core in public, private:
