@@ -1,5 +1,8 @@
 //! Benchmarks of Rampmeter's CPU, memory and latency costs. docs/reference/benchmarks.md says
 //! how to run them and has their results.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 pub mod backend;
 pub mod crowd;

@@ -8,6 +8,9 @@
 //!
 //! The cache implements RFC 9111 (caching), RFC 5861 (stale responses), RFC 9211 (`Cache-Status`)
 //! and RFC 9213 (`CDN-Cache-Control`) as a shared cache.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -19,6 +22,7 @@ mod harmless;
 pub mod keeping;
 pub mod kept;
 pub mod key;
+mod released;
 pub mod sharing;
 pub mod store;
 pub mod stored;

@@ -1,5 +1,8 @@
 //! The Rampmeter demo, and its building blocks: scripted backends and a fixed-rate load generator.
 //! This is a library because the end-to-end tests use both too.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 pub mod backend;
 pub mod cli;
@@ -11,6 +14,7 @@ pub mod local;
 mod overload;
 pub mod patience;
 pub mod random;
+mod released;
 pub mod run;
 pub mod scene;
 pub mod stage;

@@ -4,8 +4,11 @@
 //! range, so later code need not check again. An invalid file is rejected as a whole, with all
 //! errors reported at once, because fixing one error per attempt would prolong an outage.
 //!
-//! [`FleetConfig`] and [`FleetOptions`] are views of that model, kept for compatibility with
-//! released versions.
+//! The `released` module has views of that model, such as `FleetConfig`, which are kept for
+//! compatibility with released versions.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod access;
 mod backends;
@@ -71,17 +74,16 @@ pub use matcher::PathMatcher;
 pub use model::{Endpoint, HostPattern, LoadReport, Pop, Scheme};
 pub use naming::HostHeader;
 pub use redirect::{Location, Redirect};
+#[doc(hidden)]
 pub use released::{
     Affinity, Backend, BackendOptions, FleetConfig, FleetFile, FleetOptions, PathMatch, Route,
-    RouteEntry, RouteOptions, Service, ServiceOptions, diff, diff_with_options, route_settings,
-    settings, settings_with_options,
+    RouteEntry, RouteOptions, Service, ServiceOptions, Throttle, diff, diff_with_options,
+    route_settings, settings, settings_with_options,
 };
 pub use repeatable::Repeatable;
 pub use respond::Respond;
 pub use rewrite::with_services_of;
 pub use router::{RouteRequest, Router};
-#[doc(hidden)]
-pub use settings::Quota as Throttle;
 pub use settings::{
     Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
     PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,

@@ -13,6 +13,7 @@ pub use self::{
     config::{Affinity, Backend, FleetConfig, PathMatch, Route, Service},
     options::{BackendOptions, FleetFile, FleetOptions, RouteOptions, ServiceOptions},
 };
+pub use crate::settings::Quota as Throttle;
 use crate::{ConfigErrors, PathMatcher, Router, fleet, model::Fleet};
 
 impl FleetConfig {

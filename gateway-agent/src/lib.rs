@@ -16,6 +16,9 @@
 //! | `telemetry` | per-request traces, spans and the access log |
 //! | `admin` | `/metrics`, `/healthz`, `/readyz`, `/state` |
 //! | `simulation` | runs the agent on a simulated network (`simulation` feature only) |
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -37,6 +40,7 @@ pub mod limits;
 )]
 pub mod logging;
 pub mod probe;
+mod released;
 mod request;
 pub mod serve;
 #[cfg(feature = "simulation")]
@@ -49,8 +53,8 @@ mod stream;
 )]
 mod telemetry;
 
-pub use fleet_client::{admit, clock, fleet};
-pub use response_cache as cache;
+#[doc(hidden)]
+pub use released::{admit, cache, clock, fleet};
 
 #[cfg(test)]
 mod tests;

@@ -3,6 +3,7 @@
 //! an unknown key.
 
 mod key;
+mod released;
 mod signatures;
 
 use std::{

@@ -3,6 +3,9 @@
 //! A fleet has one certificate authority (CA). Each certificate from the CA names its holder in a
 //! URI. The CA also signs tokens, so any replica can verify a token without reading the control
 //! plane's shared store.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod authority;
 mod certificate;

@@ -1,5 +1,8 @@
 //! Networking helpers that the programs share: DNS lookups, outgoing connections, an HTTP client,
 //! and detection of clients on the same machine.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod connect;
 #[cfg(feature = "dns")]

@@ -1,6 +1,9 @@
 //! Process-level code that all Rampmeter programs share: parsing the command line and environment,
 //! raising the open-file limit, log formatting, notifying systemd of readiness, process resource
 //! metrics, and exporting metrics.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 pub mod collector;
 pub mod log;

@@ -2,6 +2,9 @@
 //!
 //! The crate is a library with a small `main`, so that tests can run commands through the same
 //! entry point. Rendering does no I/O: it turns API messages and the current time into text.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod cli;
 mod client;

@@ -3,6 +3,9 @@
 //! A path in the fleet file is opened on every agent, so one wrong path must not stop them or exhaust their memory.
 //! The file must be a regular file or a link to one, and its size is limited. Even a regular file can block, for
 //! example on a network mount whose server is down, so each operation times out after two seconds.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod worker;
 

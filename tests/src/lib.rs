@@ -1,6 +1,9 @@
 //! Helpers for the end-to-end tests: Rampmeter's executables as child processes, a real Redis,
 //! clients for every port, and functions that wait for a condition with a deadline. Nothing is
 //! mocked. The scripted backends come from `rampmeter_demo`.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod agent;
 mod api;

@@ -1,4 +1,7 @@
 //! Shared by the tests of several crates: waiting for conditions, free ports, and a real Redis.
+//!
+//! This crate is internal to Rampmeter and is not an API. Other projects should depend on
+//! `rampmeter-tower` or `rampmeter-api`.
 
 mod port;
 mod redis_cluster;
