@@ -139,7 +139,7 @@ pub(crate) fn read(
         fields.at.error(
             "origins is missing: list the origins of the allowed web pages, for example origins: \
              [https://app.example.com]",
-        )
+        );
     }
 }
 

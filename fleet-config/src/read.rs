@@ -339,9 +339,9 @@ impl<'a> Fields<'a> {
             None => format!("unknown key: allowed are {}", self.known.join(", ")),
         };
         if at.report.lenient {
-            at.report.warn(format!("{}: {message}", at.path))
+            at.report.warn(format!("{}: {message}", at.path));
         } else {
-            at.report.error(entry.line, &at.path, message)
+            at.report.error(entry.line, &at.path, message);
         }
     }
 }

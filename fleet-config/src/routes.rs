@@ -175,9 +175,9 @@ fn distinct<T: Ord>(
     for item in &items {
         let Some(value) = parse(item) else { continue };
         if list.contains(&value) {
-            item.error(format_args!("{} is in the list twice", item.value))
+            item.error(format_args!("{} is in the list twice", item.value));
         } else {
-            list.push(value)
+            list.push(value);
         }
     }
     list.sort_unstable();

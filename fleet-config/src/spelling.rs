@@ -58,9 +58,9 @@ pub(crate) fn plain_spaces(text: &str) -> Cow<'_, str> {
         let opens = out.ends_with(['\n', '\r', ':', ',', '-', '?', '{', '[']) || out.is_empty();
         let closes = after.starts_with(['\n', '\r', ':', ',', '#', '}', ']']) || after.is_empty();
         if opens || closes {
-            out.extend(spaces.chars().map(|_| ' '))
+            out.extend(spaces.chars().map(|_| ' '));
         } else {
-            out.push_str(spaces)
+            out.push_str(spaces);
         }
         rest = after;
     }

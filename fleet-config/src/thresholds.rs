@@ -233,12 +233,12 @@ fn check_overload(fields: &Fields<'_>, asked_for: bool, read: &Thresholds) {
         show_share(PROBED)
     );
     if asked_for {
-        fields.at.error(message)
+        fields.at.error(message);
     } else {
         fields
             .at
             .report
-            .warn(format!("{}: {message}", fields.at.path))
+            .warn(format!("{}: {message}", fields.at.path));
     }
 }
 

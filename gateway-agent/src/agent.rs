@@ -268,9 +268,9 @@ fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
              LimitNOFILE"
         );
         if allowed == HostLimits::default().max_connections as usize {
-            tracing::info!("{text}")
+            tracing::info!("{text}");
         } else {
-            tracing::warn!("{text}")
+            tracing::warn!("{text}");
         }
     }
     let memory = Memory::of(&host, connections);

@@ -48,9 +48,9 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     let filter = EnvFilter::try_new(with_fleet_client(&filter))
         .map_err(|error| invalid(error.to_string()))?;
     if flags.logs_json() {
-        logging::start_json(filter)
+        logging::start_json(filter);
     } else {
-        logging::start(filter)
+        logging::start(filter);
     }
     let collector = cli.otlp_metrics.clone();
     let listen = cli.listen;

@@ -69,7 +69,7 @@ impl Folder {
         } else {
             OF_CERT_MANAGER.into_iter().any(has)
         };
-        if !(is_theirs && !has(CERTIFICATE)) {
+        if !is_theirs || has(CERTIFICATE) {
             [AUTHORITY, CERTIFICATE, KEY]
         } else if has(AUTHORITY) && !has(authority) {
             [AUTHORITY, certificate, key]

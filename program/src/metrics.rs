@@ -168,9 +168,9 @@ impl Family {
                         .replace('\\', r"\\")
                         .replace('"', "\\\"")
                         .replace('\n', r"\n"),
-                )?
+                )?;
             } else {
-                out.write_str(value)?
+                out.write_str(value)?;
             }
             out.write_char('"')?;
         }

@@ -41,9 +41,9 @@ pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
     let message = json::decode(M::NAME, &message.encode_to_vec()).map_err(io::Error::other)?;
     let mut text = Vec::new();
     if pretty {
-        json::write(&message, &mut Serializer::pretty(&mut text))?
+        json::write(&message, &mut Serializer::pretty(&mut text))?;
     } else {
-        json::write(&message, &mut Serializer::new(&mut text))?
+        json::write(&message, &mut Serializer::new(&mut text))?;
     }
     text.push(b'\n');
     let text = String::from_utf8(text).map_err(io::Error::other)?;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -37,16 +37,13 @@ struct Workers {
     blocked: Vec<(PathBuf, JoinHandle<()>)>,
 }
 
-fn workers() -> MutexGuard<'static, Workers> {
-    static WORKERS: Mutex<Workers> = Mutex::new(Workers {
-        idle: None,
-        blocked: Vec::new(),
-    });
-    WORKERS.lock()
-}
+static WORKERS: Mutex<Workers> = Mutex::new(Workers {
+    idle: None,
+    blocked: Vec::new(),
+});
 
 fn is_blocked(path: &Path) -> bool {
-    let blocked = &mut workers().blocked;
+    let blocked = &mut WORKERS.lock().blocked;
     blocked.retain(|(_, thread)| !thread.is_finished());
     blocked.iter().any(|(known, _)| known == path)
 }
@@ -61,7 +58,7 @@ pub(crate) fn run<T: Send + 'static>(
     if is_blocked(path) {
         return Err(timed_out());
     }
-    let idle = workers().idle.take();
+    let idle = WORKERS.lock().idle.take();
     let worker = idle.map_or_else(Worker::start, Ok)?;
     let (reply, replies) = mpsc::sync_channel(1);
     let owned_path = path.to_owned();
@@ -70,10 +67,13 @@ pub(crate) fn run<T: Send + 'static>(
         return Err(io::Error::other("the thread that reads files has ended"));
     }
     let Ok(result) = replies.recv_timeout(timeout) else {
-        workers().blocked.push((path.to_owned(), worker.thread));
+        WORKERS
+            .lock()
+            .blocked
+            .push((path.to_owned(), worker.thread));
         return Err(timed_out());
     };
-    workers().idle = Some(worker);
+    WORKERS.lock().idle = Some(worker);
     result
 }
 

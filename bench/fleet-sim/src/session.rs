@@ -183,7 +183,7 @@ impl Session {
 
     fn greet(&self, stream: &mut Stream) -> Result<(), String> {
         let (fleet, held) = if self.holds {
-            let mut held = self.world.held();
+            let mut held = self.world.held.lock();
             (held.fleet.clone(), held.encoded(self.world.now()))
         } else {
             Default::default()
@@ -209,7 +209,7 @@ impl Session {
         self.acknowledge_within = within.unwrap_or_default();
         let after = welcome.heartbeat_after.and_then(|d| d.try_into().ok());
         self.heartbeat_after = micros(session::heard_within(after.unwrap_or_default()));
-        self.world.held().enter(&welcome.fleet);
+        self.world.held.lock().enter(&welcome.fleet);
         self.agent.welcome(welcome);
     }
 
@@ -330,7 +330,7 @@ impl Session {
                     let shut = &world.marks[self.index].shut;
                     shut.fetch_min(now, Relaxed);
                 }
-                world.held().keep(decided, now);
+                world.held.lock().keep(decided, now);
                 self.decisions_sequence = self.decisions_sequence.max(decided.sequence);
                 self.applied = now;
                 let wait = session::acknowledge_after(self.acknowledge_within, self.chance.share());

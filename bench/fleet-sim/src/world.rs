@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -36,7 +36,7 @@ pub(crate) struct World {
     pub(crate) sums: Sums,
     /// The recorded event times, one entry for each agent.
     pub(crate) marks: Vec<Marks>,
-    held: Mutex<Held>,
+    pub(crate) held: Mutex<Held>,
     errors: Mutex<BTreeMap<String, u64>>,
     start: Instant,
     start_unix: Duration,
@@ -124,10 +124,6 @@ impl World {
     /// Converts a Unix time, reported by another process on this machine, to simulation time.
     pub(crate) fn at_unix(&self, time: Duration) -> Micros {
         micros(time.saturating_sub(self.start_unix))
-    }
-
-    pub(crate) fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock()
     }
 
     /// Counts an error by its text.

@@ -184,7 +184,7 @@ impl Running {
     /// Returns the requests that completed at or after `start`, in order of completion. This is
     /// cheap if `start` is recent.
     pub fn lately(&self, start: Instant) -> Vec<Record> {
-        let records = self.records.lock();
+        let records = self.records.0.lock();
         let first = records.partition_point(|record| record.at + record.latency < start);
         records[first..].to_vec()
     }
@@ -212,7 +212,7 @@ impl Running {
     pub async fn finish(mut self) -> Vec<Record> {
         // Ignore a panic in the sending task, which shows up as missing records.
         let _ = (&mut self.sender).await;
-        let mut records = std::mem::take(&mut *self.records.lock());
+        let mut records = std::mem::take(&mut *self.records.0.lock());
         records.sort_by_key(|record| record.at);
         records
     }

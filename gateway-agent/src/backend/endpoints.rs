@@ -302,9 +302,9 @@ impl Endpoints {
         let now = clock::instant();
         for old in known.iter().filter(|old| !kept(old)) {
             if old.target().may_return() {
-                view.resting.push((old.clone(), now))
+                view.resting.push((old.clone(), now));
             } else {
-                old.retire()
+                old.retire();
             }
         }
     }

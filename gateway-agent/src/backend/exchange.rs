@@ -136,9 +136,9 @@ impl Exchange {
     pub(crate) fn complete(mut self, verdict: Verdict) {
         self.settle(verdict);
         if self.upload.ended() {
-            self.connection.give_back()
+            self.connection.give_back();
         } else {
-            self.connection.answered_early()
+            self.connection.answered_early();
         }
     }
 }

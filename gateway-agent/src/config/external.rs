@@ -181,7 +181,7 @@ impl<T: PartialEq> FileValue<T> {
         let mut known = self.problem.lock();
         if let Some(why) = problem.as_ref().filter(|_| *known != problem) {
             if self.is_read() {
-                tracing::error!("{why}; keeping the previous content")
+                tracing::error!("{why}; keeping the previous content");
             } else {
                 tracing::error!("{why}; requests that need this file are rejected with 503");
             }

@@ -223,7 +223,7 @@ fn build_request(
         parts.extensions.remove::<OnUpgrade>();
         parts.extensions.remove::<Protocol>();
     } else {
-        parts.extensions.clear()
+        parts.extensions.clear();
     }
     if path.is_some() || http2.is_some() || parts.uri.authority().is_some() {
         let uri = upstream_uri(

@@ -263,9 +263,9 @@ impl Cache {
             return None;
         };
         if is_stale(&stored) {
-            self.kept.counts.stale()
+            self.kept.counts.stale();
         } else {
-            self.kept.counts.hit()
+            self.kept.counts.hit();
         }
         let response = answer::reply(&stored, get, Why::Emergency(asked));
         Some((response, stored))

@@ -127,9 +127,9 @@ pub(crate) fn prepare_request(
         clean(headers, client.trusted);
     }
     if client.trusted {
-        extend_claims(headers, client, host)
+        extend_claims(headers, client, host);
     } else {
-        replace_claims(headers, client, host)
+        replace_claims(headers, client, host);
     }
     cleaned
 }

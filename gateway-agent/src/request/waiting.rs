@@ -112,7 +112,7 @@ impl Trip<'_> {
             if timed_out && !self.destination.fixed_connect {
                 limit = LONGEST_TRY.min(limit * 2);
             } else {
-                sleep(pause).await
+                sleep(pause).await;
             }
             if let Some(refused) = refused
                 && shut.has_lasted(permit, self.core.gate.now())

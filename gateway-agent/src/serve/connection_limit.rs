@@ -91,8 +91,7 @@ impl Addresses {
         // shards.
         let mixed = (key ^ key >> 64) as u64;
         let mixed = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
-        let shard = self.0[mixed as usize % SHARDS].lock();
-        shard
+        self.0[mixed as usize % SHARDS].lock()
     }
 }
 

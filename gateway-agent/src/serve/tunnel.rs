@@ -131,7 +131,7 @@ impl<C: Io, B: Io> Joined<C, B> {
                                 if self.overdue(now) {
             return self.give_up(now);
             } else {
-            look.as_mut().reset(self.look_again(now))
+            look.as_mut().reset(self.look_again(now));
             }
                             }
                             () = leave.as_mut(), if !self.leaving => {

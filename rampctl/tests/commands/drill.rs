@@ -16,7 +16,7 @@ const DRILL: [&str; 9] = [
 
 async fn drill(ends: DrillState) -> (Fake, SocketAddr, Outcome) {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().expect("unpoisoned").drill_ends = Some(ends);
+    fake.asked.lock().drill_ends = Some(ends);
     let outcome = rampctl(address, &DRILL).await;
     (fake, address, outcome)
 }
@@ -39,7 +39,7 @@ async fn a_drill_is_followed_to_its_report_and_succeeds_if_it_passed() {
     moved     no
     outcomes  0 of 0 requests served, 0 failed, 0 shed
     ");
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     let request = asked.drills.first().expect("it was asked");
     assert_eq!(request.backend, "pay/first");
     assert_eq!((request.fault(), request.share), (DrillFault::Dead, 1.0));
@@ -75,7 +75,7 @@ async fn ctrl_c_ends_the_drill_and_still_shows_its_report() {
     assert_eq!(outcome.exit_code(), 6);
     assert_eq!(outcome.notes, "stopping the drill\n");
     assert!(outcome.out.contains("the summary"), "{}", outcome.out);
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     assert_eq!(asked.stopped.len(), 1);
     assert_eq!(asked.stopped[0].id, "d1");
     assert!(!asked.stopped[0].reason.is_empty());
@@ -84,7 +84,7 @@ async fn ctrl_c_ends_the_drill_and_still_shows_its_report() {
 #[tokio::test]
 async fn a_delay_alone_means_late_answers_and_with_another_fault_it_is_refused() {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().expect("unpoisoned").drill_ends = Some(DrillState::Passed);
+    fake.asked.lock().drill_ends = Some(DrillState::Passed);
     let late = [
         &DRILL[..],
         &["--delay", "2s", "--share", "20%", "--pop", "fra1,iad1"],
@@ -94,7 +94,7 @@ async fn a_delay_alone_means_late_answers_and_with_another_fault_it_is_refused()
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     let both = [&DRILL[..], &["--delay", "2s", "--fault", "dead"]].concat();
     assert_eq!(rampctl(address, &both).await.exit_code(), 5);
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     assert_eq!(asked.drills.len(), 1);
     let request = &asked.drills[0];
     assert_eq!((request.fault(), request.share), (DrillFault::Delay, 0.2));
@@ -130,7 +130,7 @@ async fn earlier_drills_are_listed_and_shown_from_events() {
         }),
         ..fake::drill(DrillState::GuardTripped)
     };
-    fake.asked.lock().expect("unpoisoned").ended = vec![last, earlier];
+    fake.asked.lock().ended = vec![last, earlier];
     let listed = rampctl(address, &["drill", "list", "--history"]).await;
     insta::assert_snapshot!(listed.out, @r"
     DRILL  FAULT                     STATE          STARTED (UTC)            BY   REASON
@@ -141,7 +141,7 @@ async fn earlier_drills_are_listed_and_shown_from_events() {
     assert!(shown.out.starts_with("the summary"), "{}", shown.message());
     let unknown = rampctl(address, &["drill", "show", "d7"]).await;
     assert_eq!(unknown.exit_code(), 4);
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     // Each query must name the service, instead of fetching the events of the whole fleet.
     let services: Vec<_> = asked.events.iter().map(|e| e.service.as_str()).collect();
     assert_eq!(services, ["pay"; 3]);
@@ -150,7 +150,7 @@ async fn earlier_drills_are_listed_and_shown_from_events() {
 #[tokio::test]
 async fn for_a_script_a_drill_is_one_document() {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().expect("unpoisoned").drill_ends = Some(DrillState::Passed);
+    fake.asked.lock().drill_ends = Some(DrillState::Passed);
     let outcome = rampctl(address, &[&DRILL[..], &["-o", "json"]].concat()).await;
     let document: serde_json::Value = outcome.out.parse().expect("one JSON document");
     assert_eq!(document["drill"]["state"], "DRILL_STATE_PASSED");

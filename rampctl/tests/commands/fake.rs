@@ -1,11 +1,8 @@
 //! An in-process fake control plane with canned responses.
 
-use std::{
-    net::SocketAddr,
-    pin::Pin,
-    sync::{Arc, Mutex},
-};
+use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
+use parking_lot::Mutex;
 use rampmeter_api::v1::{
     fleet_service_server::{FleetService, FleetServiceServer},
     operator_service_server::{OperatorService, OperatorServiceServer},
@@ -52,10 +49,6 @@ pub(crate) struct Fake {
 }
 
 impl Fake {
-    fn asked(&self) -> std::sync::MutexGuard<'_, Asked> {
-        self.asked.lock().expect("no test panicked with it")
-    }
-
     /// Starts the fake control plane, which serves until the test's runtime shuts down.
     pub(crate) async fn start() -> (Self, SocketAddr) {
         let fake = Self::default();
@@ -130,7 +123,7 @@ impl FleetService for Fake {
     type WatchEventsStream = Streamed<WatchEventsResponse>;
 
     async fn get_fleet(&self, _: Request<GetFleetRequest>) -> Answer<GetFleetResponse> {
-        if self.asked().hollow {
+        if self.asked.lock().hollow {
             return Ok(Response::new(GetFleetResponse::default()));
         }
         Ok(Response::new(GetFleetResponse {
@@ -157,7 +150,7 @@ impl FleetService for Fake {
         if id != "d1" {
             return Err(Status::not_found(format!("no drill {id:?}")));
         }
-        let mut asked = self.asked();
+        let mut asked = self.asked.lock();
         asked.looks += 1;
         let state = match asked.drill_ends {
             _ if !asked.stopped.is_empty() => DrillState::Stopped,
@@ -177,7 +170,7 @@ impl FleetService for Fake {
     }
 
     async fn list_services(&self, _: Request<ListServicesRequest>) -> Answer<ListServicesResponse> {
-        if self.asked().hollow {
+        if self.asked.lock().hollow {
             return Ok(Response::new(ListServicesResponse::default()));
         }
         let service = Service {
@@ -220,10 +213,10 @@ impl FleetService for Fake {
         &self,
         request: Request<ListBackendsRequest>,
     ) -> Answer<ListBackendsResponse> {
-        if self.asked().hollow {
+        if self.asked.lock().hollow {
             return Ok(Response::new(ListBackendsResponse::default()));
         }
-        if self.asked().lists_no_backends {
+        if self.asked.lock().lists_no_backends {
             return Err(Status::unavailable("too busy"));
         }
         let request = request.into_inner();
@@ -231,7 +224,7 @@ impl FleetService for Fake {
             "" => ("pay/first", "more"),
             _ => ("pay/second", ""),
         };
-        self.asked().backends.push(request);
+        self.asked.lock().backends.push(request);
         Ok(Response::new(ListBackendsResponse {
             backends: vec![backend(name)],
             next_page_token: next.into(),
@@ -272,7 +265,7 @@ impl FleetService for Fake {
     }
 
     async fn list_agents(&self, request: Request<ListAgentsRequest>) -> Answer<ListAgentsResponse> {
-        self.asked().agents.push(request.into_inner());
+        self.asked.lock().agents.push(request.into_inner());
         Ok(Response::new(ListAgentsResponse::default()))
     }
 
@@ -281,7 +274,7 @@ impl FleetService for Fake {
     }
 
     async fn list_events(&self, request: Request<ListEventsRequest>) -> Answer<ListEventsResponse> {
-        let mut asked = self.asked();
+        let mut asked = self.asked.lock();
         asked.events.push(request.into_inner());
         let ended = asked.ended.iter().map(|drill| Event {
             kind: EventKind::DrillEnded.into(),
@@ -331,7 +324,7 @@ impl OperatorService for Fake {
             applied: !request.validate_only,
             warnings: vec!["1 connected agent is of POP fra1".into()],
         };
-        self.asked().applied.push(request);
+        self.asked.lock().applied.push(request);
         Ok(Response::new(response))
     }
 
@@ -361,7 +354,12 @@ impl OperatorService for Fake {
         };
         Ok(Response::new(GetConfigResponse {
             revision: 7,
-            yaml: self.asked().in_force.clone().unwrap_or("pops: {}\n".into()),
+            yaml: self
+                .asked
+                .lock()
+                .in_force
+                .clone()
+                .unwrap_or("pops: {}\n".into()),
             source: "file:/etc/fleet.yaml".into(),
             changes: vec![
                 change(7, "file:/etc/fleet.yaml", ""),
@@ -386,7 +384,7 @@ impl OperatorService for Fake {
                 revision: 2,
             }),
         };
-        self.asked().overrides.push(request);
+        self.asked.lock().overrides.push(request);
         Ok(Response::new(response))
     }
 
@@ -394,7 +392,7 @@ impl OperatorService for Fake {
         &self,
         request: Request<ClearOverrideRequest>,
     ) -> Answer<ClearOverrideResponse> {
-        self.asked().cleared.push(request.into_inner());
+        self.asked.lock().cleared.push(request.into_inner());
         Err(Status::failed_precondition("pay/first has no override"))
     }
 
@@ -408,7 +406,7 @@ impl OperatorService for Fake {
                 "no region \"mars\": there are first, second",
             ));
         }
-        self.asked().drains.push(request);
+        self.asked.lock().drains.push(request);
         Ok(Response::new(DrainRegionResponse {
             services: vec!["pay".into(), "search".into()],
             drain: Some(Drain {
@@ -420,7 +418,7 @@ impl OperatorService for Fake {
     }
 
     async fn clear_drain(&self, request: Request<ClearDrainRequest>) -> Answer<ClearDrainResponse> {
-        self.asked().undrained.push(request.into_inner());
+        self.asked.lock().undrained.push(request.into_inner());
         Ok(Response::new(ClearDrainResponse {
             services: vec!["pay".into()],
         }))
@@ -430,21 +428,21 @@ impl OperatorService for Fake {
         &self,
         request: Request<ApprovePlanRequest>,
     ) -> Answer<ApprovePlanResponse> {
-        self.asked().approved.push(request.into_inner());
+        self.asked.lock().approved.push(request.into_inner());
         Ok(Response::new(ApprovePlanResponse {
             plan: Some(plan(9)),
         }))
     }
 
     async fn start_drill(&self, request: Request<StartDrillRequest>) -> Answer<StartDrillResponse> {
-        self.asked().drills.push(request.into_inner());
+        self.asked.lock().drills.push(request.into_inner());
         Ok(Response::new(StartDrillResponse {
             drill: Some(drill(DrillState::Running)),
         }))
     }
 
     async fn stop_drill(&self, request: Request<StopDrillRequest>) -> Answer<StopDrillResponse> {
-        self.asked().stopped.push(request.into_inner());
+        self.asked.lock().stopped.push(request.into_inner());
         Ok(Response::new(StopDrillResponse {
             drill: Some(drill(DrillState::Stopped)),
         }))
@@ -454,7 +452,7 @@ impl OperatorService for Fake {
         &self,
         request: Request<DropCandidateRequest>,
     ) -> Answer<DropCandidateResponse> {
-        self.asked().dropped.push(request.into_inner());
+        self.asked.lock().dropped.push(request.into_inner());
         Ok(Response::new(DropCandidateResponse {}))
     }
 }

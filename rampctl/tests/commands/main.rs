@@ -89,7 +89,7 @@ async fn every_page_is_asked_for() {
     .await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     assert!(outcome.out.contains("pay/first") && outcome.out.contains("pay/second"));
-    let asked = &fake.asked.lock().expect("unpoisoned").backends;
+    let asked = &fake.asked.lock().backends;
     let tokens: Vec<_> = asked
         .iter()
         .map(|request| request.page_token.as_str())
@@ -119,14 +119,14 @@ async fn the_status_names_open_backends() {
     let outcome = rampctl(address, &["status"]).await;
     let lines: Vec<_> = outcome.out.lines().collect();
     assert!(lines.contains(&"open      pay/first"), "{}", outcome.out);
-    let asked = &fake.asked.lock().expect("unpoisoned").backends;
+    let asked = &fake.asked.lock().backends;
     assert_eq!(asked[0].states, [i32::from(BreakerState::Open)]);
 }
 
 #[tokio::test]
 async fn the_status_is_shown_even_if_open_backends_cannot_be_named() {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().expect("unpoisoned").lists_no_backends = true;
+    fake.asked.lock().lists_no_backends = true;
     let outcome = rampctl(address, &["status"]).await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     assert!(outcome.out.contains("1 open"), "{}", outcome.out);
@@ -233,7 +233,7 @@ async fn something_else_there_is_exit_code_3() {
 #[tokio::test]
 async fn an_empty_answer_is_no_empty_fleet_but_exit_code_3() {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().expect("unpoisoned").hollow = true;
+    fake.asked.lock().hollow = true;
     for command in ["backends", "services", "agents"] {
         let outcome = rampctl(address, &[command]).await;
         assert_eq!(
@@ -269,7 +269,7 @@ async fn a_file_is_applied_or_only_checked() {
     ~ services.pay.breaker.open_duration: 30s → 2s
     applied: revision 7 is active
     ");
-    let asked = &fake.asked.lock().expect("unpoisoned").applied;
+    let asked = &fake.asked.lock().applied;
     assert_eq!(asked[0].yaml, "pops: {}\n");
     assert_eq!(
         (asked[0].validate_only, asked[0].expected_revision),
@@ -298,7 +298,7 @@ async fn what_a_command_is_about_needs_no_flag() {
         let outcome = rampctl(address, args).await;
         assert_eq!(outcome.exit_code(), 0, "{args:?}: {}", outcome.message());
     }
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     assert_eq!(asked.applied[0].yaml, "pops: {}\n");
     let about = |events: &ListEventsRequest| (events.backend.clone(), events.service.clone());
     assert_eq!(
@@ -368,7 +368,7 @@ async fn a_file_that_cannot_be_read_never_reaches_the_server() {
             .message()
             .ends_with("the configuration is larger than the limit of 4 MiB")
     );
-    assert!(fake.asked.lock().expect("unpoisoned").applied.is_empty());
+    assert!(fake.asked.lock().applied.is_empty());
 }
 
 #[tokio::test]
@@ -397,7 +397,7 @@ async fn the_history_shows_who_changed_the_configuration_and_why() {
 #[tokio::test]
 async fn settings_are_listed_with_their_defaults() {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().expect("unpoisoned").in_force = Some(RIGHT.to_owned());
+    fake.asked.lock().in_force = Some(RIGHT.to_owned());
     let args = ["config", "--defaults"];
     let outcome = rampctl(address, &args).await;
     let expected = "\nservices.pay.limits.max_queue: 0\n";
@@ -425,7 +425,7 @@ async fn an_earlier_revision_is_read_and_applied_again_with_a_reason() {
     let outcome = rampctl(address, &back).await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     {
-        let asked = &fake.asked.lock().expect("unpoisoned").applied;
+        let asked = &fake.asked.lock().applied;
         assert_eq!(asked.len(), 1);
         let by = (asked[0].actor.as_str(), asked[0].reason.as_str());
         assert_eq!((asked[0].yaml.as_str(), by), (earlier, ("ana", "INC-42")));
@@ -508,7 +508,7 @@ async fn an_override_has_a_mode_a_reason_an_actor_and_a_duration() {
     )
     .await;
     insta::assert_snapshot!(outcome.out, @"pay/first is FORCED_OPEN until - UTC (decision 1.2)");
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     let request = asked.overrides.first().expect("it was asked");
     assert_eq!(request.mode(), Mode::ForcedOpen);
     assert_eq!(request.expires_in.map(|d| d.seconds), Some(600));
@@ -529,7 +529,7 @@ async fn clearing_an_absent_override_is_refused_with_exit_code_5() {
     .await;
     assert_eq!(outcome.exit_code(), 5);
     assert_eq!(outcome.message(), "rejected: pay/first has no override");
-    assert_eq!(fake.asked.lock().expect("unpoisoned").cleared.len(), 1);
+    assert_eq!(fake.asked.lock().cleared.len(), 1);
 }
 
 #[tokio::test]
@@ -575,7 +575,6 @@ async fn events_of_a_time_are_found_among_all() {
     let sizes: Vec<_> = fake
         .asked
         .lock()
-        .expect("unpoisoned")
         .events
         .iter()
         .map(|e| e.page_size)

@@ -45,7 +45,7 @@ async fn a_drain_has_a_region_a_reason_an_actor_and_a_duration() {
     first is drained for pay, search until 1970-01-01 00:10:00.000 UTC
     warning: pay: second takes only 20 % of its requests now
     ");
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     let request = asked.drains.first().expect("it was asked");
     assert_eq!(
         (request.region.as_str(), request.service.as_str()),
@@ -72,7 +72,7 @@ async fn an_unknown_region_is_exit_code_4_and_a_drain_can_be_undone() {
     );
     let undone = rampctl(address, &["undrain", "first", "--reason", "done"]).await;
     insta::assert_snapshot!(undone.out, @"first receives traffic for pay again");
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     assert_eq!(asked.undrained.len(), 1);
 }
 
@@ -109,7 +109,7 @@ async fn the_plan_that_is_approved_is_named() {
         nothing.message(),
         "rejected: no plan for calm is waiting for approval"
     );
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     let revisions = asked.approved.iter().filter_map(|a| a.version);
     let revisions: Vec<_> = revisions.map(|v| (v.epoch, v.revision)).collect();
     assert_eq!(revisions, [(1, 8), (1, 5)], "the one that waits, or this");
@@ -135,7 +135,7 @@ async fn a_candidate_is_set_shown_and_dropped() {
     let dropped = ["candidate", "drop", "--reason", "it opens too often"];
     let dropped = rampctl(address, &dropped).await;
     assert_eq!(dropped.exit_code(), 0, "{}", dropped.message());
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     let applied = asked.applied.iter().map(|a| (a.candidate, a.validate_only));
     assert_eq!(
         applied.collect::<Vec<_>>(),
@@ -152,6 +152,6 @@ async fn events_of_a_service_are_those_decided_for_all_of_it() {
     let outcome = rampctl(address, &args).await;
     let last = outcome.out.lines().last().expect("events");
     assert!(last.contains("\"id\":\"3\""), "{last}");
-    let asked = fake.asked.lock().expect("unpoisoned");
+    let asked = fake.asked.lock();
     assert_eq!(asked.events[0].service, "pay");
 }

@@ -193,9 +193,9 @@ impl Backends {
             }
             None => {
                 if self.stage.world.event_loop {
-                    self.endpoint(place).event_loop.receive(job, now)
+                    self.endpoint(place).event_loop.receive(job, now);
                 } else {
-                    self.endpoint(place).waiting.push_back(job)
+                    self.endpoint(place).waiting.push_back(job);
                 }
                 self.start_workers(place, now);
             }

@@ -77,9 +77,9 @@ fn whole(stored: &Stored) -> Response<Body> {
     let mut headers = stored.head.headers.clone();
     let status = stored.head.status;
     if status == StatusCode::NO_CONTENT {
-        drop(headers.remove(header::CONTENT_LENGTH))
+        headers.remove(header::CONTENT_LENGTH);
     } else {
-        drop(headers.insert(header::CONTENT_LENGTH, stored.body.len().into()))
+        headers.insert(header::CONTENT_LENGTH, stored.body.len().into());
     }
     with(status, headers, stored.body.clone())
 }

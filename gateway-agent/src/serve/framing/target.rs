@@ -63,9 +63,9 @@ fn escaped(target: &[u8]) -> String {
             query |= character == '?';
             let odd = matches!(character, '<' | '>' | '`') || (character == '"' && query);
             if odd || !(text || character.is_ascii()) {
-                escape(character.encode_utf8(&mut [0; 4]).as_bytes(), &mut out)
+                escape(character.encode_utf8(&mut [0; 4]).as_bytes(), &mut out);
             } else {
-                out.push(character)
+                out.push(character);
             }
         }
         escape(piece.invalid(), &mut out);

@@ -194,7 +194,7 @@ async fn waiting_requests_are_released_when_the_first_fails_or_leaves() {
         let mut second = rig.client().await;
         second.write(GET).await;
         if leaves {
-            drop(first)
+            drop(first);
         } else {
             upstream.write("nonsense\r\n\r\n").await;
             first.head().await;

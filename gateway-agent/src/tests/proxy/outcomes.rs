@@ -83,9 +83,9 @@ async fn a_backend_that_breaks_off_is_a_reset_wherever_it_does() {
             assert!(
                 answer.contains("half") && !answer.contains("\r\n0\r\n"),
                 "{answer}"
-            )
+            );
         } else {
-            assert!(answer.starts_with("HTTP/1.1 502"), "{begun}: {answer}")
+            assert!(answer.starts_with("HTTP/1.1 502"), "{begun}: {answer}");
         }
         rig.settled(Tally::Reset).await;
     }

@@ -113,7 +113,7 @@ async fn of_a_backend_that_resets_one_in_ten_callers_see_nothing_and_it_gets_lit
             .await;
         let head = client.head().await;
         if head.starts_with("http/1.1 200") {
-            drop(client.until("ok").await)
+            drop(client.until("ok").await);
         } else {
             failed += 1;
             client.until("}\n").await;

@@ -165,7 +165,7 @@ fn as_item(text: &str) -> String {
         if matches!(char, ',' | '%') || !inner.contains(&at) {
             item += &format!("%{:02X}", u32::from(char));
         } else {
-            item.push(char)
+            item.push(char);
         }
     }
     item
