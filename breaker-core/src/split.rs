@@ -98,7 +98,7 @@ impl Comparison {
     }
 
     /// Returns the counts, decayed to `now`, as a flat list to share with other replicas.
-    pub fn statistics(&self, now: Timestamp) -> Vec<f64> {
+    pub fn figures(&self, now: Timestamp) -> Vec<f64> {
         let scales = self.merged(&Self::default(), now).scales;
         scales
             .as_flattened()
@@ -107,7 +107,7 @@ impl Comparison {
             .collect()
     }
 
-    /// Rebuilds a comparison from the list returned by [`statistics`](Self::statistics).
+    /// Rebuilds a comparison from the list returned by [`figures`](Self::figures).
     pub fn from_figures(statistics: &[f64], now: Timestamp) -> Self {
         let mut scales = Self::default().scales;
         for (outcomes, statistics) in scales

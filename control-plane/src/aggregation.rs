@@ -13,7 +13,7 @@ pub(crate) mod statistics;
 
 use self::{
     evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
-    report_requests::ReportRequests, route_usage::RouteUsage, snapshots::Snapshots,
+    report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
     statistics::Statistics,
 };
 use crate::state::StateContext;
@@ -29,7 +29,7 @@ pub(crate) trait AggregationContext: StateContext {
     /// The recent request outcomes at Envoys and HAProxys.
     fn proxy_outcomes(&self) -> &RecentProxyOutcomes;
     /// The backends that agents have been asked to report on immediately.
-    fn report_requests(&self) -> &ReportRequests;
+    fn report_requests(&self) -> &ReportRequester;
     /// The backends and services that must be evaluated immediately.
     fn evaluation_queue(&self) -> &EvaluationQueue;
 }

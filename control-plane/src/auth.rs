@@ -1,8 +1,8 @@
 //! Authenticates and authorises API calls, using TLS, certificates, tokens and roles.
 //!
-//! `agents/accept.rs` identifies the other end of each connection ([`Peer`]). [`Guard`] then checks
-//! every call before its handler runs, and stores the client's identity ([`Who`]) in the request
-//! for the handler to use.
+//! `api/listener.rs` identifies the other end of each connection ([`Peer`]). `api/guard.rs` then
+//! applies this part's rules to every call before its handler runs, and stores the client's
+//! identity ([`Who`]) in the request for the handler to use.
 
 mod authorise;
 pub(crate) mod durability;

@@ -43,6 +43,7 @@ fn start_log(filter: &str, as_json: bool) -> Result<(), String> {
     let invalid =
         |why| format!("--log {filter:?}: {why}; for example: info, or warn,control_plane=debug");
     let filter = log_filter(filter).map_err(invalid)?;
+    let filter = control_plane::with_moved_log_targets(&filter);
     let filter = EnvFilter::try_new(&filter).map_err(|error| invalid(error.to_string()))?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -127,11 +128,11 @@ async fn log_hang_ups(mut hang_ups: Signal, has_file: bool) {
             tracing::info!(
                 "received SIGHUP, which is not needed: the fleet file is read every second and \
                  changes are applied automatically"
-            )
+            );
         } else {
             tracing::info!(
                 "received SIGHUP, but there is nothing to reload because --config is not set"
-            )
+            );
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     agent_streams::{adapters::Adapters, handshake::rate_limit::HelloLimit},
     aggregation::{
         evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
-        report_requests::ReportRequests, route_usage::RouteUsage, snapshots::Snapshots,
+        report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
         statistics::Statistics,
     },
     auth::Access,
@@ -78,7 +78,7 @@ pub struct Plane {
     pub(crate) graphs: Graphs,
     pub(crate) what_if: what_if::WhatIf,
     /// The backends whose statistics the agents have been asked to report immediately.
-    pub asked: ReportRequests,
+    pub asked: ReportRequester,
     /// The most recently evaluated state of each backend and service, for the read APIs.
     pub board: Snapshots,
     /// The decisions that the candidate configuration would have led to. A candidate is evaluated
@@ -148,7 +148,7 @@ impl Plane {
             failed_trials: FailedTrials::default(),
             graphs: Graphs::default(),
             what_if: Default::default(),
-            asked: ReportRequests::default(),
+            asked: ReportRequester::default(),
             board: Snapshots::default(),
             candidates: Candidates::default(),
             hellos: HelloLimit::default(),

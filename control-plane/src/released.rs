@@ -1,5 +1,5 @@
-//! Keeps public items available under the paths and names of the first release, so that programs
-//! written against it still compile.
+//! Keeps the items of earlier releases available under their released paths and signatures. Each
+//! alias or wrapper is documented at the item that it forwards to.
 
 pub mod access;
 pub mod adapters;
@@ -10,13 +10,15 @@ pub mod config;
 pub mod decide;
 pub mod events;
 pub mod figures;
+mod log_targets;
 mod methods;
 pub mod metrics;
-pub(crate) mod metrics_page;
+mod metrics_page;
 pub mod peers;
 pub(crate) mod plane;
 pub mod quota;
 pub mod status;
+mod unwind_safety;
 
 use breaker_core::Timestamp;
 use bytes::Bytes;
@@ -26,6 +28,7 @@ use crate::decisions::published;
 pub use self::{
     agents::{accept, adoption, stream, table, wire},
     decide::{candidate, commit, coordinator, drills, probes, settle},
+    log_targets::with_moved_log_targets,
 };
 pub use crate::api::{health, http, services};
 
@@ -40,15 +43,11 @@ impl published::PublishedDecisions {
     }
 }
 
-/// Compatibility wrappers for functions that have moved to [`crate::aggregation::snapshots::Snapshots`].
 pub mod budget {
-
     use breaker_core::{BackendName, Timestamp};
 
     use crate::aggregation::snapshots;
 
-    /// Returns whether the breaker of the backend `name` may open. This is a compatibility wrapper
-    /// for [`board::Board::may_open`], which new code should use.
     pub fn may_open(board: &snapshots::Snapshots, name: &BackendName, now: Timestamp) -> bool {
         board.may_open(name, now)
     }

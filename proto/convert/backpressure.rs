@@ -1,7 +1,7 @@
 //! Converts to and from protobuf the messages through which the fleet learns and shares each
 //! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
-use breaker_core::backpressure::{Demand, Grant, Memory, Sample, Step, speed};
+use breaker_core::backpressure::{Demand, Grant, LearnedState, Sample, Step, speed};
 
 use crate::v1;
 
@@ -84,8 +84,8 @@ impl From<&v1::FlowReport> for Sample {
     }
 }
 
-impl From<Memory> for v1::LimitMemory {
-    fn from(memory: Memory) -> Self {
+impl From<LearnedState> for v1::LimitMemory {
+    fn from(memory: LearnedState) -> Self {
         Self {
             places: memory.places as f32,
             base_seconds: memory.base as f32,
@@ -94,7 +94,7 @@ impl From<Memory> for v1::LimitMemory {
     }
 }
 
-impl From<v1::LimitMemory> for Memory {
+impl From<v1::LimitMemory> for LearnedState {
     fn from(wire: v1::LimitMemory) -> Self {
         let mut memory = Self::default();
         [memory.places, memory.base] = [wire.places, wire.base_seconds].map(number);

@@ -4,7 +4,7 @@ pub mod steering;
 
 use breaker_core::{
     AgentId, BackendName, PopId, Timestamp, Version,
-    breaker::{Happening, TrialOutcome},
+    breaker::{BreakerEvent, TrialOutcome},
     evidence::Suspect,
     explain,
 };
@@ -53,11 +53,11 @@ impl Stamp<'_> {
     }
 }
 
-/// Converts a `Happening`, which is something that a breaker did, to an `Event` message.
-pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
+/// Converts a `BreakerEvent`, which is something that a breaker did, to an `Event` message.
+pub fn event(happening: &BreakerEvent, stamp: Stamp<'_>) -> v1::Event {
     let text = explain::happening(stamp.name(), happening, stamp.at);
     match happening {
-        Happening::Transition {
+        BreakerEvent::Transition {
             pop,
             from,
             to,
@@ -72,10 +72,10 @@ pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
             next_time: next.map(timestamp),
             ..scoped(stamp.event(EventKind::Transition, text), pop.as_ref())
         },
-        Happening::TrialGranted(lease) => {
+        BreakerEvent::TrialGranted(lease) => {
             about(stamp.event(EventKind::TrialGranted, text), &lease.agent)
         }
-        Happening::TrialEnded(lease, outcome) => {
+        BreakerEvent::TrialEnded(lease, outcome) => {
             let kind = match outcome {
                 TrialOutcome::Succeeded => EventKind::TrialSucceeded,
                 TrialOutcome::Failed => EventKind::TrialFailed,
@@ -83,17 +83,19 @@ pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
             };
             about(stamp.event(kind, text), &lease.agent)
         }
-        Happening::TrialLost(lease) => about(stamp.event(EventKind::TrialLost, text), &lease.agent),
-        Happening::ProbeSucceeded { pop } => {
+        BreakerEvent::TrialLost(lease) => {
+            about(stamp.event(EventKind::TrialLost, text), &lease.agent)
+        }
+        BreakerEvent::ProbeSucceeded { pop } => {
             scoped(stamp.event(EventKind::TrialSucceeded, text), pop.as_ref())
         }
-        Happening::RampCut { pop, .. } => {
+        BreakerEvent::RampCut { pop, .. } => {
             scoped(stamp.event(EventKind::RampCut, text), pop.as_ref())
         }
-        Happening::RampFinished { pop } => {
+        BreakerEvent::RampFinished { pop } => {
             scoped(stamp.event(EventKind::RampFinished, text), pop.as_ref())
         }
-        Happening::ShadowTrip {
+        BreakerEvent::ShadowTrip {
             pop,
             reason,
             evidence,
@@ -103,13 +105,13 @@ pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
             evidence: Some(evidence.into()),
             ..scoped(stamp.event(EventKind::ShadowTrip, text), pop.as_ref())
         },
-        Happening::ThrottleSet { .. } => stamp.event(EventKind::ThrottleSet, text),
-        Happening::ThrottleEnded(_) => stamp.event(EventKind::ThrottleEnded, text),
-        Happening::OverrideSet(over) => v1::Event {
+        BreakerEvent::ThrottleSet { .. } => stamp.event(EventKind::ThrottleSet, text),
+        BreakerEvent::ThrottleEnded(_) => stamp.event(EventKind::ThrottleEnded, text),
+        BreakerEvent::OverrideSet(over) => v1::Event {
             actor: over.actor.clone(),
             ..stamp.event(EventKind::OverrideSet, text)
         },
-        Happening::OverrideEnded(..) => stamp.event(EventKind::OverrideCleared, text),
+        BreakerEvent::OverrideEnded(..) => stamp.event(EventKind::OverrideCleared, text),
     }
 }
 

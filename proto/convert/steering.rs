@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, ByPriority, Mix, Plan, PopId, Steering, Timestamp, Version,
     ids::{RegionName, ServiceName},
-    plan::{OriginPlan, RegionFigures, RegionOrder},
-    steering::{Drain, Drill, DrillReport, DrillState, Fault, Guard},
+    plan::{OriginPlan, RegionOrder, RegionStatistics},
+    steering::{AbortConditions, Drain, Drill, DrillReport, DrillState, Fault},
 };
 
 use super::{WireError, decision::MAX_AHEAD, duration, duration_up_to, from_timestamp, timestamp};
@@ -224,7 +224,7 @@ fn from_order(order: &v1::DrillOrder, now: Timestamp) -> Result<Drill, WireError
         fault: fault("drill.fault", order.fault, order.delay.as_ref())?,
         share: share("drill.share", order.share)?,
         pops: pops.collect::<Result<_, _>>()?,
-        guard: Guard {
+        guard: AbortConditions {
             min_success_rate: 0.0,
             max_latency_p99: None,
             grace: Duration::ZERO,
@@ -275,7 +275,7 @@ pub fn plan(plan: &Plan, version: Version, summary: String) -> v1::Plan {
     }
 }
 
-fn region_figures(region: &RegionName, figures: &RegionFigures) -> v1::RegionFigures {
+fn region_figures(region: &RegionName, figures: &RegionStatistics) -> v1::RegionFigures {
     v1::RegionFigures {
         region: region.as_str().to_owned(),
         capacity_per_second: figures.capacity,
@@ -335,7 +335,7 @@ pub fn from_drill(wire: &v1::Drill) -> Result<Drill, WireError> {
         fault: fault("drill.fault", wire.fault, wire.delay.as_ref())?,
         share: share("drill.share", wire.share)?,
         pops: pops.collect::<Result<_, _>>()?,
-        guard: Guard {
+        guard: AbortConditions {
             min_success_rate: share("drill.guard.min_success_rate", guard.min_success_rate)?,
             max_latency_p99: from_duration("drill.guard.max_latency_p99", &guard.max_latency_p99)?,
             grace: from_duration("drill.guard.grace", &guard.grace)?.unwrap_or_default(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, ByPriority, Circuit, Mix, Mode, Plan, PopId, Ramp,
     Steering, Timestamp, Version,
-    breaker::{Happening, Override},
+    breaker::{BreakerEvent, Override},
     ids::{RegionName, ServiceName},
     plan::OriginPlan,
 };
@@ -248,7 +248,7 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
     let pop = PopId::new("fra1").ok();
     let admission = 0.25;
     assert_eq!(
-        sent_event(Happening::RampCut {
+        sent_event(BreakerEvent::RampCut {
             pop: pop.clone(),
             admission
         }),
@@ -261,7 +261,7 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
         )
     );
     assert_eq!(
-        sent_event(Happening::RampFinished { pop }),
+        sent_event(BreakerEvent::RampFinished { pop }),
         (
             v1::Scope::Pop,
             "fra1".into(),
@@ -269,7 +269,7 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
         )
     );
     assert_eq!(
-        sent_event(Happening::RampFinished { pop: None }),
+        sent_event(BreakerEvent::RampFinished { pop: None }),
         (
             v1::Scope::Fleet,
             String::new(),

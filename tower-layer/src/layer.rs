@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use breaker_core::{FailureKind, OutcomeClass, shed::ShedKey, steering::Fault};
 use fleet_client::{
     admit::{
-        backpressure::Waiter, gate::CoreGate, permit::Permit, refusal::Denied,
+        backpressure::Waiter, gate::CoreGate, permit::Permit, rejection::Denied,
         service::RequestInfo, snapshot::Snapshot,
     },
     classify, clock,

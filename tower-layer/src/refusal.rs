@@ -2,7 +2,7 @@
 
 use std::{error::Error, fmt, time::Duration};
 
-use fleet_client::admit::refusal::{Denied, RefusalReason};
+use fleet_client::admit::rejection::{Denied, RejectionReason};
 use tonic::Status;
 
 /// The retry delay suggested to the application when a service has no backend in any of this POP's
@@ -71,13 +71,13 @@ impl Refusal {
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal) => {
                 let reason = match refusal.reason {
-                    RefusalReason::Open | RefusalReason::HalfOpen | RefusalReason::Local => {
+                    RejectionReason::Open | RejectionReason::HalfOpen | RejectionReason::Local => {
                         Reason::Open
                     }
-                    RefusalReason::Ramp => Reason::Ramp,
-                    RefusalReason::Throttle => Reason::Throttle,
-                    RefusalReason::Limit | RefusalReason::QueueTimeout => Reason::Limit,
-                    RefusalReason::Override => Reason::Override,
+                    RejectionReason::Ramp => Reason::Ramp,
+                    RejectionReason::Throttle => Reason::Throttle,
+                    RejectionReason::Limit | RejectionReason::QueueTimeout => Reason::Limit,
+                    RejectionReason::Override => Reason::Override,
                 };
                 let why = format!(
                     "{} is not admitting calls (reason: {})",

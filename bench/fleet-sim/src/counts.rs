@@ -2,9 +2,9 @@
 
 use breaker_core::{
     Timestamp,
-    admission::{Limits, RefusalReason},
+    admission::{Limits, RejectionReason},
     histogram::bucket,
-    reporting::{self, Rhythm},
+    reporting::{self, ReportSchedule},
 };
 use rampmeter_api::{convert::histogram, v1};
 
@@ -23,7 +23,7 @@ pub(crate) struct Counts {
     /// The active admission limits, or `None` if nothing is limited. Most backends are not limited,
     /// so boxing the limits keeps an agent small.
     limits: Option<Box<Limits>>,
-    pub(crate) rhythm: Rhythm,
+    pub(crate) rhythm: ReportSchedule,
     /// The time of the oldest event that has not been reported, or [`NEVER`] if there is none.
     first: Micros,
     slots: Vec<Slot>,
@@ -50,7 +50,7 @@ impl Default for Counts {
     fn default() -> Self {
         Self {
             limits: None,
-            rhythm: Rhythm::default(),
+            rhythm: ReportSchedule::default(),
             first: NEVER,
             slots: Vec::new(),
             demand: 0,
@@ -89,13 +89,13 @@ impl Counts {
         self.shut_for().is_some()
     }
 
-    fn shut_for(&self) -> Option<RefusalReason> {
+    fn shut_for(&self) -> Option<RejectionReason> {
         let limits = self.limits.as_ref().filter(|limits| !limits.shadow)?;
         limits.shut.map(|shut| shut.reason)
     }
 
     /// See [`Limits::binding`].
-    pub(crate) fn binding(&self, at: Micros, planned: bool) -> Option<(f64, RefusalReason)> {
+    pub(crate) fn binding(&self, at: Micros, planned: bool) -> Option<(f64, RejectionReason)> {
         self.limits.as_ref()?.binding(timestamp(at), planned)
     }
 
@@ -116,15 +116,15 @@ impl Counts {
     }
 
     /// Counts a request that was rejected because of the control plane's decision.
-    pub(crate) fn refuse(&mut self, reason: RefusalReason) {
+    pub(crate) fn refuse(&mut self, reason: RejectionReason) {
         let refused = &mut self.refused;
         *match reason {
-            RefusalReason::Open | RefusalReason::HalfOpen => &mut refused.open,
-            RefusalReason::Ramp => &mut refused.ramp,
-            RefusalReason::Local => &mut refused.local,
-            RefusalReason::Limit | RefusalReason::QueueTimeout => &mut refused.limit,
-            RefusalReason::Override => &mut refused.r#override,
-            RefusalReason::Throttle => &mut refused.throttle,
+            RejectionReason::Open | RejectionReason::HalfOpen => &mut refused.open,
+            RejectionReason::Ramp => &mut refused.ramp,
+            RejectionReason::Local => &mut refused.local,
+            RejectionReason::Limit | RejectionReason::QueueTimeout => &mut refused.limit,
+            RejectionReason::Override => &mut refused.r#override,
+            RejectionReason::Throttle => &mut refused.throttle,
         } += 1;
     }
 

@@ -1,11 +1,11 @@
-//! Schedules a simulated agent's reports. A real agent polls its [`Rhythm`]s (report timers) at
+//! Schedules a simulated agent's reports. A real agent polls its [`ReportSchedule`]s (report timers) at
 //! every tick. To save CPU, a simulated agent computes when the next report is due and sleeps until
 //! the tick after that time.
 
 use std::time::Duration;
 
 use breaker_core::{
-    reporting::{CALM, CalmRound, HOT, Rhythm},
+    reporting::{CALM, HOT, ReportSchedule, SteadyStateSchedule},
     window::SLOT,
 };
 
@@ -22,7 +22,7 @@ pub(crate) const TICK: Micros = SLOT.as_micros() as Micros;
 pub(crate) struct Schedule {
     calm: Duration,
     hot: Duration,
-    calm_round: CalmRound,
+    calm_round: SteadyStateSchedule,
 }
 
 impl Schedule {
@@ -32,7 +32,7 @@ impl Schedule {
         Self {
             calm: calm.unwrap_or(CALM),
             hot: hot.unwrap_or(HOT),
-            calm_round: CalmRound::default(),
+            calm_round: SteadyStateSchedule::default(),
         }
     }
 
@@ -45,7 +45,7 @@ impl Schedule {
     /// `first`. `is_limited` says whether some requests are being rejected.
     pub(crate) fn due(
         &self,
-        rhythm: &Rhythm,
+        rhythm: &ReportSchedule,
         first: Micros,
         now: Micros,
         is_limited: bool,
@@ -92,7 +92,7 @@ mod tests {
     use crate::time::SECOND;
 
     /// Returns a schedule and a report timer whose last report was sent at `at`.
-    fn told(mut rhythm: Rhythm, at: Micros) -> (Schedule, Rhythm) {
+    fn told(mut rhythm: ReportSchedule, at: Micros) -> (Schedule, ReportSchedule) {
         let mut schedule = Schedule::new(None, None);
         schedule.told(at);
         rhythm.told(timestamp(at));
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn calm_reports_go_together() {
-        let (schedule, rhythm) = told(Rhythm::default(), 5 * SECOND);
+        let (schedule, rhythm) = told(ReportSchedule::default(), 5 * SECOND);
         let due = |first| schedule.due(&rhythm, first, 5 * SECOND, false);
         assert_eq!(due(5 * SECOND + 1), 6 * SECOND);
         assert_eq!(due(9 * SECOND), 9 * SECOND);
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn reports_are_frequent_for_a_while_after_a_failure() {
-        let mut rhythm = Rhythm::default();
+        let mut rhythm = ReportSchedule::default();
         rhythm.failed(timestamp(SECOND));
         assert!(rhythm.is_urgent());
         let (schedule, rhythm) = told(rhythm, SECOND);
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn asked_for_they_come_each_tick_and_less_often_with_nothing_to_tell() {
-        let mut rhythm = Rhythm::default();
+        let mut rhythm = ReportSchedule::default();
         rhythm.asked(timestamp(SECOND));
         let (schedule, rhythm) = told(rhythm, SECOND);
         let due = |first, now| schedule.due(&rhythm, first, now, false);

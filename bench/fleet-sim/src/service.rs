@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use breaker_core::reporting::Rhythm;
+use breaker_core::reporting::ReportSchedule;
 use rampmeter_api::v1;
 
 use crate::{
@@ -89,7 +89,7 @@ pub(crate) struct Service {
 
 #[derive(Debug)]
 struct Callers {
-    rhythm: Rhythm,
+    rhythm: ReportSchedule,
     first: Micros,
     succeeded: u64,
     failed: u64,
@@ -105,7 +105,7 @@ impl Service {
             first_share: None,
             arrivals: Arrivals::new(rate, is_target),
             callers: Callers {
-                rhythm: Rhythm::default(),
+                rhythm: ReportSchedule::default(),
                 first: NEVER,
                 succeeded: 0,
                 failed: 0,

@@ -5,7 +5,7 @@
 //! | File | Purpose |
 //! |---|---|
 //! | `proxy.rs` | Represents one proxy as an agent, with its session, reports and trial requests |
-//! | `steering.rs` | Computes a service's weights from the decision table |
+//! | `weights.rs` | Computes a service's weights from the decision table |
 //! | `envoy/` | Receives load reports and sends runtime layers |
 //! | `haproxy/` | Receives log lines and responds to agent checks |
 

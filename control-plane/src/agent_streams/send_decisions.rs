@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::asking::pace;
+use breaker_core::report_requests::pace;
 use bytes::Bytes;
 use fleet_config::features::{self, ENDPOINT_DRAIN, SPLIT};
 use futures_util::{Stream, StreamExt};

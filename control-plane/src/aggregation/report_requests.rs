@@ -1,12 +1,12 @@
 //! Asks agents to report a backend's request outcomes immediately, instead of waiting for their
-//! next regular report. [`breaker_core::asking`] decides when to ask, and which agents.
+//! next regular report. [`breaker_core::report_requests`] decides when to ask, and which agents.
 
 use std::{collections::BTreeMap, slice, sync::Arc};
 
 use breaker_core::{
     AgentId, BackendName, Timestamp,
-    asking::{Asking, OTHERS_AFTER, Turns},
     breaker::StateName,
+    report_requests::{OTHERS_AFTER, ReportRequests, ReportRounds},
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -38,7 +38,11 @@ pub(crate) fn for_verdict(ctx: Arc<dyn AggregationContext>, name: &BackendName) 
     ask_in_turns(&ctx, name, turns);
 }
 
-fn ask_in_turns(ctx: &Arc<dyn AggregationContext>, name: &BackendName, turns: Turns<AgentId>) {
+fn ask_in_turns(
+    ctx: &Arc<dyn AggregationContext>,
+    name: &BackendName,
+    turns: ReportRounds<AgentId>,
+) {
     ask(ctx.as_ref(), name, &turns.first);
     let Some(second) = turns.second else { return };
     let ctx = ctx.clone();
@@ -65,12 +69,12 @@ fn ask(ctx: &dyn StateContext, name: &BackendName, agents: &[AgentId]) {
 /// Records when this replica last asked agents for an immediate report on each backend. The times
 /// are measured by this host's clock.
 #[derive(Debug)]
-pub struct ReportRequests {
+pub struct ReportRequester {
     start: Instant,
-    backends: Mutex<BTreeMap<BackendName, Asking>>,
+    backends: Mutex<BTreeMap<BackendName, ReportRequests>>,
 }
 
-impl Default for ReportRequests {
+impl Default for ReportRequester {
     fn default() -> Self {
         Self {
             start: Instant::now(),
@@ -79,15 +83,19 @@ impl Default for ReportRequests {
     }
 }
 
-impl ReportRequests {
+impl ReportRequester {
     /// Returns those of the overloaded `backends` for which it is time to ask agents for an
     /// immediate report.
     pub fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
-        let is_due = |name: &&BackendName| self.with(name, Asking::is_due_for_throttle);
+        let is_due = |name: &&BackendName| self.with(name, ReportRequests::is_due_for_throttle);
         backends.iter().filter(is_due).cloned().collect()
     }
 
-    fn with<T>(&self, name: &BackendName, decide: impl FnOnce(&mut Asking, Timestamp) -> T) -> T {
+    fn with<T>(
+        &self,
+        name: &BackendName,
+        decide: impl FnOnce(&mut ReportRequests, Timestamp) -> T,
+    ) -> T {
         let mut backends = self.backends.lock();
         let now = Timestamp::default() + self.start.elapsed();
         backends.retain(|_, asking| !asking.has_expired(now));
@@ -103,7 +111,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_backend_is_asked_about_again_after_its_time() {
-        let asked = ReportRequests::default();
+        let asked = ReportRequester::default();
         let names = ["pay/east", "pay/west"].map(|name| BackendName::parse(name).expect("a name"));
         assert_eq!(asked.due(&names[..1]), names[..1]);
         assert_eq!(asked.due(&names), names[1..]);

@@ -41,7 +41,7 @@ pub(crate) struct RouteUsage(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    routes: BTreeMap<u64, Used>,
+    routes: BTreeMap<u64, RouteCounts>,
     /// For each agent session, the requests per second that match no route and the time at which
     /// that rate expires.
     unrouted: BTreeMap<u64, (f64, Timestamp)>,
@@ -49,7 +49,7 @@ struct State {
 }
 
 #[derive(Debug)]
-struct Used {
+struct RouteCounts {
     /// The route's request counts, which decay over time. They were last brought up to date at the
     /// time `at`.
     faded: v1::RouteTraffic,
@@ -122,11 +122,14 @@ impl RouteUsage {
                         escape(&format!("{:.80}{start:.80}", sample.host)).replace('`', "");
                 }
             } else if live.route_keys.contains(&new.route) {
-                let used = state.routes.entry(new.route).or_insert_with(|| Used {
-                    faded: Default::default(),
-                    at: now,
-                    since: now - covers,
-                });
+                let used = state
+                    .routes
+                    .entry(new.route)
+                    .or_insert_with(|| RouteCounts {
+                        faded: Default::default(),
+                        at: now,
+                        since: now - covers,
+                    });
                 add(
                     &mut used.faded,
                     kept(now.since(std::mem::replace(&mut used.at, now))),
@@ -142,7 +145,7 @@ impl RouteUsage {
     /// Returns the routes in use at this replica's agents, with their rates in requests per second.
     fn routes(&self, now: Timestamp) -> Vec<v1::RouteTraffic> {
         let routes = &mut self.0.lock().routes;
-        let left = |used: &Used| used.faded.requests * kept(now.since(used.at));
+        let left = |used: &RouteCounts| used.faded.requests * kept(now.since(used.at));
         routes.retain(|_, used| left(used) >= LEAST);
         let rates = routes.values().map(|used| {
             let mut route = used.faded.clone();

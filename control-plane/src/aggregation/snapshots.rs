@@ -6,7 +6,7 @@ pub(crate) mod services;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    AgentId, BackendName, Breaker, Evidence, Timestamp, blast,
+    AgentId, BackendName, Breaker, Evidence, Timestamp, blast_radius,
     breaker::StateName,
     queue::QueueState,
     region::{self, Sign},
@@ -185,8 +185,8 @@ impl Snapshots {
         let elsewhere = others
             .clone()
             .filter(|(other, _)| other.region() != name.region());
-        blast::may_open(others.map(|(_, seen)| &seen.breaker), now)
-            || blast::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
+        blast_radius::may_open(others.map(|(_, seen)| &seen.breaker), now)
+            || blast_radius::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
     }
 
     /// Returns whether the whole region `name` counts as down, which is the case when several

@@ -128,8 +128,8 @@ async fn admit(
     // the gRPC server will detect.
     let _ = stream.set_nodelay(true);
     let (stream, proof) = match speaks {
-        Ok(Ok(Speaks::Http2)) => (Stream::Plain(stream), Proof::Plain),
-        Ok(Ok(Speaks::Tls)) => match shake_hands(&plane, stream).await {
+        Ok(Ok(Protocol::Http2)) => (Stream::Plain(stream), Proof::Plain),
+        Ok(Ok(Protocol::Tls)) => match shake_hands(&plane, stream).await {
             Ok((stream, proof)) => (Stream::Tls(Box::new(stream)), proof),
             Err(error) => {
                 plane.metrics().turned_away.add(1);
@@ -137,7 +137,7 @@ async fn admit(
                 return;
             }
         },
-        Ok(Ok(Speaks::Http1)) => {
+        Ok(Ok(Protocol::Http1)) => {
             plane.metrics().turned_away.add(1);
             // Tell the HTTP/1 client that this port serves only gRPC. Ignore write errors, because
             // the connection is being closed anyway.
@@ -145,7 +145,7 @@ async fn admit(
             let _ = timeout(PREFACE_WITHIN, stream.shutdown()).await;
             return;
         }
-        Ok(Ok(Speaks::Other) | Err(_)) | Err(_) => {
+        Ok(Ok(Protocol::Other) | Err(_)) | Err(_) => {
             plane.metrics().turned_away.add(1);
             tracing::debug!(peer = ?address, "closed a connection that does not use HTTP/2");
             return;
@@ -194,14 +194,14 @@ const NO_HTTP1: &[u8] = b"HTTP/1.1 505 HTTP Version Not Supported\r\n\
     content-type: text/plain\r\ncontent-length: 79\r\nconnection: close\r\n\r\n\
     this port speaks gRPC (HTTP/2); /metrics and /healthz are on the --http address";
 
-enum Speaks {
+enum Protocol {
     Http2,
     Tls,
     Http1,
     Other,
 }
 
-async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
+async fn preface(stream: &TcpStream) -> io::Result<Protocol> {
     let mut seen = [0; PREFACE.len()];
     let mut before = 0;
     let mut pause = FIRST_PREFACE_PAUSE;
@@ -209,17 +209,21 @@ async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
         let n = stream.peek(&mut seen).await?;
         let start = &seen[..n];
         if n == 0 {
-            return Ok(Speaks::Other);
+            return Ok(Protocol::Other);
         }
         if start == PREFACE {
-            return Ok(Speaks::Http2);
+            return Ok(Protocol::Http2);
         }
         if start[0] == TLS_STARTS_WITH {
-            return Ok(Speaks::Tls);
+            return Ok(Protocol::Tls);
         }
         if !PREFACE.starts_with(start) {
             let upper = start.iter().take(3).all(u8::is_ascii_uppercase);
-            return Ok(if upper { Speaks::Http1 } else { Speaks::Other });
+            return Ok(if upper {
+                Protocol::Http1
+            } else {
+                Protocol::Other
+            });
         }
         if n == before {
             // No more bytes of the HTTP/2 preface have arrived. Sleep to avoid a busy loop, because

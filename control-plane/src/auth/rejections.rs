@@ -41,11 +41,11 @@ pub struct RejectedClient {
 pub struct Rejections {
     /// The total number of rejected calls.
     pub total: Counter,
-    noted: Mutex<Noted>,
+    noted: Mutex<RejectionLog>,
 }
 
 #[derive(Debug, Default)]
-struct Noted {
+struct RejectionLog {
     /// The clients that recently tried to connect as agents and were rejected, oldest first.
     agents: VecDeque<RejectedClient>,
     logged: Option<Instant>,
@@ -92,7 +92,7 @@ impl Rejections {
     }
 }
 
-impl Noted {
+impl RejectionLog {
     fn list(&mut self, peer: &Peer, name: &str, reason: &str) {
         let address = peer
             .ip()

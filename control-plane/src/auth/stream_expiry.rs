@@ -54,7 +54,7 @@ pub(crate) async fn until_ended(access: &Access, aliases: &[Known]) -> Status {
         });
         tokio::select! {
             // Wake up when the revocations change or the credential expires. The result of
-            // `changed` is ignored because it fails only if the sender is dropped, and `plane` owns
+            // `changed` is ignored because it fails only if the sender is dropped, and `access` owns
             // the sender.
             _ = record.changed() => {}
             () = tokio::time::sleep(left) => {}
@@ -94,7 +94,6 @@ impl http_body::Body for Ending {
 
 #[cfg(test)]
 mod tests {
-
     use futures_util::stream;
     use http_body_util::{BodyExt, StreamBody};
     use identity::{Holder, Role};

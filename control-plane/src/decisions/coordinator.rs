@@ -431,9 +431,9 @@ impl Coordinator {
 /// up to a millisecond of delay.
 async fn reach(at: Instant) {
     if at > Instant::now() {
-        tokio::time::sleep_until(at).await
+        tokio::time::sleep_until(at).await;
     } else {
-        tokio::task::coop::consume_budget().await
+        tokio::task::coop::consume_budget().await;
     }
 }
 

@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
     Breaker, Circuit, PopId, Timestamp,
-    asking::pace,
     explain::steering::drill as in_words,
     ids::RegionName,
-    steering::{Callers, Drill, DrillObservation, DrillState},
+    report_requests::pace,
+    steering::{ClientOutcomes, Drill, DrillObservation, DrillState},
 };
 use rampmeter_api::convert::histogram::{self, Buckets};
 
@@ -120,8 +120,8 @@ fn is_open(ctx: &dyn AggregationContext, fleet: &ActiveConfig, drill: &Drill) ->
     }
 }
 
-fn callers(view: &CallerView) -> Callers {
-    Callers {
+fn callers(view: &CallerView) -> ClientOutcomes {
+    ClientOutcomes {
         succeeded: view.succeeded,
         failed: view.failed,
         refused: view.refused,
@@ -166,7 +166,7 @@ mod tests {
     use breaker_core::{
         BackendName, BreakerPolicy,
         breaker::Input,
-        steering::{DrillReport, Fault, Guard},
+        steering::{AbortConditions, DrillReport, Fault},
     };
 
     use super::*;
@@ -180,7 +180,7 @@ mod tests {
             fault: Fault::Dead,
             share: 1.0,
             pops: [].into(),
-            guard: Guard {
+            guard: AbortConditions {
                 min_success_rate: 0.5,
                 max_latency_p99: None,
                 grace: SECOND,

@@ -329,7 +329,6 @@ async fn store(
 
 #[cfg(test)]
 mod tests {
-
     use RolloutState::{Aborted, Done, Paused, Running, TakenBack};
     use breaker_core::Timestamp;
 

@@ -1,7 +1,7 @@
 //! Tracks which traffic splits have been rolled back. A split sends a share of one service's
 //! traffic to another service, such as a canary. A rollback lasts until an operator resumes the
 //! split or the split is removed from the fleet file. Agents receive the whole list of rolled-back
-//! splits. The evidence for automatic rollbacks is collected in `usage/splits.rs`.
+//! splits. The evidence for automatic rollbacks is collected in `shared_resources/splits.rs`.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use crate::{
     agent_streams::{StreamContext, adapters::Adapters, handshake::rate_limit::HelloLimit},
     aggregation::{
         AggregationContext, evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
-        report_requests::ReportRequests, route_usage::RouteUsage, snapshots::Snapshots,
+        report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
         statistics::Statistics,
     },
     auth::{Access, AuthContext},
@@ -154,7 +154,7 @@ impl AggregationContext for Plane {
         &self.proxy_outcomes
     }
 
-    fn report_requests(&self) -> &ReportRequests {
+    fn report_requests(&self) -> &ReportRequester {
         &self.asked
     }
 

@@ -156,3 +156,33 @@ impl FleetMirror {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        plane::Plane,
+        released::config::apply,
+        state::StateContext,
+        store::{ReplicaId, memory::MemoryStore},
+    };
+
+    const FILE: &str = "
+pops: {p: {region_order: [r]}}
+services: {pay: {routes: [{path_prefix: /}], backends: {r: {endpoints: ['http://a']}}}}";
+
+    #[tokio::test]
+    async fn the_released_field_shows_the_active_configuration_and_can_replace_it() {
+        let name = ReplicaId::new("one");
+        let store = Arc::new(MemoryStore::new(name.clone()));
+        let plane = Plane::new(name, store, "memory".to_owned());
+        apply(&plane, FILE, "test", "", 0, false).await.unwrap();
+        let mut view = Fleet::clone(&plane.fleet().unwrap());
+        assert_eq!(view.config, plane.config().unwrap().file.view());
+        assert_eq!(view.config.backends().count(), 1);
+
+        view.config.services.clear();
+        plane.fleet.send_replace(Some(Arc::new(view)));
+        assert_eq!(plane.config().unwrap().backends().count(), 0);
+    }
+}

@@ -1,5 +1,6 @@
 //! Restores decisions from the agents' copies if the store has lost its data. Only decisions of the
-//! store's own fleet are restored.
+//! store's own fleet are restored, so that an agent that connects to the wrong control plane cannot
+//! bring in another fleet's state.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

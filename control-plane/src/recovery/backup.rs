@@ -173,9 +173,9 @@ fn make(ctx: &dyn RecoveryContext) {
     for kind in Kind::all(ctx.journal()).into_iter().rev() {
         let part = kind.save(ctx);
         if backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
-            backup.parts.push(part)
+            backup.parts.push(part);
         } else {
-            state.left_out.push(kind)
+            state.left_out.push(kind);
         }
     }
     signing::sign(ctx.access(), &mut backup);

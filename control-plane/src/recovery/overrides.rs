@@ -121,7 +121,7 @@ async fn reconcile_once(ctx: &dyn DecisionContext) -> Option<()> {
     let fleet = ctx.config()?;
     let orders = Vec::from_iter(ctx.journal().lock().orders.all().cloned());
     let is_due = |order| {
-        let place = Place::of(order, &fleet)?;
+        let place = TargetRecord::of(order, &fleet)?;
         let agrees = |published| judge(order, &published, ctx.clock().now()) == Verdict::Agrees;
         (!place.published(ctx).is_some_and(agrees)).then(|| (order.key(), place))
     };
@@ -189,12 +189,12 @@ fn lasting(order: &Order, now: Timestamp) -> Order {
 
 /// Identifies where an override or drain is committed: an override in its backend's record, and a
 /// region drain in its service's record.
-enum Place {
+enum TargetRecord {
     Backend(BackendName),
     Service(ServiceName, RegionName),
 }
 
-impl Place {
+impl TargetRecord {
     /// Returns where the override or drain in `order` is committed, or `None` if its backend is not
     /// configured.
     fn of(order: &Order, fleet: &ActiveConfig) -> Option<Self> {
@@ -231,12 +231,12 @@ struct Records {
 }
 
 impl Records {
-    async fn read(ctx: &dyn StateContext, due: &[(String, Place)]) -> Option<Self> {
+    async fn read(ctx: &dyn StateContext, due: &[(String, TargetRecord)]) -> Option<Self> {
         let mut request = SyncRequest::default();
         for (_, place) in due {
             match place {
-                Place::Backend(name) => request.read.push(name.clone()),
-                Place::Service(name, _) => request.services.push((name.clone(), None)),
+                TargetRecord::Backend(name) => request.read.push(name.clone()),
+                TargetRecord::Service(name, _) => request.services.push((name.clone(), None)),
             }
         }
         if request.is_empty() {
@@ -262,16 +262,16 @@ impl Records {
         &mut self,
         ctx: &dyn DecisionContext,
         fleet: &ActiveConfig,
-        place: &Place,
+        place: &TargetRecord,
         order: &Order,
     ) -> Option<Order> {
         match place {
-            Place::Backend(name) => {
+            TargetRecord::Backend(name) => {
                 let next = reconcile_override(ctx, fleet, self.backends.remove(name)?, order).await;
                 ctx.evaluation_queue().urge([name.clone()]);
                 next
             }
-            Place::Service(name, region) => {
+            TargetRecord::Service(name, region) => {
                 let next =
                     reconcile_drain(ctx, fleet, self.services.remove(name)?, region, order).await;
                 ctx.evaluation_queue().urge_services([name.clone()]);

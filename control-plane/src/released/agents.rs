@@ -10,7 +10,6 @@ pub mod accept {
 }
 
 pub mod adoption {
-
     use std::sync::Arc;
 
     use breaker_core::AgentId;
@@ -40,7 +39,6 @@ pub mod adoption {
 }
 
 pub mod stream {
-
     use std::sync::Arc;
 
     use tokio_stream::wrappers::ReceiverStream;
@@ -58,13 +56,13 @@ pub mod stream {
 
     pub mod asking {
         pub use crate::{
-            aggregation::report_requests::ReportRequests as Asked,
+            aggregation::report_requests::ReportRequester as Asked,
             state::sessions::report_now::ReportNowOutbox as Slot,
         };
     }
 
     pub mod pace {
-        pub use breaker_core::asking::pace::hot_reports;
+        pub use breaker_core::report_requests::pace::hot_reports;
     }
 
     pub async fn connect(

@@ -9,7 +9,6 @@ pub use crate::aggregation::snapshots::{
 };
 
 pub mod services {
-
     use crate::store::ServiceView;
 
     pub use crate::aggregation::snapshots::services::{

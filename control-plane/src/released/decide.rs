@@ -1,7 +1,6 @@
 //! The released items of `control_plane::decide`.
 
 pub mod candidate {
-
     use std::borrow::Cow;
 
     use breaker_core::{BackendName, BreakerPolicy, Timestamp};
@@ -43,7 +42,6 @@ pub mod coordinator {
 }
 
 pub mod drills {
-
     use breaker_core::steering::{Drill, DrillObservation};
 
     use crate::{
@@ -70,7 +68,6 @@ pub mod drills {
 }
 
 pub mod probes {
-
     use std::collections::BTreeMap;
 
     use breaker_core::{BackendName, PopId, probing::Unhealthy};
@@ -130,7 +127,6 @@ pub mod probes {
 }
 
 pub mod settle {
-
     use crate::{plane::Plane, recovery::startup};
 
     pub async fn remember_identity(plane: &Plane) {

@@ -2,10 +2,10 @@
 
 use breaker_core::{
     BackendName, Breaker, Steering, Version,
-    breaker::{Happening, Override},
+    breaker::{BreakerEvent, Override},
     evidence::Suspect,
     ids::ServiceName,
-    steering::Steered,
+    steering::SteeringEvent,
 };
 use bytes::Bytes;
 use rampmeter_api::v1;
@@ -59,7 +59,7 @@ pub fn of_steering(
     plane: &Plane,
     name: &ServiceName,
     next: &Steering,
-    happenings: &[Steered],
+    happenings: &[SteeringEvent],
     caller: Option<&Caller>,
 ) -> Vec<Bytes> {
     events::of_steering(plane, name, next, happenings, caller)
@@ -69,7 +69,7 @@ pub fn of_step(
     plane: &Plane,
     name: &BackendName,
     next: &Breaker,
-    happenings: &[Happening],
+    happenings: &[BreakerEvent],
     caller: Option<&Caller>,
 ) -> (Vec<Bytes>, Option<Bytes>) {
     events::of_step(plane, name, next, happenings, caller)
@@ -79,10 +79,15 @@ pub fn of_suspect(plane: &Plane, name: &BackendName, suspect: &Suspect) -> Bytes
     events::of_suspect(plane, name, suspect)
 }
 
-pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[Happening]) {
+pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[BreakerEvent]) {
     events::tell(plane, name, version, happenings);
 }
 
-pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happenings: &[Steered]) {
+pub fn tell_steering(
+    plane: &Plane,
+    name: &ServiceName,
+    version: Version,
+    happenings: &[SteeringEvent],
+) {
     events::tell_steering(plane, name, version, happenings);
 }

@@ -94,9 +94,9 @@ pub(crate) fn observe(ctx: &dyn AggregationContext, fleet: &ActiveConfig, name: 
             .as_ref()
             .is_none_or(|latest| record::is_news(latest, &next))
         {
-            outages.put(next)
+            outages.put(next);
         } else {
-            outages.put_here(next)
+            outages.put_here(next);
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Restores decisions from the agents' copies if the store has lost its data. Only decisions of the
-//! store's own fleet are restored, so that an agent that connects to the wrong control plane cannot
-//! bring in another fleet's state.
+//! Holds the decisions that agents already had when they connected, until the next sync offers them
+//! to the store. `recovery/adoption.rs` chooses which of the agents' decisions are kept here.
 
 pub(crate) mod gathering;
 mod known_bytes;

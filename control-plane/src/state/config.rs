@@ -1,6 +1,6 @@
-//! Manages the active configuration. The fleet has one file, which is kept in the store and
-//! replaced by compare-and-swap. A change is applied completely or rejected completely, so all
-//! agents see a consistent file.
+//! Holds the active configuration, and keeps it in step with the store. The fleet has one file,
+//! which is replaced by compare-and-swap, so all agents see a consistent file.
+//! `decisions/config_changes/` makes the changes.
 
 mod active;
 pub(crate) mod disk_files;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use breaker_core::{
     BackendName, Breaker, Steering, Version,
-    breaker::{Happening, Override, TrialOutcome},
+    breaker::{BreakerEvent, Override, TrialOutcome},
     evidence::Suspect,
     ids::ServiceName,
-    steering::Steered,
+    steering::SteeringEvent,
 };
 use bytes::Bytes;
 use fleet_config::secrets;
@@ -115,7 +115,7 @@ pub(crate) fn of_step(
     ctx: &dyn StateContext,
     name: &BackendName,
     next: &Breaker,
-    happenings: &[Happening],
+    happenings: &[BreakerEvent],
     caller: Option<&Caller>,
 ) -> (Vec<Bytes>, Option<Bytes>) {
     let mut transition = None;
@@ -124,8 +124,8 @@ pub(crate) fn of_step(
         let mut event = event::event(happening, stamp);
         if let Some(caller) = caller {
             match happening {
-                Happening::OverrideEnded(_, false) => caller.explain(&mut event),
-                Happening::OverrideSet(_) if caller.broke_glass => {
+                BreakerEvent::OverrideEnded(_, false) => caller.explain(&mut event),
+                BreakerEvent::OverrideSet(_) if caller.broke_glass => {
                     let text = " (break-glass: no other region is accepting requests)";
                     event.summary.push_str(text);
                 }
@@ -134,7 +134,7 @@ pub(crate) fn of_step(
             caller.sign(&mut event);
         }
         let bytes = Bytes::from(event.encode_to_vec());
-        if matches!(happening, Happening::Transition { pop: None, .. }) {
+        if matches!(happening, BreakerEvent::Transition { pop: None, .. }) {
             transition = Some(bytes.clone());
         }
         bytes
@@ -149,17 +149,19 @@ pub(crate) fn of_steering(
     ctx: &dyn StateContext,
     name: &ServiceName,
     next: &Steering,
-    happenings: &[Steered],
+    happenings: &[SteeringEvent],
     caller: Option<&Caller>,
 ) -> Vec<Bytes> {
     let encoded = happenings.iter().map(|happening| {
         let stamp = stamp(ctx, None, Some(next.version));
         let mut event = steered(name, happening, stamp);
         // A drain that expired was not ended by anyone, so its event has no actor.
-        if let Some(caller) = caller.filter(|_| !matches!(happening, Steered::DrainEnded(.., true)))
+        if let Some(caller) =
+            caller.filter(|_| !matches!(happening, SteeringEvent::DrainEnded(.., true)))
         {
-            if let Steered::DrainEnded(..) | Steered::PlanApproved(_) | Steered::DrillEnded(_) =
-                happening
+            if let SteeringEvent::DrainEnded(..)
+            | SteeringEvent::PlanApproved(_)
+            | SteeringEvent::DrillEnded(_) = happening
             {
                 caller.explain(&mut event);
             }
@@ -176,7 +178,7 @@ pub(crate) fn tell_steering(
     ctx: &dyn StateContext,
     name: &ServiceName,
     version: Version,
-    happenings: &[Steered],
+    happenings: &[SteeringEvent],
 ) {
     for happening in happenings {
         let wide = steered(name, happening, stamp(ctx, None, Some(version)));
@@ -190,7 +192,7 @@ pub(crate) fn tell_steering(
 /// Logs that an operator's override of a breaker was restored from agents after the store lost it.
 /// Returns the encoded event that reports this.
 pub(crate) fn of_adopted(ctx: &dyn StateContext, name: &BackendName, over: &Override) -> Bytes {
-    let happening = Happening::OverrideSet(over.clone());
+    let happening = BreakerEvent::OverrideSet(over.clone());
     let mut event = event::event(&happening, stamp(ctx, Some(name), None));
     let text = " (restored from agents after the store lost it)";
     event.summary.push_str(text);
@@ -248,15 +250,15 @@ pub(crate) fn tell(
     ctx: &dyn StateContext,
     name: &BackendName,
     version: Version,
-    happenings: &[Happening],
+    happenings: &[BreakerEvent],
 ) {
     for happening in happenings {
         let stamp = stamp(ctx, Some(name), Some(version));
         let wide = event::event(happening, stamp);
-        if let Happening::Transition { to, .. } = happening {
+        if let BreakerEvent::Transition { to, .. } = happening {
             ctx.metrics().transition(name, wide.scope(), *to);
         }
-        if let Happening::TrialEnded(_, TrialOutcome::Failed) = happening {
+        if let BreakerEvent::TrialEnded(_, TrialOutcome::Failed) = happening {
             ctx.failed_trials().add(name);
         }
         tracing::info!(

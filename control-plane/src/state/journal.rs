@@ -115,9 +115,9 @@ impl Tables {
         self.is_read |= !has_backlog;
         for table in self.all() {
             if is_same {
-                table.confirm()
+                table.confirm();
             } else {
-                table.write_all_again()
+                table.write_all_again();
             }
             for (id, entry) in &reply.entries {
                 table.read(*id, entry);

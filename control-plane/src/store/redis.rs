@@ -131,7 +131,7 @@ impl RedisStore {
     }
 
     /// Opens the Redis store at `url` with TLS certificates. This is the Redis case of
-    /// [`crate::store::open::open_with`].
+    /// [`crate::store::open_with`].
     pub async fn open_with(
         url: &str,
         tls: &StoreTls,

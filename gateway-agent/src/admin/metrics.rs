@@ -6,7 +6,7 @@ mod services;
 
 use breaker_core::BackendName;
 use fleet_client::{
-    admit::counts::errors::What,
+    admit::counts::errors::ErrorLabels,
     fleet::{control::Control, drive::Shared},
 };
 use identity::Certificate;
@@ -127,7 +127,8 @@ fn telemetry(control: &Control, all: &mut Families) {
     all.gauge("rampmeter_agent_connections", "Open client connections.")
         .set(Serving::of(control).places.taken());
     let counts = &Serving::of(control).telemetry.counts;
-    let labels = |service: &str, (reason, detail): What| Labels::of([service, reason, detail]);
+    let labels =
+        |service: &str, (reason, detail): ErrorLabels| Labels::of([service, reason, detail]);
     let unrouted = counts.errors.read();
     let unrouted = unrouted.map(|(what, count)| (labels("", what), count));
     let services = control.services.values().flat_map(|service_state| {

@@ -10,17 +10,17 @@ use fleet_client::{
     addresses::TargetAddress,
     admit::{
         counts::{
-            errors::What,
+            errors::ErrorLabels,
             recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, Tally, fates},
         },
-        outliers::counts::{Accused, By},
-        refusal::RefusalReason,
+        outliers::counts::{CandidateCounts, GroupBy},
+        rejection::RejectionReason,
         routing::{Injection, RegionRouting, Strategy},
         rule::{AdmissionRule, Rule, ruling},
     },
     clock::{self, nanos},
     fleet::{
-        apply::Held,
+        apply::ReceivedDecision,
         backend_state::{BackendState, Change},
         control::Control,
         service_state::ServiceState,
@@ -84,7 +84,7 @@ fn errors(control: &Control) -> Value {
     )
 }
 
-fn sums(errors: impl Iterator<Item = (What, u64)>) -> Value {
+fn sums(errors: impl Iterator<Item = (ErrorLabels, u64)>) -> Value {
     let mut sums = BTreeMap::<_, u64>::new();
     for ((reason, _), count) in errors {
         *sums.entry(reason).or_default() += count;
@@ -266,13 +266,13 @@ fn endpoints(backend_state: &BackendState) -> Vec<Value> {
 
 /// Returns the `/state` entry for a URL or client whose requests have recently failed: its hash,
 /// and its counts of requests, failures, overloads and slow responses.
-fn accused(accused: &Accused) -> Value {
+fn accused(accused: &CandidateCounts) -> Value {
     let seen = accused.outcomes.seen_since(Timestamp::default());
     let outcomes = seen.as_slow();
     json!({
         "by": match accused.by {
-            By::Url => "URL",
-            By::Caller => "CALLER",
+            GroupBy::Url => "URL",
+            GroupBy::Caller => "CALLER",
         },
         "hash": format!("{:016x}", accused.hash),
         "requests": outcomes.requests,
@@ -325,9 +325,9 @@ fn mode_name(mode: Mode) -> &'static str {
 fn decided_by(
     control: &Control,
     rule: &AdmissionRule,
-    held: Option<&Held<Decision>>,
+    held: Option<&ReceivedDecision<Decision>>,
 ) -> Option<&'static str> {
-    let own = |held: &Held<Decision>| {
+    let own = |held: &ReceivedDecision<Decision>| {
         let pop = &control.identity.pop;
         let of_pop = held.decision.pops.get(pop);
         of_pop
@@ -348,14 +348,14 @@ fn decided_by(
         }) => Some("AGENT"),
         Rule::Share(_) => Some(fleet),
         Rule::Refuse { reason, .. } => Some(match reason {
-            RefusalReason::Override => "OPERATOR",
-            RefusalReason::Local => "AGENT",
-            RefusalReason::Open
-            | RefusalReason::HalfOpen
-            | RefusalReason::Ramp
-            | RefusalReason::Throttle
-            | RefusalReason::QueueTimeout
-            | RefusalReason::Limit => fleet,
+            RejectionReason::Override => "OPERATOR",
+            RejectionReason::Local => "AGENT",
+            RejectionReason::Open
+            | RejectionReason::HalfOpen
+            | RejectionReason::Ramp
+            | RejectionReason::Throttle
+            | RejectionReason::QueueTimeout
+            | RejectionReason::Limit => fleet,
         }),
     }
 }
@@ -369,7 +369,7 @@ fn change(change: &Change) -> Value {
     })
 }
 
-fn decision(control: &Control, held: &Held<Decision>, now: Timestamp) -> Value {
+fn decision(control: &Control, held: &ReceivedDecision<Decision>, now: Timestamp) -> Value {
     let decision = &held.decision;
     let own = decision.pops.get(&control.identity.pop);
     let expires_in = decision.over.as_ref().map(|over| now.until(over.expires));

@@ -13,7 +13,7 @@ use fleet_client::{
     admit::{
         backend::BackendIndex,
         permit::{PendingOutcome, Permit},
-        refusal::RefusalReason,
+        rejection::RejectionReason,
     },
     classify,
 };
@@ -240,7 +240,7 @@ impl Failed {
                 again = Some(Box::new(Again { request, owed }));
             }
             (Some(kind), None) => permit.finish(OutcomeClass::Failure(kind), None),
-            (None, _) if fault == AgentError::Limit => permit.withdraw(RefusalReason::Limit),
+            (None, _) if fault == AgentError::Limit => permit.withdraw(RejectionReason::Limit),
             (None, _) if self.why.is_unfit_answer() => permit.unfit_answer(),
             // The client caused the failure, so nothing is counted against the backend. Dropping
             // the request's admission permit records the outcome as a client disconnect.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use breaker_core::breaker::Version;
 use bytes::Bytes;
-use fleet_client::admit::refusal::{OverQuota, Refusal, Shed};
+use fleet_client::admit::rejection::{OverQuota, Rejected, Shed};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use self::words::{Subject, words};
@@ -52,7 +52,7 @@ pub(crate) const BODY_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
 
 /// Builds the 503 response for a request that the agent rejects without contacting the backend, for
 /// example because the backend's breaker is open.
-pub(crate) fn refused(refusal: &Refusal, grpc: bool) -> Response<Body> {
+pub(crate) fn refused(refusal: &Rejected, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::SERVICE_UNAVAILABLE,
         code::UNAVAILABLE,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use breaker_core::Version;
 use fleet_client::{
-    admit::{permit::Permit, refusal::RefusalReason},
+    admit::{permit::Permit, rejection::RejectionReason},
     clock, load_report,
 };
 use fleet_config::{Scheme, Timeouts};
@@ -129,7 +129,7 @@ fn begin<'a>(
     let upstream = upstream.ok_or(AgentError::Internal)?;
     let decision = permit.version();
     let Some((pool, pins)) = pick_endpoint(trip, upstream, &asked.parts) else {
-        permit.withdraw(RefusalReason::Limit);
+        permit.withdraw(RejectionReason::Limit);
         return Err(Rejection::ErrorAt(
             AgentError::NoEndpoints,
             upstream.name.clone(),

@@ -7,10 +7,10 @@
 
 use std::sync::Arc;
 
-use breaker_core::{OutcomeClass, rollout::Answer};
+use breaker_core::{OutcomeClass, rollout::ResponseClass};
 use fleet_client::{
     admit::{
-        counts::answers::{Answers, Counted},
+        counts::responses::{Counted, ResponseCounters},
         snapshot::Snapshot,
     },
     classify,
@@ -22,7 +22,7 @@ use super::{agent_error::GRPC_STATUS, body::BoxedResponse, client_request::Clien
 
 #[derive(Debug)]
 pub(crate) struct Counting {
-    answers: Arc<Answers>,
+    answers: Arc<ResponseCounters>,
     /// A router for the active fleet file. It is set only while a rollout makes this agent route
     /// requests with a different, staged file.
     in_force: Option<Router<usize>>,
@@ -77,18 +77,18 @@ impl Counting {
 /// Classifies a response for the per-route statistics as served, failed or a client error. Not for
 /// responses with which the agent itself rejects a request.
 #[inline]
-pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> Answer {
+pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> ResponseClass {
     let status = response.status();
     let fields = response.headers();
     if status.as_u16() < 400 && !(grpc && fields.get(GRPC_STATUS).is_some_and(|code| code != "0")) {
-        return Answer::Served;
+        return ResponseClass::Served;
     }
     if status.is_server_error()
         || classify::at_header(grpc, status, fields)
             .is_some_and(|verdict| verdict.class != OutcomeClass::Success)
     {
-        Answer::Failed
+        ResponseClass::Failed
     } else {
-        Answer::ClientError
+        ResponseClass::ClientError
     }
 }

@@ -3,8 +3,8 @@
 
 use std::{panic::AssertUnwindSafe, rc::Rc, sync::Arc};
 
-use breaker_core::rollout::Answer;
-use fleet_client::admit::{counts::answers::Counted, service::Service};
+use breaker_core::rollout::ResponseClass;
+use fleet_client::admit::{counts::responses::Counted, service::Service};
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header};
 use response_cache::{kept::ServiceCache, sharing};
@@ -195,7 +195,7 @@ fn route<'t>(
     if let Err(AgentError::NoRoute) = routed
         && let Some(counted) = count(None)
     {
-        counted.end(Answer::Unrouted);
+        counted.end(ResponseClass::Unrouted);
     }
     let (destination, checked) = routed?;
     let counted = count(Some(destination.number));
@@ -285,7 +285,7 @@ fn count_response(
 ) {
     if let Some(counted) = counted {
         counted.end(match source {
-            Source::Admission => Answer::Refused,
+            Source::Admission => ResponseClass::Refused,
             Source::Backend | Source::Agent => answer_of(response, grpc),
         });
     }

@@ -2,7 +2,7 @@
 //! backend's response, and converts it into that response.
 
 use breaker_core::ids::BackendName;
-use fleet_client::admit::refusal::{Denied, OverQuota, Refusal, Shed};
+use fleet_client::admit::rejection::{Denied, OverQuota, Rejected, Shed};
 use http::Response;
 
 use crate::request::{agent_error::AgentError, answer, body::Body};
@@ -18,7 +18,7 @@ pub(crate) enum Rejection {
     /// The request exceeds its quota.
     OverQuota(OverQuota),
     /// No backend admitted the request.
-    Refused(Refusal),
+    Refused(Rejected),
     /// The request was rejected to shed load, because no region has spare capacity for it.
     Shed(Shed),
 }

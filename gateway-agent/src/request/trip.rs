@@ -9,7 +9,7 @@ use fleet_client::admit::{
     backend::BackendIndex,
     backpressure::Waiter,
     permit::Permit,
-    refusal::{Denied, RefusalReason},
+    rejection::{Denied, RejectionReason},
     service::RequestInfo,
 };
 use fleet_config::Repeatable;
@@ -148,7 +148,7 @@ impl Trip<'_> {
             Denied::Refused(refusal) | Denied::Full(refusal)
                 if matches!(
                     refusal.reason,
-                    RefusalReason::Limit | RefusalReason::QueueTimeout
+                    RejectionReason::Limit | RejectionReason::QueueTimeout
                 ) && self
                     .service()
                     .region(&refusal.backend)

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use fleet_client::{
-    admit::{departure, permit::Stay},
+    admit::{departure, permit::UpgradeSlot},
     dice::{random, uniform},
 };
 use fleet_config::HostLimits;
@@ -60,7 +60,7 @@ pub(crate) struct Tunnel {
     pub(crate) client: OnUpgrade,
     /// Guards that keep the tunnel counted until it closes: in the backend's concurrency limit, in
     /// the endpoint's load, and as an open connection.
-    pub(crate) held: (Stay, Load, Open),
+    pub(crate) held: (UpgradeSlot, Load, Open),
 }
 
 impl fmt::Debug for Tunnel {

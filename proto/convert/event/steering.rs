@@ -5,7 +5,7 @@ use breaker_core::{
     explain::steering::{plan as plan_in_words, steered as in_words},
     ids::ServiceName,
     plan::Plan,
-    steering::{Drill, Steered},
+    steering::{Drill, SteeringEvent},
 };
 
 use super::Stamp;
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Converts a change to a service's failover plan, drains or drill to an `Event` message.
-pub fn steered(service: &ServiceName, happening: &Steered, stamp: Stamp<'_>) -> v1::Event {
+pub fn steered(service: &ServiceName, happening: &SteeringEvent, stamp: Stamp<'_>) -> v1::Event {
     let service = service.as_str();
     let version = stamp.version.unwrap_or_default();
     let wire = |of: &Plan| Some(plan(of, version, plan_in_words(service, of)));
@@ -29,35 +29,37 @@ pub fn steered(service: &ServiceName, happening: &Steered, stamp: Stamp<'_>) -> 
         ..event
     };
     match happening {
-        Steered::PlanChanged { plan, .. }
-        | Steered::PlanProposed(plan)
-        | Steered::PlanApproved(plan) => v1::Event {
+        SteeringEvent::PlanChanged { plan, .. }
+        | SteeringEvent::PlanProposed(plan)
+        | SteeringEvent::PlanApproved(plan) => v1::Event {
             plan: wire(plan),
             ..event
         },
-        Steered::DrainSet(_, drain) => v1::Event {
+        SteeringEvent::DrainSet(_, drain) => v1::Event {
             actor: drain.actor.clone(),
             ..event
         },
-        Steered::DrillStarted(drill) => v1::Event {
+        SteeringEvent::DrillStarted(drill) => v1::Event {
             actor: drill.actor.clone(),
             ..of_drill(drill, event)
         },
-        Steered::DrillEnded(drill) => of_drill(drill, event),
-        Steered::ShedStarted { .. } | Steered::ShedEnded | Steered::DrainEnded(..) => event,
+        SteeringEvent::DrillEnded(drill) => of_drill(drill, event),
+        SteeringEvent::ShedStarted { .. }
+        | SteeringEvent::ShedEnded
+        | SteeringEvent::DrainEnded(..) => event,
     }
 }
 
-const fn kind(happening: &Steered) -> EventKind {
+const fn kind(happening: &SteeringEvent) -> EventKind {
     match happening {
-        Steered::PlanChanged { .. } => EventKind::PlanChanged,
-        Steered::PlanProposed(_) => EventKind::PlanProposed,
-        Steered::PlanApproved(_) => EventKind::PlanApproved,
-        Steered::ShedStarted { .. } => EventKind::ShedStarted,
-        Steered::ShedEnded => EventKind::ShedEnded,
-        Steered::DrainSet(..) => EventKind::DrainSet,
-        Steered::DrainEnded(..) => EventKind::DrainCleared,
-        Steered::DrillStarted(_) => EventKind::DrillStarted,
-        Steered::DrillEnded(_) => EventKind::DrillEnded,
+        SteeringEvent::PlanChanged { .. } => EventKind::PlanChanged,
+        SteeringEvent::PlanProposed(_) => EventKind::PlanProposed,
+        SteeringEvent::PlanApproved(_) => EventKind::PlanApproved,
+        SteeringEvent::ShedStarted { .. } => EventKind::ShedStarted,
+        SteeringEvent::ShedEnded => EventKind::ShedEnded,
+        SteeringEvent::DrainSet(..) => EventKind::DrainSet,
+        SteeringEvent::DrainEnded(..) => EventKind::DrainCleared,
+        SteeringEvent::DrillStarted(_) => EventKind::DrillStarted,
+        SteeringEvent::DrillEnded(_) => EventKind::DrillEnded,
     }
 }

@@ -26,14 +26,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::lines::{LogLine, Question};
+use self::lines::{AgentCheck, LogLine};
 use super::{
     Message,
     outcomes::{Outcomes, Span},
     proxy::Proxy,
     rate_limit::RateLimit,
     some,
-    weights::{Asker, Steering},
+    weights::{Steering, TargetProxy},
 };
 use crate::{
     agent_streams::StreamContext,
@@ -206,7 +206,7 @@ impl HaProxys {
     /// server. Returns `None` if HAProxy should leave the server unchanged.
     pub(crate) fn answer(&self, from: IpAddr, line: &[u8]) -> Option<String> {
         let answered = self.pop_of(from).and_then(|pop| {
-            let question = Question::parse(line)?;
+            let question = AgentCheck::parse(line)?;
             self.with(from, pop, question.name, |haproxy, fleet, elsewhere| {
                 if !elsewhere.contains(&haproxy.who.agent) {
                     haproxy.join(&self.ctx, from);
@@ -415,7 +415,7 @@ impl HaProxy {
         let service = fleet.file.services.get_key_value(backend.service())?.0;
         let who = &self.who;
         let has = |name: &BackendName| self.asked.contains_key(name);
-        let asker = Asker {
+        let asker = TargetProxy {
             kind: Kind::HaProxy,
             agent: Some(&who.agent),
             pop: &who.pop,

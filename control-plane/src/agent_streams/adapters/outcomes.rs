@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{FailureCounts, shed::ShedKey, weights::Ends, window::SLOT};
+use breaker_core::{FailureCounts, shed::ShedKey, weights::ProxyOutcomes, window::SLOT};
 use rampmeter_api::v1;
 
 /// The outcomes of a proxy's requests to one backend since its last report.
@@ -30,13 +30,13 @@ pub(super) struct Outcomes {
     pub(super) latency: BTreeMap<u32, u64>,
     /// The numbers of successful and failed requests at each endpoint of the backend. Only the
     /// first [`ENDPOINTS_KEPT`] endpoints are tracked.
-    pub(super) endpoints: Vec<AtEndpoint>,
+    pub(super) endpoints: Vec<EndpointOutcomes>,
 }
 
 const ENDPOINTS_KEPT: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct AtEndpoint {
+pub(super) struct EndpointOutcomes {
     pub(super) key: ShedKey,
     pub(super) served: u64,
     pub(super) failed: u64,
@@ -55,10 +55,10 @@ impl Outcomes {
     /// identified by `key`.
     pub(super) fn count_at(&mut self, key: ShedKey, served: u64, failed: u64) {
         if let Some(known) = self.endpoints.iter_mut().find(|known| known.key == key) {
-            known.served = known.served + served;
-            known.failed = known.failed + failed;
+            known.served += served;
+            known.failed += failed;
         } else if served + failed > 0 && self.endpoints.len() < ENDPOINTS_KEPT {
-            self.endpoints.push(AtEndpoint {
+            self.endpoints.push(EndpointOutcomes {
                 key,
                 served,
                 failed,
@@ -70,8 +70,8 @@ impl Outcomes {
         self.served + self.failed + self.overloads
     }
 
-    pub(super) fn ends(&self) -> Ends {
-        let mut ends = Ends::default();
+    pub(super) fn ends(&self) -> ProxyOutcomes {
+        let mut ends = ProxyOutcomes::default();
         ends.served = self.served;
         ends.failed = self.failed + self.overloads;
         ends.gone = self.client_gone;

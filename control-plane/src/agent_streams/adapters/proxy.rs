@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::{
     outcomes::Outcomes,
-    weights::{Asker, OFFERED_FOR, Steering},
+    weights::{OFFERED_FOR, Steering, TargetProxy},
 };
 use crate::{
     agent_streams::{StreamContext, connection, receive_reports::ingest::Ingest},
@@ -266,7 +266,7 @@ impl Proxy {
         let who = &self.session.who;
         let now = self.ctx.clock().now();
         let has = |name: &BackendName| self.steerable.contains(name);
-        let asker = Asker {
+        let asker = TargetProxy {
             kind: self.session.kind,
             agent: Some(&who.agent),
             pop: &who.pop,

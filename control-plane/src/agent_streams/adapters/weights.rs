@@ -54,7 +54,7 @@ pub(super) struct Lease {
 }
 
 /// The Envoy or HAProxy for which routing weights are being computed.
-pub(super) struct Asker<'a> {
+pub(super) struct TargetProxy<'a> {
     pub(super) kind: Kind,
     pub(super) agent: Option<&'a AgentId>,
     pub(super) pop: &'a PopId,
@@ -71,7 +71,7 @@ impl Steering {
         ctx: &dyn DecisionContext,
         fleet: &ActiveConfig,
         service: &ServiceName,
-        asker: &Asker<'_>,
+        asker: &TargetProxy<'_>,
     ) -> Option<Self> {
         let now = ctx.clock().now();
         let backends = Vec::from_iter(
@@ -209,7 +209,7 @@ pub(crate) fn sentences(
         .get_key_value(name.service())
         .map(|(service, _)| service);
     for (pop, kind) in &pops {
-        let asker = Asker {
+        let asker = TargetProxy {
             kind: *kind,
             agent: None,
             pop,

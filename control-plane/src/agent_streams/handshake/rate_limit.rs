@@ -61,10 +61,10 @@ const PLACES: usize = 20_000;
 /// A rate limiter for agent connections. An agent that arrives too early gets a reserved time at
 /// which to retry, so each agent needs only two attempts after a control plane restart.
 #[derive(Debug)]
-pub struct HelloLimit(Mutex<Places>);
+pub struct HelloLimit(Mutex<AdmissionSlots>);
 
 #[derive(Debug)]
-struct Places {
+struct AdmissionSlots {
     /// The earliest time at which a connecting agent can be admitted, because earlier times are
     /// used or reserved for other agents.
     next: Instant,
@@ -76,7 +76,7 @@ struct Places {
 
 impl Default for HelloLimit {
     fn default() -> Self {
-        Self(Mutex::new(Places::from(Instant::now())))
+        Self(Mutex::new(AdmissionSlots::from(Instant::now())))
     }
 }
 
@@ -112,7 +112,7 @@ impl HelloLimit {
     }
 }
 
-impl Places {
+impl AdmissionSlots {
     /// Creates an empty schedule for admitting agents, which allows a full burst of agents to
     /// connect immediately.
     fn from(now: Instant) -> Self {
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn agents_that_come_all_at_once_need_two_attempts_each() {
         let start = Instant::now();
-        let mut places = Places::from(start);
+        let mut places = AdmissionSlots::from(start);
         let each = Duration::from_millis(2);
         let mut waits = Vec::new();
         for number in 0..3000 {
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn one_that_does_not_wait_keeps_its_place() {
         let start = Instant::now();
-        let mut places = Places::from(start);
+        let mut places = AdmissionSlots::from(start);
         places.next = start + Duration::from_secs(5);
         let agent = AgentId::new("a").expect("a name");
         let each = Duration::from_millis(2);
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn a_control_plane_that_has_too_much_to_do_lets_in_fewer_and_then_none() {
         let start = Instant::now();
-        let mut places = Places::from(start);
+        let mut places = AdmissionSlots::from(start);
         let each = Duration::from_millis(2);
         let agent = |name| AgentId::new(name).expect("a name");
         assert_eq!(places.wait(&agent("a"), each, start), None);

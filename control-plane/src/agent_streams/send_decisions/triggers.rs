@@ -100,7 +100,7 @@ pub(super) fn all(
     let rollbacks = once_known(&ctx.journal().splits_changed);
     let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
     let mut all = Triggers::from_iter([
-        state(&ctx.active_config()),
+        state(ctx.active_config()),
         state(&ctx.rollouts().changed),
         state(ctx.settled()),
         state(ctx.fleet_identity()),

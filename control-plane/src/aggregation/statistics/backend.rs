@@ -7,17 +7,18 @@
 use std::time::Duration;
 
 use breaker_core::{
-    Accused, AgentId, BreakerPolicy, FleetView, PopId, PopView, Timestamp, Window, accused,
-    asking::Refusals, breaker::TrialCandidate, evidence::Baseline, waits::Waits, window::reach,
+    AgentId, BreakerPolicy, FleetView, OutlierCandidate, PopId, PopView, Timestamp, Window,
+    breaker::TrialCandidate, evidence::Baseline, outliers, report_requests::RecentOverloads,
+    waits::Waits, window::reach,
 };
 use indexmap::IndexMap;
 
 use super::{
     CANDIDATES_TOLD, SPAN,
-    details::{self, How},
+    details::{self, RequestDetails},
     latency::{self, Latency},
     load,
-    rates::{self, Lately, Rates},
+    rates::{self, LatestDemand, Rates},
     waits::AgentWaits,
 };
 use crate::store::ReplicaView;
@@ -31,17 +32,17 @@ const FORGET_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct BackendStatistics {
-    pub(super) agents: IndexMap<AgentId, AgentFigures>,
+    pub(super) agents: IndexMap<AgentId, AgentStatistics>,
     /// The statistics of each POP that has reported on this backend since the backend was last
     /// idle.
-    pub(super) pops: Vec<PopFigures>,
+    pub(super) pops: Vec<PopStatistics>,
     /// The number of requests for this backend in each recent second, summed over all agents,
     /// including those that have since disconnected.
     pub(super) rates: Rates,
     /// When old request outcomes were last dropped from the per-POP totals, and how much history
     /// was kept.
     pub(super) compacted: Compaction,
-    pub(super) refusals: Refusals,
+    pub(super) refusals: RecentOverloads,
     pub(super) latency: Latency,
     /// The time of the last report that contained requests.
     pub(super) used_at: Timestamp,
@@ -51,14 +52,14 @@ pub(super) struct BackendStatistics {
 }
 
 #[derive(Debug)]
-pub(super) struct PopFigures {
+pub(super) struct PopStatistics {
     pub(super) name: PopId,
     /// The recent request outcomes of all agents in this POP, summed. `None` means that the sum
     /// must be recomputed at the next evaluation.
     pub(super) total: Option<Window>,
     /// Failure causes and latencies of the POP's requests, including those of agents that have
     /// since disconnected.
-    pub(super) how: How,
+    pub(super) how: RequestDetails,
 }
 
 /// The parameters for dropping old request outcomes with [`Window::compact`]: the time of the
@@ -81,7 +82,7 @@ struct Sums {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct AgentFigures {
+pub(super) struct AgentStatistics {
     /// The index of the agent's POP in `BackendStatistics::pops`.
     pub(super) pop: usize,
     /// The agent's recent request outcomes. Call [`compact`](Self::compact) before using them. A
@@ -96,7 +97,7 @@ pub(super) struct AgentFigures {
     /// ramp-up after a recovery, or the agent's own limit. Rejections caused by the agent's own
     /// limit are stored in the `overloads` count.
     pub(super) metered: Window,
-    pub(super) lately: Lately,
+    pub(super) lately: LatestDemand,
     /// The remaining number of requests that will be accepted in this agent's reports, and the time
     /// at which that number was computed. This limit protects against implausible counts.
     pub(super) budget: (u64, Timestamp),
@@ -113,12 +114,12 @@ pub(super) struct AgentFigures {
     /// the reported age of each request outcome to find when the outcome really happened.
     pub(super) flight: Duration,
     pub(super) retry_after: Option<(Timestamp, Duration)>,
-    pub(super) accused: Vec<Accused>,
+    pub(super) accused: Vec<OutlierCandidate>,
     /// When old request outcomes were last dropped from this agent's `window`.
     pub(super) compacted: Timestamp,
 }
 
-impl AgentFigures {
+impl AgentStatistics {
     /// Resets an agent's current values, such as requests in flight, after the agent has been
     /// silent for a long time. Only its past request outcomes then still count.
     fn forget_gauges(&mut self) {
@@ -155,7 +156,7 @@ struct PopAgents<'a> {
     /// without failed or slow requests.
     heard: Vec<Timestamp>,
     heard_well: Vec<Timestamp>,
-    accused: Vec<Accused>,
+    accused: Vec<OutlierCandidate>,
 }
 
 impl BackendStatistics {
@@ -163,10 +164,10 @@ impl BackendStatistics {
     pub(super) fn pop(&mut self, name: &PopId) -> usize {
         let known = self.pops.iter().position(|pop| pop.name == *name);
         known.unwrap_or_else(|| {
-            self.pops.push(PopFigures {
+            self.pops.push(PopStatistics {
                 name: name.clone(),
                 total: None,
-                how: How::default(),
+                how: RequestDetails::default(),
             });
             self.pops.len() - 1
         })
@@ -377,7 +378,7 @@ impl BackendStatistics {
         let mut pops: Vec<Option<PopAgents<'_>>> = self.pops.iter().map(|_| None).collect();
         for (id, agent) in &self.agents {
             let pop = pops[agent.pop].get_or_insert_default();
-            accused::merge(&mut pop.accused, &agent.accused);
+            outliers::merge(&mut pop.accused, &agent.accused);
             if agent.window.is_empty() {
                 continue;
             }
@@ -385,9 +386,9 @@ impl BackendStatistics {
             let heard = agent.last_report - agent.flight;
             pop.heard.push(heard);
             if agent.has_trouble {
-                pop.witnesses.push((id, &agent.window))
+                pop.witnesses.push((id, &agent.window));
             } else {
-                pop.heard_well.push(heard)
+                pop.heard_well.push(heard);
             }
         }
         pops

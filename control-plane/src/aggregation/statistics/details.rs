@@ -4,14 +4,14 @@
 use std::{collections::VecDeque, time::Duration};
 
 use breaker_core::{
-    Accused, AccusedKind, FailureCounts, Timestamp, Window,
-    accused::{self, ACCUSED_KEPT, LEAST_SHARED},
+    FailureCounts, OutlierCandidate, OutlierKind, Timestamp, Window,
+    outliers::{self, ACCUSED_KEPT, LEAST_SHARED},
 };
 use rampmeter_api::v1;
 
 use super::{
     Noted, SPAN, TOOK_SPAN,
-    backend::AgentFigures,
+    backend::AgentStatistics,
     intake::{AGE_LIMIT_MS, COUNT_LIMIT, seen},
     seconds,
 };
@@ -31,7 +31,7 @@ const TOOK_LIMIT_US: u64 = 60_000_000 * 1_000_000;
 
 /// Failure causes and latency totals for each second of the last [`SPAN`], oldest first.
 #[derive(Debug, Default)]
-pub(super) struct How(VecDeque<(u64, Second)>);
+pub(super) struct RequestDetails(VecDeque<(u64, Second)>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
@@ -41,7 +41,7 @@ struct Second {
     took: [u64; 3],
 }
 
-impl How {
+impl RequestDetails {
     pub(super) fn record(&mut self, wire: &v1::BackendReport, now: Timestamp) {
         let said = wire.failures.unwrap_or_default();
         let kept = |count: u64| count.min(COUNT_LIMIT);
@@ -90,7 +90,7 @@ pub(super) fn added(one: [u64; 3], other: [u64; 3]) -> [u64; 3] {
     std::array::from_fn(|i| one[i].saturating_add(other[i]))
 }
 
-impl AgentFigures {
+impl AgentStatistics {
     /// Records the URLs and clients that an agent blames for failures, which lets the breaker
     /// discount those failures. The counts are capped at the agent's own outcomes, so that it can
     /// only discount failures that it reported itself. Call this after recording the same report's
@@ -103,8 +103,8 @@ impl AgentFigures {
     ) {
         for sent in wire.accused.iter().take(ACCUSED_KEPT) {
             let kind = match sent.kind() {
-                v1::AccusedKind::Url => AccusedKind::Url,
-                v1::AccusedKind::Caller => AccusedKind::Caller,
+                v1::AccusedKind::Url => OutlierKind::Url,
+                v1::AccusedKind::Caller => OutlierKind::Caller,
                 v1::AccusedKind::Unspecified => continue,
             };
             let mut window = Window::default();
@@ -119,7 +119,7 @@ impl AgentFigures {
             } else {
                 0.0
             };
-            let accused = Accused {
+            let accused = OutlierCandidate {
                 kind,
                 hash: sent.hash,
                 window: window.within(&self.window),
@@ -131,11 +131,11 @@ impl AgentFigures {
             };
             // If the agent has reported this URL or client before, set the earlier sample size to
             // 0, so that only the latest estimate of its share of traffic is used.
-            let same = |a: &&mut Accused| (a.kind, a.hash) == (kind, sent.hash);
+            let same = |a: &&mut OutlierCandidate| (a.kind, a.hash) == (kind, sent.hash);
             if let Some(known) = self.accused.iter_mut().find(same) {
                 known.share_of = 0;
             }
-            accused::merge(&mut self.accused, &[accused]);
+            outliers::merge(&mut self.accused, &[accused]);
         }
     }
 

@@ -15,7 +15,7 @@ use rampmeter_api::{
 
 use super::{
     SPAN, Statistics,
-    backend::{AgentFigures, BackendStatistics},
+    backend::{AgentStatistics, BackendStatistics},
     load::directed,
     rates::Demand,
     services::oldest,
@@ -190,11 +190,11 @@ impl BackendStatistics {
         let same_pop = last_pop.filter(|pop| self.pops[*pop].name == *reporter.pop);
         let pop = same_pop.unwrap_or_else(|| self.pop(reporter.pop));
         let index = index.unwrap_or_else(|| {
-            let new = AgentFigures {
+            let new = AgentStatistics {
                 pop,
                 budget: (BUDGET, now),
                 busy: now,
-                ..AgentFigures::default()
+                ..AgentStatistics::default()
             };
             self.agents.insert_full(reporter.agent.clone(), new).0
         });
@@ -240,7 +240,7 @@ impl BackendStatistics {
     }
 }
 
-impl AgentFigures {
+impl AgentStatistics {
     fn record_retry_after(&mut self, wire: &v1::BackendReport, now: Timestamp) {
         let sent = wire.max_retry_after.as_ref();
         let wait = match duration_up_to("max_retry_after", sent, MAX_RETRY_AFTER) {

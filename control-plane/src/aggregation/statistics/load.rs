@@ -6,7 +6,7 @@ use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use super::{
     Noted, SPAN,
-    backend::{AgentFigures, BackendStatistics},
+    backend::{AgentStatistics, BackendStatistics},
 };
 
 /// Converts request counts over the last [`SPAN`] to requests per second. The counts are kept in
@@ -31,7 +31,7 @@ impl BackendStatistics {
     /// rejections at its own limit is treated as an outlier, and those rejections are left out.
     pub(super) fn metered(&self) -> Window {
         let limited =
-            |agent: &AgentFigures| agent.metered.total_since(Timestamp::default()).overloads;
+            |agent: &AgentStatistics| agent.metered.total_since(Timestamp::default()).overloads;
         let busiest = self
             .agents
             .iter()
@@ -56,7 +56,7 @@ fn without_limited(metered: &Window) -> Window {
     left
 }
 
-impl AgentFigures {
+impl AgentStatistics {
     /// Records the requests that an agent rejected because of the backend's throttle, the ramp-up
     /// after a recovery, or its own limit. All are counted as happening at `now`, which is accurate
     /// enough because an agent then reports ten times per second.

@@ -105,14 +105,14 @@ pub(super) const LATELY: Duration = Duration::from_secs(2);
 /// One agent's request counts for a backend in two consecutive seconds: the most recent second that
 /// had requests, and the one before it.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Lately {
+pub(super) struct LatestDemand {
     second: u64,
     /// A pair of counts for each second, newest second first: all requests, and the idempotent
     /// requests among them.
     sums: [(u64, u64); LATELY.as_secs() as usize],
 }
 
-impl Lately {
+impl LatestDemand {
     pub(super) fn add(&mut self, second: u64, demand: Demand) {
         if demand.wanted == 0 {
             return;

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use self::{
-    agent_demand::{Wanting, scaled},
+    agent_demand::{AgentServiceDemand, scaled},
     demand_caps::RecentDemand,
 };
 use super::{
@@ -66,7 +66,7 @@ pub struct ServiceStatistics(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     agents: IndexMap<AgentId, Reporting>,
-    services: HashMap<ServiceName, ServiceFigures>,
+    services: HashMap<ServiceName, ServiceTotals>,
     /// The last time that inactive agents were removed from `agents`.
     cleaned: Timestamp,
 }
@@ -90,10 +90,10 @@ struct Reporting {
 }
 
 #[derive(Debug, Default)]
-struct ServiceFigures {
+struct ServiceTotals {
     /// Each agent's demand for this service. The map has a fixed iteration order, so that
     /// floating-point sums of the rates are the same in every run.
-    agents: IndexMap<AgentId, Wanting>,
+    agents: IndexMap<AgentId, AgentServiceDemand>,
     /// The outcomes that the service's clients got for their requests, per time slot, oldest first.
     callers: VecDeque<(u64, CallerView)>,
     /// The ID of the running failover drill, and the service's request outcomes since this replica
@@ -287,7 +287,7 @@ impl Reporting {
     }
 }
 
-impl ServiceFigures {
+impl ServiceTotals {
     /// Returns the part of an agent's reported demand, `said`, that is plausible. Demand is capped
     /// so that one agent's inflated numbers cannot cause other agents' requests to be shed.
     /// [`claims`] explains how the cap is chosen.
@@ -302,7 +302,7 @@ impl ServiceFigures {
     ) -> ByPriority {
         let lately = self.lately.follow(all, now);
         let wanting = self.agents.get(agent);
-        let own = wanting.map_or(0.0, Wanting::shown);
+        let own = wanting.map_or(0.0, AgentServiceDemand::shown);
         let seconds = since.until(now).as_secs_f64();
         let before = seconds * wanting.map_or(0.0, |wanting| wanting.rate(since, now).total());
         let most = demand_caps::with_chance(seconds * demand_caps::believed(all, lately, own));
@@ -317,11 +317,11 @@ impl ServiceFigures {
         scaled(said, (most - before).max(0.0) / said.total().max(1.0))
     }
 
-    fn wanting(&mut self, agent: &AgentId, pop: &PopId) -> &mut Wanting {
+    fn wanting(&mut self, agent: &AgentId, pop: &PopId) -> &mut AgentServiceDemand {
         let wanting = self
             .agents
             .entry(agent.clone())
-            .or_insert_with(|| Wanting::of(pop));
+            .or_insert_with(|| AgentServiceDemand::of(pop));
         if wanting.pop != *pop {
             wanting.pop = pop.clone();
         }

@@ -11,7 +11,7 @@ use rampmeter_api::v1;
 
 use super::{
     Statistics,
-    backend::{AgentFigures, BackendStatistics},
+    backend::{AgentStatistics, BackendStatistics},
     intake::COUNT_LIMIT,
 };
 
@@ -93,7 +93,7 @@ impl BackendStatistics {
     fn take_waits(&mut self) -> Waits {
         let mut waits = std::mem::take(&mut self.waits);
         let mut longest = [None; 2];
-        let has_waited = |agent: &&AgentFigures| !agent.waits.longest.0.is_zero();
+        let has_waited = |agent: &&AgentStatistics| !agent.waits.longest.0.is_zero();
         for agent in self.agents.values().filter(has_waited) {
             waits.in_flight += agent.waiting;
             waits.held += u64::from(agent.waits.held);

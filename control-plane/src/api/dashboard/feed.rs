@@ -16,7 +16,7 @@ use tokio::{
 use tokio_stream::wrappers::BroadcastStream;
 use tonic::{Status, body::Body};
 
-use super::picture::Picture;
+use super::picture::DashboardState;
 use crate::{
     api::{http::Lease, services::fleet::AGENTS_FIRST},
     auth::{AuthContext, Known, until_ended},
@@ -47,7 +47,7 @@ pub(super) struct Feed {
     plane: Arc<Plane>,
     /// The state of the fleet as it was last sent to dashboards, and the time at which that state
     /// was collected.
-    picture: Mutex<(Picture, Instant)>,
+    picture: Mutex<(DashboardState, Instant)>,
     changes: broadcast::Sender<Bytes>,
     opened: Notify,
     room: Arc<Semaphore>,
@@ -59,7 +59,7 @@ impl Feed {
     /// it is out of date.
     pub(super) fn start(plane: Arc<Plane>, version: String) -> Arc<Self> {
         let feed = Arc::new(Self {
-            picture: Mutex::new((Picture::new(&plane, version), Instant::now())),
+            picture: Mutex::new((DashboardState::new(&plane, version), Instant::now())),
             plane,
             changes: broadcast::Sender::new(BEHIND),
             opened: Notify::new(),

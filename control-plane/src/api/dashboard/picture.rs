@@ -36,7 +36,7 @@ const EVENTS: usize = 100;
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
 /// The state of the fleet as it was last sent to dashboard readers.
-pub(super) struct Picture {
+pub(super) struct DashboardState {
     reader: Reader,
     /// The API messages as they were last sent to dashboards, keyed by kind (such as `backends`)
     /// and then by name. They are kept so that only changes need to be sent.
@@ -59,7 +59,7 @@ struct Known {
     fields: Map<String, Value>,
 }
 
-impl Picture {
+impl DashboardState {
     /// Creates an empty snapshot of the fleet. `version` is the hash of the dashboard's static
     /// files, which is sent to each newly opened page.
     pub(super) fn new(plane: &Arc<Plane>, version: String) -> Self {
@@ -181,7 +181,7 @@ impl Picture {
     /// Returns the events that have not been sent to open dashboards yet, newest first.
     async fn new_events(&mut self, plane: &Plane) -> Vec<Value> {
         let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_AGAIN);
-        // `has_changed` cannot fail, because `plane` keeps the sender of the `news` channel alive.
+        // `has_changed` cannot fail, because `plane` keeps the sender of the `new_events` channel alive.
         if !is_due && !self.news.has_changed().unwrap_or_default() {
             return Vec::new();
         }

@@ -16,7 +16,7 @@ use crate::{
 
 pub(super) struct Rollouts(pub(super) Arc<Plane>);
 
-type Asked = Request<v1::ControlRolloutRequest>;
+type ControlRequest = Request<v1::ControlRolloutRequest>;
 type Answer = Result<Response<v1::Rollout>, Status>;
 
 #[tonic::async_trait]
@@ -30,29 +30,29 @@ impl RolloutService for Rollouts {
         Ok(Response::new(response))
     }
 
-    async fn pause_rollout(&self, request: Asked) -> Answer {
+    async fn pause_rollout(&self, request: ControlRequest) -> Answer {
         self.control("PauseRollout", request, RolloutState::Paused)
             .await
     }
 
-    async fn resume_rollout(&self, request: Asked) -> Answer {
+    async fn resume_rollout(&self, request: ControlRequest) -> Answer {
         self.control("ResumeRollout", request, RolloutState::Running)
             .await
     }
 
-    async fn promote_rollout(&self, request: Asked) -> Answer {
+    async fn promote_rollout(&self, request: ControlRequest) -> Answer {
         self.control("PromoteRollout", request, RolloutState::Done)
             .await
     }
 
-    async fn abort_rollout(&self, request: Asked) -> Answer {
+    async fn abort_rollout(&self, request: ControlRequest) -> Answer {
         self.control("AbortRollout", request, RolloutState::Aborted)
             .await
     }
 }
 
 impl Rollouts {
-    async fn control(&self, call: &str, request: Asked, state: RolloutState) -> Answer {
+    async fn control(&self, call: &str, request: ControlRequest, state: RolloutState) -> Answer {
         let plane = &self.0;
         let from = fields::origin(&request);
         let asked = request.into_inner();

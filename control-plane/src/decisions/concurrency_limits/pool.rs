@@ -9,8 +9,10 @@ use std::{
 
 use breaker_core::{
     BackendName, Timestamp,
-    asking::pace::hot_reports,
-    backpressure::{Demand, Grant, Law, Limit, Memory, Meter, STEP_MS, Terms},
+    backpressure::{
+        Demand, DemandTracker, Grant, LearnedState, Limit, LimitAlgorithm, LimitInputs, STEP_MS,
+    },
+    report_requests::pace::hot_reports,
     reporting::CALM,
     waits::Ages,
 };
@@ -48,7 +50,7 @@ const LONGEST_PATH: usize = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    law: Law,
+    law: LimitAlgorithm,
     /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
     /// The share of the concurrency limit that was last sent to each agent, keyed by session
@@ -64,7 +66,7 @@ pub(super) struct Pool {
     pub(super) unlimited_at: Option<Timestamp>,
     /// The sum of the concurrency limits that agents already had when they connected. The sum is
     /// kept until it has been passed to the limit algorithm as a starting value.
-    restored: Option<Memory>,
+    restored: Option<LearnedState>,
     made: Timestamp,
     decided: Timestamp,
     hot_at: Timestamp,
@@ -72,7 +74,7 @@ pub(super) struct Pool {
 
 #[derive(Debug, Default)]
 struct User {
-    meter: Meter,
+    meter: DemandTracker,
     /// The offset between the agent's and this replica's numbering of measurement intervals
     /// (steps). The agent reports a request's step when the request starts and again when it ends.
     /// The offset is rarely changed, because both reports must map to the same step at this
@@ -107,7 +109,7 @@ impl Pool {
         flow: v1::FlowReport,
         now: Timestamp,
     ) {
-        if let Some(own) = flow.own_limit.map(Memory::from)
+        if let Some(own) = flow.own_limit.map(LearnedState::from)
             && now.since(self.made) < YOUNG
             && !self.users.contains_key(&session.number)
         {
@@ -203,8 +205,8 @@ impl Pool {
         self.heavy.take_if(|_| self.limit.is_none());
     }
 
-    fn sum_users(&mut self, hot: Duration, now: Timestamp) -> Terms {
-        let mut terms = Terms::default();
+    fn sum_users(&mut self, hot: Duration, now: Timestamp) -> LimitInputs {
+        let mut terms = LimitInputs::default();
         let mut longest = [None; 2];
         self.users
             .retain(|_, user| now.since(user.reported) < USES_FOR);
@@ -234,7 +236,7 @@ impl Pool {
         &self,
         me: &ReplicaId,
         others: &[(&ReplicaId, &v1::LimitRegister)],
-    ) -> Option<Memory> {
+    ) -> Option<LearnedState> {
         let own = (me, self.demand.mean_in_flight, None);
         let all = others
             .iter()
@@ -247,7 +249,7 @@ impl Pool {
         let (.., memory) = all
             .filter(|(_, in_flight, _)| *in_flight >= most / 2.0)
             .min_by_key(|(replica, ..)| *replica)?;
-        memory.map(Memory::from)
+        memory.map(LearnedState::from)
     }
 
     /// Sends each agent its share of the backend's concurrency limit, if that share has changed.
@@ -267,7 +269,7 @@ impl Pool {
             .is_some_and(|seen| seen.breaker.is_metered_for_slowness());
         let replaces_throttle = is_metered || self.limit.is_some_and(|limit| limit.share < 1.0);
         let mut before = std::mem::take(&mut self.granted);
-        let idle = Meter::default();
+        let idle = DemandTracker::default();
         for session in sessions {
             let user = self.users.get(&session.number);
             let grant = self

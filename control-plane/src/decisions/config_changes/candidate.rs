@@ -39,7 +39,7 @@ pub(crate) async fn set_candidate(
     validate_only: bool,
 ) -> Result<Applied, ApplyError> {
     let caller: Caller = caller.into();
-    let files: _ = [File::new("the file", yaml)];
+    let files = [File::new("the file", yaml)];
     refresh(ctx).await?;
     let live = ctx.config().ok_or(ApplyError::NothingLive)?;
     if expected != 0 && expected != live.revision {

@@ -28,7 +28,7 @@ pub(super) fn warnings(
     // Maps each predicted effect, such as "would match no route", to the affected routes and their
     // requests per second.
     let mut found = BTreeMap::<String, BTreeMap<String, f64>>::new();
-    // Skip removed services, which `leaving.rs` checks separately.
+    // Skip removed services, which `removed_services.rs` checks separately.
     for old in live
         .routes()
         .filter(|old| next.services.contains_key(old.name))

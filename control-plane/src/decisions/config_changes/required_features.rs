@@ -134,7 +134,6 @@ fn some(names: &BTreeSet<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-
     use std::sync::Arc;
 
     use super::*;

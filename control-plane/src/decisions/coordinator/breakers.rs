@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use breaker_core::{
     BackendName, Evidence, Timestamp, TrialLease,
-    breaker::{Happening, StateName},
+    breaker::{BreakerEvent, StateName},
 };
 use tokio::time::Instant;
 
@@ -167,9 +167,9 @@ impl Coordinator {
 
 /// Sends agents the trial leases (permissions to send a trial request) that a committed breaker
 /// change has just granted them.
-fn send_leases(ctx: &dyn StateContext, name: &BackendName, happenings: &[Happening]) {
+fn send_leases(ctx: &dyn StateContext, name: &BackendName, happenings: &[BreakerEvent]) {
     for happening in happenings {
-        if let Happening::TrialGranted(lease) = happening {
+        if let BreakerEvent::TrialGranted(lease) = happening {
             send_lease(ctx, name, lease);
         }
     }
@@ -198,7 +198,7 @@ async fn report_suppressed(
     ctx: &dyn StateContext,
     record: &BackendRecord,
     recent: &mut RecentEvents,
-    happenings: &[Happening],
+    happenings: &[BreakerEvent],
     now: Timestamp,
 ) {
     // Every replica sees that the breaker was kept from opening, but only the replica whose name

@@ -32,10 +32,10 @@ pub type Views = BTreeMap<u64, QuotaView>;
 
 /// The demand on every service's quota, at this replica and at the other replicas.
 #[derive(Debug, Default)]
-pub struct Quotas(Mutex<BTreeMap<ServiceName, ShownService>>);
+pub struct Quotas(Mutex<BTreeMap<ServiceName, ServiceDemand>>);
 
 #[derive(Debug, Default)]
-struct ShownService {
+struct ServiceDemand {
     own: Views,
     /// The demand reported by other replicas, or `None` until it has been read from the store.
     others: Option<BTreeMap<ReplicaId, Views>>,
@@ -85,7 +85,7 @@ impl Quotas {
     pub(crate) fn busiest(&self, service: &ServiceName) -> Option<f64> {
         let quotas = self.0.lock();
         let mut keys = BTreeMap::<u64, f64>::new();
-        let ShownService { own, others, .. } = quotas.get(service)?;
+        let ServiceDemand { own, others, .. } = quotas.get(service)?;
         for (key, view) in others
             .iter()
             .flat_map(BTreeMap::values)
@@ -190,7 +190,7 @@ pub(super) fn hex(key: u64) -> String {
 /// Adds this replica's quota metrics to `all` for export.
 pub(crate) fn add_metrics(ctx: &dyn DecisionContext, all: &mut Families) {
     let quotas = ctx.quotas().0.lock();
-    type Value = fn(&ShownService) -> f64;
+    type Value = fn(&ServiceDemand) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
         (
             "wanted",

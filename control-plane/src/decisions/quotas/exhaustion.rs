@@ -41,7 +41,7 @@ pub enum QuotaEvent {
 /// Tracks one quota's rejections and the time of its last event, in order to decide when the next
 /// event is due.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct QuotaRefusals {
+pub(super) struct QuotaRejections {
     /// The time at which the quota started rejecting requests.
     since: Option<Timestamp>,
     /// The quota's rates at the moment of highest demand since it started rejecting requests. They
@@ -55,7 +55,7 @@ pub(super) struct QuotaRefusals {
     looked: Timestamp,
 }
 
-impl QuotaRefusals {
+impl QuotaRejections {
     /// Updates the quota's rejection state from `total`, its current fleet-wide rates. If an event
     /// about the start or end of rejections is due, returns the rates to show in the event, and the
     /// event.
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_quota_that_flaps_is_reported_once_a_minute() {
-        let mut refusals = QuotaRefusals::default();
+        let mut refusals = QuotaRejections::default();
         let mut events = Vec::new();
         for second in 0..300 {
             let admitted = if second % 2 == 0 { 500.0 } else { 700.0 };
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn rates_are_reported_once_they_are_those_that_callers_send() {
-        let mut refusals = QuotaRefusals::default();
+        let mut refusals = QuotaRejections::default();
         for (second, wanted) in [(0, 200.0), (1, 500.0), (2, 620.0), (4, 690.0)] {
             assert_eq!(refusals.look(rates(wanted, 100.0), at(second)), None);
         }
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_short_burst_is_reported_with_its_highest_rates() {
-        let mut refusals = QuotaRefusals::default();
+        let mut refusals = QuotaRejections::default();
         let burst = rates(700.0, 500.0);
         for (second, seen) in [(0, rates(300.0, 200.0)), (1, burst), (2, rates(90.0, 60.0))] {
             assert_eq!(refusals.look(seen, at(second)), None);
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn the_end_is_reported_with_the_refused_requests() {
-        let mut refusals = QuotaRefusals::default();
+        let mut refusals = QuotaRejections::default();
         assert_eq!(refusals.look(rates(100.0, 100.0), at(0)), None);
         let mut reported = Vec::new();
         for second in 1..=66 {

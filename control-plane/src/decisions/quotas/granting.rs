@@ -21,9 +21,9 @@ use super::{
     QuotaEvent,
     bucket::{self, Bucket},
     demand::{claim, sum},
-    exhaustion::{self, QuotaRefusals},
+    exhaustion::{self, QuotaRejections},
     fair::{of_replica, split},
-    late::Late,
+    late::LateAgents,
     participants::Participants,
 };
 use crate::{
@@ -73,10 +73,10 @@ const CHANGED: f64 = 0.01;
 const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The maximum number of quota events written for one service within the period
-/// [`refusing::APART`]. Without this limit, a quota that applies separately to each key (such as
+/// [`exhaustion::APART`]. Without this limit, a quota that applies separately to each key (such as
 /// each client) could produce thousands of events.
 ///
-/// [`refusing::APART`]: crate::decisions::quotas::exhaustion::APART
+/// [`exhaustion::APART`]: crate::decisions::quotas::exhaustion::APART
 const EVENTS: usize = 20;
 
 /// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
@@ -85,7 +85,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let mut granting = Granting {
         ctx: ctx.clone(),
         services: BTreeMap::new(),
-        late: Late::default(),
+        late: LateAgents::default(),
     };
     loop {
         granting.pass().await;
@@ -102,12 +102,12 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 struct Granting {
     ctx: Arc<dyn DecisionContext>,
     services: BTreeMap<ServiceName, ServiceGrants>,
-    late: Late,
+    late: LateAgents,
 }
 
 #[derive(Default)]
 struct ServiceGrants {
-    keys: BTreeMap<u64, OfQuota>,
+    keys: BTreeMap<u64, QuotaState>,
     /// The times of the service's recent quota events, oldest first. Used to limit how many events
     /// are written.
     events: VecDeque<Timestamp>,
@@ -116,13 +116,13 @@ struct ServiceGrants {
 /// The state of the quota for one key (such as one client), kept between passes of the loop that
 /// grants agents their shares.
 #[derive(Default)]
-struct OfQuota {
+struct QuotaState {
     /// The shares of the quota's rate that this replica has recently been entitled to, each with
     /// its time, oldest first. The smallest one applies, so that an increase takes effect only
     /// after a delay.
     parts: VecDeque<(Timestamp, f64)>,
-    given: BTreeMap<AgentId, Given>,
-    refusals: QuotaRefusals,
+    given: BTreeMap<AgentId, SentLease>,
+    refusals: QuotaRejections,
     bucket: Bucket,
     /// The part of the quota, in requests per second, that the last pass reserved for silent
     /// agents, because they may still be admitting requests at their fallback rate.
@@ -136,7 +136,7 @@ struct OfQuota {
 /// A quota lease that has been sent to an agent, with the number of the stream that carried it and
 /// the time it was sent.
 #[derive(Clone, Copy)]
-struct Given {
+struct SentLease {
     stream: u64,
     at: Timestamp,
     lease: Lease,
@@ -286,7 +286,7 @@ impl ServiceGrants {
         &mut self,
         demand: &BTreeMap<u64, OfKey>,
         quota: &fleet_config::Quota,
-        late: &Late,
+        late: &LateAgents,
         now: Timestamp,
     ) -> BTreeMap<u64, QuotaCounts> {
         let count = |(key, agents): (&u64, &OfKey)| {
@@ -388,12 +388,12 @@ impl Pass<'_> {
     }
 }
 
-impl OfQuota {
+impl QuotaState {
     fn count_own(
         &mut self,
         demand: &OfKey,
         quota: &fleet_config::Quota,
-        late: &Late,
+        late: &LateAgents,
         now: Timestamp,
     ) -> QuotaCounts {
         let most = bucket::size(quota) + quota.rate;
@@ -491,7 +491,7 @@ impl OfQuota {
         if given.is_some_and(|given| given.will_do(session.number, &lease, now)) {
             return;
         }
-        let given = Given {
+        let given = SentLease {
             stream: session.number,
             at: now,
             lease,
@@ -566,7 +566,7 @@ fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
     parts
 }
 
-impl Given {
+impl SentLease {
     /// Returns whether the quota lease that the agent already has is still good enough, so that
     /// `next` need not be sent. That requires its rates to be close to those of `next`, and its
     /// expiry to be far enough away.

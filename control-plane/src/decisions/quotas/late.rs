@@ -17,13 +17,13 @@ const STOOD_STILL: Duration = granting::EVERY.saturating_mul(2);
 const CATCHES_UP: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
-pub(super) struct Late {
+pub(super) struct LateAgents {
     /// The last time at which each agent was found to be stalled.
     agents: BTreeMap<AgentId, Timestamp>,
     looked: Option<Timestamp>,
 }
 
-impl Late {
+impl LateAgents {
     /// Records which agents are stalled, so that their next reports are treated as late. An agent
     /// counts as stalled if it is silent or if this replica itself has stalled. Each item of
     /// `agents` is an agent and whether it is silent.
@@ -52,7 +52,7 @@ mod tests {
     #[test]
     fn reports_are_late_for_a_moment_after_a_silence_or_a_stall_of_the_replica() {
         let agent = AgentId::new("a").unwrap();
-        let mut late = Late::default();
+        let mut late = LateAgents::default();
         let seconds = [10, 11, 12, 13, 16, 17, 18].into_iter().filter(|second| {
             let now = Timestamp::from_millis(1000 * second);
             late.look([(&agent, *second == 11)].into_iter(), now);

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::rollout::{Candidate, EVERY, Evidence, Judge, Stages};
+use breaker_core::rollout::{Candidate, EVERY, Evidence, StageEvaluator, Stages};
 use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
@@ -51,7 +51,7 @@ struct Driver {
     /// at which this replica first saw that stage.
     watched: (String, u32),
     since: Instant,
-    judge: Judge,
+    judge: StageEvaluator,
 }
 
 /// Advances or rolls back rollouts until the process exits.
@@ -64,7 +64,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
         scope: None,
         watched: Default::default(),
         since: now,
-        judge: Judge::default(),
+        judge: StageEvaluator::default(),
     };
     loop {
         tokio::select! {
@@ -115,7 +115,7 @@ impl Driver {
         if self.watched != (rollout.id.clone(), rollout.stage) {
             self.watched = (rollout.id.clone(), rollout.stage);
             self.since = Instant::now();
-            self.judge = Judge::default();
+            self.judge = StageEvaluator::default();
         }
         if self.scope.is_none() && config::digest(&live.yaml) == rollout.base_digest {
             self.scope = revision_of(ctx.journal(), &rollout)

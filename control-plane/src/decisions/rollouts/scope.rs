@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use breaker_core::rollout::{Evidence, Witness};
+use breaker_core::rollout::{AgentReport, Evidence};
 use fleet_config::model::{Fleet, Rollout, Service};
 use rampmeter_api::v1;
 
@@ -55,7 +55,7 @@ impl Scope {
         !self.next.services.contains_key(service)
     }
 
-    pub(super) fn candidate(&self, name: &str, witness: &Witness) -> v1::StageCandidate {
+    pub(super) fn candidate(&self, name: &str, witness: &AgentReport) -> v1::StageCandidate {
         let mut agent = v1::StageCandidate::default();
         agent.name = name.to_owned();
         agent.pop = witness.pop.clone();

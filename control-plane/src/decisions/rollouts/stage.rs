@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    rollout::{Evidence, ServiceEvidence, Witness},
+    rollout::{AgentReport, Evidence, ServiceEvidence},
     text::escape,
 };
 use fleet_config::{Kind, features};
@@ -51,7 +51,7 @@ struct Stage {
     /// The agents that report their results in this rollout stage, keyed by session number. Each
     /// value holds the agent's session (`None` once the agent has shut down cleanly) and what the
     /// agent has reported.
-    witnesses: BTreeMap<u64, (Option<Arc<Session>>, Witness)>,
+    witnesses: BTreeMap<u64, (Option<Arc<Session>>, AgentReport)>,
     own: Evidence,
     /// The combined reports of this replica's agents for the rollout stage, encoded for sharing
     /// with other replicas.
@@ -168,7 +168,7 @@ impl Rollouts {
                 let (_, witness) = stage
                     .witnesses
                     .entry(session.number)
-                    .or_insert_with(|| (Some(session.clone()), Witness::default()));
+                    .or_insert_with(|| (Some(session.clone()), AgentReport::default()));
                 witness.pop = who.pop.to_string();
                 witness.has_file = has_file;
             }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{Priority, Timestamp, heavy, ids::ServiceName, plan::RegionOrder};
+use breaker_core::{Priority, Timestamp, heavy_clients, ids::ServiceName, plan::RegionOrder};
 use rampmeter_api::{
     store::{CallerRegister, CallersRegister},
     v1,
@@ -39,10 +39,10 @@ const NOTICED: f64 = 0.02;
 type Origin = (ServiceName, RegionOrder);
 
 #[derive(Debug, Default)]
-pub(super) struct HeavyClients(BTreeMap<Origin, OfOrigin>);
+pub(super) struct HeavyClients(BTreeMap<Origin, OriginClients>);
 
 #[derive(Debug, Default)]
-struct OfOrigin {
+struct OriginClients {
     own: Counts,
     /// The number of requests in `own` that the failover plan leaves out of its calculation. They
     /// are left out because agents reported an implausibly high demand.
@@ -115,7 +115,7 @@ impl HeavyClients {
             own.callers.extend(callers.into_iter().take(KEPT));
             own.all.iter().sum::<f64>() >= 0.5
         });
-        let register = |((service, order), of_origin): (&Origin, &OfOrigin)| {
+        let register = |((service, order), of_origin): (&Origin, &OriginClients)| {
             let mut register = CallersRegister::default();
             register.service = service.to_string();
             register.order = order.iter().map(ToString::to_string).collect();
@@ -154,7 +154,7 @@ impl HeavyClients {
     }
 }
 
-impl OfOrigin {
+impl OriginClients {
     fn fade(&mut self, now: Timestamp) {
         let over = now.since(std::mem::replace(&mut self.faded, now));
         if over.is_zero() {
@@ -186,7 +186,7 @@ impl Counts {
             caller.priority = *priority as u32;
             caller.key_hash = *key_hash;
             caller.share = requests / all;
-            heavy::is_heavy(*requests, all).then_some(caller)
+            heavy_clients::is_heavy(*requests, all).then_some(caller)
         };
         self.callers.iter().filter_map(heavy).collect()
     }

@@ -32,12 +32,12 @@ pub(crate) struct LoadLimit {
 
 #[derive(Debug, Default)]
 pub(super) struct Loads {
-    own: BTreeMap<BackendName, OfBackend>,
+    own: BTreeMap<BackendName, BackendLoad>,
     limits: BTreeMap<BackendName, LoadLimit>,
 }
 
 #[derive(Debug)]
-struct OfBackend {
+struct BackendLoad {
     full_at: f64,
     /// For each agent, the mean load that the backend announced to that agent, and the time at
     /// which the agent reported it.
@@ -61,7 +61,7 @@ impl Loads {
         wire: &v1::LoadReport,
         now: Timestamp,
     ) {
-        let of_backend = self.own.entry(name).or_insert_with(|| OfBackend {
+        let of_backend = self.own.entry(name).or_insert_with(|| BackendLoad {
             full_at,
             loads: BTreeMap::new(),
             answers: (0.0, 0.0),
@@ -135,7 +135,7 @@ impl Loads {
     }
 }
 
-impl OfBackend {
+impl BackendLoad {
     fn fade(&mut self, now: Timestamp) {
         let over = now.since(std::mem::replace(&mut self.faded, now));
         let left = (-over.div_duration_f64(FADES)).exp();

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{
     AgentId, Timestamp,
-    split::{Comparison, Outcomes, UserGroups, Verdict, Witnesses},
+    split::{Comparison, Outcomes, OutcomesByAgent, UserGroups, Verdict},
 };
 use rampmeter_api::{store::SplitRegister, v1};
 
@@ -17,11 +17,11 @@ use crate::{decisions::splits::SplitName, store::ReplicaId};
 /// Each split maps to the time at which it was last resumed after a rollback, and to the request
 /// outcomes that this replica's agents have seen after that time.
 #[derive(Debug, Default)]
-pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Seen>)>);
+pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<SplitEvidence>)>);
 
 #[derive(Debug, Default)]
-struct Seen {
-    agents: Witnesses,
+struct SplitEvidence {
+    agents: OutcomesByAgent,
     users: UserGroups,
 }
 

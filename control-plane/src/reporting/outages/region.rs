@@ -89,9 +89,9 @@ pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
             |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
         let outages = &mut ctx.journal().lock().region_outages;
         if before.is_some_and(|before| notable(&before) == notable(&outage)) {
-            outages.put_here(outage)
+            outages.put_here(outage);
         } else {
-            outages.put(outage)
+            outages.put(outage);
         }
     }
 }

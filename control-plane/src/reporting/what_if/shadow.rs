@@ -103,8 +103,8 @@ impl Estimator {
                 )
             });
             let moves = if all > 0.0 { fits / all } else { 0.0 };
-            saved = saved + hurt * moves;
-            failed_anyway = failed_anyway + hurt * (1.0 - moves);
+            saved += hurt * moves;
+            failed_anyway += hurt * (1.0 - moves);
         }
         refused *= f64::from(plan.sheds());
 
@@ -118,9 +118,9 @@ impl Estimator {
             .remove(&key)
             .or_else(|| hours.get(&key).cloned())
             .unwrap_or(hour);
-        hour.saved = hour.saved + saved;
-        hour.refused = hour.refused + refused;
-        hour.failed_anyway = hour.failed_anyway + failed_anyway;
+        hour.saved += saved;
+        hour.refused += refused;
+        hour.failed_anyway += failed_anyway;
         if saved + refused > 0.0 {
             hours.merge(hour.clone());
         }

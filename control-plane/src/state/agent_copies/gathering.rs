@@ -39,20 +39,20 @@ pub struct AgentDecisions {
 /// The decisions that agents sent before this replica knew the ID of its own fleet, grouped by the
 /// fleet ID that each agent reported.
 #[derive(Debug, Default)]
-pub struct Gathering(Mutex<Came>);
+pub struct Gathering(Mutex<Arrivals>);
 
 #[derive(Debug, Default)]
-struct Came {
+struct Arrivals {
     first: Option<Instant>,
     /// The agents that have connected, each with the fleet identity that it sent.
     agents: BTreeMap<AgentId, String>,
-    fleets: BTreeMap<String, OfFleet>,
+    fleets: BTreeMap<String, FleetDecisions>,
 }
 
 /// What the connecting agents of one fleet have sent: the newest decision for each backend and
 /// service, and which agents reported each operator override or drain.
 #[derive(Debug, Default)]
-struct OfFleet {
+struct FleetDecisions {
     backends: BTreeMap<BackendName, Decision>,
     services: BTreeMap<ServiceName, Steering>,
     /// The agents that sent any decisions, up to [`CONFIRMED_BY`] of them. The size of this set is
@@ -158,7 +158,7 @@ impl Gathering {
     }
 }
 
-impl Came {
+impl Arrivals {
     /// Makes room for collecting the decisions of `fleet`. If the maximum number of fleets is
     /// already tracked, discards the decisions of the fleet with the fewest agents.
     fn make_room(&mut self, fleet: &str) {
@@ -171,7 +171,7 @@ impl Came {
     }
 }
 
-impl OfFleet {
+impl FleetDecisions {
     fn back(&mut self, order: Option<String>, agent: &AgentId) {
         let Some(order) = order else { return };
         if self.orders.len() < HELD_KEPT || self.orders.contains_key(&order) {

@@ -202,7 +202,6 @@ fn read_candidate(record: store::Candidate) -> Option<CandidateConfig> {
 
 #[cfg(test)]
 mod tests {
-
     use std::time::Duration;
 
     use super::*;

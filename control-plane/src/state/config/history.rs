@@ -191,7 +191,6 @@ impl ActiveConfig {
 
 #[cfg(test)]
 mod tests {
-
     use std::sync::Arc;
 
     use super::*;

@@ -148,7 +148,6 @@ pub(crate) fn ran_before(record: &ConfigRecord, change: &ConfigChange, disks: Di
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::state::{config::history, events::Caller};
 

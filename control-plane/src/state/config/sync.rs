@@ -282,7 +282,6 @@ fn activate(ctx: &dyn StateContext, config: Arc<ActiveConfig>) {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::{
         decisions::config_changes::{apply, set_candidate},

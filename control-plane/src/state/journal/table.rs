@@ -270,7 +270,7 @@ impl<R: Record> AnyTable for Table<R> {
         if before == R::default() {
             row.record = record;
         } else {
-            row.record.merge_copy(record)
+            row.record.merge_copy(record);
         }
         self.changes += u64::from(row.record != before);
         // Keep only the newest IDs of this record's store entries, and queue the oldest entry for

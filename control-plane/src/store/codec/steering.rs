@@ -3,7 +3,7 @@
 use breaker_core::{
     Plan, Steering, Timestamp, Version,
     ids::RegionName,
-    plan::{OriginPlan, RegionFigures, RegionOrder},
+    plan::{OriginPlan, RegionOrder, RegionStatistics},
     steering::{Drain, Drill},
 };
 use prost::Message;
@@ -62,7 +62,7 @@ fn plan(plan: &Plan) -> stored::Plan {
         demand_rps: to.demand,
         mix: mix(&to.mix),
     };
-    let region = |(region, figures): (&RegionName, &RegionFigures)| stored::RegionFigures {
+    let region = |(region, figures): (&RegionName, &RegionStatistics)| stored::RegionFigures {
         region: region.to_string(),
         capacity_rps: figures.capacity,
         configured: figures.configured,
@@ -107,9 +107,9 @@ fn read_origin(origin: stored::OriginPlan) -> Decoded<(RegionOrder, OriginPlan)>
     Ok((order, to))
 }
 
-fn read_region(figures: stored::RegionFigures) -> Decoded<(RegionName, RegionFigures)> {
+fn read_region(figures: stored::RegionFigures) -> Decoded<(RegionName, RegionStatistics)> {
     let capacity = figures.capacity_rps;
-    let read = RegionFigures {
+    let read = RegionStatistics {
         capacity: capacity
             .map(|c| finite("a region's capacity", c))
             .transpose()?,

@@ -3,8 +3,8 @@ mod services;
 use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
-    AgentId, Breaker, ByPriority, Circuit, Counts, FailureCounts, FleetView, Mix, Mode, PopId,
-    PopView, Ramp, Throttle, Timestamp, TrialLease, Version, Window, Witness,
+    AgentId, AgentView, Breaker, ByPriority, Circuit, Counts, FailureCounts, FleetView, Mix, Mode,
+    PopId, PopView, Ramp, Throttle, Timestamp, TrialLease, Version, Window,
     breaker::{Override, TrialCandidate},
     evidence::Baseline,
     window::SLOT,
@@ -219,7 +219,7 @@ fn window() -> impl Strategy<Value = Window> {
 }
 
 fn pop_view() -> impl Strategy<Value = PopView> {
-    let witness = (agent(), window()).prop_map(|(agent, window)| Witness { agent, window });
+    let witness = (agent(), window()).prop_map(|(agent, window)| AgentView { agent, window });
     let parts = (
         pop(),
         any::<u32>(),

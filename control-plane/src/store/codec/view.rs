@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use breaker_core::{
-    Accused, AccusedKind, AgentId, Counts, FailureCounts, FleetView, PopId, PopView, Seen,
-    Timestamp, Window, Witness, accused::LEAST_SHARED, breaker::TrialCandidate, evidence::Baseline,
-    window::SLOT,
+    AgentId, AgentView, Counts, FailureCounts, FleetView, OutlierCandidate, OutlierKind, PopId,
+    PopView, Seen, Timestamp, Window, breaker::TrialCandidate, evidence::Baseline,
+    outliers::LEAST_SHARED, window::SLOT,
 };
 use prost::Message;
 use rampmeter_api::store as stored;
@@ -122,7 +122,7 @@ pub(super) fn read_latency(deltas: &[u32], counts: &[u32]) -> Decoded<Vec<(u32, 
 }
 
 fn pop(pop: &PopView) -> stored::PopRegister {
-    let witness = |witness: &Witness| stored::Witness {
+    let witness = |witness: &AgentView| stored::Witness {
         agent: witness.agent.to_string(),
         slots: slots(&witness.window),
     };
@@ -161,9 +161,9 @@ fn read_failures(counts: Option<stored::Failures>) -> FailureCounts {
     }
 }
 
-fn accused(accused: &Accused) -> stored::Accused {
+fn accused(accused: &OutlierCandidate) -> stored::Accused {
     stored::Accused {
-        caller: accused.kind == AccusedKind::Caller,
+        caller: accused.kind == OutlierKind::Caller,
         hash: accused.hash,
         slots: slots(&accused.window),
         share: accused.share,
@@ -171,12 +171,12 @@ fn accused(accused: &Accused) -> stored::Accused {
     }
 }
 
-fn read_accused(accused: stored::Accused) -> Decoded<Accused> {
-    Ok(Accused {
+fn read_accused(accused: stored::Accused) -> Decoded<OutlierCandidate> {
+    Ok(OutlierCandidate {
         kind: if accused.caller {
-            AccusedKind::Caller
+            OutlierKind::Caller
         } else {
-            AccusedKind::Url
+            OutlierKind::Url
         },
         hash: accused.hash,
         window: read_slots(&accused.slots)?,
@@ -186,8 +186,8 @@ fn read_accused(accused: stored::Accused) -> Decoded<Accused> {
 }
 
 fn read_pop(pop: stored::PopRegister) -> Decoded<PopView> {
-    let witness = |witness: stored::Witness| -> Decoded<Witness> {
-        Ok(Witness {
+    let witness = |witness: stored::Witness| -> Decoded<AgentView> {
+        Ok(AgentView {
             agent: AgentId::new(&witness.agent)?,
             window: read_slots(&witness.slots)?,
         })

@@ -8,7 +8,7 @@ use redis::{ErrorKind, RedisResult, ServerErrorKind, Value};
 use super::{
     Group,
     connection::Connection,
-    faults::{OLDEST, Trouble, too_old},
+    faults::{Fault, OLDEST, too_old},
 };
 use crate::store::StoreError;
 
@@ -37,14 +37,14 @@ pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<()
         return Ok(());
     }
     let info: Result<String, _> = redis::cmd("INFO").query_async(connection).await;
-    match info.map_err(|error| Trouble::of(&error)) {
+    match info.map_err(|error| Fault::of(&error)) {
         Ok(info) => judge(&info, shown),
-        Err(Trouble::Wrong(why)) => {
+        Err(Fault::Wrong(why)) => {
             tracing::warn!(store = %shown, %why, "cannot check the store's version and role");
             Ok(())
         }
-        Err(Trouble::Link(why) | Trouble::Command(why)) => Err(StoreError::Unavailable(why)),
-        Err(Trouble::Late) => Err(StoreError::Unavailable(
+        Err(Fault::Link(why) | Fault::Command(why)) => Err(StoreError::Unavailable(why)),
+        Err(Fault::Late) => Err(StoreError::Unavailable(
             "timed out waiting for a response".to_owned(),
         )),
     }

@@ -23,7 +23,7 @@ const REFUSALS: [(&str, &str); 3] = [
 
 /// A Redis error, classified by how to react to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum Fault {
     /// The connection is broken or leads to the wrong server, and must be rebuilt.
     Link(String),
     /// The call timed out. A single timeout does not prove that the connection is broken.
@@ -34,7 +34,7 @@ pub(super) enum Trouble {
     Wrong(String),
 }
 
-impl Trouble {
+impl Fault {
     pub(super) fn of(error: &RedisError) -> Self {
         let said = error.to_string();
         if error.is_timeout() {
@@ -126,13 +126,13 @@ mod tests {
                 "Error running script (call to f_1): @user_script:14: @user_script: 14: -OOM command not allowed",
             ),
         ] {
-            let Trouble::Wrong(text) = Trouble::of_code(code, said.to_owned()) else {
+            let Fault::Wrong(text) = Fault::of_code(code, said.to_owned()) else {
                 panic!("{said}");
             };
             assert!(text.contains("raise maxmemory"), "{text}");
         }
         let demoted = "@user_script: 14: -READONLY You can't write against a read only replica.";
-        let trouble = Trouble::of_code("ERR", demoted.to_owned());
-        assert!(matches!(trouble, Trouble::Link(_)), "{trouble:?}");
+        let trouble = Fault::of_code("ERR", demoted.to_owned());
+        assert!(matches!(trouble, Fault::Link(_)), "{trouble:?}");
     }
 }

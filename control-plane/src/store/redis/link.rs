@@ -31,7 +31,7 @@ use super::{
     Settings, Timeouts,
     check::check,
     connection::Connection,
-    faults::Trouble,
+    faults::Fault,
     rejection,
     scripts::Scripts,
     url::{Address, Servers, Target, client},
@@ -173,19 +173,19 @@ impl Link {
                 built.late.store(0, Relaxed);
                 return Ok(answer);
             }
-            Ok(Err(error)) => Trouble::of(&error),
-            Err(_) => Trouble::Late,
+            Ok(Err(error)) => Fault::of(&error),
+            Err(_) => Fault::Late,
         };
         Err(named(&self.shown, self.judge(&built, trouble)))
     }
 
-    fn judge(&self, built: &Built, trouble: Trouble) -> StoreError {
+    fn judge(&self, built: &Built, trouble: Fault) -> StoreError {
         match trouble {
-            Trouble::Link(why) => {
+            Fault::Link(why) => {
                 self.report(built, &why);
                 StoreError::Unavailable(why)
             }
-            Trouble::Late => {
+            Fault::Late => {
                 let late = built.late.fetch_add(1, Relaxed) + 1;
                 let why = format!("{late} consecutive calls timed out");
                 if late >= LATE_LIMIT {
@@ -193,8 +193,8 @@ impl Link {
                 }
                 StoreError::Unavailable(why)
             }
-            Trouble::Command(why) => StoreError::Unavailable(why),
-            Trouble::Wrong(why) => StoreError::Wrong(why),
+            Fault::Command(why) => StoreError::Unavailable(why),
+            Fault::Wrong(why) => StoreError::Wrong(why),
         }
     }
 
@@ -261,7 +261,7 @@ impl Builder {
                 let error = StoreError::Unavailable(why);
                 state.send_replace(State::Down(named(&self.shown, error)));
                 if since.elapsed() < STABLE {
-                    wait(&mut pause).await
+                    wait(&mut pause).await;
                 } else {
                     pause = FIRST_PAUSE;
                 }
@@ -502,10 +502,10 @@ async fn wait_until_broken(generation: u64, reports: &mut mpsc::Receiver<Broken>
 }
 
 fn explain(error: RedisError) -> StoreError {
-    match Trouble::of(&error) {
-        Trouble::Wrong(why) => StoreError::Wrong(why),
-        Trouble::Link(why) | Trouble::Command(why) => StoreError::Unavailable(why),
-        Trouble::Late => StoreError::Unavailable("timed out waiting for a response".to_owned()),
+    match Fault::of(&error) {
+        Fault::Wrong(why) => StoreError::Wrong(why),
+        Fault::Link(why) | Fault::Command(why) => StoreError::Unavailable(why),
+        Fault::Late => StoreError::Unavailable("timed out waiting for a response".to_owned()),
     }
 }
 

@@ -13,7 +13,7 @@ use redis::{
 use tokio::time::timeout;
 
 use super::{
-    faults::Trouble,
+    faults::Fault,
     url::{Address, client},
 };
 use crate::store::StoreError;
@@ -36,7 +36,7 @@ pub(super) struct Sentinels {
 }
 
 /// The master's address according to one sentinel.
-struct Named {
+struct ReportedMaster {
     address: Address,
     /// The sentinel's configuration epoch, which increases with each failover.
     epoch: u64,
@@ -55,7 +55,7 @@ impl Sentinels {
     /// configuration. Each sentinel has the time `within` to accept the connection and respond.
     pub(super) async fn master(&self, within: Duration) -> Result<Address, StoreError> {
         let asked = self.logins.iter().map(|logins| self.ask(logins, within));
-        let mut newest: Option<Named> = None;
+        let mut newest: Option<ReportedMaster> = None;
         let mut why = None;
         for answer in join_all(asked).await {
             match answer {
@@ -74,7 +74,11 @@ impl Sentinels {
         })
     }
 
-    async fn ask(&self, logins: &[ConnectionInfo], within: Duration) -> Result<Named, StoreError> {
+    async fn ask(
+        &self,
+        logins: &[ConnectionInfo],
+        within: Duration,
+    ) -> Result<ReportedMaster, StoreError> {
         let asked = async {
             let mut answer = self.ask_as(&logins[0], within).await;
             for login in &logins[1..] {
@@ -127,7 +131,7 @@ impl Sentinels {
     }
 
     fn explain(&self, place: &str, error: &RedisError) -> StoreError {
-        match Trouble::of(error) {
+        match Fault::of(error) {
             _ if is_refused_login(error) => StoreError::Wrong(format!(
                 "sentinel {place} rejected the login: set --store-sentinel-password, and also \
                  --store-sentinel-user if the sentinel has ACL users"
@@ -136,11 +140,11 @@ impl Sentinels {
                 "the user of sentinel {place} is not allowed to look up the master; on each \
                  sentinel, run: ACL SETUSER … &{SWITCHED} +sentinel|master +subscribe"
             )),
-            Trouble::Wrong(why) => StoreError::Wrong(format!("sentinel {place}: {why}")),
-            Trouble::Link(why) | Trouble::Command(why) => {
+            Fault::Wrong(why) => StoreError::Wrong(format!("sentinel {place}: {why}")),
+            Fault::Link(why) | Fault::Command(why) => {
                 StoreError::Unavailable(format!("sentinel {place}: {why}"))
             }
-            Trouble::Late => StoreError::Unavailable(format!("sentinel {place} did not respond")),
+            Fault::Late => StoreError::Unavailable(format!("sentinel {place} did not respond")),
         }
     }
 
@@ -191,10 +195,10 @@ fn is_refused_login(error: &RedisError) -> bool {
         || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
 }
 
-fn named(fields: &HashMap<String, String>) -> Option<Named> {
+fn named(fields: &HashMap<String, String>) -> Option<ReportedMaster> {
     let port = fields.get("port")?.parse().ok()?;
     let epoch = fields.get("config-epoch");
-    Some(Named {
+    Some(ReportedMaster {
         address: (fields.get("ip")?.clone(), port),
         epoch: epoch.and_then(|epoch| epoch.parse().ok()).unwrap_or(0),
     })

@@ -19,7 +19,7 @@ use crate::store::{
 /// The part of a sync request that concerns one group of Redis keys, and is sent as one script
 /// call.
 #[derive(Default)]
-struct Ask {
+struct GroupRequest {
     offers: Vec<OfferedRecord>,
     /// The backends and services to read, each with this replica's encoded statistics to write. The
     /// bytes are empty if there is nothing to write.
@@ -34,7 +34,7 @@ struct OfferedRecord {
     body: Vec<u8>,
 }
 
-type Asks = BTreeMap<Group, Ask>;
+type GroupRequests = BTreeMap<Group, GroupRequest>;
 
 /// The result of running the sync script on one group of Redis keys.
 struct GroupReply {
@@ -99,7 +99,7 @@ impl RedisStore {
 
     /// Runs the sync script on every group of Redis keys in `asks`. The calls are concurrent, so
     /// that together they take one round trip.
-    async fn ask(&self, asks: Asks) -> Result<Vec<GroupReply>, StoreError> {
+    async fn ask(&self, asks: GroupRequests) -> Result<Vec<GroupReply>, StoreError> {
         let calls: Vec<_> = asks
             .into_iter()
             .map(|(group, ask)| (group, self.invocation(group, ask)))
@@ -111,7 +111,7 @@ impl RedisStore {
         self.link.run(run).await
     }
 
-    fn invocation(&self, group: Group, ask: Ask) -> ScriptInvocation<'_> {
+    fn invocation(&self, group: Group, ask: GroupRequest) -> ScriptInvocation<'_> {
         let seen = self.seen.lock();
         let mut call = self.scripts.sync.prepare_invoke();
         for noun in ["meta", "records", "registers"] {
@@ -139,8 +139,8 @@ impl RedisStore {
         call
     }
 
-    fn offers(&self, wanted: Vec<About>) -> Asks {
-        let mut asks = Asks::new();
+    fn offers(&self, wanted: Vec<About>) -> GroupRequests {
+        let mut asks = GroupRequests::new();
         let seen = self.seen.lock();
         for about in wanted {
             let ask = asks.entry(Group::of(&about)).or_default();
@@ -239,8 +239,8 @@ impl RedisStore {
     }
 }
 
-fn asks(mut request: SyncRequest) -> Asks {
-    let mut asks = Asks::new();
+fn asks(mut request: SyncRequest) -> GroupRequests {
+    let mut asks = GroupRequests::new();
     for (name, view) in request.backends() {
         ask_for(&mut asks, name, view.as_ref());
     }
@@ -259,7 +259,7 @@ fn asks(mut request: SyncRequest) -> Asks {
     asks
 }
 
-fn ask_for<S: Subject>(asks: &mut Asks, name: S, view: Option<&S::View>) {
+fn ask_for<S: Subject>(asks: &mut GroupRequests, name: S, view: Option<&S::View>) {
     let about = name.into();
     let ask = asks.entry(Group::of(&about)).or_default();
     let register = ask.names.entry(about).or_default();
@@ -268,7 +268,7 @@ fn ask_for<S: Subject>(asks: &mut Asks, name: S, view: Option<&S::View>) {
     }
 }
 
-fn offer<S: Subject>(asks: &mut Asks, name: S, held: &S::Record) {
+fn offer<S: Subject>(asks: &mut GroupRequests, name: S, held: &S::Record) {
     let about = name.into();
     let ask = asks.entry(Group::of(&about)).or_default();
     ask.names.entry(about.clone()).or_default();

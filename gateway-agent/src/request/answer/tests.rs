@@ -1,5 +1,5 @@
 use breaker_core::{FailureKind, ids::BackendName};
-use fleet_client::admit::refusal::RefusalReason;
+use fleet_client::admit::rejection::RejectionReason;
 
 use super::*;
 use crate::{
@@ -92,7 +92,7 @@ fn a_refused_method_is_answered_with_the_allowed_ones() {
 fn answers_after_each_other_are_each_about_their_own() {
     let at = |revision| Version { epoch: 1, revision };
     let answer = |reason, backend, version| {
-        let refusal = Refusal {
+        let refusal = Rejected {
             reason,
             retry_after: Duration::from_secs(1),
             version,
@@ -106,8 +106,8 @@ fn answers_after_each_other_are_each_about_their_own() {
         let ours = response.headers()[OURS].to_str().expect("text").to_owned();
         (text, ours)
     };
-    let open = RefusalReason::Open;
-    let ramp = RefusalReason::Ramp;
+    let open = RejectionReason::Open;
+    let ramp = RejectionReason::Ramp;
     for (reason, backend, version) in [
         (open, "a/x", at(1)),
         (open, "a/x", at(1)),

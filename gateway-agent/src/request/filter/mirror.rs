@@ -4,7 +4,7 @@
 use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
-use fleet_client::admit::shed_order::Places;
+use fleet_client::admit::shed_order::ShedPositions;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use tokio::time::timeout;
@@ -39,7 +39,7 @@ struct Target {
     /// count also counts those requests.
     destination: Rc<Destination>,
     share: f64,
-    places: Places,
+    places: ShedPositions,
 }
 
 impl Mirror {
@@ -47,7 +47,7 @@ impl Mirror {
         let target = |(destination, share)| Target {
             destination,
             share,
-            places: Places::default(),
+            places: ShedPositions::default(),
         };
         (!targets.is_empty()).then(|| Self(targets.into_iter().map(target).collect()))
     }

@@ -8,13 +8,13 @@
 
 use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 
-use breaker_core::{OutcomeClass, shed::ShedKey, split::UsualLatency};
+use breaker_core::{OutcomeClass, shed::ShedKey, split::BaselineLatency};
 use fleet_client::{
     admit::{
         counts::split::{Count, SplitState, SplitStates, UserGroup, Version},
         ranking::{field, hashed},
-        refusal::{Denied, RefusalReason},
-        shed_order::Places,
+        rejection::{Denied, RejectionReason},
+        shed_order::ShedPositions,
     },
     classify, clock,
 };
@@ -52,8 +52,8 @@ pub(crate) struct Split {
     salt: ShedKey,
     /// Generates a position between 0 and 1 for each request that identifies no user, in place of
     /// the user's hash. The position selects the split target.
-    places: Places,
-    usual: Cell<UsualLatency>,
+    places: ShedPositions,
+    usual: Cell<BaselineLatency>,
 }
 
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl Split {
             targets,
             key: key.and_then(|RequestKey::Header(name)| field(name)),
             salt: ShedKey::of(format!("split of {}", entry.name).as_bytes()),
-            places: Places::default(),
+            places: ShedPositions::default(),
             usual: Cell::default(),
         })
     }
@@ -244,7 +244,7 @@ pub(crate) async fn run(
 }
 
 fn is_by_breaker(denied: &Denied) -> bool {
-    use RefusalReason::{HalfOpen, Local, Open};
+    use RejectionReason::{HalfOpen, Local, Open};
     matches!(denied, Denied::Refused(refusal) if matches!(refusal.reason, Open | HalfOpen | Local))
 }
 

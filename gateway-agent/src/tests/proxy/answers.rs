@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 
 use super::{
     GET, OK,
@@ -17,7 +17,7 @@ const NOBODY: std::net::SocketAddr =
 async fn a_refusal_says_why_and_when_and_keeps_the_connection() {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(20));
+    rig.refuse("r", RejectionReason::Open, Duration::from_secs(20));
     let mut client = rig.client().await;
     for _ in 0..2 {
         client.write(GET).await;
@@ -47,7 +47,7 @@ async fn a_refusal_says_why_and_when_and_keeps_the_connection() {
 async fn a_refusal_does_not_wait_for_the_body_it_will_not_use() {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
-    rig.refuse("r", RefusalReason::Override, Duration::from_secs(20));
+    rig.refuse("r", RejectionReason::Override, Duration::from_secs(20));
     let mut client = rig.client().await;
     client
         .write("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000\r\n\r\nbegin")
@@ -62,7 +62,7 @@ async fn a_refused_request_goes_to_the_next_region() {
     let first = Scripted::start().await;
     let second = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("r", first.address), ("q", second.address)], ""));
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(20));
+    rig.refuse("r", RejectionReason::Open, Duration::from_secs(20));
     let mut client = rig.client().await;
     client.write(GET).await;
     let mut upstream = second.accept().await;
@@ -77,8 +77,8 @@ async fn refused_everywhere_is_answered_for_the_preferred_region() {
     let first = Scripted::start().await;
     let second = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("r", first.address), ("q", second.address)], ""));
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(20));
-    rig.refuse("q", RefusalReason::Local, Duration::from_secs(20));
+    rig.refuse("r", RejectionReason::Open, Duration::from_secs(20));
+    rig.refuse("q", RejectionReason::Local, Duration::from_secs(20));
     let mut client = rig.client().await;
     client.write(GET).await;
     let head = client.head().await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::refusal::RefusalReason;
+use fleet_client::admit::rejection::RejectionReason;
 
 use super::rig::{Rig, Scripted, field};
 
@@ -24,7 +24,7 @@ async fn a_page_reads_why_it_is_refused_and_when_to_come_back() {
         ("", "https://app.example.com", false),
     ] {
         let rig = Rig::in_front_of(backend.address, settings);
-        rig.refuse("r", RefusalReason::Open, Duration::from_secs(3600));
+        rig.refuse("r", RejectionReason::Open, Duration::from_secs(3600));
         let answer = rig.ask(&ask("GET", origin, "")).await.to_ascii_lowercase();
         assert!(answer.starts_with("http/1.1 503"), "{answer}");
         let allowed = answer.contains(&format!("access-control-allow-origin: {origin}\r\n"));
@@ -38,7 +38,7 @@ async fn a_page_reads_why_it_is_refused_and_when_to_come_back() {
 async fn a_preflight_that_would_be_refused_lets_the_page_ask() {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, CORS);
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(3600));
+    rig.refuse("r", RejectionReason::Open, Duration::from_secs(3600));
     let more = "access-control-request-method: PUT\r\naccess-control-request-headers: x-a\r\n";
     let answer = rig
         .ask(&ask("OPTIONS", "https://app.example.com", more))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 
 use super::{
     GET,
@@ -19,7 +19,7 @@ async fn full(settings: &str) -> (Rig, Scripted, Scripted) {
         &[("r", near.address), ("far", far.address)],
         settings,
     ));
-    rig.refuse("r", RefusalReason::Open, Duration::MAX);
+    rig.refuse("r", RejectionReason::Open, Duration::MAX);
     limit(&rig, "far", 0);
     (rig, near, far)
 }
@@ -85,7 +85,7 @@ async fn a_third_region_with_room_serves_at_once() {
         ("third", third.address),
     ];
     let rig = Rig::start(&fleet(&regions, ""));
-    rig.refuse("r", RefusalReason::Open, Duration::MAX);
+    rig.refuse("r", RejectionReason::Open, Duration::MAX);
     limit(&rig, "far", 0);
     serves(&third, sent(&rig, GET).await).await;
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::refusal::RefusalReason;
+use fleet_client::admit::rejection::RejectionReason;
 
 use super::{
     GET, OK,
@@ -69,7 +69,7 @@ async fn a_backend_that_died_is_answered_for() {
 #[tokio::test]
 async fn an_open_breaker_is_answered_for_without_asking() {
     let (rig, _backend, _upstream) = primed(GET, OK).await;
-    rig.refuse("r", RefusalReason::Open, LONG);
+    rig.refuse("r", RejectionReason::Open, LONG);
     let (head, body) = now(&rig, GET).await;
     assert!(
         head.starts_with("http/1.1 200 ok\r\n") && body == "ok",
@@ -130,7 +130,7 @@ async fn a_backend_s_failure_is_answered_for_and_its_word_about_the_request_is_n
 async fn a_fresh_answer_is_not_marked_stale() {
     let fresh = "HTTP/1.1 200 OK\r\ncache-control: s-maxage=60\r\ncontent-length: 2\r\n\r\nok";
     let (rig, _backend, _upstream) = primed(GET, fresh).await;
-    rig.refuse("r", RefusalReason::Open, LONG);
+    rig.refuse("r", RejectionReason::Open, LONG);
     let (head, _) = now(&rig, GET).await;
     assert!(field(&head, "x-rampmeter").ends_with("; kept"), "{head}");
     let status = field(&head, "cache-status");
@@ -145,7 +145,7 @@ fn with(request: &str, line: &str) -> String {
 /// Asserts that the `response` cached for `request` is not served to the request `other`.
 async fn keeps_apart(why: &str, request: &str, response: &str, other: &str) {
     let (rig, _backend, _upstream) = primed(request, response).await;
-    rig.refuse("r", RefusalReason::Open, LONG);
+    rig.refuse("r", RejectionReason::Open, LONG);
     let (head, body) = now(&rig, other).await;
     assert!(head.starts_with("http/1.1 503"), "{why}: {head}");
     assert!(
@@ -181,7 +181,7 @@ async fn an_answer_marked_as_everybody_s_helps_everybody() {
     let ann = with(GET, "authorization: Basic YW5u");
     let public = with(OK, "cache-control: public, max-age=1");
     let (rig, _backend, _upstream) = primed(&ann, &public).await;
-    rig.refuse("r", RefusalReason::Open, LONG);
+    rig.refuse("r", RejectionReason::Open, LONG);
     let (head, _) = now(&rig, &with(GET, "authorization: Basic Ym9i")).await;
     assert!(head.starts_with("http/1.1 200"), "{head}");
 }
@@ -194,7 +194,7 @@ async fn no_request_gets_an_answer_that_varies_from_its_own() {
     keeps_apart("none", &german, &vary, GET).await;
     keeps_apart("star", GET, &with(OK, "vary: *"), GET).await;
     let (rig, _backend, _upstream) = primed(&german, &vary).await;
-    rig.refuse("r", RefusalReason::Open, LONG);
+    rig.refuse("r", RejectionReason::Open, LONG);
     assert_eq!(now(&rig, &german).await.1, "ok");
 }
 
@@ -230,7 +230,7 @@ async fn an_answer_that_broke_off_or_has_no_clear_end_is_not_kept() {
         let (rig, _backend, upstream) = primed(GET, cut).await;
         drop(upstream);
         rig.in_flight(0).await;
-        rig.refuse("r", RefusalReason::Open, LONG);
+        rig.refuse("r", RejectionReason::Open, LONG);
         let (head, _) = now(&rig, GET).await;
         assert!(head.starts_with("http/1.1 503"), "{cut:?}: {head}");
     }

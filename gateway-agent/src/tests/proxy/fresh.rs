@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::refusal::RefusalReason;
+use fleet_client::admit::rejection::RejectionReason;
 
 use super::{
     GET,
@@ -224,7 +224,7 @@ async fn cve_2025_4366_the_body_of_a_get_is_never_the_next_request() {
     assert!(head.contains("cache-status: rampmeter; hit"), "{head}");
     assert_eq!(client.until("ok").await, "ok");
     // If the agent responds without reading the body, the body is not treated as a request either.
-    rig.refuse("r", RefusalReason::Open, LONG);
+    rig.refuse("r", RejectionReason::Open, LONG);
     let mut client = rig.client().await;
     client.write(&smuggled).await;
     client

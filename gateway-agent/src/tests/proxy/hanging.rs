@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use fleet_client::admit::{
-    counts::recorder::Tally, refusal::RefusalReason, routing::Strategy, steer::Bands,
+    counts::recorder::Tally, rejection::RejectionReason, routing::Strategy, steer::Bands,
 };
 
 use super::{
@@ -39,7 +39,8 @@ impl Two {
     }
 
     fn open(&self, region: &str) {
-        self.rig.refuse(region, RefusalReason::Open, Duration::MAX);
+        self.rig
+            .refuse(region, RejectionReason::Open, Duration::MAX);
     }
 }
 

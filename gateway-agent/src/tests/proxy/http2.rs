@@ -3,7 +3,7 @@
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Frame;
@@ -236,7 +236,7 @@ async fn grpc_without_a_status_is_a_failure() {
 async fn refused_grpc_is_answered_in_grpc() {
     let address = backend(async |_| unreachable!("it is refused")).await;
     let rig = Rig::in_front_of(address, "");
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(20));
+    rig.refuse("r", RejectionReason::Open, Duration::from_secs(20));
     let mut client = client(rig.address).await;
     let response = within(client.send_request(grpc(full("?"))))
         .await

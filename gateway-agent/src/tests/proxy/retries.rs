@@ -12,7 +12,7 @@ use std::{
 use breaker_core::{Timestamp, steering::Fault};
 use fleet_client::admit::{
     counts::recorder::Tally,
-    refusal::RefusalReason,
+    rejection::RejectionReason,
     routing::{Injection, Strategy},
     steer::Bands,
 };
@@ -313,7 +313,11 @@ async fn another_region_helps_out_when_there_is_no_other_endpoint() {
 #[tokio::test]
 async fn a_breaker_that_opens_meanwhile_refuses_the_retry_and_the_first_answer_stands() {
     let (rig, mut client, mut upstream) = Rig::with_request(RETRY, GET).await;
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(3600 * 24 * 9));
+    rig.refuse(
+        "r",
+        RejectionReason::Open,
+        Duration::from_secs(3600 * 24 * 9),
+    );
     upstream
         .write("HTTP/1.1 502 Bad\r\nx-own: 1\r\ncontent-length: 0\r\n\r\n")
         .await;

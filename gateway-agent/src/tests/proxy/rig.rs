@@ -17,7 +17,7 @@ use fleet_client::{
             recorder::Tally,
         },
         lease::Lease,
-        refusal::RefusalReason,
+        rejection::RejectionReason,
         routing::RegionRouting,
         rule::{AdmissionRule, Rule},
         service::Service,
@@ -230,7 +230,7 @@ impl Rig {
     }
 
     /// Makes the agent reject all requests to `region`.
-    pub(super) fn refuse(&self, region: &str, reason: RefusalReason, until: Duration) {
+    pub(super) fn refuse(&self, region: &str, reason: RejectionReason, until: Duration) {
         self.shut(region, reason, until, Vec::new());
     }
 
@@ -252,11 +252,17 @@ impl Rig {
             Duration::ZERO,
             false,
         ));
-        self.shut(region, RefusalReason::HalfOpen, long, vec![lease.clone()]);
+        self.shut(region, RejectionReason::HalfOpen, long, vec![lease.clone()]);
         lease
     }
 
-    fn shut(&self, region: &str, reason: RefusalReason, until: Duration, leases: Vec<Arc<Lease>>) {
+    fn shut(
+        &self,
+        region: &str,
+        reason: RejectionReason,
+        until: Duration,
+        leases: Vec<Arc<Lease>>,
+    ) {
         let rule = AdmissionRule {
             rule: Rule::Refuse {
                 reason,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use breaker_core::steering::Fault;
-use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
@@ -310,7 +310,7 @@ async fn a_backend_that_switches_to_something_else_has_failed() {
 async fn an_offer_to_an_open_breaker_is_refused_and_the_backend_not_asked() {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, CHAT);
-    rig.refuse("r", RefusalReason::Open, Duration::from_secs(60));
+    rig.refuse("r", RejectionReason::Open, Duration::from_secs(60));
     let answer = rig.ask(&offer("")).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
     assert!(answer.contains("x-rampmeter: reason=open"), "{answer}");

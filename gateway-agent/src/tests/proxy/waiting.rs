@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use fleet_config::HostConfig;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -59,7 +59,7 @@ async fn a_post_waits_for_an_instance_that_restarts_whatever_the_breaker_does_me
         let settings = format!("timeouts: {{wait_for_endpoint: 1m}}\n    {retry}");
         let rig = Rig::in_front_of(address, &settings);
         let client = post(&rig).await;
-        rig.refuse("r", RefusalReason::Open, Duration::MAX);
+        rig.refuse("r", RejectionReason::Open, Duration::MAX);
         is_served(&rig, &socket.listen(8).expect("it listens"), client).await;
     }
 }
@@ -153,7 +153,7 @@ async fn a_waiting_request_is_not_sent_to_a_backend_that_was_forced_open() {
     let (socket, address) = restarting();
     let rig = Rig::in_front_of(address, BOTH_WAITS);
     let mut client = post(&rig).await;
-    rig.refuse("r", RefusalReason::Override, Duration::ZERO);
+    rig.refuse("r", RejectionReason::Override, Duration::ZERO);
     let _listener = socket.listen(8).expect("it listens");
     let head = client.head().await;
     assert!(
@@ -169,11 +169,11 @@ async fn a_request_that_waits_for_a_region_that_is_forced_open_goes_to_another()
     let settings = format!("{BOTH_WAITS}\n    retry: {{base_backoff: 1ms}}");
     let rig = Rig::start(&fleet(&[("r", address), ("far", far.address)], &settings));
     let admits = rig.backend("far").shared.stance.load_full();
-    rig.refuse("far", RefusalReason::Open, Duration::MAX);
+    rig.refuse("far", RejectionReason::Open, Duration::MAX);
     let _client = post(&rig).await;
     rig.counted("r", Tally::RetryRefused, 1).await;
     rig.backend("far").shared.stance.store(admits);
-    rig.refuse("r", RefusalReason::Override, Duration::ZERO);
+    rig.refuse("r", RejectionReason::Override, Duration::ZERO);
     far.accept().await.until("hi").await;
 }
 

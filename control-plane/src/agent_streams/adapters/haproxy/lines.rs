@@ -225,12 +225,12 @@ fn class(status: Option<u16>, state: [u8; 2], has_header: bool) -> Option<Outcom
 /// An agent check, with which an HAProxy asks for the state and weight of one server. It has the
 /// form `SERVICE/REGION`, optionally followed by the HAProxy's name.
 #[derive(Debug, PartialEq)]
-pub(super) struct Question<'a> {
+pub(super) struct AgentCheck<'a> {
     pub(super) server: &'a str,
     pub(super) name: &'a str,
 }
 
-impl<'a> Question<'a> {
+impl<'a> AgentCheck<'a> {
     pub(super) fn parse(line: &'a [u8]) -> Result<Self, Refused> {
         match Vec::from_iter(text(line)?.split_ascii_whitespace())[..] {
             [server] if server.contains('/') => Ok(Self { server, name: "" }),
@@ -366,7 +366,7 @@ mod tests {
         assert!(
             ["", "east", "pay/east a b"]
                 .iter()
-                .all(|line| Question::parse(line.as_bytes()).is_err())
+                .all(|line| AgentCheck::parse(line.as_bytes()).is_err())
         );
     }
 
@@ -407,7 +407,7 @@ mod tests {
                 weight
             });
             ["pay/east", "pay/east.ramp.2"].map(|server| {
-                Question { server, name: "" }
+                AgentCheck { server, name: "" }
                     .answer(weight, true)
                     .trim()
                     .to_owned()

@@ -7,7 +7,8 @@ use std::{
 };
 
 use breaker_core::{
-    BackendName, ByPriority, Priority, admission::RefusalReason, ids::ServiceName, weights::Weight,
+    BackendName, ByPriority, Priority, admission::RejectionReason, ids::ServiceName,
+    weights::Weight,
 };
 use rampmeter_api::{convert::histogram, v1};
 
@@ -228,12 +229,12 @@ fn normal(requests: u64) -> v1::ByPriority {
     all.into()
 }
 
-fn rejections(reason: RefusalReason, count: u64) -> v1::Rejections {
+fn rejections(reason: RejectionReason, count: u64) -> v1::Rejections {
     let mut all = v1::Rejections::default();
     *match reason {
-        RefusalReason::Ramp => &mut all.ramp,
-        RefusalReason::Throttle => &mut all.throttle,
-        RefusalReason::Override => &mut all.r#override,
+        RejectionReason::Ramp => &mut all.ramp,
+        RejectionReason::Throttle => &mut all.throttle,
+        RejectionReason::Override => &mut all.r#override,
         _ => &mut all.open,
     } = count;
     all

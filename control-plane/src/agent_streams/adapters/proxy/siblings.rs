@@ -2,10 +2,10 @@
 //! endpoints of the same backend succeed. Rampmeter's own agents report such endpoints in the same
 //! way.
 
-use breaker_core::{Accused, Timestamp, Window, shed::ShedKey};
+use breaker_core::{OutlierCandidate, Timestamp, Window, shed::ShedKey};
 use rampmeter_api::v1;
 
-use crate::{agent_streams::adapters::outcomes::AtEndpoint, aggregation::statistics::SPAN};
+use crate::{agent_streams::adapters::outcomes::EndpointOutcomes, aggregation::statistics::SPAN};
 
 /// Up to two healthy endpoints of a backend, kept as evidence that another endpoint's failures do
 /// not affect the whole backend. They are the endpoints that succeeded most recently and have not
@@ -19,7 +19,7 @@ impl Siblings {
     /// spreads its failures over the report's time `slots`.
     pub(super) fn accuse(
         &mut self,
-        endpoints: &[AtEndpoint],
+        endpoints: &[EndpointOutcomes],
         slots: &[v1::Slot],
         now: Timestamp,
     ) -> Option<v1::Accused> {
@@ -50,7 +50,8 @@ impl Siblings {
                 ..v1::Slot::default()
             }
         });
-        let Accused { hash, share, .. } = Accused::endpoint(worst.key, Window::default());
+        let OutlierCandidate { hash, share, .. } =
+            OutlierCandidate::endpoint(worst.key, Window::default());
         Some(v1::Accused {
             kind: v1::AccusedKind::Caller.into(),
             hash,
@@ -69,7 +70,7 @@ mod tests {
     fn an_endpoint_is_named_only_while_another_one_serves() {
         let mut siblings = Siblings::default();
         let mut is_named = |second: u64, name: &[u8], failed: u64| {
-            let at = AtEndpoint {
+            let at = EndpointOutcomes {
                 key: ShedKey::of(name),
                 served: 1 - failed,
                 failed,

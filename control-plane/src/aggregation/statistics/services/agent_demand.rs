@@ -22,14 +22,14 @@ const KEEPS: f64 = 0.9;
 
 /// One agent's demand for one service.
 #[derive(Debug)]
-pub(super) struct Wanting {
+pub(super) struct AgentServiceDemand {
     pub(super) pop: PopId,
     /// The agent's last known index in the map of reporting agents. Caching it avoids hashing the
     /// agent's name on every evaluation.
     pub(super) index: usize,
     /// The agent's recent demand for the service, as request counts with the periods in which the
     /// requests arrived, oldest first.
-    pub(super) stretches: VecDeque<Stretch>,
+    pub(super) stretches: VecDeque<DemandPeriod>,
     /// The last two values of this agent's demand, in requests per second, that were passed on to
     /// other replicas and to the failover planner.
     shown: [f64; 2],
@@ -43,7 +43,7 @@ pub(super) struct Wanting {
 /// The requests that an agent reported for one period. They are assumed to have arrived evenly
 /// between `from` and `to`.
 #[derive(Debug)]
-pub(super) struct Stretch {
+pub(super) struct DemandPeriod {
     from: Timestamp,
     pub(super) to: Timestamp,
     demand: ByPriority,
@@ -51,7 +51,7 @@ pub(super) struct Stretch {
     begun: Timestamp,
 }
 
-impl Wanting {
+impl AgentServiceDemand {
     pub(super) fn of(pop: &PopId) -> Self {
         Self {
             pop: pop.clone(),
@@ -83,7 +83,7 @@ impl Wanting {
             }
             _ => {
                 let begun = to;
-                let stretch = Stretch {
+                let stretch = DemandPeriod {
                     from,
                     to,
                     demand,

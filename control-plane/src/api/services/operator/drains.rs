@@ -10,7 +10,7 @@ use breaker_core::{
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Code, Request, Status};
 
-use super::{fields, standing::ServiceStanding};
+use super::{fields, standing::StoredService};
 use crate::{
     aggregation::AggregationContext,
     api::lookup,
@@ -54,7 +54,7 @@ pub(in crate::api) async fn set(
     }
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
-    let standings = ServiceStanding::of_services(plane, &fleet, &services).await?;
+    let standings = StoredService::of_services(plane, &fleet, &services).await?;
     let now = plane.clock().now();
     let drain = Drain {
         actor: caller.actor.clone(),
@@ -116,7 +116,7 @@ pub(super) async fn clear(
     let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
     from.keep_own(plane, &mut services, |name| name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
-    let standings = ServiceStanding::of_services(plane, &fleet, &services).await?;
+    let standings = StoredService::of_services(plane, &fleet, &services).await?;
     let known = standings.into_iter().map(|standing| standing.known);
     let drained: Vec<_> = known
         .filter(|known| known.steering.drains.contains_key(&region))
@@ -190,7 +190,7 @@ pub(in crate::api) fn targets<'a>(
 /// Runs the safety checks for all services before any of them is drained. Returns, for each
 /// service, whether the drain is allowed only because the operator set `break_glass`.
 fn check_all(
-    standings: &[ServiceStanding<'_>],
+    standings: &[StoredService<'_>],
     region: &RegionName,
     break_glass: bool,
     now: breaker_core::Timestamp,

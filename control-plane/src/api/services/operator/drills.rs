@@ -6,13 +6,15 @@ use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 use breaker_core::{
     BackendName, PopId,
     ids::ServiceName,
-    steering::{Drill, DrillReport, DrillState, Fault, Guard, SteeringInput, SteeringSettings},
+    steering::{
+        AbortConditions, Drill, DrillReport, DrillState, Fault, SteeringInput, SteeringSettings,
+    },
 };
 use fleet_config::Kind;
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Request, Status};
 
-use super::{fields, standing::ServiceStanding};
+use super::{fields, standing::StoredService};
 use crate::{
     aggregation::AggregationContext,
     api::lookup,
@@ -70,7 +72,7 @@ pub(super) async fn start(
     for _ in 0..ATTEMPTS {
         // Repeat the safety checks on every attempt to store the drill, because another replica may
         // have made a change that now forbids the drill.
-        let standing = ServiceStanding::of_service(plane, &fleet, service).await?;
+        let standing = StoredService::of_service(plane, &fleet, service).await?;
         let now = plane.clock().now();
         standing.may_drill(asked.backend.region(), now)?;
         let drill = Drill {
@@ -128,7 +130,7 @@ async fn end(
     caller: &Caller,
 ) -> Result<Drill, Status> {
     let (service, settings) = service(fleet, backend)?;
-    let mut known = ServiceStanding::of_service(plane, fleet, service)
+    let mut known = StoredService::of_service(plane, fleet, service)
         .await?
         .known;
     for _ in 0..ATTEMPTS {
@@ -192,7 +194,7 @@ struct CheckedDrill {
     share: f64,
     pops: BTreeSet<PopId>,
     lasting: Duration,
-    guard: Guard,
+    guard: AbortConditions,
     success_rate: f64,
 }
 
@@ -284,9 +286,9 @@ fn pops(fleet: &ActiveConfig, names: &[String]) -> Result<BTreeSet<PopId>, Statu
     names.iter().map(find).collect()
 }
 
-fn guard(guard: v1::DrillGuard, lasting: Duration) -> Result<Guard, Status> {
+fn guard(guard: v1::DrillGuard, lasting: Duration) -> Result<AbortConditions, Status> {
     let least = guard.min_success_rate;
-    let read = Guard {
+    let read = AbortConditions {
         min_success_rate: share("guard.min_success_rate", least, DEFAULT_MIN_SUCCESS_RATE)?,
         max_latency_p99: optional(
             "guard.max_latency_p99",

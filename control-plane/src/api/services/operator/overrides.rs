@@ -7,7 +7,7 @@ use breaker_core::{
 use rampmeter_api::{convert::words, v1};
 use tonic::{Request, Status};
 
-use super::{fields, standing::ServiceStanding};
+use super::{fields, standing::StoredService};
 use crate::{
     aggregation::AggregationContext,
     api::lookup,
@@ -37,7 +37,7 @@ pub(super) async fn set(
         })?;
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
-    let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
+    let standing = StoredService::of_backend(plane, &fleet, &name).await?;
     let region = name.region();
     let now = plane.clock().now();
     match mode {
@@ -75,7 +75,7 @@ pub(super) async fn clear(
     let name = lookup::backend(&fleet, &request.name)?;
     from.check_owns(plane, name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
-    let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
+    let standing = StoredService::of_backend(plane, &fleet, &name).await?;
     let known = standing.backend(name.region())?;
     if known.breaker.over.is_none() {
         let message = format!("{name} has no active override");

@@ -7,7 +7,7 @@ use breaker_core::{
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Request, Status};
 
-use super::{fields, standing::ServiceStanding};
+use super::{fields, standing::StoredService};
 use crate::{
     aggregation::AggregationContext,
     api::lookup,
@@ -34,9 +34,7 @@ pub(super) async fn approve(
         return Err(grpc_errors::invalid("version", message));
     };
     let settings = config::settings(service);
-    let mut known = ServiceStanding::of_service(plane, &fleet, name)
-        .await?
-        .known;
+    let mut known = StoredService::of_service(plane, &fleet, name).await?.known;
     let seen = proposed(&known, version)?;
     for _ in 0..ATTEMPTS {
         // Fail if the proposed failover plan has changed since it was first read, because the

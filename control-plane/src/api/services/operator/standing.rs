@@ -25,13 +25,13 @@ const CHUNK: usize = 100;
 
 /// One service's failover plan, drains, drill and breakers, freshly read from the store so that an
 /// operator's change can be checked for safety.
-pub(super) struct ServiceStanding<'a> {
+pub(super) struct StoredService<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) known: ServiceRecord,
     backends: BTreeMap<RegionName, BackendRecord>,
 }
 
-impl<'a> ServiceStanding<'a> {
+impl<'a> StoredService<'a> {
     /// Reads the state of the service that the backend `name` belongs to.
     pub(super) async fn of_backend(
         plane: &Plane,
@@ -333,7 +333,7 @@ mod tests {
             record: None,
             others: Vec::new(),
         };
-        let standing = ServiceStanding {
+        let standing = StoredService {
             policy: &policy,
             known: ServiceRecord::of(state),
             backends: [region("east", None), region("west", Some(ramp))].into(),

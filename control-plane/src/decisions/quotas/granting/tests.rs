@@ -6,7 +6,7 @@ const RATE: f64 = 500.0;
 
 /// One of two simulated replicas, each of which has four agents.
 struct Replica {
-    quota: OfQuota,
+    quota: QuotaState,
     wanted: f64,
     /// The time of this replica's last report to the other replica, and the demand that it
     /// reported.
@@ -45,7 +45,7 @@ fn part(replica: &mut Replica, other: Option<f64>, now: Timestamp) -> f64 {
 fn parts_of_two_replicas_never_exceed_the_rate_while_demand_moves() {
     let start = Timestamp::from_millis(1_000_000);
     let new = |wanted| Replica {
-        quota: OfQuota::default(),
+        quota: QuotaState::default(),
         wanted,
         reported: (start, wanted),
     };
@@ -82,7 +82,7 @@ fn parts_of_two_replicas_never_exceed_the_rate_while_demand_moves() {
 fn a_replica_whose_peer_is_gone_takes_the_whole_rate() {
     let start = Timestamp::from_millis(1_000_000);
     let mut replica = Replica {
-        quota: OfQuota::default(),
+        quota: QuotaState::default(),
         wanted: 100.0,
         reported: (start, 100.0),
     };

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use breaker_core::{
     BackendName, ByPriority, Mix, Plan, Steering,
     ids::RegionName,
-    plan::{OriginPlan, RegionFigures},
-    steering::{Drain, Drill, DrillReport, DrillState, Fault, Guard},
+    plan::{OriginPlan, RegionStatistics},
+    steering::{AbortConditions, Drain, Drill, DrillReport, DrillState, Fault},
 };
 use proptest::collection::{btree_map, btree_set};
 
@@ -60,7 +60,7 @@ fn plan() -> impl Strategy<Value = Plan> {
     );
     let figures =
         figures.prop_map(
-            |(capacity, configured, admission, drained, planned)| RegionFigures {
+            |(capacity, configured, admission, drained, planned)| RegionStatistics {
                 capacity,
                 configured,
                 admission,
@@ -141,11 +141,13 @@ fn drill_state() -> impl Strategy<Value = DrillState> {
 
 fn drill() -> impl Strategy<Value = Drill> {
     let guard = (0.0..=1.0, option::of(time()), time());
-    let guard = guard.prop_map(|(min_success_rate, max_latency_p99, grace)| Guard {
-        min_success_rate,
-        max_latency_p99,
-        grace,
-    });
+    let guard = guard.prop_map(
+        |(min_success_rate, max_latency_p99, grace)| AbortConditions {
+            min_success_rate,
+            max_latency_p99,
+            grace,
+        },
+    );
     let words = (".*", ".*", ".*");
     let what = (name(), name(), fault(), 0.0..=1.0, btree_set(pop(), 0..4));
     let how = (guard, 0.0..=1.0, drill_state(), report());

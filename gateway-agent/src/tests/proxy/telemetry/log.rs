@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
@@ -116,7 +116,7 @@ async fn a_refusal_is_logged_with_reason_and_backend_whatever_the_sample() {
     let endpoint = Scripted::start().await;
     let logged = Logged::new(Rig::in_front_of(endpoint.address, ""), 0.0);
     let in_an_hour = Duration::from_secs(3600 * 24 * 3);
-    logged.rig.refuse("r", RefusalReason::Open, in_an_hour);
+    logged.rig.refuse("r", RejectionReason::Open, in_an_hour);
     let mut client = logged.rig.client().await;
     client.write(GET).await;
     client.head().await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{counts::diversion::DiversionReason, refusal::RefusalReason};
+use fleet_client::admit::{counts::diversion::DiversionReason, rejection::RejectionReason};
 use serde_json::Value;
 
 use super::{
@@ -41,7 +41,7 @@ async fn line_after(
 
 #[tokio::test]
 async fn a_request_that_the_gate_moved() {
-    let open = |rig: &Rig| rig.refuse("near", RefusalReason::Local, Duration::from_secs(60));
+    let open = |rig: &Rig| rig.refuse("near", RejectionReason::Local, Duration::from_secs(60));
     let line = line_after(open, async |_| {}, DiversionReason::LocalOpen).await;
     assert_eq!(line["moved_reason"], "local_open");
     assert_eq!(line["attempts"], 1);

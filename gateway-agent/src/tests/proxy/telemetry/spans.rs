@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use fleet_client::admit::refusal::RefusalReason;
+use fleet_client::admit::rejection::RejectionReason;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
         ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -249,7 +249,7 @@ async fn refused_and_undeliverable_requests_are_errors_with_a_reason() {
     collector.came.lock().clear();
     rig.refuse(
         "r",
-        RefusalReason::HalfOpen,
+        RejectionReason::HalfOpen,
         Duration::from_secs(3600 * 24 * 3),
     );
     client.write(GET).await;
