@@ -1,5 +1,6 @@
-//! The interfaces for people and monitoring systems: the gRPC services, the dashboard, health
-//! checks and metrics. The code that makes decisions does not depend on them.
+//! The replica's servers: the gRPC services, the dashboard, health checks and metrics. This part
+//! also accepts the agents' connections and hands them to `agent_streams`. No other part imports
+//! it.
 
 pub(crate) mod agent_service;
 pub mod dashboard;

@@ -34,7 +34,7 @@ pub use crate::api::{health, http, services};
 
 impl published::PublishedDecisions {
     /// Returns the encoded decisions that have changed after sequence number `since`, and the new
-    /// sequence number. This is a compatibility wrapper for [`Table::news`](table::Table::news),
+    /// sequence number. This is a compatibility wrapper for [`Self::news`],
     /// which new code should use.
     pub fn frame(&self, since: Option<u64>, now: Timestamp) -> Option<(Bytes, u64)> {
         let told = since.map(published::Position::all_of);

@@ -1,5 +1,6 @@
-//! Caches the fleet-wide state of each backend and service as the coordinator last evaluated it.
-//! The API, dashboard and metrics read this cache, so they never query the store.
+//! Keeps the fleet-wide statistics and state of each backend and service, as the coordinator last
+//! evaluated them. Other decisions, the API and the metrics read these snapshots instead of
+//! querying the store.
 
 pub(crate) mod services;
 

@@ -94,7 +94,7 @@ impl BackendRecord {
 
     /// Publishes the backend's breaker state to agents and to the API.
     pub(crate) fn announce(&self, ctx: &dyn DecisionContext, policy: &BreakerPolicy) {
-        // Update the API's cache (`board`) before publishing the breaker state. Publishing wakes
+        // Update the API's cache (`snapshots`) before publishing the breaker state. Publishing wakes
         // the API's watch streams, which must find the new state in that cache.
         ctx.snapshots()
             .show_breaker(&self.name, &self.breaker, &self.last_transition);
@@ -113,7 +113,7 @@ impl BackendRecord {
     }
 
     /// Applies `input` to the breaker once, and commits and publishes any change, as
-    /// [`attempt`](Self::attempt) does. The resulting events also name `caller`, the operator who
+    /// [`try_commit`](Self::try_commit) does. The resulting events also name `caller`, the operator who
     /// requested the change.
     pub(crate) async fn try_commit_by(
         &mut self,

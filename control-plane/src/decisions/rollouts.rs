@@ -10,7 +10,7 @@
 //! * `stage` decides which agents get the new file, and collects their reports.
 //! * `drive` rolls the file back or advances to the next stage.
 //! * `scope` determines which requests can show the effect of a change.
-//! * `words` describes rollouts for operators.
+//! * `describe` describes rollouts for operators.
 
 mod describe;
 mod drive;

@@ -290,7 +290,7 @@ impl Reporting {
 impl ServiceTotals {
     /// Returns the part of an agent's reported demand, `said`, that is plausible. Demand is capped
     /// so that one agent's inflated numbers cannot cause other agents' requests to be shed.
-    /// [`claims`] explains how the cap is chosen.
+    /// [`demand_caps`] explains how the cap is chosen.
     fn believe(
         &mut self,
         agent: &AgentId,

@@ -45,7 +45,7 @@ impl Coordinator {
         if known && before == health {
             return;
         }
-        // Update the API's cache (the board) before notifying agents, so that the API never shows
+        // Update the API's cache (the snapshots) before notifying agents, so that the API never shows
         // older endpoint health than the agents have.
         self.ctx.snapshots().show_figures(name, figures);
         self.ctx

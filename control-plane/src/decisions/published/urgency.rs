@@ -21,7 +21,7 @@ pub(super) fn is_next(held: Version, new: Version) -> bool {
     new.epoch == held.epoch && new.revision == held.revision + 1
 }
 
-/// Returns whether the message that [`decision`] builds for `breaker` is the same under both
+/// Returns whether the message that `decision` builds for `breaker` is the same under both
 /// breaker policies. If so, the policy change need not be sent to agents.
 pub(super) fn tells_the_same_of(
     breaker: &Breaker,
