@@ -55,6 +55,13 @@ groups:
       - record: region:rampmeter_outage:services
         expr: max by (region, fate) (label_replace(rampmeter_control_region_outage_services, "region", "$1", "exported_region", "(.+)"))
 
+      # The examples in deploy/autoscaling/ scale by this value.
+      - record: backend:rampmeter_endpoints_needed:avg30s
+        expr: |
+          max by (service, region) (label_replace(label_replace(
+            avg_over_time(rampmeter_control_backend_endpoints_needed[30s]) or rampmeter_control_backend_endpoints_needed,
+            "service", "$1", "backend_name", "(.+)/.+"), "region", "$1", "backend_name", ".+/(.+)"))
+
       - record: service:rampmeter_plan_proposed:bool
         expr: max by (service) (label_replace(rampmeter_control_plan_proposed, "service", "$1", "exported_service", "(.+)"))
 

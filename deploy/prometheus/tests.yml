@@ -474,3 +474,14 @@ tests:
         eval_time: 1m
         exp_samples:
           - {labels: 'backend:rampmeter_outage:seconds{service="pay",backend_name="pay/east",cause="timeouts"}', value: 60}
+
+  - name: the query of the autoscaling examples gives one value, whatever the number of replicas and their target labels
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_backend_endpoints_needed{backend_name="payments/us-east",region="eu",instance="c"}', values: "2x4 7x8"}
+      - {series: 'rampmeter_control_backend_endpoints_needed{backend_name="payments/us-east",region="us",instance="d"}', values: "2x4 6x8"}
+      - {series: 'rampmeter_control_backend_endpoints_needed{backend_name="payments/us-west",region="us",instance="d"}', values: "9x12"}
+    promql_expr_test:
+      - expr: backend:rampmeter_endpoints_needed:avg30s{service="payments",region="us-east"}
+        eval_time: 2m
+        exp_samples: [{labels: 'backend:rampmeter_endpoints_needed:avg30s{service="payments",region="us-east"}', value: 7}]

@@ -3,11 +3,13 @@
 //! the others.
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
 use breaker_core::{AgentId, PopId, Timestamp};
+use fleet_config::{Kind, features};
 use parking_lot::Mutex;
 
 use super::{
@@ -22,6 +24,9 @@ pub(crate) const PRESENCE: Duration = Duration::from_secs(1);
 /// If a replica heard from an agent within this time, the replica's statistics are assumed to
 /// include that agent's traffic.
 const COUNTED: Duration = Duration::from_secs(2);
+
+/// The feature level from which Rampmeter's own agents enforce the learned concurrency limit.
+const LEARNED_LIMIT_LEVEL: usize = 6;
 
 /// The known replicas and their agents, including this replica.
 #[derive(Debug, Default)]
@@ -44,6 +49,8 @@ struct Known {
     /// the time it was computed. The result is cached because it is needed for every report from an
     /// agent.
     counted: Option<(Timestamp, (u32, u32))>,
+    /// The cached result of [`Peers::all_enforce_learned_limits`].
+    enforce_limits: OnceCell<bool>,
 }
 
 impl Peers {
@@ -58,6 +65,22 @@ impl Peers {
         let known = self.0.lock();
         let connected = latest(&known.replicas, is_connected).into_iter();
         connected.map(|(r, a)| (r.clone(), a.clone())).collect()
+    }
+
+    /// Returns whether every connected agent of the fleet enforces the learned concurrency limit.
+    /// Envoy, HAProxy and older agents do not.
+    pub(crate) fn all_enforce_learned_limits(&self) -> bool {
+        let known = self.0.lock();
+        *known.enforce_limits.get_or_init(|| {
+            let agents = known
+                .replicas
+                .iter()
+                .flat_map(|(_, presence)| &presence.agents);
+            agents.filter(|agent| is_connected(agent)).all(|agent| {
+                matches!(Kind::of(&agent.version), Kind::Gateway | Kind::Tower)
+                    && features::level_of(&agent.version) >= LEARNED_LIMIT_LEVEL
+            })
+        })
     }
 
     /// Returns whether any replica other than `me` is alive.
@@ -209,6 +232,7 @@ impl Peers {
         known.heard = heard;
         known.learned = now;
         known.counted = None;
+        known.enforce_limits.take();
         // Release the lock before the previous agent lists are freed, so that freeing them does not
         // block the handling of agents' reports.
         drop(known);

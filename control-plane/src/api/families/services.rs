@@ -5,7 +5,9 @@ use program::metrics::{Families, Labels};
 use super::{BACKEND, of_region};
 use crate::{
     aggregation::{AggregationContext, snapshots::services::ServiceSnapshot},
+    decisions::autoscaling,
     plane::Plane,
+    state::{StateContext, config},
 };
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
@@ -81,4 +83,37 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "Whether an operator has drained the backend.",
     )
     .by(&BACKEND, drained);
+    let help = "Endpoints that the backend needs to serve its demand at the target utilization, \
+         including requests that are shed or moved to another region. Absent unless the backend \
+         sets capacity_rps_per_endpoint.";
+    all.gauge("rampmeter_control_backend_endpoints_needed", help)
+        .by(&BACKEND, endpoints_needed(plane));
+}
+
+fn endpoints_needed(plane: &Plane) -> Vec<(Labels, f64)> {
+    let mut needed = Vec::new();
+    for (name, service) in plane
+        .config()
+        .iter()
+        .flat_map(|config| &config.file.services)
+    {
+        let Some(seen) = plane.snapshots().services.get(name.as_str()) else {
+            continue;
+        };
+        let utilization = config::settings(service).target_utilization;
+        for (region, backend) in &service.backends {
+            if let Some(capacity) = backend.capacity_rps_per_endpoint {
+                let demand = autoscaling::demand_for(
+                    region,
+                    &seen.figures.origins,
+                    seen.steering.plan.as_ref(),
+                );
+                needed.push((
+                    of_region(name.as_str(), region.as_str()),
+                    demand / (utilization * capacity),
+                ));
+            }
+        }
+    }
+    needed
 }

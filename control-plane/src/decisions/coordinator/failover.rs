@@ -170,7 +170,7 @@ impl Coordinator {
         let regions = Regions::read(ctx.as_ref(), service);
         let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
         held.learn(&regions);
-        let observed = Observed {
+        let mut observed = Observed {
             regions: regions.inputs(),
             demand: of_orders(fleet, name, &figures),
             // Only the replica whose name sorts first commits the region capacities that it has
@@ -188,6 +188,7 @@ impl Coordinator {
                 .running_drill()
                 .map(|drill| drills::observe(ctx.as_ref(), fleet, drill, &figures)),
         };
+        regions.raise_autoscaled(ctx.peers(), &mut observed, &held.known.steering, &settings);
         let step = held.decide(ctx.as_ref(), &settings, &observed).await?;
         held.breakers = regions.versions();
         let demand = figures.demand().total();

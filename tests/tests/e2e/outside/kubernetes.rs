@@ -222,6 +222,16 @@ async fn no_request_fails_while_pods_are_replaced_or_scaled_to_zero_or_the_api_s
         );
     }
 
+    cluster.site.write(
+        "hpa.yaml",
+        include_str!("../../../../deploy/autoscaling/hpa.yaml"),
+    );
+    let hpa = cluster.get(
+        "apis/autoscaling/v2/namespaces/t/horizontalpodautoscalers?fieldValidation=Strict \
+         -H content-type:application/yaml --data-binary @hpa.yaml",
+    );
+    assert_eq!(hpa["spec"]["metrics"][0]["type"], "External", "{hpa}");
+
     // The API server rejects loopback addresses, so all pods use this machine's address. Each pod
     // has its own EndpointSlice, because their ports differ.
     let site = &cluster.site;

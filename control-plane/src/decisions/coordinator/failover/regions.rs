@@ -4,12 +4,19 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    BreakerPolicy, Mode, Timestamp, Version, health::Availability, ids::RegionName,
+    BreakerPolicy, Mode, Steering, Timestamp, Version,
+    health::Availability,
+    ids::RegionName,
     plan::RegionInput,
+    steering::{Observed, SteeringSettings},
 };
 use fleet_config::model::{Backend, Service};
 
-use crate::{aggregation::snapshots::BackendSnapshot, decisions::DecisionContext};
+use crate::{
+    aggregation::snapshots::BackendSnapshot,
+    decisions::{DecisionContext, autoscaling},
+    state::peers::Peers,
+};
 
 /// How old request counts must be before they are used to measure the rate that a region serves.
 /// Newer counts are incomplete, because agents' reports arrive up to two seconds late.
@@ -30,6 +37,8 @@ struct Region {
     input: RegionInput,
     /// Whether the rate that the region currently serves can be used to learn its capacity.
     shows_capacity: bool,
+    /// Whether the region's capacity may rise so that its autoscaler sees the demand.
+    is_autoscaled: bool,
 }
 
 impl Regions {
@@ -60,6 +69,12 @@ impl Regions {
                 read.input.admission = 0.0;
                 read.shows_capacity = false;
             }
+            // A recovery ramp and the backend's own load reports remain strict bounds.
+            read.is_autoscaled = backend.capacity_rps_per_endpoint.is_some()
+                && by_load.is_none()
+                && read.input.admission >= 1.0
+                && service.breaker.overload_throttle
+                && service.breaker.mode == Mode::Enforce;
             (region.clone(), read)
         });
         Self {
@@ -71,6 +86,32 @@ impl Regions {
     pub(super) fn inputs(&self) -> BTreeMap<RegionName, RegionInput> {
         let regions = self.regions.iter();
         regions.map(|(name, r)| (name.clone(), r.input)).collect()
+    }
+
+    /// Raises the capacity of the autoscaled regions in `observed` if the plan would otherwise shed.
+    /// That is safe only while every agent enforces the learned concurrency limit.
+    pub(super) fn raise_autoscaled(
+        &self,
+        peers: &Peers,
+        observed: &mut Observed,
+        steering: &Steering,
+        settings: &SteeringSettings,
+    ) {
+        let autoscaled = self
+            .regions
+            .iter()
+            .filter(|(_, region)| region.is_autoscaled);
+        let autoscaled: Vec<_> = autoscaled.map(|(name, _)| name).collect();
+        if autoscaled.is_empty() || !peers.all_enforce_learned_limits() {
+            return;
+        }
+        let factor =
+            autoscaling::capacity_factor(observed, &autoscaled, steering, settings, self.now);
+        for (name, region) in &mut observed.regions {
+            if autoscaled.contains(&name) {
+                region.capacity = region.capacity.map(|capacity| factor * capacity);
+            }
+        }
     }
 
     /// Returns the version of each region's breaker, so that the caller can later tell whether a
@@ -129,6 +170,7 @@ impl Region {
                 calm: !region.is_failing(),
             },
             shows_capacity: region.shows_capacity(),
+            is_autoscaled: false,
             seen,
         }
     }
