@@ -195,6 +195,11 @@ impl Standby {
         }
     }
 
+    /// Returns whether this region can serve any of another region's requests, however few.
+    pub fn takes_some(&self) -> bool {
+        self.is_allowed && self.availability.can_serve() && !self.queue.is_stalled()
+    }
+
     /// Returns the requests per second that this region can take over from `from`, or 0 if it
     /// cannot take any.
     pub fn room(&self, from: &Leaving) -> f64 {

@@ -132,6 +132,11 @@ impl QueueState {
         self.excess > NOISE
     }
 
+    /// Returns whether the backend has gone without a response for unusually long.
+    pub(crate) fn is_stalled(&self) -> bool {
+        !self.is_answering && self.is_slow()
+    }
+
     /// Returns whether clients are known to give up after only a few seconds.
     pub fn callers_leave_soon(&self) -> bool {
         self.patience.is_some_and(|patience| patience < LONG_POLL)

@@ -35,6 +35,16 @@ const SERVED_REQUESTS: u64 = 10;
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Controller {
+    /// Returns whether the backend accepts requests but responds to nobody.
+    ///
+    /// A replica that has never seen a response from the backend trusts a breaker that another replica
+    /// opened for slow calls. Otherwise the two would keep opening and closing that breaker.
+    pub fn is_hung(&self, breaker: &Breaker) -> bool {
+        let is_measured = self.queue.as_ref().is_some_and(|queue| queue.is_hung());
+        let is_shut = !matches!(breaker.fleet, Circuit::Closed { .. });
+        is_measured || (is_shut && breaker.slow && self.queue().usual == 0.0)
+    }
+
     /// Returns the breaker policy for the next evaluation, adjusted for any current outage.
     /// `is_alone` is true if no other region can serve (see [`is_alone`](crate::health::is_alone)),
     /// in which case trial requests are sent sooner.
@@ -94,6 +104,21 @@ fn is_unproven(circuit: &Circuit) -> bool {
 }
 
 impl BreakerPolicy {
+    /// Returns the policy for a [hung](Controller::is_hung) backend whose standby regions are too small
+    /// for all of its traffic. Slow calls open the breaker, because a backend that serves nobody is no
+    /// better than a rejection. The open periods are short, because clients are rejected meanwhile.
+    /// Trials do not run side by side, because each one makes a client wait.
+    #[must_use]
+    pub fn while_hung(&self, tuning: Tuning) -> Self {
+        Self {
+            is_alone: false,
+            half_open_max_trials: self.half_open_max_trials,
+            ..self
+                .during_outage(tuning, true, Duration::ZERO)
+                .into_owned()
+        }
+    }
+
     /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other
     /// region can serve (`is_alone`), the default settings are adjusted to detect a recovery
     /// sooner. Settings that the operator made in the fleet's configuration file are never changed.

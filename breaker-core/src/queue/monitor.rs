@@ -54,6 +54,12 @@ const YOUNGER: f64 = 0.9;
 /// up. Above that share, the rise could be those clients' retries.
 const FEW_LEAVE: f64 = 0.2;
 
+/// A backend is hung once it has responded to nobody for `HUNG_AFTER` seconds plus three times its
+/// baseline latency, and more than `HUNG_LEAVING_SHARE` of its recent clients have given up. Shorter
+/// stalls, and stalls that clients wait out, are left to the agents' queues.
+const HUNG_AFTER: f64 = 5.0;
+const HUNG_LEAVING_SHARE: f64 = 0.25;
+
 /// Measures one backend's queue.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QueueMonitor {
@@ -166,6 +172,12 @@ impl QueueMonitor {
     /// pending. The time is measured up to the latest sample.
     pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
+    }
+
+    /// Returns whether the backend accepts requests but responds to nobody.
+    pub(crate) fn is_hung(&self) -> bool {
+        self.silent_for() > HUNG_AFTER + 3.0 * self.state.usual
+            && self.state.leaving > HUNG_LEAVING_SHARE
     }
 
     /// Records `waits`, the backend's request counts and latencies since the last call, and returns

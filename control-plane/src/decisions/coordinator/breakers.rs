@@ -48,7 +48,14 @@ impl Coordinator {
         let policy = memory
             .controller
             .policy(configured, others.is_alone, &record.breaker, now);
-        let policy = &*policy;
+        let policy = if others.is_alone
+            && others.has_standby
+            && memory.controller.is_hung(&record.breaker)
+        {
+            &configured.0.while_hung(tuning)
+        } else {
+            &*policy
+        };
         record.announce(ctx.as_ref(), policy);
 
         let has_new_endpoints = memory.follow_endpoints(fleet, name);

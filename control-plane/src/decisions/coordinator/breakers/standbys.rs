@@ -19,6 +19,8 @@ use crate::{
 pub(super) struct Others {
     /// Whether the other regions lack the capacity to take over the backend's traffic.
     pub(super) is_alone: bool,
+    /// Whether another region responds and may take at least a part of the backend's traffic.
+    pub(super) has_standby: bool,
     pub(super) elsewhere: Elsewhere,
 }
 
@@ -51,7 +53,7 @@ impl Coordinator {
         let is_manual = service
             .and_then(|service| service.failover)
             .is_some_and(|failover| failover.mode == FailoverMode::Manual);
-        let room = |other: &Backend| {
+        let standby = |other: &Backend| {
             let is_full = leaving.has_moved
                 && self
                     .ctx
@@ -79,9 +81,14 @@ impl Coordinator {
                 })
             };
             standby.capacity = self.room(service, other);
-            standby.room(&leaving)
+            standby
         };
-        let room: f64 = others.clone().map(room).sum();
+        let mut room = 0.0;
+        let mut has_standby = false;
+        for standby in others.clone().map(standby) {
+            room += standby.room(&leaving);
+            has_standby |= standby.takes_some();
+        }
         let demand = seen.map_or(0.0, |seen| seen.figures.demand().total());
         let mut elsewhere = Elsewhere::default();
         elsewhere.patience = others
@@ -98,6 +105,7 @@ impl Coordinator {
         elsewhere.sends_callers = seen.any(|seen| !seen.breaker.is_unrestricted());
         Others {
             is_alone: room <= 0.0 || room < demand,
+            has_standby,
             elsewhere,
         }
     }
