@@ -7,28 +7,33 @@
 //! | `baseline` | keeps a backend's steady-state baseline |
 //! | `model` | estimates a backend's workers and its latency without queueing |
 //! | `algorithm` | computes the limit |
+//! | `inputs`, `phase` | define the algorithm's inputs and phases |
 //! | `overload` | distinguishes a sustained overload from a burst |
 //! | `limit` | divides the limit among priorities and agents |
 //!
 //! The control plane runs the [`LimitAlgorithm`] for the fleet. Each agent runs its own copy
 //! for when the control plane is unreachable. Times are in seconds, rates are in requests per
-//! second, and a request is in flight until its response headers arrive.
+//! second, and a request is in flight until its response begins.
 
 mod algorithm;
 mod baseline;
 mod cohorts;
 mod demand;
+mod inputs;
 mod limit;
 mod model;
 mod overload;
+mod phase;
 #[cfg(test)]
 mod tests;
 
 pub use self::{
-    algorithm::{LearnedState, LimitAlgorithm, LimitInputs},
+    algorithm::LimitAlgorithm,
     cohorts::{STEP_MS, Step, speed},
     demand::{Demand, DemandTracker, Sample},
+    inputs::{LearnedState, LimitInputs},
     limit::{Grant, Limit},
+    phase::Phase,
 };
 
 #[doc(hidden)]

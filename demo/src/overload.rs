@@ -78,7 +78,9 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
             let limit = explained
                 .summary
                 .split_once(LIMIT_CLAUSE)
-                .and_then(|(_, rest)| rest.split(". ").next());
+                .and_then(|(_, rest)| rest.split(". ").next())
+                // Leave out the estimates, to keep the line short.
+                .and_then(|clause| clause.split("; the ").next());
             view.tell(limit.map_or_else(
                 || "  no requests are queued at the agents".to_owned(),
                 |limit| {

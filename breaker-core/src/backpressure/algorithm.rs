@@ -7,23 +7,12 @@
 //! that number, plus a queue short enough to clear within the allowed queueing delay.
 
 use super::{
-    Demand, Limit, NO_QUEUE_IN_FLIGHT, Step,
+    Demand, LearnedState, Limit, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, Step,
     baseline::LoadBaseline,
-    blend,
     cohorts::{Cohort, Cohorts, NOISE},
     model::{Estimate, Model, SHARED, WHOLE},
     overload::Overload,
 };
-
-/// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
-/// (the latency without queueing). For example, a base latency of 1 s allows 0.9 s of queueing.
-const DELAY_SHARE: f64 = 0.5;
-const DELAY: f64 = 0.4;
-
-/// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
-/// This applies even if clients want faster responses, because a shorter queue would leave the
-/// backend's workers idle.
-const LEAST_DELAY_SHARE: f64 = 0.2;
 
 /// The spare room in the concurrency limit of a backend that has not shown any queueing yet, in
 /// seconds of traffic. For example, 1 s at 100 requests per second allows 100 extra requests in
@@ -88,70 +77,6 @@ const TESTED_WITH: f64 = 0.6;
 /// without a response: for example, 2 per second after 2 s.
 const PROBES: f64 = 4.0;
 
-/// What the [`LimitAlgorithm`] has learned about a backend. Another replica or agent can
-/// resume from this state instead of starting over.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
-pub struct LearnedState {
-    /// The concurrency limit, or 0 if nothing has been learned yet.
-    pub places: f64,
-    /// The backend's latency without queueing, in seconds.
-    pub base: f64,
-    /// Whether the concurrency limit is being enforced.
-    pub is_limiting: bool,
-}
-
-/// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
-/// Measurements of individual requests are supplied separately.
-#[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
-pub struct LimitInputs {
-    /// The demand for the backend from the agents whose requests this replica or agent measures
-    /// itself.
-    pub own: Demand,
-    /// The demand for the backend from the agents that are connected to other control-plane
-    /// replicas.
-    pub others: Demand,
-    /// The longest time, in seconds, that agents take to report a request. Newer requests are not
-    /// evaluated yet, because their reports may still be missing.
-    pub lag: f64,
-    /// The longest recent latency that at least two agents have seen, or `None` if fewer than two
-    /// agents use the backend. Measured latencies are capped at this value, so that one agent's
-    /// broken network path does not look like a queue in the backend.
-    pub confirmed: Option<f64>,
-    /// The latency, in seconds, that responses should stay below (the service's
-    /// `breaker.latency_target`), if one is configured.
-    pub target: Option<f64>,
-    /// The time after which most clients give up, in seconds, if that has been observed.
-    pub patience: Option<f64>,
-    /// The current Unix time in seconds. Replicas and agents test a backend's capacity by briefly
-    /// changing their concurrency limits, and this shared clock makes them all do so at the same
-    /// time.
-    pub unix: f64,
-    /// Whether the backend may also get requests from agents whose traffic is not reported to this
-    /// replica or agent.
-    pub is_partial: bool,
-    /// A concurrency limit that was decided elsewhere, such as by another replica. If set, that
-    /// limit is adopted instead of computing a new one.
-    pub leader: Option<LearnedState>,
-}
-
-impl LimitInputs {
-    /// Returns how long requests may queue inside a backend whose latency without queueing is
-    /// `base`. Queueing may normally use at most half of the time between `base` and the client
-    /// timeout or latency target.
-    fn allowed(&self, base: f64) -> f64 {
-        let longest = self
-            .target
-            .into_iter()
-            .chain(self.patience)
-            .fold(f64::INFINITY, f64::min);
-        (DELAY_SHARE * base + DELAY)
-            .min((longest - base) / 2.0)
-            .max(LEAST_DELAY_SHARE * base)
-    }
-}
-
 /// The algorithm that learns one backend's concurrency limit.
 #[derive(Debug, Clone, Default)]
 pub struct LimitAlgorithm {
@@ -165,27 +90,45 @@ pub struct LimitAlgorithm {
     /// The most recently measured cohort (a group of consecutively sent requests), which gives the
     /// backend's current latency.
     last: Cohort,
+    phase: Phase,
+    /// The concurrency limit outside of tests. Only `set_limit` changes it.
     concurrency: f64,
-    /// The last time, in seconds, at which the backend needed a concurrency limit. `None` if no
-    /// limit is active.
-    needed_at: Option<f64>,
-    /// The last time at which requests were seen queueing inside the backend. `None` if no queueing
-    /// has been seen while the current concurrency limit has been active.
-    queued_at: Option<f64>,
+    /// The last time, in seconds, at which the backend needed a concurrency limit.
+    needed_at: f64,
+    /// The last time at which requests were seen queueing inside the backend.
+    queued_at: f64,
     /// The estimate of the backend's latency without queueing, as it stood when the last capacity
     /// test began. Such a test briefly lowers the concurrency limit to check this estimate.
     tested_base: Option<f64>,
-    /// The start of the current test, which briefly lowers the concurrency limit to check the
-    /// capacity estimate. `None` if no test is running.
-    test_since: Option<f64>,
-    /// Whether the limit is temporarily raised to look for spare capacity.
-    is_swung: bool,
+    /// The time from which agents enforce the limit of the latest [`Phase::TestingLower`].
+    lowered_at: f64,
     /// The time since which the backend has had pending requests without sending any response.
     /// `None` if nothing is pending, or if a response has arrived after the last call to `decide`.
     answered_at: Option<f64>,
     /// The time, in seconds, at which the concurrency limit was last computed by `decide`.
     at: f64,
     unix: f64,
+}
+
+/// A reason to change the concurrency limit.
+enum Adjustment {
+    /// The backend is in steady state, so the limit follows its normal load.
+    Steady,
+    /// The limit is needed, and must admit at least one request. It can be smaller if it was one
+    /// agent's share of the fleet's limit.
+    Enforce,
+    /// Another replica or the control plane has decided on the limit.
+    Adopt(LearnedState),
+    /// Almost all clients gave up, so the measured latency shows only their timeout.
+    Halve,
+    /// The backend has a harmful queue with `in_flight` requests.
+    Lower { ideal: f64, in_flight: f64 },
+    /// The backend may have room for more than the `in_flight` requests of the last `seconds`.
+    Raise {
+        ideal: f64,
+        in_flight: f64,
+        seconds: f64,
+    },
 }
 
 impl LimitAlgorithm {
@@ -197,15 +140,30 @@ impl LimitAlgorithm {
         self.cohorts.record(at, step);
     }
 
+    /// Returns what the algorithm is currently doing.
+    pub const fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// Returns the estimated number of requests that the backend can process in parallel. Only a queue
+    /// reveals that number, so the result is `None` until the backend has shown one.
+    pub fn estimated_workers(&self) -> Option<f64> {
+        Some(self.backend.workers).filter(|workers| self.phase.has_seen_queue() && *workers > 0.0)
+    }
+
     /// Returns what the algorithm has learned, so that another replica or agent can resume from it.
     pub fn memory(&self) -> LearnedState {
-        let tested = self.test_since.map_or(f64::INFINITY, |_| {
-            (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
-        });
+        let limit = self.concurrency;
+        let workers = self.backend.workers;
         LearnedState {
-            places: (self.concurrency + self.swing()).min(tested),
+            places: match self.phase {
+                Phase::Off | Phase::Precaution | Phase::Limiting => limit,
+                Phase::TestingHigher if self.overload.is_mild() => limit + SWING * limit,
+                Phase::TestingHigher => limit + SWING * (limit - workers).max(0.0),
+                Phase::TestingLower => limit.min((TESTED_WITH * workers).max(NO_QUEUE_IN_FLIGHT)),
+            },
             base: self.backend.base,
-            is_limiting: self.needed_at.is_some(),
+            is_limiting: self.phase != Phase::Off,
         }
     }
 
@@ -224,56 +182,33 @@ impl LimitAlgorithm {
             cohort.in_flight *=
                 1.0 + terms.others.mean_in_flight / terms.own.mean_in_flight.max(0.1);
             cohort.latency = cohort.latency.min(confirmed);
-            self.judge(cohort, &all, terms);
+            self.measure(cohort, &all, terms);
         }
         self.answered_at = (terms.own.in_flight > 0.0).then(|| self.answered_at.unwrap_or(now));
         let silent = self
             .answered_at
             .map_or(0.0, |at| now - terms.lag - at)
             .min(confirmed);
+        // Unanswered requests suggest a queue only once a response is overdue. A quiet backend with a few
+        // long polls is silent between any two of its responses.
+        let unanswered = silent.max(self.cohorts.at_least.min(confirmed));
         let latency = self
             .last
             .latency
-            .max(silent)
-            .max(self.cohorts.at_least.min(confirmed));
-        match terms.leader {
-            Some(leader) => self.follow(leader, terms),
-            None if silent > LONG_POLL + self.backend.base
-                && all.unserved < 0.1
-                && self.queued_at.is_none() =>
-            {
-                self.needed_at = None;
-            }
-            // Keep the concurrency limit at 1 or more. The limit may have been initialised from one
-            // agent's share of the fleet's limit, and that share can be less than 1.
-            None if self.is_needed(latency, &all, terms) => {
-                self.needed_at = Some(now);
-                self.concurrency = self.concurrency.max(1.0);
-            }
-            None => self.needed_at = self.needed_at.filter(|at| now - at < STAYS),
-        }
-        if self.needed_at.is_none() {
-            (
-                self.overload,
-                self.queued_at,
-                self.tested_base,
-                self.test_since,
-                self.is_swung,
-            ) = Default::default();
+            .max(unanswered - self.baseline.response_gap());
+        self.start_or_lift(latency, silent, &all, terms);
+        if self.phase == Phase::Off {
+            self.overload = Overload::default();
+            self.tested_base = None;
             return None;
         }
         let is_silent = silent > SPARE + self.last.latency.min(2.0 * self.backend.base);
         let is_busy = !is_silent
-            && self
-                .queued_at
-                .is_some_and(|at| now - at < 2.0 * (SPARE + self.backend.base));
+            && self.phase.has_seen_queue()
+            && now - self.queued_at < 2.0 * (SPARE + self.backend.base);
         self.overload
             .follow(&all, is_busy, self.baseline.latency, passed);
-        self.follow_swing();
-        if self.test_since.is_none() && self.needs_test(unix_before, terms) {
-            self.test_since = Some(now + TAKES_EFFECT);
-            self.tested_base = Some(self.backend.base);
-        }
+        self.schedule_tests(unix_before, terms);
         let reserve = self.rate(&all) * self.allowed(terms) / self.concurrency.max(1.0);
         Some(Limit {
             memory: self.memory(),
@@ -285,9 +220,214 @@ impl LimitAlgorithm {
             } else {
                 self.probes_while_wasted()
             },
-            reserve: self.queued_at.map_or(0.0, |_| reserve.min(NEAR)),
+            reserve: if self.phase.has_seen_queue() {
+                reserve.min(NEAR)
+            } else {
+                0.0
+            },
             capacity: self.overload.capacity(),
         })
+    }
+
+    /// Changes the concurrency limit. No other function does.
+    fn set_limit(&mut self, adjustment: Adjustment, all: &Demand, terms: &LimitInputs) {
+        let limit = self.concurrency;
+        let towards = |target: f64, weight: f64| limit + (target - limit) * weight.min(1.0);
+        self.concurrency = match adjustment {
+            Adjustment::Steady => {
+                let generous = self.generous(all, terms);
+                towards(generous, 1.0 - NEAR).max(generous)
+            }
+            Adjustment::Enforce => limit.max(1.0),
+            Adjustment::Adopt(leader) if leader.is_limiting => leader.places.max(f64::MIN_POSITIVE),
+            Adjustment::Adopt(leader) => leader.places,
+            Adjustment::Halve => {
+                let least = self.baseline.in_flight.max(NO_QUEUE_IN_FLIGHT);
+                limit.min((self.last.in_flight / 2.0).max(least))
+            }
+            Adjustment::Lower { ideal, in_flight } => limit
+                .min(ideal.max(in_flight / MOST_CHANGE))
+                .max(NO_QUEUE_IN_FLIGHT),
+            Adjustment::Raise {
+                ideal,
+                in_flight,
+                seconds,
+            } => {
+                let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
+                let higher = ideal.min(wanted.max(self.generous(all, terms))).max(limit);
+                let weight = if self.phase.has_seen_queue() {
+                    seconds / RISES_WITHIN
+                } else {
+                    1.0
+                };
+                towards(higher, weight)
+            }
+        };
+    }
+
+    /// Leaves or enters [`Phase::Off`]. `silent` is the time for which no request has had a response.
+    fn start_or_lift(&mut self, latency: f64, silent: f64, all: &Demand, terms: &LimitInputs) {
+        let are_long_polls = silent > LONG_POLL + self.backend.base
+            && all.unserved < 0.1
+            && !self.phase.has_seen_queue()
+            && self.queued_at < self.at;
+        if let Some(leader) = terms.leader {
+            self.follow(leader, all, terms);
+        } else if are_long_polls {
+            self.phase = Phase::Off;
+        } else if self.is_needed(latency, all, terms) {
+            self.needed_at = self.at;
+            self.set_limit(Adjustment::Enforce, all, terms);
+            if self.phase == Phase::Off {
+                self.phase = if self.queued_at < self.at {
+                    Phase::Precaution
+                } else {
+                    Phase::Limiting
+                };
+            }
+        } else if self.at - self.needed_at >= STAYS {
+            self.phase = Phase::Off;
+        }
+    }
+
+    /// Records that the backend has shown a queue.
+    fn note_queue(&mut self) {
+        self.queued_at = self.at;
+        if self.phase == Phase::Precaution {
+            self.phase = Phase::Limiting;
+        }
+    }
+
+    /// Moves between [`Phase::Limiting`] and the two tests. The test with a lower limit ends when its
+    /// requests have been measured.
+    fn schedule_tests(&mut self, unix_before: f64, terms: &LimitInputs) {
+        if !matches!(self.phase, Phase::Limiting | Phase::TestingHigher) {
+            return;
+        }
+        let next = if self.needs_test(unix_before, terms) {
+            self.lowered_at = self.at + TAKES_EFFECT;
+            self.tested_base = Some(self.backend.base);
+            Phase::TestingLower
+        } else if self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2) {
+            Phase::TestingHigher
+        } else {
+            Phase::Limiting
+        };
+        // In a mild overload, make the model less certain that the backend is full, because the limit
+        // itself may be causing the overload.
+        if next == Phase::TestingHigher
+            && self.phase != next
+            && self.overload.is_mild()
+            && let Some(model) = &mut self.model
+        {
+            model.doubt_queue(self.baseline, &self.last);
+        }
+        self.phase = next;
+    }
+
+    /// Adopts a limit that another replica or the control plane has decided on.
+    fn follow(&mut self, leader: LearnedState, all: &Demand, terms: &LimitInputs) {
+        let LearnedState { places, base, .. } = leader;
+        self.set_limit(Adjustment::Adopt(leader), all, terms);
+        self.backend = Estimate { base, workers: 0.0 };
+        self.model = None;
+        if !leader.is_limiting {
+            self.phase = Phase::Off;
+            return;
+        }
+        if !self.phase.has_seen_queue() {
+            self.queued_at = self.at;
+        }
+        self.phase = Phase::Limiting;
+        self.needed_at = self.at;
+        self.backend.workers = places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
+        self.baseline.guess(base, self.backend.workers);
+    }
+
+    /// Learns from the latency of one cohort of requests, and adjusts the limit to it.
+    fn measure(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
+        let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
+        if self.phase == Phase::TestingLower && cohort.began >= self.lowered_at {
+            self.phase = Phase::Limiting;
+        }
+        self.baseline.guess(cohort.latency, cohort.in_flight);
+        let adjustment = if self.is_steady(terms) {
+            self.baseline.learn(&cohort, all.rate(), seconds);
+            self.model = None;
+            self.backend.base = self.baseline.latency;
+            self.backend.workers = 0.0;
+            Adjustment::Steady
+        } else if cohort.is_wasted() {
+            self.note_queue();
+            Adjustment::Halve
+        } else if terms.leader.is_none() {
+            self.update_model(seconds, all, terms)
+        } else {
+            return;
+        };
+        self.set_limit(adjustment, all, terms);
+    }
+
+    /// Updates the model with the latest cohort, and returns the change that the model calls for.
+    fn update_model(&mut self, seconds: f64, all: &Demand, terms: &LimitInputs) -> Adjustment {
+        let overtaken = self.overtaken(all);
+        let in_flight = self.last.in_flight - overtaken;
+        let cohort = Cohort {
+            in_flight,
+            ..self.last
+        };
+        let model = self
+            .model
+            .get_or_insert_with(|| Box::new(Model::new(&self.baseline, self.backend, all.rate())));
+        let is_shared = terms.is_partial && self.phase.has_seen_queue();
+        model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
+        self.backend = model.estimate();
+        let [least, most] = model.ideal_limit(BETWEEN, |base| terms.allowed(base));
+
+        let has_queue = in_flight > self.backend.workers;
+        // A queue inside the backend is a reason to lower the concurrency limit if at least one of
+        // these holds:
+        //
+        // - Harmful queueing was already seen under the current limit.
+        // - The limit is nearly reached.
+        // - Requests arrive faster than the backend serves them.
+        // - Responses are too late for clients or for the latency target.
+        let is_harmful = has_queue
+            && (self.phase.has_seen_queue()
+                || in_flight > NEAR * self.concurrency
+                || all.rate() * cohort.latency > RATE_LAG * in_flight
+                || self.is_too_late(terms));
+        // Make the capacity model less certain that the backend has a queue. The backend still
+        // serves most of the demand, so it may just have slowed down, which also raises the number
+        // of requests in flight. The latency measured after the concurrency limit is lowered will
+        // show whether there is a queue.
+        if is_harmful
+            && all.answered > NEAR * all.rate()
+            && most < NEAR * self.concurrency
+            && let Some(model) = &mut self.model
+        {
+            model.doubt_queue(self.baseline, &cohort);
+        }
+        if self.phase != Phase::Off && is_harmful {
+            self.note_queue();
+        } else if self.phase == Phase::Off && !has_queue {
+            self.baseline.adapt(&cohort, seconds);
+        }
+        if is_harmful && self.concurrency > most && in_flight > NEAR * most {
+            return Adjustment::Lower {
+                ideal: most,
+                in_flight,
+            };
+        }
+        // Raise the concurrency limit by the number of long-running requests, such as long polls. Do so
+        // only if recent responses were fast, which shows that the long-running requests are not
+        // delaying other requests.
+        let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
+        Adjustment::Raise {
+            ideal: least + f64::from(is_quick && !has_queue) * overtaken,
+            in_flight,
+            seconds,
+        }
     }
 
     fn allowed(&self, terms: &LimitInputs) -> f64 {
@@ -310,7 +450,7 @@ impl LimitAlgorithm {
         let piles_up = all.in_flight > self.concurrency / 2.0
             || (all.in_flight > NO_QUEUE_IN_FLIGHT && self.is_too_late(terms));
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
-        (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
+        (is_late && piles_up) || (self.phase != Phase::Off && is_reached)
     }
 
     /// Returns whether the most recently measured requests were too slow: either most of their
@@ -339,8 +479,7 @@ impl LimitAlgorithm {
             .map_or(!self.baseline.is_known(), |before| base < NEAR * before);
         let is_due = is_doubtful
             || self.turn(TESTED_EVERY, terms.unix) > self.turn(TESTED_EVERY, unix_before);
-        let is_settled =
-            self.queued_at.is_some() && self.last.in_flight < (1.0 + SWING) * self.concurrency;
+        let is_settled = self.last.in_flight < (1.0 + SWING) * self.concurrency;
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
@@ -356,30 +495,6 @@ impl LimitAlgorithm {
         is_unusual && self.overload.is_sustained && self.model.is_some()
     }
 
-    /// Starts or ends a test for spare capacity, which periodically raises the backend's
-    /// concurrency limit. In a mild overload, each test also makes the capacity model less certain
-    /// that the backend is full, because the limit itself may be causing the overload.
-    fn follow_swing(&mut self) {
-        let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
-        let was_up = std::mem::replace(&mut self.is_swung, is_up);
-        if is_up
-            && !was_up
-            && self.overload.is_mild()
-            && let Some(model) = &mut self.model
-        {
-            model.doubt_queue(self.baseline, &self.last);
-        }
-    }
-
-    fn swing(&self) -> f64 {
-        let steady = if self.overload.is_mild() {
-            0.0
-        } else {
-            self.backend.workers
-        };
-        f64::from(self.is_swung) * SWING * (self.concurrency - steady).max(0.0)
-    }
-
     /// Divides Unix time into equal periods, and returns the index of the period that contains
     /// `unix`. A period is about `latencies` times the backend's latency without queueing. Its
     /// length is rounded up to a power of two, so that replicas and agents with slightly different
@@ -392,53 +507,6 @@ impl LimitAlgorithm {
                 .exp2()) as u64
     }
 
-    fn follow(&mut self, leader: LearnedState, terms: &LimitInputs) {
-        let LearnedState {
-            places,
-            base,
-            is_limiting,
-        } = leader;
-        self.concurrency = places;
-        self.backend = Estimate { base, workers: 0.0 };
-        self.model = None;
-        self.test_since = None;
-        self.needed_at = is_limiting.then_some(self.at);
-        if is_limiting {
-            self.concurrency = places.max(f64::MIN_POSITIVE);
-            self.queued_at.get_or_insert(self.at);
-            self.backend.workers =
-                places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
-            self.baseline.guess(base, self.backend.workers);
-        }
-    }
-
-    fn judge(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
-        let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
-        self.test_since.take_if(|since| cohort.began >= *since);
-        self.baseline.guess(cohort.latency, cohort.in_flight);
-        if self.is_steady(terms) {
-            self.baseline.learn(&cohort, all.rate(), seconds);
-            self.model = None;
-            self.backend.base = self.baseline.latency;
-            self.backend.workers = 0.0;
-            let generous = self.generous(all, terms);
-            blend(&mut self.concurrency, generous, 1.0 - NEAR);
-            self.concurrency = self.concurrency.max(generous);
-        } else if cohort.is_wasted() {
-            // Almost all clients gave up, so the measured latency reflects their timeout and not
-            // the backend. Assume that the backend has a queue, and lower the concurrency limit
-            // without using that latency.
-            self.queued_at = Some(self.at);
-            self.concurrency = self.concurrency.min(
-                (cohort.in_flight / 2.0)
-                    .max(self.baseline.in_flight)
-                    .max(NO_QUEUE_IN_FLIGHT),
-            );
-        } else if terms.leader.is_none() {
-            self.follow_model(seconds, all, terms);
-        }
-    }
-
     /// Returns whether the backend is in steady state: no concurrency limit is active, and the
     /// latest measured latency is close to normal.
     fn is_steady(&self, terms: &LimitInputs) -> bool {
@@ -447,7 +515,7 @@ impl LimitAlgorithm {
         // delay from a slowly growing queue would be learned as the backend's normal latency.
         let may_queue = self.last.in_flight > 1.5 * self.baseline.in_flight;
         let share = if may_queue { QUICK } else { 1.0 };
-        self.needed_at.is_none() && delay <= share * terms.allowed(self.baseline.latency)
+        self.phase == Phase::Off && delay <= share * terms.allowed(self.baseline.latency)
     }
 
     /// Returns the concurrency limit for a healthy backend: twice the number of requests that it is
@@ -473,68 +541,5 @@ impl LimitAlgorithm {
     fn overtaken(&self, all: &Demand) -> f64 {
         let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
         (self.last.in_flight - self.baseline.in_flight.max(1.0) - ahead).max(0.0)
-    }
-
-    fn follow_model(&mut self, seconds: f64, all: &Demand, terms: &LimitInputs) {
-        let overtaken = self.overtaken(all);
-        let in_flight = self.last.in_flight - overtaken;
-        let cohort = Cohort {
-            in_flight,
-            ..self.last
-        };
-        let model = self
-            .model
-            .get_or_insert_with(|| Box::new(Model::new(&self.baseline, self.backend, all.rate())));
-        let is_shared = terms.is_partial && self.queued_at.is_some();
-        model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
-        self.backend = model.estimate();
-        let [least, most] = model.ideal_limit(BETWEEN, |base| terms.allowed(base));
-
-        let has_queue = in_flight > self.backend.workers;
-        // A queue inside the backend is a reason to lower the concurrency limit if at least one of
-        // these holds:
-        //
-        // - Harmful queueing was already seen under the current limit.
-        // - The limit is nearly reached.
-        // - Requests arrive faster than the backend serves them.
-        // - Responses are too late for clients or for the latency target.
-        let is_harmful = has_queue
-            && (self.queued_at.is_some()
-                || in_flight > NEAR * self.concurrency
-                || all.rate() * cohort.latency > RATE_LAG * in_flight
-                || self.is_too_late(terms));
-        // Make the capacity model less certain that the backend has a queue. The backend still
-        // serves most of the demand, so it may just have slowed down, which also raises the number
-        // of requests in flight. The latency measured after the concurrency limit is lowered will
-        // show whether there is a queue.
-        if is_harmful
-            && all.answered > NEAR * all.rate()
-            && most < NEAR * self.concurrency
-            && let Some(model) = &mut self.model
-        {
-            model.doubt_queue(self.baseline, &cohort);
-        }
-        match self.needed_at {
-            Some(_) if is_harmful => self.queued_at = Some(self.at),
-            None if !has_queue => self.baseline.adapt(&cohort, seconds),
-            _ => {}
-        }
-        if is_harmful && self.concurrency > most && in_flight > NEAR * most {
-            self.concurrency = self
-                .concurrency
-                .min(most.max(in_flight / MOST_CHANGE))
-                .max(NO_QUEUE_IN_FLIGHT);
-        } else {
-            let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-            // Raise the concurrency limit by the number of long-running requests, such as long
-            // polls. Do so only if recent responses were fast, which shows that the long-running
-            // requests are not delaying other requests.
-            let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
-            let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
-                .min(wanted.max(self.generous(all, terms)))
-                .max(self.concurrency);
-            let weight = self.queued_at.map_or(1.0, |_| seconds / RISES_WITHIN);
-            blend(&mut self.concurrency, higher, weight);
-        }
     }
 }

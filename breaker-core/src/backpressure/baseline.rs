@@ -49,6 +49,11 @@ impl LoadBaseline {
         self.cohorts >= KNOWN_FROM
     }
 
+    /// Returns the normal time between two responses in seconds, up to half a second.
+    pub(super) fn response_gap(&self) -> f64 {
+        self.rate.max(2.0).recip()
+    }
+
     /// Returns a lower bound on how many requests the backend can process in parallel, based on its
     /// normal concurrency. `rate` is the current request rate. If that rate is normal, the bound
     /// also includes the backend's usual random peaks.

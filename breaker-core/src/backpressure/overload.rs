@@ -1,5 +1,5 @@
-//! Distinguishes a sustained overload from a burst or a stall. Queueing helps requests through a
-//! burst or stall, but only adds delay in a sustained overload.
+//! Distinguishes a sustained overload from a burst, a stall or a batch job. Queueing helps requests
+//! through those, but only adds delay in a sustained overload.
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
@@ -34,11 +34,17 @@ const RESPONSES: f64 = 20.0;
 /// publishing. Smaller changes are skipped because every update must be sent to the whole fleet.
 const SHARE_STEP: f64 = 0.1;
 
+/// A backlog counts as growing while the number of pending requests exceeds its own average of about
+/// the last second by this factor.
+const GROWS: f64 = 1.03;
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Overload {
     /// How long, in seconds, agents have had a backlog of requests for the backend. This determines
     /// whether the overload counts as sustained.
     stood: f64,
+    /// The number of requests that are queued or in flight, averaged over about a second.
+    pending: f64,
     pub(super) is_sustained: bool,
     /// The current demand, with rates smoothed further during a sustained overload.
     pub(super) demand: Demand,
@@ -54,8 +60,18 @@ impl Overload {
         let has_backlog =
             now.waiting > now.answered + NO_QUEUE_IN_FLIGHT && now.rate() > FITS * now.answered;
         let stands = has_backlog || (now.waiting > 0.0 && loses(SOME));
+        // A fixed number of clients that each wait for their response cannot overload a queue, so a
+        // steady backlog that loses nobody is waited out. A full queue cannot grow, which is why the
+        // rates are compared too.
+        let pending = now.waiting + now.in_flight;
+        blend(&mut self.pending, pending, passed);
+        let is_steady =
+            pending <= GROWS * self.pending && now.rate() < 2.0 * now.answered && !loses(SOME);
         let pace = if stands && self.is_sustained {
             1.0
+        } else if stands && is_steady {
+            // Count down slowly, because a growing backlog also pauses by chance.
+            -0.25
         } else if stands && is_busy {
             let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
             by_size.max((now.rate() / now.answered - 1.0).clamp(0.5, 1.0))

@@ -22,6 +22,8 @@ struct Rig {
     queued: VecDeque<u64>,
     working: Vec<(u64, u64)>,
     sample: Sample,
+    /// The number of clients, if each waits for its response before it sends another request.
+    clients: Option<f64>,
 }
 
 /// The throughput and latency measured over the second half of a run.
@@ -88,8 +90,12 @@ impl Rig {
     }
 
     fn send(&mut self, rate: f64) {
-        self.sample.wanted[2] += rate * TICK;
-        self.waiting = (self.waiting + rate * TICK).min(2.0 * rate);
+        let idle = self
+            .clients
+            .map(|all| all - self.waiting - self.in_flight());
+        let arrivals = idle.unwrap_or(rate * TICK);
+        self.sample.wanted[2] += arrivals;
+        self.waiting = (self.waiting + arrivals).min(self.clients.unwrap_or(2.0 * rate));
         while self.waiting >= 1.0
             && self
                 .limit
@@ -306,4 +312,59 @@ fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
         agents.map(|meter| limit.grant(&meter).places),
         [4.0, 4.0, 2.0, 0.0]
     );
+}
+
+#[test]
+fn a_fixed_number_of_patient_clients_is_no_sustained_overload() {
+    for clients in [64.0, 128.0, 256.0] {
+        let mut rig = Rig::warm();
+        rig.clients = Some(clients);
+        for _ in 0..600 {
+            rig.run(0.1, 0.0, 10, 0.25);
+            assert!(
+                rig.limit.is_none_or(|limit| limit.refused() == [0.0; 4]),
+                "{clients}"
+            );
+        }
+        assert!(rig.waiting > 0.0, "{clients} clients queue at the agent");
+    }
+}
+
+#[test]
+fn the_silence_between_the_responses_of_a_quiet_backend_starts_no_limit() {
+    let mut rig = Rig::default();
+    rig.run(20.0, 2.0, 1000, 0.03);
+    for _ in 0..100 {
+        // A long poll, which gets no response.
+        rig.working.push((rig.ticks, u64::MAX));
+        rig.algorithm.record(
+            rig.ticks / 10,
+            Step {
+                sent: 1.0,
+                ..Step::default()
+            },
+        );
+        rig.run(0.2, 2.0, 1000, 0.03);
+        assert_eq!(rig.limit, None);
+    }
+}
+
+#[test]
+fn a_slowdown_passes_through_every_phase() {
+    let mut rig = Rig::warm();
+    let mut phases = Vec::new();
+    for _ in 0..1200 {
+        let phase = rig.algorithm.phase();
+        phases.extend((!phases.contains(&phase)).then_some(phase));
+        rig.run(0.1, 30.0, 10, 1.0);
+    }
+    assert_eq!(
+        phases[..3],
+        [Phase::Off, Phase::Precaution, Phase::Limiting]
+    );
+    assert_eq!(phases.len(), 5, "{phases:?}");
+    assert!((7.0..13.0).contains(&rig.algorithm.estimated_workers().unwrap()));
+    rig.run(30.0, 30.0, 10, 0.1);
+    assert_eq!(rig.algorithm.phase(), Phase::Off);
+    assert_eq!(rig.algorithm.estimated_workers(), None);
 }

@@ -1,6 +1,7 @@
 //! Collects all metrics of a replica, for `/metrics` and for OTLP export.
 
 mod changes;
+mod limits;
 mod regions;
 mod services;
 
@@ -27,6 +28,7 @@ pub fn all(plane: &Plane) -> Families {
     let mut all = Families::default();
     replica(plane, &mut all);
     backends(plane, &mut all);
+    limits::add(plane, &mut all);
     add_outages(plane, &mut all);
     changes::add(plane, &mut all);
     regions::add(plane, &mut all);
@@ -141,15 +143,6 @@ fn backends(plane: &Plane, all: &mut Families) {
          disconnected. Absent if no clients were seen to give up.";
     all.gauge("rampmeter_control_backend_patience_seconds", help)
         .by(&BACKEND, patience);
-    let limits = backends.iter().filter_map(|(labels, name, ..)| {
-        Some((
-            labels.clone(),
-            plane.concurrency_limits().get(name)?.memory.places,
-        ))
-    });
-    let help = "Learned fleet-wide concurrency limit of the backend. Absent if no limit is active.";
-    all.gauge("rampmeter_control_backend_limit", help)
-        .by(&BACKEND, limits);
 }
 
 fn add_outages(plane: &Plane, all: &mut Families) {

@@ -14,7 +14,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, Timestamp, backpressure::Limit, explain};
+use breaker_core::{
+    BackendName, Timestamp,
+    backpressure::{Limit, Phase},
+    explain,
+};
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 use prost::Message;
@@ -91,6 +95,13 @@ impl ConcurrencyLimits {
         self.0.lock().pools.get(name)?.limit
     }
 
+    /// Returns the phase of a backend's limit algorithm, and its estimate of the backend's workers.
+    pub(crate) fn phase_and_workers(&self, name: &BackendName) -> Option<(Phase, Option<f64>)> {
+        let state = self.0.lock();
+        let algorithm = &state.pools.get(name)?.algorithm;
+        Some((algorithm.phase(), algorithm.estimated_workers()))
+    }
+
     /// Describes a backend's concurrency limit for operators, or returns `None` if requests are not
     /// reaching the limit.
     pub(crate) fn explain(&self, name: &BackendName) -> Option<String> {
@@ -107,7 +118,14 @@ impl ConcurrencyLimits {
                 share * 100.0
             )
         });
-        Some(explain::limit(&limit) + &heavy.unwrap_or_default())
+        let basis = match pool.algorithm.estimated_workers() {
+            Some(workers) => format!(
+                "; the limit rests on an estimate of {workers:.0} workers and {:.0} ms per request",
+                1e3 * limit.memory.base
+            ),
+            None => "; the backend's capacity has not been estimated yet".to_owned(),
+        };
+        Some(explain::limit(&limit) + &heavy.unwrap_or_default() + &basis)
     }
 
     /// Returns whether a backend needs a throttle instead of a concurrency limit. A throttle admits

@@ -50,7 +50,7 @@ const LONGEST_PATH: usize = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    law: LimitAlgorithm,
+    pub(super) algorithm: LimitAlgorithm,
     /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
     /// The share of the concurrency limit that was last sent to each agent, keyed by session
@@ -122,7 +122,7 @@ impl Pool {
             user.offset = newest.wrapping_sub(flow.now);
         }
         for step in &flow.steps {
-            self.law.record(
+            self.algorithm.record(
                 flow.now
                     .wrapping_add(user.offset)
                     .saturating_sub(step.age.into()),
@@ -168,7 +168,7 @@ impl Pool {
         (self.limit.is_some() || self.demand.mean_in_flight >= SHARED_FROM).then(|| {
             let mut register = v1::LimitRegister::from(self.demand);
             register.backend = name.to_string();
-            register.memory = Some(self.law.memory().into());
+            register.memory = Some(self.algorithm.memory().into());
             register
         })
     }
@@ -201,7 +201,7 @@ impl Pool {
         terms.patience = ctx.snapshots().queue(name).patience;
         terms.unix = seconds(now);
         terms.leader = self.leader(ctx.name(), others).or(self.restored.take());
-        self.limit = self.law.decide(&terms, seconds(now));
+        self.limit = self.algorithm.decide(&terms, seconds(now));
         self.heavy.take_if(|_| self.limit.is_none());
     }
 

@@ -1,0 +1,77 @@
+//! The inputs of the limit algorithm, and the learned state that replicas and agents hand over.
+
+use super::Demand;
+
+/// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
+/// (the latency without queueing). For example, a base latency of 1 s allows 0.9 s of queueing.
+const DELAY_SHARE: f64 = 0.5;
+const DELAY: f64 = 0.4;
+
+/// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
+/// This applies even if clients want faster responses, because a shorter queue would leave the
+/// backend's workers idle.
+const LEAST_DELAY_SHARE: f64 = 0.2;
+
+/// What the limit algorithm has learned about a backend. Another replica or agent can
+/// resume from this state instead of starting over.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub struct LearnedState {
+    /// The concurrency limit, or 0 if nothing has been learned yet.
+    pub places: f64,
+    /// The backend's latency without queueing, in seconds.
+    pub base: f64,
+    /// Whether the concurrency limit is being enforced.
+    pub is_limiting: bool,
+}
+
+/// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
+/// Measurements of individual requests are supplied separately.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct LimitInputs {
+    /// The demand for the backend from the agents whose requests this replica or agent measures
+    /// itself.
+    pub own: Demand,
+    /// The demand for the backend from the agents that are connected to other control-plane
+    /// replicas.
+    pub others: Demand,
+    /// The longest time, in seconds, that agents take to report a request. Newer requests are not
+    /// evaluated yet, because their reports may still be missing.
+    pub lag: f64,
+    /// The longest recent latency that at least two agents have seen, or `None` if fewer than two
+    /// agents use the backend. Measured latencies are capped at this value, so that one agent's
+    /// broken network path does not look like a queue in the backend.
+    pub confirmed: Option<f64>,
+    /// The latency, in seconds, that responses should stay below (the service's
+    /// `breaker.latency_target`), if one is configured.
+    pub target: Option<f64>,
+    /// The time after which most clients give up, in seconds, if that has been observed.
+    pub patience: Option<f64>,
+    /// The current Unix time in seconds. Replicas and agents test a backend's capacity by briefly
+    /// changing their concurrency limits, and this shared clock makes them all do so at the same
+    /// time.
+    pub unix: f64,
+    /// Whether the backend may also get requests from agents whose traffic is not reported to this
+    /// replica or agent.
+    pub is_partial: bool,
+    /// A concurrency limit that was decided elsewhere, such as by another replica. If set, that
+    /// limit is adopted instead of computing a new one.
+    pub leader: Option<LearnedState>,
+}
+
+impl LimitInputs {
+    /// Returns how long requests may queue inside a backend whose latency without queueing is
+    /// `base`. Queueing may normally use at most half of the time between `base` and the client
+    /// timeout or latency target.
+    pub(super) fn allowed(&self, base: f64) -> f64 {
+        let longest = self
+            .target
+            .into_iter()
+            .chain(self.patience)
+            .fold(f64::INFINITY, f64::min);
+        (DELAY_SHARE * base + DELAY)
+            .min((longest - base) / 2.0)
+            .max(LEAST_DELAY_SHARE * base)
+    }
+}
