@@ -1,5 +1,6 @@
 //! Groups of related scenarios (families), with Rampmeter's last recorded scores in them. The score
-//! of a single run varies by ten points or more, so tests compare only a family's mean.
+//! of a single run varies by ten points or more, so tests allow a scenario to lose more than its
+//! family's mean.
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use anyhow::Context;
 use crate::{compare, gateways::Side, score::mean, world::World};
 
 /// The recorded families. Each paragraph has a line with the family's name and scores, followed by
-/// one scenario per line.
+/// one scenario per line. A scenario's line starts with its own percentage of good responses.
 pub(crate) const RECORDED: &str = include_str!("../families.txt");
 
 /// The minimum number of runs for a family, each with a different seed.
@@ -22,7 +23,8 @@ pub(crate) struct Family<'a> {
     pub(crate) good: f64,
     pub(crate) critical: f64,
     pub(crate) waited: f64,
-    pub(crate) worlds: Vec<&'a str>,
+    /// Each scenario's percentage of good responses, and its settings.
+    pub(crate) worlds: Vec<(f64, &'a str)>,
 }
 
 impl<'a> Family<'a> {
@@ -40,7 +42,13 @@ impl<'a> Family<'a> {
             good: figures.next()?,
             critical: figures.next()?,
             waited: figures.next()?,
-            worlds: worlds.lines().map(str::trim).collect(),
+            worlds: worlds
+                .lines()
+                .map(|line| {
+                    let (good, words) = line.trim().split_once(" % ")?;
+                    Some((good.parse().ok()?, words))
+                })
+                .collect::<Option<_>>()?,
         })
     }
 
@@ -54,13 +62,18 @@ impl<'a> Family<'a> {
             .take(RUNS.next_multiple_of(self.worlds.len()))
             .zip(1..);
         let worlds =
-            runs.map(|(words, seed)| World::parse(&Vec::from_iter(words.split(' ')), seed));
+            runs.map(|((_, words), seed)| World::parse(&Vec::from_iter(words.split(' ')), seed));
         let scores = compare::scores(&worlds.collect::<Result<Vec<_>, _>>()?, side)?;
+        let each = self.worlds.iter().enumerate().map(|(nth, (_, words))| {
+            let own = scores.iter().skip(nth).step_by(self.worlds.len());
+            (mean(own.map(|score| score.good)), *words)
+        });
         Ok(Self {
+            name: self.name,
             good: mean(scores.iter().map(|score| score.good)),
             critical: mean(scores.iter().map(|score| score.by_priority[0])),
             waited: mean(scores.iter().map(|score| score.waited)),
-            ..self.clone()
+            worlds: each.collect(),
         })
     }
 }
@@ -78,6 +91,8 @@ impl fmt::Display for Family<'_> {
             f,
             "{name}: {good:.1} % good, {critical:.1} % of critical, {waited:.2} s waited"
         )?;
-        worlds.iter().try_for_each(|world| writeln!(f, "  {world}"))
+        worlds
+            .iter()
+            .try_for_each(|(good, words)| writeln!(f, "  {good:3.0} % {words}"))
     }
 }

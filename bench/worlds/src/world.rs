@@ -59,6 +59,14 @@ pub(crate) struct World {
     pub(crate) knee: f64,
     pub(crate) thrash: f64,
     pub(crate) event_loop: bool,
+    /// Whether an endpoint serves the newest queued request first, so that older requests starve.
+    pub(crate) newest_first: bool,
+    /// The seconds after which an endpoint fails a queued request with 500, or 0 for no timeout.
+    pub(crate) pool_timeout: f64,
+    /// The share of requests that need no worker, like cache hits.
+    pub(crate) bypass: f64,
+    /// The size of a region's first endpoint, relative to each of its other endpoints.
+    pub(crate) unequal: f64,
     pub(crate) profile: Profile,
     pub(crate) scale: f64,
     pub(crate) rate: f64,
@@ -106,6 +114,10 @@ impl Default for World {
             knee: 0.0,
             thrash: 0.0,
             event_loop: false,
+            newest_first: false,
+            pool_timeout: 0.0,
+            bypass: 0.0,
+            unequal: 1.0,
             profile: Profile::Web,
             scale: 1.0,
             rate: 30.0,

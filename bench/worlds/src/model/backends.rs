@@ -185,20 +185,47 @@ impl Backends {
 
     fn receive(self: &Rc<Self>, place: Place, job: Job) {
         let now = job.came;
-        let failure = self.failure(&self.stage.calls[job.call], place, now);
-        match failure.or_else(|| self.overflow(place)) {
+        let world = &self.stage.world;
+        let call = &self.stage.calls[job.call];
+        let hit = (call.coldness < world.bypass).then_some(Reply::Status(200, 0));
+        match self
+            .failure(call, place, now)
+            .or(hit)
+            .or_else(|| self.overflow(place))
+        {
             Some(reply) => {
                 let this = self.clone();
                 spawn_local(async move { this.reply(place, job, reply, now + ERROR_TAKES).await });
             }
             None => {
-                if self.stage.world.event_loop {
+                if world.pool_timeout > 0.0 {
+                    spawn_local(self.clone().time_out(place, job.call, now));
+                }
+                if world.event_loop {
                     self.endpoint(place).event_loop.receive(job, now);
+                } else if world.newest_first {
+                    self.endpoint(place).waiting.push_front(job);
                 } else {
                     self.endpoint(place).waiting.push_back(job);
                 }
                 self.start_workers(place, now);
             }
+        }
+    }
+
+    /// Fails a request with 500 if it is still queued when the pool's timeout ends.
+    async fn time_out(self: Rc<Self>, place: Place, call: usize, came: f64) {
+        let end = came + self.stage.world.pool_timeout;
+        self.clock.get().reach(end).await;
+        let job = {
+            let waiting = &mut self.endpoint(place).waiting;
+            let position = waiting
+                .iter()
+                .position(|job| job.call == call && job.came == came);
+            position.and_then(|position| waiting.remove(position))
+        };
+        if let Some(job) = job {
+            self.reply(place, job, Reply::failure(500), end).await;
         }
     }
 
@@ -305,7 +332,13 @@ impl Backends {
         let has_grown = troubles.any(|(trouble, _)| trouble.fault == Fault::Growth);
         let capacity =
             world.capacity * world.sizes[place.region] * if has_grown { 2.0 } else { 1.0 };
-        let exact = capacity * world.mean_work() / world.endpoints as f64;
+        let size = if place.endpoint == 0 {
+            world.unequal
+        } else {
+            1.0
+        };
+        let all_sizes = world.unequal + (world.endpoints - 1) as f64;
+        let exact = capacity * world.mean_work() * size / all_sizes;
         let workers = exact.round().max(1.0);
         (workers, workers / exact)
     }

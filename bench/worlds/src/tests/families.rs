@@ -16,7 +16,9 @@ fn no_family_does_worse_than_recorded() {
         .into_iter()
         .filter_map(|recorded| {
             let now = recorded.measure(Rampmeter).unwrap();
-            let is_worse = now.good < recorded.good - 2.5
+            let mut scenarios = now.worlds.iter().zip(&recorded.worlds);
+            let is_worse = scenarios.any(|((now, _), (recorded, _))| *now < recorded - 12.0)
+                || now.good < recorded.good - 2.5
                 || now.critical < recorded.critical - 5.0
                 || now.waited > 1.2 * recorded.waited + 0.1;
             is_worse.then(|| now.to_string())

@@ -79,6 +79,7 @@ fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
         "The backend is slow: responses take ",
         "; it has a concurrency limit of ",
         " and serves ",
+        "; the limit rests on an estimate of ",
         " LOW priority requests",
         "; /reports/* accounts for ",
     ] {
@@ -97,4 +98,19 @@ fn callers_that_give_up_during_a_stall_count_as_not_served() {
         text.contains("overload: the throttle admits") && said.contains("clients give up after "),
         "{said}"
     );
+}
+
+#[test]
+fn a_fixed_number_of_patient_clients_is_waited_out() {
+    let score = score(Rampmeter, &format!("{OVER} loops=60 peak=200 priorities=0"));
+    assert!(score.refused == 0.0 && score.late == 0.0, "{score:?}");
+}
+
+#[test]
+fn clients_of_a_hung_region_do_not_wait_for_nothing_beside_a_small_standby() {
+    let score = score(
+        Rampmeter,
+        "hang regions=2 tell=1 cap=30 west=0.5 rate=20 deadline=5 lasts=40 end=55 agents=2",
+    );
+    assert!(score.late < 15.0 && score.good > 50.0, "{score:?}");
 }

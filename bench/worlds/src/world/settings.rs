@@ -34,7 +34,10 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             refusal_cost: the work for a 503, as a share of a normal response; knee: the rate beyond
             which latency grows with load; thrash: the slowdown caused by each queued request per worker;
             event_loop=1: serve open connections before accepting new ones;
-            neighbours: additional services on the same endpoints, with 3 requests/s each
+            neighbours: additional services on the same endpoints, with 3 requests/s each;
+            newest_first=1: serve the newest queued request first; pool_timeout: the wait in the queue
+            after which a request fails with 500; bypass: the share of requests that need no worker;
+            unequal: the size of the first endpoint relative to each of the others
   callers   rate: the clients' request rate; requests (web, tail, even, cached, fixed, reports, chat,
             completions): the request mix; scale: a factor on the work per request; deadline: the client
             timeout; retries; priorities=1: use request priorities; heavy: the share of requests from a
@@ -78,6 +81,10 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "knee" => self.knee = within(value, RATE)?,
             "thrash" => self.thrash = within(value, SHARE)?,
             "event_loop" => self.event_loop = switch(value)?,
+            "newest_first" => self.newest_first = switch(value)?,
+            "pool_timeout" => self.pool_timeout = within(value, SECONDS)?,
+            "bypass" => self.bypass = within(value, SHARE)?,
+            "unequal" => self.unequal = within(value, FACTOR)?,
             "loops" => self.loops = within(value, 0..=1_000_000)?,
             "rate" => self.rate = within(value, RATE)?,
             "requests" => self.profile = word(value)?,
@@ -241,9 +248,13 @@ impl fmt::Display for World {
             f,
             "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
              queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1} thrash={thrash:.2} \
-             event_loop={} neighbours={}",
+             event_loop={} neighbours={} newest_first={} pool_timeout={:.1} bypass={:.2} unequal={:.2}",
             on(self.event_loop),
-            self.neighbours
+            self.neighbours,
+            on(self.newest_first),
+            self.pool_timeout,
+            self.bypass,
+            self.unequal
         )?;
         let Self {
             rate,
