@@ -25,6 +25,7 @@ pub enum FailureKind {
     /// The connection ended, or sent invalid data, before the response was complete.
     Reset,
     /// The backend responded with a 5xx status other than 503, which counts as overload instead.
+    /// Statuses that the service lists in `breaker.failure_statuses` also have this kind.
     Http5xx,
     /// The backend responded with the gRPC status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL`,
     /// `UNAVAILABLE` or `DATA_LOSS`.

@@ -80,6 +80,11 @@ impl Settings {
         });
         section(fields, "breaker", |f| {
             thresholds::read(f, &mut self.thresholds, &mut self.service.tuning);
+            f.read(
+                "failure_statuses",
+                &mut self.service.failure_statuses,
+                |at| list(at, |at| count(400..=599)(at).map(|status| status as u16)),
+            );
         });
         thresholds::check_slow_call(fields, &self);
         self.service.breaker = self.thresholds.clone().policy(self.service.timeouts.total);

@@ -43,7 +43,7 @@ impl Call {
                 .backend
                 .note_answer(grpc, status, headers, || self.permit.admitted + waited);
         }
-        match classify::at_header(grpc, status, headers) {
+        match self.endpoint.backend.shared.classify(grpc, status, headers) {
             Some(verdict) => self.finish(verdict),
             None => return Some(self),
         }

@@ -13,7 +13,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey};
+use breaker_core::{
+    FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey,
+};
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
@@ -46,7 +48,7 @@ use crate::{
         service::RequestInfo,
         shed_order::ByPriority,
     },
-    classify,
+    classify::{self, Verdict},
     extension::{Attachment, Extension},
     load_report::ReportedLoad,
     released::holds::FailoverRoom,
@@ -106,6 +108,7 @@ impl Backend {
             learned_slots,
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
+            failure_statuses: ArcSwap::default(),
             answered_ms: AtomicU64::new(0),
             failing: AtomicBool::new(false),
             moved: Moved::default(),
@@ -242,6 +245,8 @@ pub struct SharedState {
     /// A call counts as slow if its latency exceeds the baseline latency times this factor. The
     /// factor is stored as the bits of an `f32`, and zero disables the check.
     slow_factor: AtomicU32,
+    /// The statuses that the service lists in `breaker.failure_statuses`.
+    pub(crate) failure_statuses: ArcSwap<Vec<u16>>,
     /// The approximate time of the backend's last response, in milliseconds on the agent's clock.
     pub(crate) answered_ms: AtomicU64,
     /// Whether some requests are failing or many are slow. While this is set, each outcome is
@@ -259,6 +264,17 @@ pub struct SharedState {
 }
 
 impl SharedState {
+    /// Classifies a response like [`classify::at_header`], but also treats the statuses in
+    /// `breaker.failure_statuses` as failures.
+    #[inline]
+    pub fn classify(&self, grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Verdict> {
+        let code = status.as_u16();
+        if code >= 400 && self.failure_statuses.load().contains(&code) {
+            return Some(Verdict::failure(FailureKind::Http5xx));
+        }
+        classify::at_header(grpc, status, headers)
+    }
+
     /// Returns whether the configured concurrency limits allow another request.
     pub fn has_room(&self) -> bool {
         self.free_slots() > 0

@@ -26,6 +26,7 @@ pub(super) fn show(service: &Service) -> Shown {
         drain,
         breaker,
         tuning,
+        failure_statuses,
         limits,
         fixed_max_queue,
         fixed_queue_timeout,
@@ -61,6 +62,7 @@ pub(super) fn show(service: &Service) -> Shown {
         .fixed("connect", *fixed_connect);
     let breaker = sections::breaker(breaker)
         .and("latency_target", time(tuning.latency_target))
+        .and("failure_statuses", any(failure_statuses))
         .fixed("open_duration", tuning.fixed_open_duration)
         .fixed("half_open_max_trials", tuning.fixed_trials)
         .fixed("half_open_successes", tuning.fixed_successes)

@@ -47,6 +47,8 @@ pub struct Service {
     pub breaker: BreakerPolicy,
     /// Additional breaker settings: the latency target, and which values the file sets explicitly.
     pub tuning: Tuning,
+    /// The HTTP statuses that count as failures of a backend in addition to the built-in ones.
+    pub failure_statuses: Vec<u16>,
     /// The limits on what one agent may send to each of the service's backends.
     pub limits: Limits,
     /// Whether the file sets `limits.max_queue` explicitly. If so, that value also caps the queue

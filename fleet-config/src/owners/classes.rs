@@ -128,6 +128,7 @@ const CONFINED: Keys = &[
     ("backends", "capacity_rps capacity_rps_per_endpoint scheme"),
     ("backends.kubernetes", "port scheme"),
     ("breaker", "failure_rate_threshold half_open_max_trials half_open_successes latency_target max_open_duration"),
+    ("breaker", "failure_statuses"),
     ("breaker", "min_coverage min_request_volume mode open_duration overload_rate_threshold overload_throttle"),
     ("breaker", "quorum ramp_duration slow_call_duration slow_call_factor slow_call_rate_threshold window"),
     ("cors", "answers credentials expose_headers headers max_age methods origins"),

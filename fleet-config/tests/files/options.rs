@@ -195,3 +195,13 @@ fn a_credential_or_a_wildcard_cannot_be_declared_harmless() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn failure_statuses_are_error_statuses() {
+    assert_eq!(
+        changes("", "breaker: {failure_statuses: [403, 401]}"),
+        ["+ services.a.breaker.failure_statuses: [401, 403]"]
+    );
+    let errors = refused("", "breaker: {failure_statuses: [200]}");
+    assert!(errors.contains("breaker.failure_statuses"), "{errors}");
+}

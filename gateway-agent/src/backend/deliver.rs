@@ -44,7 +44,10 @@ pub(crate) fn deliver(
     let (mut parts, body) = response.into_parts();
     exchange.shared().load.read(&mut parts.headers);
     let mut again = None;
-    if let Some(verdict) = classify::at_header(grpc, parts.status, &parts.headers) {
+    if let Some(verdict) = exchange
+        .shared()
+        .classify(grpc, parts.status, &parts.headers)
+    {
         let status = parts.status;
         let fields = &parts.headers;
         if matches!(verdict.class, OutcomeClass::Failure(_)) && call.runs_out() {

@@ -258,3 +258,26 @@ async fn a_backend_that_answered_early_may_wait_for_the_client_s_body() {
     assert_eq!(rig.count("r", Tally::Timeout), 1, "the later one");
     assert_eq!(rig.count("r", Tally::Success), 1);
 }
+
+#[tokio::test]
+async fn a_listed_status_is_a_failure_and_reaches_the_client() {
+    for (status, tally) in [
+        (403, Tally::Http5xx),
+        (429, Tally::Http5xx),
+        (404, Tally::Success),
+        (500, Tally::Http5xx),
+        (503, Tally::Overload),
+    ] {
+        let settings = "breaker: {failure_statuses: [403, 429]}";
+        let (rig, mut client, mut upstream) = Rig::with_request(settings, GET).await;
+        let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
+        upstream.write(&response).await;
+        assert!(
+            client
+                .head()
+                .await
+                .starts_with(&format!("http/1.1 {status}"))
+        );
+        rig.settled(tally).await;
+    }
+}
