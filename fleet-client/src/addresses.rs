@@ -4,7 +4,7 @@
 //!
 //! All cores share this state. A dead endpoint therefore costs a few failed requests once, instead
 //! of once per core, and operators see one consistent state. Requests read a few rarely written
-//! values, and write only after an error.
+//! values, and write only after an error or once per health check.
 
 use std::{
     collections::BTreeSet,
@@ -99,6 +99,8 @@ pub struct TargetAddress {
     /// Whether this address fails its own health checks. Only set when its DNS name has several
     /// addresses.
     failing: AtomicBool,
+    /// Whether this address has served a request since the health checker last read this flag.
+    served: AtomicBool,
 }
 
 impl TargetAddress {
@@ -113,6 +115,7 @@ impl TargetAddress {
             refused: AtomicBool::new(false),
             absent: AtomicBool::new(false),
             failing: AtomicBool::new(false),
+            served: AtomicBool::new(false),
         })
     }
 

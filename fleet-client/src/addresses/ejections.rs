@@ -108,6 +108,9 @@ impl Addresses {
             own.failures.store(0, Relaxed);
             own.vouched.store(false, Relaxed);
         }
+        if !target.served.load(Relaxed) {
+            target.served.store(true, Relaxed);
+        }
     }
 
     /// Records a failed request or connection to `target`. Returns whether the address should be
@@ -213,18 +216,12 @@ impl Addresses {
     /// drained. If `serving` is set, that address must also not be ejected, and must not have
     /// failed its last request.
     pub(crate) fn has_sibling(&self, target: &TargetAddress, serving: bool, now: Instant) -> bool {
-        let unhealthy = self.unhealthy.load();
         self.undrained().iter().any(|other| {
             let serves = || {
                 other.ejections.failures.load(Relaxed) == 0
                     && self.ejected_for(other, now).is_none()
             };
-            let is_healthy = || {
-                !other.is_failing()
-                    && (unhealthy.0.is_empty()
-                        || !unhealthy.0.contains(&other.endpoint.to_string()))
-            };
-            !std::ptr::eq(&**other, target) && (!serving || serves()) && is_healthy()
+            !std::ptr::eq(&**other, target) && (!serving || serves()) && self.is_healthy(other)
         })
     }
 

@@ -13,9 +13,21 @@ impl TargetAddress {
     pub fn is_failing(&self) -> bool {
         self.failing.load(Relaxed)
     }
+
+    /// Returns whether this address has served a request since the last call.
+    pub fn take_served(&self) -> bool {
+        super::take(&self.served)
+    }
 }
 
 impl Addresses {
+    /// Returns whether health checks have marked neither `target` nor its endpoint as unhealthy.
+    pub fn is_healthy(&self, target: &TargetAddress) -> bool {
+        let unhealthy = self.unhealthy.load();
+        !target.is_failing()
+            && (unhealthy.0.is_empty() || !unhealthy.0.contains(&target.endpoint.to_string()))
+    }
+
     /// Returns the addresses of an endpoint.
     pub fn of(&self, endpoint: &str) -> Vec<Arc<TargetAddress>> {
         let targets = self.targets.load();

@@ -319,12 +319,9 @@ impl Endpoints {
     fn sort_out(&self, view: &mut View) {
         let addresses = &self.shared.addresses;
         let now = clock::instant();
-        let unhealthy = addresses.unhealthy();
         let usable = Usable::of(
             &view.pools,
-            |pool| {
-                !pool.target().is_failing() && !unhealthy.0.contains(&pool.endpoint().to_string())
-            },
+            |pool| addresses.is_healthy(pool.target()),
             |pool| pool.target().is_unchecked(),
             |pool| addresses.ejected_for(pool.target(), now),
         );

@@ -226,8 +226,8 @@ impl Failed {
         if !unsent && call.runs_out() && !permit.is_late(waited) {
             kind = None;
         }
-        // Count the failure against the endpoint, unless the request hung and was moved to another
-        // region. Such a request has already been counted against the region that it left.
+        // Count the failure against the endpoint, unless the request hung and was moved. The
+        // endpoint or region that such a request left is already known to be faulty.
         if let Some(kind) = kind.filter(|_| !leaves) {
             load.judge_attempt(OutcomeClass::Failure(kind), &mut permit);
             if kind == FailureKind::Timeout {
@@ -347,7 +347,7 @@ fn send<'a>(
         progress,
         alarm,
         sending: Some(sending),
-        lookout: Some(Lookout::new(sending, connection, call, spare)),
+        lookout: Some(Lookout::new(sending, pool, connection, call, spare)),
     };
     KeptOpen {
         header: Some(wait.header(Box::pin(sent))),

@@ -9,10 +9,14 @@ use tokio::time::Instant;
 
 use crate::{
     backend::{
-        connection::Connection, exchange::SendingPermit, forward::Call, pool::Load,
-        retry_copy::RetryCopy, upload::Progress,
+        connection::Connection,
+        exchange::SendingPermit,
+        forward::Call,
+        pool::{Load, Pool},
+        retry_copy::RetryCopy,
+        upload::Progress,
     },
-    request::{deadline::Deadline, hanging::ShutWatch},
+    request::{deadline::Deadline, hanging::ShutWatch, retries::NextTry},
 };
 
 /// The minimum interval between checks on a request that is waiting for response headers. The
@@ -21,14 +25,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
 /// connection has stopped receiving data, the connection is flagged for replacement. If the breaker
-/// of the request's region has opened, the request is moved to another region.
+/// of the request's region has opened, or its endpoint is unhealthy, the request is moved.
 #[derive(Debug)]
 pub(crate) struct Lookout<'a> {
     sending: &'a SendingPermit,
+    pool: &'a Pool,
     connection: &'a Connection,
     call: &'a Call<'a>,
-    /// A copy of the request to send to another region if the current region's breaker opens.
-    /// `None` if the request may not be moved to another region.
+    /// A copy of the request to send elsewhere, or `None` if the request may not be moved.
     spare: Option<&'a RetryCopy>,
     shut: ShutWatch,
 }
@@ -36,16 +40,17 @@ pub(crate) struct Lookout<'a> {
 impl<'a> Lookout<'a> {
     pub(crate) fn new(
         sending: &'a SendingPermit,
+        pool: &'a Pool,
         connection: &'a Connection,
         call: &'a Call<'a>,
         spare: Option<&'a RetryCopy>,
     ) -> Self {
-        let may_leave = call.may_move && call.trip.service().regions.len() > 1;
         Self {
             sending,
+            pool,
             connection,
             call,
-            spare: spare.filter(|_| may_leave && call.trip.is_repeatable),
+            spare: spare.filter(|_| call.may_move && call.trip.is_repeatable),
             shut: ShutWatch::default(),
         }
     }
@@ -54,13 +59,13 @@ impl<'a> Lookout<'a> {
     /// dead connection or an open breaker.
     pub(crate) fn first(&self) -> Duration {
         match self.spare {
-            Some(_) => LOOK_EVERY,
-            None => NOTICED,
+            Some(_) if self.call.trip.service().regions.len() > 1 => LOOK_EVERY,
+            _ => NOTICED,
         }
     }
 
     /// Checks on a request that has waited for response headers for the duration `owed`. Returns
-    /// `Break` if the request should stop waiting because another region has admitted it. Returns
+    /// `Break` if the request should stop waiting because it has somewhere else to go. Returns
     /// `Continue` with the total wait time at which to check again, or with `None` if no further
     /// check is needed.
     pub(crate) fn look(&mut self, owed: Duration) -> ControlFlow<(), Option<Duration>> {
@@ -75,8 +80,14 @@ impl<'a> Lookout<'a> {
             let Call { trip, refused, .. } = *self.call;
             let other = self.sending.with(|permit| {
                 let is_shut = self.shut.has_lasted(permit, trip.core.gate.now());
-                let leaves = is_shut && hangs != Some(false) && spare.body().is_whole();
-                leaves.then(|| trip.leave_paid(permit, refused, &mut self.shut))?
+                if hangs == Some(false) || !spare.body().is_whole() {
+                    None
+                } else if is_shut {
+                    trip.leave_paid(permit, refused, &mut self.shut)
+                        .map(NextTry::Elsewhere)
+                } else {
+                    trip.leave_endpoint(permit, self.pool).map(NextTry::Here)
+                }
             });
             if other.is_some() {
                 trip.moved.set(other);

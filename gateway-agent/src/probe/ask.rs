@@ -43,6 +43,9 @@ const UNIMPLEMENTED: &[u8] = b"12";
 /// The prefix of the error message of a health check that could not connect.
 pub(super) const CANNOT_CONNECT: &str = "cannot connect";
 
+/// The prefix of the error message of a health check that timed out.
+pub(super) const TIMED_OUT: &str = "no response within";
+
 /// The maximum length of a health check's error message, in characters.
 const MAX_REASON: usize = 120;
 
@@ -60,7 +63,7 @@ pub(crate) async fn ask(
 ) -> Result<(), String> {
     let limit = job.check.timeout;
     let asked = timeout(limit, exchange(job, address, tls, limits)).await;
-    let answer = asked.unwrap_or_else(|_| Err(format!("no response within {limit:?}")));
+    let answer = asked.unwrap_or_else(|_| Err(format!("{TIMED_OUT} {limit:?}")));
     answer.map_err(|why| {
         let printable = why
             .chars()

@@ -6,4 +6,5 @@
 
 mod addresses;
 pub mod ask;
+mod busy;
 pub mod prober;

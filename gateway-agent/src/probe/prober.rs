@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{addresses::AddressHealth, ask::ask};
+use super::{addresses::AddressHealth, ask::ask, busy::TimedOut};
 use crate::{
     attached::{Dialing, Proxy},
     config::host::SharedHost,
@@ -128,6 +128,7 @@ async fn watch(
     };
     let mut health = AddressHealth::new(shared.clone());
     let limits = job.check.rise_fall();
+    let mut timed_out = TimedOut::default();
     loop {
         let now = Instant::now();
         let next = now + interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * uniform());
@@ -143,12 +144,14 @@ async fn watch(
                     .ejected_for(one, clock::instant())
                     .is_some()
         });
+        timed_out.begin_round(&addresses);
         let round =
             stream::iter(&addresses).map(async |one| (one.clone(), probe(one.address).await));
         // Check at most half as many addresses at once as the agent-wide limit on concurrent health
         // checks. Otherwise a host name with many unresponsive addresses could block all other
         // checks.
-        let round: Vec<_> = round.buffered(AT_A_TIME / 2).collect().await;
+        let mut round: Vec<_> = round.buffered(AT_A_TIME / 2).collect().await;
+        timed_out.excuse_serving(&mut round, &shared.addresses);
         let failing = health.record(if has_several { &round } else { &[] }, limits);
         let best = round
             .into_iter()

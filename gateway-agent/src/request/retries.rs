@@ -76,7 +76,7 @@ fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
 }
 
 /// The target of a request's next attempt.
-enum NextTry {
+pub(crate) enum NextTry {
     /// Retry at this endpoint of the same backend.
     Here(Rc<Pool>),
     /// Retry in another region, which has issued this permit.
@@ -227,8 +227,7 @@ impl<'a> Attempts<'a> {
 
     /// Chooses where the request's next attempt goes, trying these options in order:
     ///
-    /// 1. Move to another region, if one already admitted the request while the last attempt was
-    ///    hanging.
+    /// 1. Move to the endpoint or region that was chosen while the last attempt was hanging.
     /// 2. Make a normal retry.
     /// 3. Wait until an endpoint accepts a connection. If none does, `answer` is replaced with the
     ///    connection error.
@@ -248,7 +247,7 @@ impl<'a> Attempts<'a> {
         }
         self.has_only_waited &= is_waiting && !self.is_configured();
         let retry = match self.trip.moved.take() {
-            Some(permit) => Some(NextTry::Elsewhere(permit)),
+            Some(next) => Some(next),
             None => self.retry(cause, &mut again.owed).await,
         };
         if retry.is_some() {

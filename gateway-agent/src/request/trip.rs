@@ -21,7 +21,7 @@ use crate::{
     core::{Retries, Upstream},
     request::{
         agent_error::AgentError, client_request::ClientRequest, context::Context,
-        deadline::Deadline, rejection::Rejection,
+        deadline::Deadline, rejection::Rejection, retries::NextTry,
     },
     serve::caller::Caller,
 };
@@ -40,9 +40,9 @@ pub(crate) struct Trip<'a> {
     /// Ties the backend connection to the client's connection. NTLM and Negotiate authentication
     /// need this, because they authenticate connections instead of requests.
     pub(crate) tie: Option<Tie<'a>>,
-    /// Another region's permit to send the request there, obtained while the current attempt was
-    /// still waiting for a response. The next attempt uses this permit to move the request.
-    pub(crate) moved: Cell<Option<Permit>>,
+    /// The target of the next attempt, if one was chosen while the current attempt was still
+    /// waiting for a response.
+    pub(crate) moved: Cell<Option<NextTry>>,
     /// A backend connection that was established while the request waited for an endpoint to accept
     /// connections. The next attempt uses this connection.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
@@ -216,11 +216,11 @@ impl Trip<'_> {
     }
 
     /// Returns whether the current attempt was cancelled so that the request can go to another
-    /// region.
+    /// endpoint or region.
     pub(crate) fn has_moved(&self) -> bool {
-        let permit = self.moved.take();
-        let has = permit.is_some();
-        self.moved.set(permit);
+        let next = self.moved.take();
+        let has = next.is_some();
+        self.moved.set(next);
         has
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of requests that are hanging in a region when its breaker opens.
+//! Tests of requests that are hanging when their breaker opens or their endpoint becomes unhealthy.
 
 use std::time::{Duration, Instant};
 
@@ -8,6 +8,8 @@ use fleet_client::admit::{
 
 use super::{
     GET, OK,
+    backpressure::{sent, serves},
+    retries::endpoints,
     rig::{Rig, Scripted, Wire, fleet},
 };
 
@@ -90,4 +92,40 @@ async fn it_is_still_answered_where_it_is_if_no_other_region_admits_it() {
             two.rig.steer(|_, way| way.course = no_room);
         }),
     );
+}
+
+#[tokio::test]
+async fn a_get_leaves_an_unhealthy_endpoint_and_a_post_stays() {
+    let dead = Scripted::start().await;
+    let healthy = Scripted::start().await;
+    let rig = Rig::start(&endpoints(&[dead.address, healthy.address], ""));
+    let backend = rig.backend("r");
+    let addresses = &backend.shared.addresses;
+    let fail_only = |endpoint: &Scripted| {
+        for target in addresses.targets().iter() {
+            addresses.set_failing(target, target.address == Some(endpoint.address));
+        }
+    };
+    fail_only(&healthy);
+    let mut post = sent(&rig, POST).await;
+    let mut of_post = dead.accept().await;
+    of_post.head().await;
+    let get = sent(&rig, GET).await;
+    let mut of_get = dead.accept().await;
+    of_get.head().await;
+    fail_only(&dead);
+    serves(&healthy, get).await;
+    assert_eq!(of_get.rest().await, "", "the first attempt is cancelled");
+    of_post.write(OK).await;
+    post.until("ok").await;
+    assert_eq!(rig.count("r", Tally::Retry), 1);
+    assert_eq!(rig.served(Tally::Failed), 0);
+}
+
+#[tokio::test]
+async fn a_get_leaves_a_region_without_a_healthy_endpoint() {
+    let two = Two::start().await;
+    let (client, _hung) = two.hang(GET).await;
+    two.rig.backend("r").shared.avoid.set_unhealthy(true);
+    serves(&two.far, client).await;
 }
