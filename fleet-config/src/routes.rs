@@ -62,7 +62,9 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     route.path_rewrite = fields.optional("path_rewrite", |at| matcher::template(at, &route));
     route.redirect = fields.optional("redirect", |at| redirect::read(at, &route));
     route.respond = fields.optional("respond", respond::read);
-    route.timeouts = fields.optional("timeouts", |at| route_timeouts(at, service.timeouts));
+    route.timeouts = fields.optional("timeouts", |at| {
+        route_timeouts(at, service.timeouts, &mut route.first_byte)
+    });
     fields.read("split", &mut route.split, split::read);
     fields.read("mirror", &mut route.mirror, split::shares);
     fields.read("repeatable", &mut route.repeatable, Repeatable::read);

@@ -196,7 +196,11 @@ fn timeouts(fields: &mut Fields<'_>, service: &mut Service) {
 ///
 /// If the route sets `total`, the route's response header timeouts default to that total, so that
 /// shorter timeouts inherited from the service do not end a request early.
-pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts> {
+pub(crate) fn route_timeouts(
+    at: &At<'_>,
+    service: Timeouts,
+    first_byte: &mut Option<Duration>,
+) -> Option<Timeouts> {
     let mut fields = at.fields()?;
     let mut out = service;
     let limit = |at: &At<'_>| duration(ms(0)..=secs(24 * 3600))(at);
@@ -217,6 +221,9 @@ pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts>
         out.call_headers = part.unwrap_or(total);
     }
     fields.read("per_try", &mut out.per_try, part);
+    *first_byte = fields
+        .optional("first_byte", part)
+        .map(Option::unwrap_or_default);
     fields.finish();
     Some(out)
 }

@@ -38,6 +38,7 @@ use crate::{
             request_class::RequestClass,
             round_trip::RoundTrip,
             stall::Stall,
+            streams::Streams,
         },
         outliers::{
             endpoints::FailedEndpoints,
@@ -103,6 +104,7 @@ impl Backend {
             missed: AtomicU32::new(0),
             queue: Queue::default(),
             stall: Stall::default(),
+            streams: Streams::default(),
             round_trip: RoundTrip::default(),
             failover: FailoverRoom(learned_slots.clone()),
             learned_slots,
@@ -235,6 +237,7 @@ pub struct SharedState {
     /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
+    streams: Streams,
     pub round_trip: RoundTrip,
     /// Gives access to the learned concurrency limit. This field exists only for compatibility with
     /// the released API.
@@ -264,6 +267,11 @@ pub struct SharedState {
 }
 
 impl SharedState {
+    /// Returns what the agent has learned about the backend's streamed responses.
+    pub fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
     /// Classifies a response like [`classify::at_header`], but also treats the statuses in
     /// `breaker.failure_statuses` as failures.
     #[inline]

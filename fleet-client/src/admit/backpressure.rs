@@ -14,7 +14,10 @@ mod sub_queues;
 mod waiting;
 mod weights;
 
-pub use self::{learned_slots::KeptSlot, waiting::Waiter};
+pub use self::{
+    learned_slots::{KeptSlot, StreamSlot},
+    waiting::Waiter,
+};
 
 #[doc(hidden)]
 pub use crate::released::admit_backpressure::*;

@@ -6,3 +6,4 @@ pub mod overdue;
 pub mod request_class;
 pub mod round_trip;
 pub(crate) mod stall;
+pub mod streams;

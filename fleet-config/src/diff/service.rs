@@ -188,6 +188,7 @@ fn actions(route: &Route, inherited: &Filters) -> Shown {
             ("total", Some(limit(timeouts.total))),
             ("response_headers", Some(limit(timeouts.response_headers))),
             ("per_try", timeouts.per_try.map(limit)),
+            ("first_byte", route.first_byte.map(limit)),
         ])
     });
     given([

@@ -1,6 +1,6 @@
 //! The validated settings of a route: which requests it matches, and what it does with them.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use breaker_core::{ids::ServiceName, shed::ShedKey};
 
@@ -55,6 +55,9 @@ pub struct Route {
     pub path_rewrite: Option<String>,
     /// The route's timeouts. If `None`, the service's timeouts apply.
     pub timeouts: Option<Timeouts>,
+    /// The `timeouts.first_byte` setting: how long a streamed response may be silent after its
+    /// headers. Zero declares that the route's streams are silent by design.
+    pub first_byte: Option<Duration>,
     /// The services to which part of the route's traffic goes instead of to its own service, each
     /// with its share of the requests.
     pub split: Shares,

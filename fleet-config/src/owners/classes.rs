@@ -148,7 +148,7 @@ const CONFINED: Keys = &[
     ("routes", "max_request_bytes normalize_path priority repeatable"),
     ("routes.redirect", "host path path_prefix port scheme status"),
     ("routes.respond", "body content_type"),
-    ("routes.timeouts", "per_try response_headers total"),
+    ("routes.timeouts", "first_byte per_try response_headers total"),
     ("throttle", "burst key rate"),
     ("timeouts", "connect drain per_try response_headers total wait_for_endpoint"),
     ("tls", "server_name"),

@@ -205,3 +205,15 @@ fn failure_statuses_are_error_statuses() {
     let errors = refused("", "breaker: {failure_statuses: [200]}");
     assert!(errors.contains("breaker.failure_statuses"), "{errors}");
 }
+
+#[test]
+fn a_first_byte_timeout_is_within_the_total_and_shows_in_a_diff() {
+    let parse = |time: &str| {
+        let route = format!("path: /a, timeouts: {{first_byte: {time}}}");
+        FleetFile::parse(&text("", "").replace("path: /a", &route), "f")
+    };
+    parse("2m").expect_err("too long");
+    let [old, new] = ["0s", "3s"].map(|time| parse(time).expect("valid"));
+    let changes = diff_with_options((&old.config, &old.options), (&new.config, &new.options));
+    assert!(changes[0].ends_with("first_byte: 0s → 3s"), "{changes:?}");
+}

@@ -12,8 +12,9 @@ use hyper::body::Incoming;
 use crate::{
     backend::{
         exchange::Exchange,
+        first_byte::{Measure, NextFrame},
         forward::{Again, Attempt, Call},
-        relay::{Patience, Relay},
+        relay::{Patience, Relay, streamed},
         retry,
         retry_copy::RetryCopy,
         watchdog::Watchdog,
@@ -35,6 +36,7 @@ pub(crate) struct UntilClose;
 /// response warrants one.
 pub(crate) fn deliver(
     (response, spare): (Box<Response<Incoming>>, Option<Box<RetryCopy>>),
+    (measure, first): (Measure, Option<Box<NextFrame>>),
     mut exchange: Exchange,
     waited: Duration,
     left: Option<Duration>,
@@ -105,7 +107,7 @@ pub(crate) fn deliver(
             parts.headers.insert(header::CONNECTION, option);
         }
     }
-    let body = if body.is_end_stream() {
+    let body = if body.is_end_stream() && first.is_none() {
         exchange.complete(classify::at_end(grpc, parts.status, None));
         Body::Empty
     } else {
@@ -114,7 +116,14 @@ pub(crate) fn deliver(
         if until_close {
             parts.extensions.insert(UntilClose);
         }
-        let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
+        let mut relay = Relay::new(
+            body,
+            first.map(|first| *first),
+            exchange,
+            patience,
+            grpc,
+            parts.status,
+        );
         // End gRPC and server-sent event streams when an operator drains the backend's region,
         // because their clients reconnect automatically. An event stream in response to a POST is
         // left running, because the client could not resume it.
@@ -130,7 +139,11 @@ pub(crate) fn deliver(
             let sized = parts.headers.contains_key(header::CONTENT_LENGTH);
             relay.expire_at(deadline.at, deadline.trailers && !sized);
         }
-        Body::Relay(Rc::new(RefCell::new(relay)))
+        let relay = Rc::new(RefCell::new(relay));
+        if measure != Measure::Nothing {
+            streamed::measure(&relay, measure, &parts.headers, waited);
+        }
+        Body::Relay(relay)
     };
     Attempt {
         answer: Ok(Box::new(Response::from_parts(parts, body))),
@@ -195,7 +208,7 @@ fn is_until_close(parts: &http::response::Parts) -> bool {
     parts.version <= http::Version::HTTP_11 && !framed
 }
 
-fn is_event_stream(headers: &HeaderMap) -> bool {
+pub(super) fn is_event_stream(headers: &HeaderMap) -> bool {
     let value = headers.get(header::CONTENT_TYPE).map(|v| v.as_bytes());
     value.is_some_and(|value| value.starts_with(b"text/event-stream"))
 }

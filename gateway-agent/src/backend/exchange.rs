@@ -92,6 +92,21 @@ impl Exchange {
         self.load.observe(waited, now);
     }
 
+    /// Returns the request's admission permit, unless the outcome has been recorded.
+    pub(crate) fn permit(&mut self) -> Option<&mut Permit> {
+        self.permit.as_mut()
+    }
+
+    /// Records that a streamed response began at the time `at`, after a wait of `waited`.
+    pub(crate) fn began(&mut self, waited: Duration, at: Instant) {
+        if let Some(permit) = &mut self.permit {
+            permit.answered(waited);
+            permit.end_stall(at.into_std());
+            self.load
+                .observe(waited.saturating_sub(permit.connecting), at);
+        }
+    }
+
     /// Abandons the request, for example because the client's deadline has passed. This counts as a
     /// client disconnect, not as a backend failure.
     pub(crate) fn give_up(self) {

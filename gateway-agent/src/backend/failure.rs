@@ -27,6 +27,8 @@ pub(crate) enum Failure {
     Timeout {
         per_try: bool,
     },
+    /// A streamed response sent its headers, but no body within `timeouts.first_byte`.
+    NoFirstByte,
 }
 
 impl Failure {
@@ -64,7 +66,7 @@ impl Failure {
             | Self::Coded => None,
             Self::Connect(_) => Some(FailureKind::Connect),
             Self::Reset(_) | Self::Upgraded => Some(FailureKind::Reset),
-            Self::Timeout { .. } => Some(FailureKind::Timeout),
+            Self::NoFirstByte | Self::Timeout { .. } => Some(FailureKind::Timeout),
         }
     }
 
@@ -107,7 +109,7 @@ impl Failure {
             Self::Oversized(excess) => AgentError::Oversized(*excess),
             Self::Coded => AgentError::Coded,
             Self::Upgraded => AgentError::Upgraded,
-            Self::Timeout { .. } => AgentError::Timeout,
+            Self::NoFirstByte | Self::Timeout { .. } => AgentError::Timeout,
         }
     }
 
@@ -121,7 +123,7 @@ impl Failure {
             | Self::Upgraded
             | Self::Oversized(_)
             | Self::Coded => false,
-            Self::Connect(_) | Self::Reset(_) => true,
+            Self::Connect(_) | Self::Reset(_) | Self::NoFirstByte => true,
             Self::Timeout { per_try } => *per_try,
         }
     }

@@ -31,6 +31,7 @@ use crate::{
         deliver::deliver,
         exchange::{Exchange, SendingPermit},
         failure::Failure,
+        first_byte::{self, Measure, NextFrame},
         header_timeout::{Limit, Wait, header_limit},
         lookout::{Cancelled, Lookout},
         pool::{ConnectError, Load, Pool, Protocol, wait_for_turn},
@@ -122,12 +123,23 @@ pub(crate) fn forward(
             started,
         });
         let attempted = match attempt(&pool, &timeouts, request, started, &call, &sending).await {
-            Err(failed) if unprocessed::may_resend(&failed, &call) => {
-                let resent =
-                    unprocessed::resend(failed, &pool, &timeouts, started, &call, &sending);
-                resent.boxed_local().await
+            Ok(answered) if call.trip.destination.first_byte.is_none() => Ok(answered),
+            Err(failed) if !unprocessed::may_resend(&failed, &call) => Err(failed),
+            // The remaining steps are rare, and share one box to keep every request's future small.
+            attempted => {
+                let rest = async {
+                    let answered = match attempted {
+                        Ok(answered) => answered,
+                        Err(failed) => {
+                            unprocessed::resend(failed, &pool, &timeouts, started, &call, &sending)
+                                .await?
+                        }
+                    };
+                    let at = (started, &progress);
+                    first_byte::hold(answered, &pool, &timeouts, at, (&call, &sending)).await
+                };
+                rest.boxed_local().await
             }
-            attempted => attempted,
         };
         let permit = sending.end();
         drop(cancelled);
@@ -148,9 +160,13 @@ pub(crate) fn forward(
                 if classify::is_error(call.grpc, status, fields) {
                     permit.answered_error(waited);
                 }
-                permit.answered(waited);
+                let measure = Measure::of(&answered, &progress, &call);
+                let has_begun = measure != Measure::FirstByte;
+                if has_begun {
+                    permit.answered(waited);
+                }
                 permit.connecting = answered.connecting;
-                if !classify::is_over_quota(call.grpc, status, fields) {
+                if has_begun && !classify::is_over_quota(call.grpc, status, fields) {
                     permit.end_stall(now.into_std());
                 }
                 if answered.connection.alarm.overslept(now) {
@@ -163,13 +179,21 @@ pub(crate) fn forward(
                     mut connection,
                     connecting,
                     spare,
+                    first,
                 } = answered;
                 connection.answered();
                 let exchange = Exchange::new(permit, connection, progress, load);
-                if response.status().as_u16() < 400 {
+                if has_begun && response.status().as_u16() < 400 {
                     exchange.observe(waited.saturating_sub(connecting), now);
                 }
-                deliver((response, spare), exchange, waited, left, call)
+                deliver(
+                    (response, spare),
+                    (measure, first),
+                    exchange,
+                    waited,
+                    left,
+                    call,
+                )
             }
             Err(failed) => {
                 let endpoint = load.endpoint();
@@ -182,11 +206,13 @@ pub(crate) fn forward(
 
 /// A response whose headers have arrived, with the connection that carries it.
 pub(super) struct Answered {
-    response: Box<Response<Incoming>>,
-    connection: Connection,
+    pub(super) response: Box<Response<Incoming>>,
+    pub(super) connection: Connection,
     /// The time spent opening the connection, or zero if a pooled one was used.
     connecting: Duration,
-    spare: Option<Box<RetryCopy>>,
+    pub(super) spare: Option<Box<RetryCopy>>,
+    /// The first frame of the body, if the headers were held back until it arrived.
+    pub(super) first: Option<Box<NextFrame>>,
 }
 
 /// An attempt that produced no response.
@@ -293,6 +319,7 @@ async fn attempt(
                 connection,
                 connecting: Duration::ZERO,
                 spare,
+                first: None,
             });
         }
         Err(failure) => failure,
@@ -421,6 +448,7 @@ pub(super) async fn attempt_afresh(
             connection,
             connecting,
             spare,
+            first: None,
         }),
         Err(failure) => {
             let undone = failure.why.left_undone();

@@ -18,11 +18,11 @@ use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress
 
 /// The threshold for treating a timer as late. A timer that fires at least this long after its due
 /// time indicates that the process was suspended or the core was busy.
-const LATE: Duration = Duration::from_millis(250);
+pub(super) const LATE: Duration = Duration::from_millis(250);
 
 /// How long the timeout is extended if its timer fired late, so that the agent can read a response
 /// that arrived while it was not running.
-const GRACE: Duration = Duration::from_secs(1);
+pub(super) const GRACE: Duration = Duration::from_secs(1);
 
 /// The time remaining for the response headers to arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,6 +139,14 @@ impl<'a> Wait<'a> {
             overdue: Some(NOTICED),
             forgiven: false,
         }
+    }
+
+    /// Continues a wait after the response headers, until `first` yields the first body frame.
+    pub(crate) fn first_byte<F: Future>(self, first: F) -> HeaderWithin<'a, F> {
+        let mut within = self.header(first);
+        // The first check may be in the past, which must not be mistaken for a late timer.
+        within.until = within.until.max(Instant::now());
+        within
     }
 
     /// Checks whether to stop waiting for the response headers. Returns `Ok` if the timeout has

@@ -11,6 +11,7 @@ pub(crate) mod discovery;
 pub(crate) mod endpoints;
 pub(crate) mod exchange;
 pub(crate) mod failure;
+pub(crate) mod first_byte;
 pub(crate) mod forward;
 pub(crate) mod frame_limited;
 pub(crate) mod header_timeout;

@@ -4,6 +4,8 @@
 //! outcome exactly once: when the body ends, breaks or stalls. A `Relay` that is dropped before
 //! then records a client disconnect.
 
+pub(super) mod streamed;
+
 use std::{
     cell::RefCell,
     pin::Pin,
@@ -20,9 +22,11 @@ use http_body::{Body as _, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use self::streamed::Streamed;
 use crate::{
     backend::{
         exchange::Exchange,
+        first_byte::NextFrame,
         stalled::{Stands, Wanted},
         watchdog::Watchdog,
     },
@@ -153,6 +157,10 @@ pub(crate) fn poll(
 #[derive(Debug)]
 pub(crate) struct Relay {
     body: Source,
+    /// The first frame of the body, if it was read before the client asked for it.
+    first: Option<NextFrame>,
+    /// The measurements of a body of unknown length.
+    streamed: Option<Streamed>,
     /// The resources that the request holds, such as its backend connection. `None` once the
     /// request's outcome has been recorded and the resources released.
     exchange: Option<Exchange>,
@@ -172,6 +180,7 @@ pub(crate) struct Relay {
 impl Relay {
     pub(crate) fn new(
         body: Incoming,
+        first: Option<NextFrame>,
         exchange: Exchange,
         patience: Patience,
         grpc: bool,
@@ -179,6 +188,8 @@ impl Relay {
     ) -> Self {
         Self {
             body: Source::Backend(body),
+            first,
+            streamed: None,
             exchange: Some(exchange),
             stands_since: None,
             known: false,
@@ -196,7 +207,12 @@ impl Relay {
             Source::Evicted => return Poll::Ready(Some(Err(Broken::Evicted))),
             Source::Expired => return Poll::Ready(None),
         };
-        let mut next = match Pin::new(body).poll_frame(cx) {
+        let polled = match self.first.take() {
+            Some(first) => Poll::Ready(first),
+            None if self.streamed.as_mut().is_some_and(|s| s.is_watched(cx)) => Poll::Pending,
+            None => Pin::new(body).poll_frame(cx),
+        };
+        let mut next = match polled {
             Poll::Ready(next) => next,
             Poll::Pending if self.exchange.is_none() => return Poll::Pending,
             Poll::Pending => {
@@ -219,6 +235,9 @@ impl Relay {
             }
         };
         self.patience.watchdog.fed();
+        if self.streamed.is_some() {
+            self.note_frame(&next);
+        }
         match next {
             None => self.end(None),
             // All bytes of the declared length have arrived, so ignore an error that affects only
@@ -334,6 +353,9 @@ impl Relay {
     }
 
     fn end(&mut self, trailers: Option<&HeaderMap>) {
+        if self.streamed.is_some() {
+            self.note_end();
+        }
         if let Some(exchange) = self.exchange.take() {
             exchange.complete(classify::at_end(self.grpc, self.status, trailers));
         }
@@ -385,6 +407,7 @@ impl Stands for RefCell<Relay> {
     fn evict(&self) {
         let mut relay = self.borrow_mut();
         relay.body = Source::Evicted;
+        relay.streamed = None;
         if let Some(exchange) = relay.exchange.take() {
             exchange.evict();
         }
@@ -397,6 +420,9 @@ impl Drop for Relay {
     fn drop(&mut self) {
         if !self.grpc && self.size_hint().exact() == Some(0) {
             self.end(None);
+        }
+        if self.streamed.is_some() {
+            self.note_drop();
         }
     }
 }

@@ -54,6 +54,11 @@ impl Watchdog {
         self.waiting_since?.checked_sub(self.waited)
     }
 
+    /// Returns the total time spent waiting for body data, without a wait that is in progress.
+    pub(crate) fn waited(&self) -> Duration {
+        self.waited
+    }
+
     /// Resets the total time spent waiting for body data, so that the limit on that total starts
     /// afresh.
     pub(crate) fn renew(&mut self) {

@@ -40,6 +40,8 @@ pub(crate) struct Destination {
     /// The session affinity setting, if clients must stay with one endpoint.
     pub(crate) affinity: Option<Affinity>,
     pub(crate) timeouts: Timeouts,
+    /// The route's `timeouts.first_byte`. Zero means that its streams are silent by design.
+    pub(crate) first_byte: Option<Duration>,
     /// Whether the fleet file explicitly limits the time for connecting, with `timeouts.connect` or
     /// `timeouts.per_try`.
     pub(crate) fixed_connect: bool,
@@ -134,6 +136,7 @@ impl Builder<'_> {
             ranking: Ranking::of(route.priority, settings),
             affinity: Affinity::new(settings).or_else(|| Affinity::new(entry.service)),
             timeouts,
+            first_byte: route.first_byte,
             fixed_connect: settings.fixed_connect || timeouts.per_try.is_some(),
             wait_for_endpoint: settings
                 .wait_for_endpoint

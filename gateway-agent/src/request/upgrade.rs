@@ -28,6 +28,7 @@ use crate::{
         deliver::deliver,
         exchange::Exchange,
         failure::Failure,
+        first_byte::Measure,
         forward::{Attempt, Call, Failed},
         header_timeout::{Alarm, Wait, header_limit},
         pool::{Pool, Switched},
@@ -211,7 +212,8 @@ impl Upgrade {
                 let exchange = Exchange::new(permit, connection, progress, load);
                 let left = timeouts.total.saturating_sub(waited);
                 let left = timeouts.total_ends_bodies.then_some(left);
-                return deliver((response, None), exchange, waited, left, call);
+                let body = (Measure::Nothing, None);
+                return deliver((response, None), body, exchange, waited, left, call);
             }
             Then::Switched(switched, protocol) => (switched, protocol),
         };

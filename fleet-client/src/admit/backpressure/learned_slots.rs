@@ -1,6 +1,7 @@
 //! Counts and times the requests in flight under a backend's learned concurrency limit.
 //!
-//! A request occupies a concurrency slot (a "place") until its response headers arrive. Each core
+//! A request occupies a concurrency slot (a "place") until its response begins, and a stream that
+//! keeps the backend working occupies one after that too ([`StreamSlot`]). Each core
 //! counts its own requests without a lock, and the counts are summed only while a limit is active.
 //! The limit is soft: cores that race for the last slot may all get it.
 
@@ -291,7 +292,35 @@ impl Drop for KeptSlot {
     }
 }
 
+/// The concurrency slot of a response that has begun, and that the backend is still producing. The
+/// slot adds to the requests in flight, but not to the measured latency.
+#[derive(Debug)]
+pub struct StreamSlot {
+    shard: Arc<Shard>,
+    priority: Priority,
+}
+
+impl Drop for StreamSlot {
+    fn drop(&mut self) {
+        let counts = self.shard.shared.learned_slots.of(self.shard.core);
+        counts.in_flight[self.priority as usize].fetch_sub(1, SeqCst);
+        self.shard.shared.offer_room();
+    }
+}
+
 impl Permit {
+    /// Counts this request's response against the learned concurrency limit until the returned
+    /// guard is dropped.
+    pub fn stream_slot(&self) -> StreamSlot {
+        let priority = self.info.priority;
+        let counts = self.shard.shared.learned_slots.of(self.shard.core);
+        counts.in_flight[priority as usize].fetch_add(1, SeqCst);
+        StreamSlot {
+            shard: self.shard.clone(),
+            priority,
+        }
+    }
+
     /// Keeps a request's concurrency slot occupied after its client disconnects, because the
     /// backend may still be working on it. Returns `None`, and keeps nothing, if the backend is
     /// below its concurrency limit.

@@ -209,6 +209,11 @@ impl<'a> Queued<'a> {
         let usual = backend.shards[gate.core()]
             .baseline_so_far(&info.kind)
             .map(|usual| Duration::from_micros(usual.mean_us.into()));
+        // A stream uses the backend for longer than its latency shows.
+        let streaming = shared
+            .streams()
+            .long_work(info.kind.url)
+            .unwrap_or_default();
         let settings = shared.queue.settings.load();
         let most = if for_slot {
             settings.limits.max_queue
@@ -222,7 +227,7 @@ impl<'a> Queued<'a> {
         let line = sub_queues.weights.add(
             info,
             waiter.path,
-            usual.map(|usual| usual.as_secs_f32()),
+            usual.map(|usual| (usual + streaming).as_secs_f32()),
             base,
         );
         while sub_queues.len() >= most || sub_queues.bytes + bytes > MOST_BYTES {

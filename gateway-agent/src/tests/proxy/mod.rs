@@ -13,6 +13,7 @@ mod edge;
 mod endpoints;
 mod failover;
 mod fallback;
+mod first_byte;
 mod fresh;
 mod grpc;
 mod hanging;
