@@ -86,6 +86,8 @@ pub struct TargetAddress {
     pub address: Option<SocketAddr>,
     /// The number of open connections to this address, over all cores.
     connections: AtomicU32,
+    /// The number of requests that hold a slot under `limits.endpoint_concurrency`, over all cores.
+    pub(crate) requests: AtomicU32,
     ejections: Ejections,
     newcomer: Newcomer,
     /// Whether a connection to this address has failed since the health checker last read this
@@ -109,6 +111,7 @@ impl TargetAddress {
             endpoint,
             address,
             connections: AtomicU32::new(0),
+            requests: AtomicU32::new(0),
             ejections: Ejections::default(),
             newcomer,
             look_up: AtomicBool::new(false),

@@ -43,7 +43,8 @@ pub(crate) const PROTOCOLS: [(&str, UpstreamProtocol); 2] = [
     ("http2", UpstreamProtocol::Http2),
 ];
 
-/// The default queue length and queue timeout when `limits.fleet_concurrency` is set.
+/// The default queue length and queue timeout when `limits.fleet_concurrency` or
+/// `limits.endpoint_concurrency` is set.
 const FLEET_QUEUE_LENGTH: u32 = 100;
 const FLEET_QUEUE_TIMEOUT: Duration = secs(2);
 
@@ -265,6 +266,10 @@ fn limits(fields: &mut Fields<'_>, service: &mut Service) {
     fields.read("fleet_concurrency", for_fleet, |at| {
         count(1..=1_000_000)(at).map(Some)
     });
+    let for_endpoint = &mut service.endpoint_concurrency;
+    fields.read("endpoint_concurrency", for_endpoint, |at| {
+        count(1..=1_000_000)(at).map(Some)
+    });
     fields.read(
         "max_concurrency",
         &mut out.max_concurrency,
@@ -283,11 +288,12 @@ fn limits(fields: &mut Fields<'_>, service: &mut Service) {
     );
     // Give requests a queue by default if the concurrency limit is shared by the whole fleet. All
     // free slots may be assigned to other agents, so a request must be able to wait until this
-    // agent is granted a slot.
-    if for_fleet.is_some() && !service.fixed_max_queue {
+    // agent is granted a slot. A limit per endpoint exists to make requests wait at the agent.
+    let queues = for_fleet.is_some() || for_endpoint.is_some();
+    if queues && !service.fixed_max_queue {
         out.max_queue = FLEET_QUEUE_LENGTH;
     }
-    if for_fleet.is_some() && !service.fixed_queue_timeout {
+    if queues && !service.fixed_queue_timeout {
         out.queue_timeout = FLEET_QUEUE_TIMEOUT;
     }
 }

@@ -25,7 +25,10 @@ use crate::{
     addresses::Addresses,
     admit::{
         avoid::Avoid,
-        backpressure::{fleet_slots::FleetSlots, learned_slots::LearnedSlots, queue::Queue},
+        backpressure::{
+            endpoint_slots::EndpointSlots, fleet_slots::FleetSlots, learned_slots::LearnedSlots,
+            queue::Queue,
+        },
         counts::{
             dirty_set::Mark,
             diversion::{DiversionCounters, DiversionReason},
@@ -98,6 +101,7 @@ impl Backend {
             in_flight: CachePadded(AtomicU32::new(0)),
             max_concurrency: AtomicU32::new(u32::MAX),
             slots: FleetSlots::default(),
+            endpoint_slots: EndpointSlots::default(),
             load: ReportedLoad::default(),
             departure: Departure::default(),
             tunnels: AtomicU32::new(0),
@@ -224,6 +228,7 @@ pub struct SharedState {
     in_flight: CachePadded<AtomicU32>,
     pub max_concurrency: AtomicU32,
     pub(crate) slots: FleetSlots,
+    pub(crate) endpoint_slots: EndpointSlots,
     pub load: ReportedLoad,
     pub departure: Departure,
     /// The number of requests in flight that have switched protocols, such as WebSockets.
@@ -292,10 +297,13 @@ impl SharedState {
         self.limit().saturating_sub(self.in_flight.0.load(SeqCst))
     }
 
-    /// Returns the configured limit on requests in flight: the lower of `max_concurrency` and this
-    /// agent's share of `fleet_concurrency`.
+    /// Returns the configured limit on requests in flight: the lowest of `max_concurrency`, this
+    /// agent's share of `fleet_concurrency`, and what `endpoint_concurrency` allows.
     fn limit(&self) -> u32 {
-        self.max_concurrency.load(Relaxed).min(self.slots.get())
+        self.max_concurrency
+            .load(Relaxed)
+            .min(self.slots.get())
+            .min(self.endpoint_slots.backend_limit(&self.addresses))
     }
 
     /// Sets this agent's share of the fleet-wide limit on requests in flight.

@@ -19,7 +19,7 @@ use breaker_core::{
 
 use crate::admit::{
     backend::{BackendIndex, Shard},
-    backpressure::learned_slots::Ending,
+    backpressure::{endpoint_slots::EndpointSlot, learned_slots::Ending},
     counts::{
         diversion::MovedFrom,
         recorder::{Counts, Tally},
@@ -52,6 +52,8 @@ pub struct Admitted {
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
     /// is released.
     pub(crate) slot_taken_at: cell::Cell<Option<Timestamp>>,
+    /// The slot that the request holds under `limits.endpoint_concurrency`.
+    pub(crate) endpoint_slot: cell::RefCell<Option<EndpointSlot>>,
     /// How long the request waited in the backend's admission queue before it was admitted.
     pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
@@ -206,7 +208,7 @@ impl Permit {
         self.end_wait();
         self.count_outcome(OutcomeClass::Success);
         self.shard.shared.tunnels.fetch_add(1, Relaxed);
-        UpgradeSlot(self.shard.clone())
+        UpgradeSlot(self.shard.clone(), self.endpoint_slot.take())
     }
 
     /// Ends a request that could not be sent because of a problem on this host. It counts as a
@@ -234,6 +236,7 @@ impl Permit {
     fn end(mut self, tally: Tally) {
         self.finished = true;
         self.end_wait();
+        self.endpoint_slot.take();
         self.shard.leave();
         self.shard.recorder.count(tally);
         if let Some(lease) = self.trial.take() {
@@ -255,6 +258,7 @@ impl Permit {
     fn record(&mut self, class: OutcomeClass) {
         self.finished = true;
         self.end_wait();
+        self.endpoint_slot.take();
         self.shard.leave();
         self.count_outcome(class);
     }
@@ -402,11 +406,12 @@ impl Permit {
 /// A guard that holds the concurrency slot of an upgraded connection, such as a WebSocket, after
 /// the request's outcome has been counted. Dropping the guard releases the slot.
 #[derive(Debug)]
-pub struct UpgradeSlot(Arc<Shard>);
+pub struct UpgradeSlot(Arc<Shard>, Option<EndpointSlot>);
 
 impl Drop for UpgradeSlot {
     fn drop(&mut self) {
         self.0.shared.tunnels.fetch_sub(1, Relaxed);
+        self.1 = None;
         self.0.leave();
     }
 }

@@ -185,6 +185,8 @@ impl Snapshot {
             let tuning = of_service.tuning;
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             backend.shared.queue.set_options(of_service);
+            let per_endpoint = of_service.endpoint_concurrency;
+            backend.shared.endpoint_slots.configure(per_endpoint);
             let statuses = Arc::new(of_service.failure_statuses.clone());
             backend.shared.failure_statuses.store(statuses);
             // Requests normally wait for a stalled backend to recover. Disable that if the service

@@ -31,6 +31,7 @@ pub(super) fn show(service: &Service) -> Shown {
         fixed_max_queue,
         fixed_queue_timeout,
         fleet_concurrency,
+        endpoint_concurrency,
         load_report,
         protocol,
         host_header,
@@ -69,6 +70,7 @@ pub(super) fn show(service: &Service) -> Shown {
         .fixed("min_request_volume", tuning.fixed_volume);
     let limits = sections::limits(limits)
         .and("fleet_concurrency", fleet_concurrency.map(leaf))
+        .and("endpoint_concurrency", endpoint_concurrency.map(leaf))
         .fixed("max_queue", *fixed_max_queue)
         .fixed("queue_timeout", *fixed_queue_timeout);
     let routes = routes

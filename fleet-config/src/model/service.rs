@@ -59,6 +59,8 @@ pub struct Service {
     pub fixed_queue_timeout: bool,
     /// The maximum number of requests in flight to each backend, from all agents together.
     pub fleet_concurrency: Option<u32>,
+    /// The maximum number of requests in flight from one agent to each endpoint address.
+    pub endpoint_concurrency: Option<u32>,
     /// The settings for the load metric that the service's backends report.
     pub load_report: Option<LoadReport>,
     /// The HTTP version used to connect to the service's endpoints.

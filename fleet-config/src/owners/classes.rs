@@ -138,7 +138,7 @@ const CONFINED: Keys = &[
     ("health_check", "expected_status fall grpc_service headers host interval path probers_per_pop protocol"),
     ("health_check", "rise timeout"),
     ("https_redirect", "port status"),
-    ("limits", "fleet_concurrency max_concurrency max_connections max_queue queue_timeout"),
+    ("limits", "endpoint_concurrency fleet_concurrency max_concurrency max_connections max_queue queue_timeout"),
     ("load_report", "full_at metric"),
     ("priority", "default header shed_key"),
     ("quota", "burst key rate"),

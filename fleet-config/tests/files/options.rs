@@ -217,3 +217,12 @@ fn a_first_byte_timeout_is_within_the_total_and_shows_in_a_diff() {
     let changes = diff_with_options((&old.config, &old.options), (&new.config, &new.options));
     assert!(changes[0].ends_with("first_byte: 0s → 3s"), "{changes:?}");
 }
+
+#[test]
+fn a_limit_per_endpoint_comes_with_a_queue() {
+    let changes = changes("", "limits: {endpoint_concurrency: 1}").join("; ");
+    for change in ["endpoint_concurrency: 1", "→ 100", "→ 2s"] {
+        assert!(changes.contains(change), "{changes}");
+    }
+    refused("", "limits: {endpoint_concurrency: 0}");
+}

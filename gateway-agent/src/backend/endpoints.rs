@@ -115,6 +115,30 @@ impl Endpoints {
         view.pools.get(*at).cloned()
     }
 
+    /// Picks a usable endpoint like [`Self::pick`], until `accepts` agrees to one. Endpoints in
+    /// `tried` are left out.
+    pub(crate) fn pick_accepted(
+        &self,
+        roll: u64,
+        tried: &[Rc<Pool>],
+        accepts: impl Fn(&Pool) -> bool,
+    ) -> Option<Rc<Pool>> {
+        self.refresh();
+        let view = self.view.borrow();
+        let now = self.shared.addresses.since_start(clock::instant());
+        let usable = view.usable.iter().map(|at| &view.pools[*at]);
+        let mut left = Vec::from_iter(usable.filter(|pool| !is_among(pool, tried)));
+        let positions = Vec::from_iter(0..left.len());
+        loop {
+            let at =
+                choice::cheaper_of_two(&positions[..left.len()], |at| left[*at].cost(now), roll)?;
+            let pool = left.swap_remove(*at);
+            if accepts(pool) {
+                return Some(pool.clone());
+            }
+        }
+    }
+
     /// Returns the pool of the endpoint that has a connection reserved for this client, if any.
     /// Connections are reserved because NTLM and Negotiate authenticate a connection rather than a
     /// request.

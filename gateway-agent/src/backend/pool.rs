@@ -124,7 +124,7 @@ impl Pool {
         &self.target.endpoint
     }
 
-    pub(crate) fn target(&self) -> &TargetAddress {
+    pub(crate) fn target(&self) -> &Arc<TargetAddress> {
         &self.target
     }
 

@@ -25,10 +25,10 @@ use crate::{
     in_place::in_place,
     request::{
         affinity::pins::NewPins, agent_error::AgentError, body::BoxedResponse,
-        client_request::ClientRequest, context::Context, deadline::Deadline, drill, filter::split,
-        framed, headers, hints, redirect_port::ClientOrigin, rejection::Rejection,
-        retries::Attempts, rewrite, rewrite::Renamed, trip::Trip, upgrade::Upgrade,
-        validate::Invalid,
+        client_request::ClientRequest, context::Context, deadline::Deadline, drill,
+        endpoint_slot::Eligible, filter::split, framed, headers, hints,
+        redirect_port::ClientOrigin, rejection::Rejection, retries::Attempts, rewrite,
+        rewrite::Renamed, trip::Trip, upgrade::Upgrade, validate::Invalid,
     },
     serve::client_body::ClientBody,
     telemetry::request_record::RequestRecord,
@@ -65,6 +65,12 @@ pub(crate) async fn forward(
     asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<BoxedResponse, Rejection> {
+    let (permit, picked) = if permit.needs_endpoint_slot() {
+        let (permit, picked) = Box::pin(pick_free_endpoint(trip, permit, &asked.parts)).await?;
+        (permit, Some(picked))
+    } else {
+        (permit, None)
+    };
     let Begun {
         attempt,
         upstream,
@@ -73,7 +79,7 @@ pub(crate) async fn forward(
         renamed,
         origin,
         pins,
-    } = begin(trip, permit, asked, record)?;
+    } = begin(trip, permit, picked, asked, record)?;
     let mut attempt = attempt.await;
     if let Some(renamed) = &renamed {
         renamed.answered(&mut attempt.answer, (upstream, &pool));
@@ -117,6 +123,7 @@ struct Begun<'a> {
 fn begin<'a>(
     trip: &'a Trip<'a>,
     permit: Permit,
+    picked: Option<Picked>,
     mut asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<Begun<'a>, Rejection> {
@@ -128,7 +135,7 @@ fn begin<'a>(
     let upstream = trip.table.upstream(permit.backend());
     let upstream = upstream.ok_or(AgentError::Internal)?;
     let decision = permit.version();
-    let Some((pool, pins)) = pick_endpoint(trip, upstream, &asked.parts) else {
+    let Some((pool, pins)) = picked.or_else(|| pick_endpoint(trip, upstream, &asked.parts)) else {
         permit.withdraw(RejectionReason::Limit);
         return Err(Rejection::ErrorAt(
             AgentError::NoEndpoints,
@@ -172,25 +179,46 @@ fn begin<'a>(
     })
 }
 
+/// An endpoint, with the affinity cookies that keep the client there.
+type Picked = (Rc<Pool>, Option<Box<NewPins>>);
+
 /// Picks the endpoint for a request, in this order of preference:
 /// 1. An endpoint with a connection that is reserved for this client (NTLM or Negotiate).
 /// 2. The endpoint that session affinity selects.
 /// 3. The less loaded of two random endpoints.
 #[inline]
-fn pick_endpoint(
+fn pick_endpoint(trip: &Trip<'_>, upstream: &Upstream, request: &Parts) -> Option<Picked> {
+    pinned_endpoint(trip, upstream, request)
+        .or_else(|| Some((upstream.endpoints.pick(trip.core.dice.roll())?, None)))
+}
+
+/// Picks an endpoint like [`pick_endpoint`], and takes one of its slots under
+/// `limits.endpoint_concurrency`.
+async fn pick_free_endpoint(
     trip: &Trip<'_>,
-    upstream: &Upstream,
+    permit: Permit,
     request: &Parts,
-) -> Option<(Rc<Pool>, Option<Box<NewPins>>)> {
+) -> Result<(Permit, Picked), Rejection> {
+    let upstream = trip.table.upstream(permit.backend());
+    let upstream = upstream.ok_or(AgentError::Internal)?;
+    let (pinned, pins) = pinned_endpoint(trip, upstream, request).unzip();
+    let eligible = pinned
+        .as_ref()
+        .map_or(Eligible::AllBut(&[]), Eligible::Only);
+    let (permit, pool) = trip.endpoint_slot(permit, upstream, eligible).await?;
+    Ok((permit, (pool, pins.flatten())))
+}
+
+/// Returns the endpoint that a reserved connection or session affinity prescribes, if any.
+#[inline]
+fn pinned_endpoint(trip: &Trip<'_>, upstream: &Upstream, request: &Parts) -> Option<Picked> {
     let endpoints = &upstream.endpoints;
     let by_affinity = || {
         let affinity = trip.destination.affinity.as_ref()?;
         affinity.pick(&trip.client, &request.headers, upstream)
     };
     let own = trip.tie.and_then(|tie| endpoints.pick_own(tie));
-    own.map(|pool| (pool, None))
-        .or_else(by_affinity)
-        .or_else(|| Some((endpoints.pick(trip.core.dice.roll())?, None)))
+    own.map(|pool| (pool, None)).or_else(by_affinity)
 }
 
 /// Builds the request for the backend, with the routed path and sanitised headers. Also returns the

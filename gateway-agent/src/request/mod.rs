@@ -17,6 +17,7 @@ pub(crate) mod counting;
 pub(crate) mod deadline;
 pub(crate) mod destination;
 mod drill;
+mod endpoint_slot;
 pub(crate) mod field_lists;
 pub(crate) mod filter;
 pub(crate) mod framed;

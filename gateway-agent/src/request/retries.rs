@@ -27,6 +27,7 @@ use crate::{
         agent_error::AgentError,
         attempts::{conclude, patience, send},
         body::BoxedResponse,
+        endpoint_slot::Eligible,
         rejection::Rejection,
         rewrite::Renamed,
         trip::Trip,
@@ -146,6 +147,7 @@ impl<'a> Attempts<'a> {
             let Some((permit, pool)) = self.enter(next, cause, owed, record) else {
                 break;
             };
+            let (permit, pool) = self.with_endpoint_slot(permit, pool).await?;
             let upstream = self.upstream;
             decision = permit.version();
             request.body().restart();
@@ -186,6 +188,33 @@ impl<'a> Attempts<'a> {
             upstream.note_answer(trip, &pool, &last.answer);
         }
         conclude(trip, last.answer, self.upstream, decision)
+    }
+
+    /// Takes the slot that a retry needs under `limits.endpoint_concurrency`. Any untried endpoint
+    /// may replace `pool`, unless a connection to `pool` has been opened for the retry.
+    async fn with_endpoint_slot(
+        &mut self,
+        permit: Permit,
+        pool: Rc<Pool>,
+    ) -> Result<(Permit, Rc<Pool>), Rejection> {
+        if !permit.needs_endpoint_slot() {
+            return Ok((permit, pool));
+        }
+        let connected = self.trip.connected.take();
+        let eligible =
+            if connected.is_none() && self.upstream.endpoints.has_other(&self.tried, true) {
+                Eligible::AllBut(&self.tried)
+            } else {
+                Eligible::Only(&pool)
+            };
+        self.trip.connected.set(connected);
+        let started = Instant::now();
+        let taken = self
+            .trip
+            .endpoint_slot(permit, self.upstream, eligible)
+            .await;
+        self.spent += started.elapsed();
+        taken
     }
 
     /// Classifies why an attempt failed, which determines how the request is retried. A 503 without

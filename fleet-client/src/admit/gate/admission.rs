@@ -282,6 +282,7 @@ impl Admission<'_> {
         Permit(Box::new(Admitted {
             waits: true,
             slot_taken_at: Some(self.now).into(),
+            endpoint_slot: None.into(),
             queued: Duration::ZERO,
             shard: shard.clone(),
             served: self.served.clone(),

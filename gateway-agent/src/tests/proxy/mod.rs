@@ -10,6 +10,7 @@ mod connections;
 mod cors;
 mod deadlines;
 mod edge;
+mod endpoint_limit;
 mod endpoints;
 mod failover;
 mod fallback;
