@@ -4,7 +4,7 @@
 //!
 //! All cores share this state. A dead endpoint therefore costs a few failed requests once, instead
 //! of once per core, and operators see one consistent state. Requests read a few rarely written
-//! values, and write only after an error.
+//! values, and write only after an error or once per health check.
 
 use std::{
     collections::BTreeSet,
@@ -86,6 +86,8 @@ pub struct TargetAddress {
     pub address: Option<SocketAddr>,
     /// The number of open connections to this address, over all cores.
     connections: AtomicU32,
+    /// The number of requests that hold a slot under `limits.endpoint_concurrency`, over all cores.
+    pub(crate) requests: AtomicU32,
     ejections: Ejections,
     newcomer: Newcomer,
     /// Whether a connection to this address has failed since the health checker last read this
@@ -99,6 +101,8 @@ pub struct TargetAddress {
     /// Whether this address fails its own health checks. Only set when its DNS name has several
     /// addresses.
     failing: AtomicBool,
+    /// Whether this address has served a request since the health checker last read this flag.
+    served: AtomicBool,
 }
 
 impl TargetAddress {
@@ -107,12 +111,14 @@ impl TargetAddress {
             endpoint,
             address,
             connections: AtomicU32::new(0),
+            requests: AtomicU32::new(0),
             ejections: Ejections::default(),
             newcomer,
             look_up: AtomicBool::new(false),
             refused: AtomicBool::new(false),
             absent: AtomicBool::new(false),
             failing: AtomicBool::new(false),
+            served: AtomicBool::new(false),
         })
     }
 

@@ -13,7 +13,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey};
+use breaker_core::{
+    FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey,
+};
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
@@ -23,7 +25,10 @@ use crate::{
     addresses::Addresses,
     admit::{
         avoid::Avoid,
-        backpressure::{fleet_slots::FleetSlots, learned_slots::LearnedSlots, queue::Queue},
+        backpressure::{
+            endpoint_slots::EndpointSlots, fleet_slots::FleetSlots, learned_slots::LearnedSlots,
+            queue::Queue,
+        },
         counts::{
             dirty_set::Mark,
             diversion::{DiversionCounters, DiversionReason},
@@ -36,6 +41,7 @@ use crate::{
             request_class::RequestClass,
             round_trip::RoundTrip,
             stall::Stall,
+            streams::Streams,
         },
         outliers::{
             endpoints::FailedEndpoints,
@@ -46,7 +52,7 @@ use crate::{
         service::RequestInfo,
         shed_order::ByPriority,
     },
-    classify,
+    classify::{self, Verdict},
     extension::{Attachment, Extension},
     load_report::ReportedLoad,
     released::holds::FailoverRoom,
@@ -95,17 +101,20 @@ impl Backend {
             in_flight: CachePadded(AtomicU32::new(0)),
             max_concurrency: AtomicU32::new(u32::MAX),
             slots: FleetSlots::default(),
+            endpoint_slots: EndpointSlots::default(),
             load: ReportedLoad::default(),
             departure: Departure::default(),
             tunnels: AtomicU32::new(0),
             missed: AtomicU32::new(0),
             queue: Queue::default(),
             stall: Stall::default(),
+            streams: Streams::default(),
             round_trip: RoundTrip::default(),
             failover: FailoverRoom(learned_slots.clone()),
             learned_slots,
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
+            failure_statuses: ArcSwap::default(),
             answered_ms: AtomicU64::new(0),
             failing: AtomicBool::new(false),
             moved: Moved::default(),
@@ -219,6 +228,7 @@ pub struct SharedState {
     in_flight: CachePadded<AtomicU32>,
     pub max_concurrency: AtomicU32,
     pub(crate) slots: FleetSlots,
+    pub(crate) endpoint_slots: EndpointSlots,
     pub load: ReportedLoad,
     pub departure: Departure,
     /// The number of requests in flight that have switched protocols, such as WebSockets.
@@ -232,6 +242,7 @@ pub struct SharedState {
     /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
+    streams: Streams,
     pub round_trip: RoundTrip,
     /// Gives access to the learned concurrency limit. This field exists only for compatibility with
     /// the released API.
@@ -242,6 +253,8 @@ pub struct SharedState {
     /// A call counts as slow if its latency exceeds the baseline latency times this factor. The
     /// factor is stored as the bits of an `f32`, and zero disables the check.
     slow_factor: AtomicU32,
+    /// The statuses that the service lists in `breaker.failure_statuses`.
+    pub(crate) failure_statuses: ArcSwap<Vec<u16>>,
     /// The approximate time of the backend's last response, in milliseconds on the agent's clock.
     pub(crate) answered_ms: AtomicU64,
     /// Whether some requests are failing or many are slow. While this is set, each outcome is
@@ -259,6 +272,22 @@ pub struct SharedState {
 }
 
 impl SharedState {
+    /// Returns what the agent has learned about the backend's streamed responses.
+    pub fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    /// Classifies a response like [`classify::at_header`], but also treats the statuses in
+    /// `breaker.failure_statuses` as failures.
+    #[inline]
+    pub fn classify(&self, grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Verdict> {
+        let code = status.as_u16();
+        if code >= 400 && self.failure_statuses.load().contains(&code) {
+            return Some(Verdict::failure(FailureKind::Http5xx));
+        }
+        classify::at_header(grpc, status, headers)
+    }
+
     /// Returns whether the configured concurrency limits allow another request.
     pub fn has_room(&self) -> bool {
         self.free_slots() > 0
@@ -268,10 +297,13 @@ impl SharedState {
         self.limit().saturating_sub(self.in_flight.0.load(SeqCst))
     }
 
-    /// Returns the configured limit on requests in flight: the lower of `max_concurrency` and this
-    /// agent's share of `fleet_concurrency`.
+    /// Returns the configured limit on requests in flight: the lowest of `max_concurrency`, this
+    /// agent's share of `fleet_concurrency`, and what `endpoint_concurrency` allows.
     fn limit(&self) -> u32 {
-        self.max_concurrency.load(Relaxed).min(self.slots.get())
+        self.max_concurrency
+            .load(Relaxed)
+            .min(self.slots.get())
+            .min(self.endpoint_slots.backend_limit(&self.addresses))
     }
 
     /// Sets this agent's share of the fleet-wide limit on requests in flight.

@@ -26,10 +26,12 @@ pub(super) fn show(service: &Service) -> Shown {
         drain,
         breaker,
         tuning,
+        failure_statuses,
         limits,
         fixed_max_queue,
         fixed_queue_timeout,
         fleet_concurrency,
+        endpoint_concurrency,
         load_report,
         protocol,
         host_header,
@@ -61,12 +63,14 @@ pub(super) fn show(service: &Service) -> Shown {
         .fixed("connect", *fixed_connect);
     let breaker = sections::breaker(breaker)
         .and("latency_target", time(tuning.latency_target))
+        .and("failure_statuses", any(failure_statuses))
         .fixed("open_duration", tuning.fixed_open_duration)
         .fixed("half_open_max_trials", tuning.fixed_trials)
         .fixed("half_open_successes", tuning.fixed_successes)
         .fixed("min_request_volume", tuning.fixed_volume);
     let limits = sections::limits(limits)
         .and("fleet_concurrency", fleet_concurrency.map(leaf))
+        .and("endpoint_concurrency", endpoint_concurrency.map(leaf))
         .fixed("max_queue", *fixed_max_queue)
         .fixed("queue_timeout", *fixed_queue_timeout);
     let routes = routes
@@ -186,6 +190,7 @@ fn actions(route: &Route, inherited: &Filters) -> Shown {
             ("total", Some(limit(timeouts.total))),
             ("response_headers", Some(limit(timeouts.response_headers))),
             ("per_try", timeouts.per_try.map(limit)),
+            ("first_byte", route.first_byte.map(limit)),
         ])
     });
     given([

@@ -195,3 +195,34 @@ fn a_credential_or_a_wildcard_cannot_be_declared_harmless() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn failure_statuses_are_error_statuses() {
+    assert_eq!(
+        changes("", "breaker: {failure_statuses: [403, 401]}"),
+        ["+ services.a.breaker.failure_statuses: [401, 403]"]
+    );
+    let errors = refused("", "breaker: {failure_statuses: [200]}");
+    assert!(errors.contains("breaker.failure_statuses"), "{errors}");
+}
+
+#[test]
+fn a_first_byte_timeout_is_within_the_total_and_shows_in_a_diff() {
+    let parse = |time: &str| {
+        let route = format!("path: /a, timeouts: {{first_byte: {time}}}");
+        FleetFile::parse(&text("", "").replace("path: /a", &route), "f")
+    };
+    parse("2m").expect_err("too long");
+    let [old, new] = ["0s", "3s"].map(|time| parse(time).expect("valid"));
+    let changes = diff_with_options((&old.config, &old.options), (&new.config, &new.options));
+    assert!(changes[0].ends_with("first_byte: 0s → 3s"), "{changes:?}");
+}
+
+#[test]
+fn a_limit_per_endpoint_comes_with_a_queue() {
+    let changes = changes("", "limits: {endpoint_concurrency: 1}").join("; ");
+    for change in ["endpoint_concurrency: 1", "→ 100", "→ 2s"] {
+        assert!(changes.contains(change), "{changes}");
+    }
+    refused("", "limits: {endpoint_concurrency: 0}");
+}

@@ -27,6 +27,7 @@ use crate::{
         agent_error::AgentError,
         attempts::{conclude, patience, send},
         body::BoxedResponse,
+        endpoint_slot::Eligible,
         rejection::Rejection,
         rewrite::Renamed,
         trip::Trip,
@@ -76,7 +77,7 @@ fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
 }
 
 /// The target of a request's next attempt.
-enum NextTry {
+pub(crate) enum NextTry {
     /// Retry at this endpoint of the same backend.
     Here(Rc<Pool>),
     /// Retry in another region, which has issued this permit.
@@ -146,6 +147,7 @@ impl<'a> Attempts<'a> {
             let Some((permit, pool)) = self.enter(next, cause, owed, record) else {
                 break;
             };
+            let (permit, pool) = self.with_endpoint_slot(permit, pool).await?;
             let upstream = self.upstream;
             decision = permit.version();
             request.body().restart();
@@ -188,6 +190,33 @@ impl<'a> Attempts<'a> {
         conclude(trip, last.answer, self.upstream, decision)
     }
 
+    /// Takes the slot that a retry needs under `limits.endpoint_concurrency`. Any untried endpoint
+    /// may replace `pool`, unless a connection to `pool` has been opened for the retry.
+    async fn with_endpoint_slot(
+        &mut self,
+        permit: Permit,
+        pool: Rc<Pool>,
+    ) -> Result<(Permit, Rc<Pool>), Rejection> {
+        if !permit.needs_endpoint_slot() {
+            return Ok((permit, pool));
+        }
+        let connected = self.trip.connected.take();
+        let eligible =
+            if connected.is_none() && self.upstream.endpoints.has_other(&self.tried, true) {
+                Eligible::AllBut(&self.tried)
+            } else {
+                Eligible::Only(&pool)
+            };
+        self.trip.connected.set(connected);
+        let started = Instant::now();
+        let taken = self
+            .trip
+            .endpoint_slot(permit, self.upstream, eligible)
+            .await;
+        self.spent += started.elapsed();
+        taken
+    }
+
     /// Classifies why an attempt failed, which determines how the request is retried. A 503 without
     /// `Retry-After` normally counts as an overload rejection, but if the service has a `retry:`
     /// section, it counts as an ordinary failure, like a 502.
@@ -227,8 +256,7 @@ impl<'a> Attempts<'a> {
 
     /// Chooses where the request's next attempt goes, trying these options in order:
     ///
-    /// 1. Move to another region, if one already admitted the request while the last attempt was
-    ///    hanging.
+    /// 1. Move to the endpoint or region that was chosen while the last attempt was hanging.
     /// 2. Make a normal retry.
     /// 3. Wait until an endpoint accepts a connection. If none does, `answer` is replaced with the
     ///    connection error.
@@ -248,7 +276,7 @@ impl<'a> Attempts<'a> {
         }
         self.has_only_waited &= is_waiting && !self.is_configured();
         let retry = match self.trip.moved.take() {
-            Some(permit) => Some(NextTry::Elsewhere(permit)),
+            Some(next) => Some(next),
             None => self.retry(cause, &mut again.owed).await,
         };
         if retry.is_some() {
