@@ -68,7 +68,7 @@ const SWINGS_EVERY: f64 = 3.0;
 
 /// Controls a periodic test of how many requests a backend can process in parallel. The test
 /// briefly lowers the concurrency limit to `TESTED_WITH` times the estimated number. The interval
-/// between tests is about `TESTED_EVERY` times as long as a request takes.
+/// between tests is about `TESTED_EVERY` times as long as a request takes, and at least a minute.
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
@@ -477,8 +477,10 @@ impl LimitAlgorithm {
         let is_doubtful = self
             .tested_base
             .map_or(!self.baseline.is_known(), |before| base < NEAR * before);
-        let is_due = is_doubtful
-            || self.turn(TESTED_EVERY, terms.unix) > self.turn(TESTED_EVERY, unix_before);
+        // A test idles workers for at least a second, however quick the requests are, because agents must
+        // apply the limit and report back.
+        let every = TESTED_EVERY / (base + NOISE).min(1.0);
+        let is_due = is_doubtful || self.turn(every, terms.unix) > self.turn(every, unix_before);
         let is_settled = self.last.in_flight < (1.0 + SWING) * self.concurrency;
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }

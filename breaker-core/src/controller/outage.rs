@@ -105,18 +105,24 @@ fn is_unproven(circuit: &Circuit) -> bool {
 
 impl BreakerPolicy {
     /// Returns the policy for a [hung](Controller::is_hung) backend whose standby regions are too small
-    /// for all of its traffic. Slow calls open the breaker, because a backend that serves nobody is no
-    /// better than a rejection. The open periods are short, because clients are rejected meanwhile.
-    /// Trials do not run side by side, because each one makes a client wait.
+    /// for all of its traffic. This is the policy [without a standby](Self::during_outage), except that
+    /// slow calls count, because a backend that serves nobody is no better than a rejection.
     #[must_use]
-    pub fn while_hung(&self, tuning: Tuning) -> Self {
-        Self {
-            is_alone: false,
-            half_open_max_trials: self.half_open_max_trials,
-            ..self
-                .during_outage(tuning, true, Duration::ZERO)
-                .into_owned()
+    pub fn while_hung(&self, tuning: Tuning, breaker: &Breaker) -> Self {
+        let mut policy = self
+            .during_outage(tuning, true, Duration::ZERO)
+            .into_owned();
+        // Trials do not run side by side, because each one makes a client wait.
+        policy.half_open_max_trials = self.half_open_max_trials;
+        if matches!(breaker.fleet, Circuit::Closed { .. }) {
+            // Open as readily as beside a large standby.
+            policy.is_alone = false;
+        } else {
+            // Without a standby, only an explicit threshold keeps a slow backend's breaker open. Agents
+            // classify calls by the fleet file, so the value has no other effect.
+            policy.slow_call_duration.get_or_insert(self.trial_timeout);
         }
+        policy
     }
 
     /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other

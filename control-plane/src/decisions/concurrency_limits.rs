@@ -120,7 +120,7 @@ impl ConcurrencyLimits {
         });
         let basis = match pool.algorithm.estimated_workers() {
             Some(workers) => format!(
-                "; the limit rests on an estimate of {workers:.0} workers and {:.0} ms per request",
+                "; the limit rests on an estimate of {workers:.1} workers and {:.0} ms per request",
                 1e3 * limit.memory.base
             ),
             None => "; the backend's capacity has not been estimated yet".to_owned(),

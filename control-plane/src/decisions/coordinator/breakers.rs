@@ -52,7 +52,7 @@ impl Coordinator {
             && others.has_standby
             && memory.controller.is_hung(&record.breaker)
         {
-            &configured.0.while_hung(tuning)
+            &configured.0.while_hung(tuning, &record.breaker)
         } else {
             &*policy
         };
