@@ -460,7 +460,7 @@ async fn a_region_that_leaves_the_configuration_leaves_the_plan_and_its_drain() 
     .await;
 }
 
-/// Has an agent of the given version report 150 requests/s for one endpoint whose capacity is 100.
+/// Has an agent of the given version report 3,000 requests/s for an endpoint that can serve 2,000.
 /// Waits until the control plane asks for more endpoints, and the plan's shed rate is in `shed`.
 async fn outgrow_one_endpoint(version: &str, shed: std::ops::Range<f64>) {
     let file = "
@@ -468,7 +468,7 @@ pops: {fra1: {region_order: [us-east]}}
 services:
   pay:
     routes: [{path_prefix: /}]
-    backends: {us-east: {endpoints: ['http://127.0.0.1:8080'], capacity_rps_per_endpoint: 100}}";
+    backends: {us-east: {endpoints: ['http://127.0.0.1:8080'], capacity_rps_per_endpoint: 2000}}";
     let replica = Replica::alone(file).await;
     let hello = v1::Hello {
         version: version.to_owned(),
@@ -478,7 +478,7 @@ services:
         replica.try_agent(hello.clone()).await.ok()
     })
     .await;
-    let _wanting = agent.wants("pay", normal(150.0));
+    let _wanting = agent.wants("pay", normal(3000.0));
     soon("the plan covers the demand", async || {
         let page = crate::ports::get(replica.http, "/metrics").await;
         let value = |name: &str| -> Option<f64> {
@@ -486,11 +486,11 @@ services:
             let line = page.lines().find(|line| line.starts_with(&start))?;
             line.rsplit(' ').next()?.parse().ok()
         };
-        let is_shed = value("plan_shed_per_second")?;
-        let is_planned = value("plan_backend_per_second")? + is_shed > 140.0;
+        let shed_rate = value("plan_shed_per_second")?;
+        let is_planned = value("plan_backend_per_second")? + shed_rate > 2800.0;
         let needs_two = (1.7..2.1).contains(&value("backend_endpoints_needed")?);
         let capacity = replica.backend(EAST).await.capacity_per_second;
-        (is_planned && needs_two && capacity == Some(100.0) && shed.contains(&is_shed))
+        (is_planned && needs_two && capacity == Some(2000.0) && shed.contains(&shed_rate))
             .then_some(())
     })
     .await;
@@ -503,5 +503,5 @@ async fn an_autoscaled_region_gets_the_demand_above_its_capacity() {
 
 #[tokio::test]
 async fn the_capacity_stays_strict_for_agents_without_a_learned_limit() {
-    outgrow_one_endpoint("0.1.0+features.4", 40.0..90.0).await;
+    outgrow_one_endpoint("0.1.0+features.4", 800.0..1800.0).await;
 }

@@ -29,6 +29,10 @@ pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// task enforces the limit with some delay.
 const SHORT_WAIT: Duration = Duration::from_millis(850);
 
+/// The wait after which a request may pass lighter requests of its priority. The value leaves time
+/// to serve all such requests, with every other slot, within [`LONGEST_WAIT`].
+const STARVING_AFTER: Duration = Duration::from_secs(3);
+
 /// How long the queue stays in last-in, first-out order after a client has given up waiting for its
 /// queued request.
 const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
@@ -165,6 +169,7 @@ impl Queue {
         }
         sub_queues.clients_leave = grant.is_some()
             && now.since(Timestamp::from_millis(self.left_ms.load(Relaxed))) < NEWEST_FIRST_FOR;
+        sub_queues.starving_before = now - STARVING_AFTER;
         sub_queues.refuse_excess(SHORT_WAIT, now);
     }
 

@@ -56,6 +56,10 @@ pub(super) struct SubQueues {
     /// Whether clients have recently given up waiting. If so, the queue serves the newest request
     /// first.
     pub(super) clients_leave: bool,
+    /// Requests that arrived before this time have waited long enough to pass lighter requests.
+    pub(super) starving_before: Timestamp,
+    /// Whether the next free slot may go to such a request. Lighter requests keep every other slot.
+    is_turn_of_starving: bool,
 }
 
 impl Entry {
@@ -135,8 +139,31 @@ impl SubQueues {
     /// Wakes the next queued request, and returns whether there was one. If `by_lot` is set, only
     /// requests that were randomly selected for forwarding (see `is_drawn`) are considered.
     pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
-        let next = self.next(by_lot).and_then(|key| self.take(key));
+        self.is_turn_of_starving = !self.is_turn_of_starving;
+        let starving = (self.is_turn_of_starving && !by_lot)
+            .then(|| self.starving())
+            .flatten();
+        let next = starving
+            .or_else(|| self.next(by_lot))
+            .and_then(|key| self.take(key));
         next.inspect(|entry| entry.wake.notify_one()).is_some()
+    }
+
+    /// Returns the oldest request of the highest queued priority, if that request has waited long and
+    /// the backend can serve all clients. A steady backlog never empties the lighter sub-queues, so a
+    /// heavier request would otherwise wait until it is rejected.
+    fn starving(&self) -> Option<Key> {
+        if self.grant.is_none() || self.clients_leave {
+            return None;
+        }
+        let first = self.asleep.keys().next()?;
+        let heads = std::iter::successors(self.asleep.first_key_value(), |((line, _), _)| {
+            self.asleep.range((*line, u64::MAX)..).next()
+        });
+        let (key, entry) = heads
+            .take_while(|((line, _), _)| line.priority == first.0.priority)
+            .min_by_key(|((_, number), _)| *number)?;
+        (entry.arrived < self.starving_before && self.fits(key.0)).then_some(*key)
     }
 
     fn next(&self, by_lot: bool) -> Option<Key> {
