@@ -460,7 +460,7 @@ async fn a_region_that_leaves_the_configuration_leaves_the_plan_and_its_drain() 
     .await;
 }
 
-/// Has an agent of the given version report 3,000 requests/s for an endpoint that can serve 2,000.
+/// Has agents of the given version report 3,000 requests/s for an endpoint that can serve 2,000.
 /// Waits until the control plane asks for more endpoints, and the plan's shed rate is in `shed`.
 async fn outgrow_one_endpoint(version: &str, shed: std::ops::Range<f64>) {
     let file = "
@@ -470,15 +470,20 @@ services:
     routes: [{path_prefix: /}]
     backends: {us-east: {endpoints: ['http://127.0.0.1:8080'], capacity_rps_per_endpoint: 2000}}";
     let replica = Replica::alone(file).await;
-    let hello = v1::Hello {
-        version: version.to_owned(),
-        ..crate::harness::hello("f1", "fra1")
-    };
-    let agent = soon("the agent connects", async || {
-        replica.try_agent(hello.clone()).await.ok()
-    })
-    .await;
-    let _wanting = agent.wants("pay", normal(3000.0));
+    let mut agents = Vec::new();
+    for name in ["f1", "f2"] {
+        let hello = v1::Hello {
+            version: version.to_owned(),
+            ..crate::harness::hello(name, "fra1")
+        };
+        let connect = async || replica.try_agent(hello.clone()).await.ok();
+        agents.push(soon("the agent connects", connect).await);
+    }
+    let _wanting = Vec::from_iter(
+        agents
+            .iter()
+            .map(|agent| agent.wants("pay", normal(1500.0))),
+    );
     soon("the plan covers the demand", async || {
         let page = crate::ports::get(replica.http, "/metrics").await;
         let value = |name: &str| -> Option<f64> {
