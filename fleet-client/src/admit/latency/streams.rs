@@ -1,7 +1,7 @@
 //! Learns which kinds of streamed response are work for a backend, and how long that work takes.
 //!
 //! A stalled model server and an idle subscription look alike: both send headers and then nothing.
-//! They differ in their history. A backend soon finishes a stream that is work, while a
+//! Only their history differs. A backend soon finishes a stream that is work, while a
 //! subscription stays open until its client leaves.
 //!
 //! All cores share one table per backend, without a lock. An update that is lost in a race only
