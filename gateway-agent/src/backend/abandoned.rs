@@ -15,9 +15,9 @@ use std::{
 use tokio::{task::spawn_local, time::timeout};
 
 use crate::backend::{
-    forward::Sent,
     header_timeout::{Alarm, HeaderWithin},
     pool::Pool,
+    send::Sent,
 };
 
 /// How long a backend request stays open after its client has disconnected, before it is cancelled.

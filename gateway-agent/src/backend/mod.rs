@@ -24,6 +24,7 @@ pub(crate) mod replay_body;
 pub(crate) mod reset_on_close;
 pub(crate) mod retry;
 pub(crate) mod retry_copy;
+pub(crate) mod send;
 pub(crate) mod stalled;
 pub(crate) mod still_readable;
 pub(crate) mod tls;

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use crate::backend::{
     exchange::SendingPermit,
     failure::Failure,
-    forward::{Answered, Call, Failed, attempt_afresh, protocol_of},
+    forward::{Answered, Call, Failed},
     pool::{Pool, Protocol},
+    send::{attempt_afresh, protocol_of},
 };
 
 /// The maximum number of times that one request is resent because its HTTP/2 connection closed

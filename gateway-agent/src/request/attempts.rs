@@ -16,9 +16,10 @@ use hyper::{ext::Protocol, upgrade::OnUpgrade};
 use crate::{
     backend::{
         forward,
-        forward::{Attempt, Call, retention},
+        forward::{Attempt, Call},
         pool::Pool,
         replay_body::Retention,
+        send::retention,
         upload::{BodyPace, Upload},
     },
     core::Upstream,

@@ -18,9 +18,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     backend::{
-        forward::{Again, Attempt, protocol_of},
+        forward::{Again, Attempt},
         pool::Pool,
         retry,
+        send::protocol_of,
     },
     core::{Retries, Upstream},
     request::{
