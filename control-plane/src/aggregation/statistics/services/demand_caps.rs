@@ -72,7 +72,8 @@ impl RecentDemand {
 /// service's recent average demand.
 pub(super) fn believed(known: &FleetDemand, lately: f64, own: f64) -> f64 {
     let others = (known.wanted - own).max(0.0);
-    if others <= 0.0 {
+    // The two figures were taken at different times, so they can differ although no other agent exists.
+    if others <= 0.0 || known.agents == 1 {
         return f64::INFINITY;
     }
     let average = others / f64::from(known.agents.saturating_sub(1).max(1));
@@ -135,6 +136,8 @@ mod tests {
     #[test]
     fn the_only_agent_with_callers_takes_nothing_from_anybody() {
         assert!(believed(&CALM, 50.0, 50.0).is_infinite());
+        let single = FleetDemand { agents: 1, ..CALM };
+        assert!(believed(&single, 50.0, 49.0).is_infinite());
     }
 
     #[test]
