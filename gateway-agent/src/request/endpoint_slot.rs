@@ -32,9 +32,10 @@ impl Trip<'_> {
         let take = || match eligible {
             Eligible::Only(pool) => takes(pool).then(|| pool.clone()),
             Eligible::AllBut(tried) => {
-                upstream
-                    .endpoints
-                    .pick_accepted(self.core.dice.roll(), tried, takes)
+                let takes_own = |pool: &Pool| permit.has_own_slot_at(pool.target()) && takes(pool);
+                let roll = self.core.dice.roll();
+                let own = upstream.endpoints.pick_accepted(roll, tried, takes_own);
+                own.or_else(|| upstream.endpoints.pick_accepted(roll, tried, takes))
             }
         };
         let wait = permit.wait_for_endpoint_slot(matches!(eligible, Eligible::Only(_)), take);

@@ -13,6 +13,8 @@
 //! the agents themselves would if they were cut off. A replica that shuts down releases the slots
 //! that its agents are not using, so that the agents can get slots from the next replica.
 
+mod numbers;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, shed::ShedKey, slots};
@@ -76,6 +78,11 @@ struct Holder {
     granted: u32,
     alone: u32,
     sequence: u64,
+    /// Whether the agent ties its slots to endpoints, and the [`numbers`] of the slots that it holds.
+    uses_numbers: bool,
+    numbers: Vec<u32>,
+    /// Whether the agent needs a new grant.
+    is_changed: bool,
 }
 
 impl Round<'_> {
@@ -107,7 +114,11 @@ impl Slots {
         };
         holder.wanted = wire.wanted;
         holder.in_flight = wire.in_flight;
+        holder.uses_numbers = wire.uses_numbers;
         if wire.sequence == holder.sequence {
+            holder
+                .numbers
+                .retain(|number| wire.numbers.contains(number));
             // Cap the reported number of requests in flight, so that an agent cannot occupy more of
             // the concurrency limit than it was granted.
             holder.occupied = wire.in_flight.min(holder.occupied).max(holder.granted);
@@ -164,7 +175,8 @@ impl Slots {
                 }
                 None => pool.usable = pool.usable.min(pool.claimed),
             }
-            pool.grant(name, round);
+            pool.divide(round);
+            pool.send_grants(name, round, others.unwrap_or_default());
         }
     }
 }
@@ -237,10 +249,16 @@ impl Pool {
             .min(self.unclaimed(name, others))
             .max(self.occupied());
         own.claimed = self.claimed;
+        own.numbers = self
+            .holders
+            .values()
+            .flat_map(|holder| &holder.numbers)
+            .copied()
+            .collect();
         own
     }
 
-    fn grant(&mut self, name: &BackendName, round: &Round<'_>) {
+    fn divide(&mut self, round: &Round<'_>) {
         let mut free = self.usable.saturating_sub(self.occupied());
         let alone = self.alone(round);
         let total = self.part.min(self.usable).saturating_sub(self.reserved);
@@ -267,15 +285,32 @@ impl Pool {
             let granted = part.min(holder.occupied.saturating_add(free));
             free -= granted.saturating_sub(holder.occupied);
             holder.occupied = holder.occupied.max(granted);
-            if holder.sequence == 0 || (granted, alone) != (holder.granted, holder.alone) {
-                holder.granted = granted;
-                holder.alone = alone;
+            holder.is_changed |=
+                holder.sequence == 0 || (granted, alone) != (holder.granted, holder.alone);
+            holder.granted = granted;
+            holder.alone = alone;
+        }
+    }
+
+    fn send_grants(&mut self, name: &BackendName, round: &Round<'_>, others: &Others) {
+        let others =
+            claims(name, others).map(|(replica, claim)| (&*claim.numbers, replica < round.me));
+        numbers::assign(
+            &mut Vec::from_iter(self.holders.values_mut()),
+            self.limit,
+            others,
+        );
+        for session in round.live() {
+            if let Some(holder) = self.holders.get_mut(&session.number)
+                && std::mem::take(&mut holder.is_changed)
+            {
                 holder.sequence += 1;
                 let mut grant = v1::SlotGrant::default();
                 grant.backend = name.to_string();
                 grant.sequence = holder.sequence;
-                grant.slots = granted;
-                grant.slots_alone = alone;
+                grant.slots = holder.granted;
+                grant.slots_alone = holder.alone;
+                grant.numbers.clone_from(&holder.numbers);
                 session.allowances.put_slots(grant);
             }
         }

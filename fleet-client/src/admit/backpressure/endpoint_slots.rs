@@ -4,6 +4,9 @@
 //! A backend admits as many requests as its usable endpoints have slots, so the excess waits in the
 //! backend's ordinary queue. An admitted request then takes the slot of one endpoint. That request
 //! has to wait again only if it cannot use the free endpoint, as with session affinity or a retry.
+//!
+//! Under `limits.fleet_concurrency`, the control plane also numbers the fleet's slots. Each number
+//! stands for one endpoint, and an agent prefers the endpoints of the numbers that it holds.
 
 use std::{
     sync::{
@@ -16,8 +19,9 @@ use std::{
     time::Instant,
 };
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use breaker_core::endpoints::choice::Usable;
+use rampmeter_api::v1;
 use tokio::{sync::Notify, time::timeout};
 
 use crate::{
@@ -37,6 +41,8 @@ pub(crate) struct EndpointSlots {
     pinned: AtomicU32,
     freed: Notify,
     usable: ArcSwapOption<UsableTargets>,
+    /// The sorted hashes of the endpoints that this agent's slot numbers stand for.
+    own: ArcSwap<Vec<u64>>,
 }
 
 /// The addresses that may get requests, cached until they change or an ejection ends.
@@ -71,6 +77,38 @@ impl EndpointSlots {
             .iter()
             .map(free)
             .fold(busy, u32::saturating_add)
+    }
+
+    /// Ties the slot numbers of `grant` to endpoints, after removing surplus numbers that no request is
+    /// using. Returns whether the backend has a limit per endpoint.
+    pub(crate) fn hold(&self, addresses: &Addresses, grant: &mut v1::SlotGrant) -> bool {
+        if self.each().is_none() || addresses.is_empty() {
+            grant.numbers.clear();
+            return false;
+        }
+        let targets = addresses.undrained();
+        let mut endpoints = Vec::from_iter(
+            targets
+                .iter()
+                .map(|target| (target.salt().bits(), target.requests.load(SeqCst))),
+        );
+        endpoints.sort_unstable();
+        let mut surplus = grant.numbers.len().saturating_sub(grant.slots as usize);
+        let mut own = Vec::new();
+        grant.numbers.retain(|number| {
+            let Some(at) = (*number as usize).checked_rem(endpoints.len()) else {
+                return false;
+            };
+            let (hash, requests) = &mut endpoints[at];
+            let is_kept = *requests > 0 || surplus == 0;
+            *requests = requests.saturating_sub(1);
+            surplus -= usize::from(!is_kept);
+            own.extend(is_kept.then_some(*hash));
+            is_kept
+        });
+        own.sort_unstable();
+        self.own.store(Arc::new(own));
+        true
     }
 
     fn usable(&self, addresses: &Addresses) -> Arc<UsableTargets> {
@@ -129,6 +167,14 @@ impl Permit {
     #[inline]
     pub fn needs_endpoint_slot(&self) -> bool {
         self.shard.shared.endpoint_slots.each().is_some()
+    }
+
+    /// Returns whether `target` has a free slot that the other agents leave to this agent.
+    pub fn has_own_slot_at(&self, target: &TargetAddress) -> bool {
+        let own = self.shard.shared.endpoint_slots.own.load();
+        let hash = target.salt().bits();
+        let first = own.partition_point(|other| *other < hash);
+        own.get(first + target.requests.load(SeqCst) as usize) == Some(&hash)
     }
 
     /// Takes a slot of `target` for the rest of this attempt. Returns `false` if none is free.

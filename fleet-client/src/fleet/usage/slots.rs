@@ -24,9 +24,15 @@ impl Usage {
     /// Limits each backend to the number of concurrent requests (slots) that the control plane has
     /// granted this agent. Until its first grant, an agent uses the whole fleet-wide limit, because
     /// it does not know of any other agents.
-    pub(super) fn apply_slots(&self) {
+    pub(super) fn apply_slots(&mut self) {
         for Limited { backend, limit, .. } in &self.limited {
-            let grant = self.grants.get(backend.name.as_str());
+            let mut grant = self.grants.get_mut(backend.name.as_str());
+            if let Some(grant) = &mut grant {
+                backend
+                    .shared
+                    .endpoint_slots
+                    .hold(&backend.shared.addresses, grant);
+            }
             backend
                 .shared
                 .set_slots(grant.map_or(*limit, |grant| grant.slots.min(*limit)));
@@ -41,7 +47,10 @@ impl Usage {
             let name = limited.backend.name.as_str();
             let shared = &limited.backend.shared;
             let mut report = v1::SlotsReport::default();
-            report.sequence = self.grants.get(name)?.sequence;
+            let grant = self.grants.get_mut(name)?;
+            report.sequence = grant.sequence;
+            report.uses_numbers = shared.endpoint_slots.hold(&shared.addresses, grant);
+            report.numbers.clone_from(&grant.numbers);
             report.backend = name.to_owned();
             report.in_flight = limited.backend.in_flight();
             report.wanted = std::mem::take(&mut limited.wanted);
