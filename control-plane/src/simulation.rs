@@ -74,6 +74,15 @@ impl Replica {
         })
     }
 
+    /// Applies a new fleet file.
+    ///
+    /// # Errors
+    /// Fails if the fleet file is invalid.
+    pub async fn apply(&self, yaml: &str) -> anyhow::Result<()> {
+        config_changes::apply(self.plane.as_ref(), yaml, "fleet.yaml", "", 0, false).await?;
+        Ok(())
+    }
+
     /// Returns the active configuration.
     pub fn fleet(&self) -> Option<Arc<Fleet>> {
         self.plane

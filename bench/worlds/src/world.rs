@@ -67,6 +67,8 @@ pub(crate) struct World {
     pub(crate) bypass: f64,
     /// The size of a region's first endpoint, relative to each of its other endpoints.
     pub(crate) unequal: f64,
+    /// Whether an endpoint sends its response headers before it queues a request.
+    pub(crate) streams: bool,
     pub(crate) profile: Profile,
     pub(crate) scale: f64,
     pub(crate) rate: f64,
@@ -118,6 +120,7 @@ impl Default for World {
             pool_timeout: 0.0,
             bypass: 0.0,
             unequal: 1.0,
+            streams: false,
             profile: Profile::Web,
             scale: 1.0,
             rate: 30.0,
@@ -209,6 +212,18 @@ impl World {
         (0..self.endpoints).map(move |endpoint| Place { region, endpoint })
     }
 
+    /// Returns the number of endpoints that each region has at `now`.
+    pub(crate) fn endpoints_at(&self, now: f64) -> usize {
+        let fewer = self
+            .troubles
+            .iter()
+            .filter_map(|trouble| match trouble.fault {
+                Fault::ScaleOut { from } if now < self.start_of(trouble) => Some(from),
+                _ => None,
+            });
+        fewer.fold(self.endpoints, usize::min)
+    }
+
     /// Returns the endpoints of all regions, in the order of [`index`](Self::index).
     pub(crate) fn all_places(&self) -> impl Iterator<Item = Place> {
         (0..self.regions).flat_map(|region| self.places(region))
@@ -220,7 +235,12 @@ impl World {
 
     /// Returns the scenario's fleet file, which uses defaults for everything that the scenario does
     /// not set. `address` returns an endpoint's host and port.
-    pub(crate) fn fleet_file(&self, map: &Map, address: impl Fn(Place) -> String) -> String {
+    pub(crate) fn fleet_file(
+        &self,
+        map: &Map,
+        now: f64,
+        address: impl Fn(Place) -> String,
+    ) -> String {
         let mut text = "pops:\n".to_owned();
         for pop in 0..self.pops {
             let order: Vec<_> = map.order(pop).iter().map(|at| REGIONS[*at]).collect();
@@ -232,7 +252,11 @@ impl World {
         text.push_str("    backends:\n");
         for (region, name) in REGIONS.iter().enumerate().take(self.regions) {
             let url = |place| format!("http://{}", address(place));
-            let urls: Vec<_> = self.places(region).map(url).collect();
+            let urls: Vec<_> = self
+                .places(region)
+                .take(self.endpoints_at(now))
+                .map(url)
+                .collect();
             let _ = writeln!(text, "      {name}:\n        endpoints: {urls:?}");
             if self.tell {
                 let capacity = self.capacity * self.sizes[region];

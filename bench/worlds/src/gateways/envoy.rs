@@ -140,12 +140,14 @@ impl Envoy {
         }
         let world = &backends.stage.world;
         let host = |place: &Place| self.hosts.get(gateway, *place);
+        let endpoints = world.endpoints_at(backends.now());
         let healthy = |region| {
             world
                 .places(region)
+                .take(endpoints)
                 .filter(|place| host(place).is_healthy())
         };
-        let share = |region| healthy(region).count() as f64 / world.endpoints as f64;
+        let share = |region| healthy(region).count() as f64 / endpoints as f64;
         let health = |region| (share(region) * OVERPROVISIONED).min(1.0);
         let total: f64 = order.iter().map(|region| health(*region)).sum();
         let panics = |region| total < 1.0 && share(region) < PANIC_BELOW;
@@ -157,7 +159,7 @@ impl Envoy {
         let by_health = by_health.filter(|_| !order.iter().all(|region| panics(*region)));
         let region = by_health.unwrap_or_else(|| order[fastrand::usize(..order.len())]);
         let usable: Vec<_> = if panics(region) || share(region) == 0.0 {
-            world.places(region).collect()
+            world.places(region).take(endpoints).collect()
         } else {
             healthy(region).collect()
         };

@@ -41,7 +41,7 @@ impl Plain {
         let stage = &self.upstream.backends.stage;
         let now = self.upstream.backends.now();
         let (first, backups) = order.split_at(1);
-        let endpoints = stage.world.endpoints;
+        let endpoints = stage.world.endpoints_at(now);
         // nginx never skips an endpoint if it is the only one.
         let is_only = backups.is_empty() && endpoints == 1;
         let may_use = |place: &Place| {

@@ -65,6 +65,10 @@ pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
         rate <= MOST_RATE,
         "{rate:.0} requests a second: at most {MOST_RATE} run in real time"
     );
+    ensure!(
+        !world.streams && world.endpoints_at(0.0) == world.endpoints,
+        "streams=1 and scaleout run only in virtual time"
+    );
     let folder = tempfile::tempdir()?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(LocalSet::new().run_until(async {
@@ -163,7 +167,7 @@ async fn start_rampmeter(backends: &Rc<Backends>, folder: &Path) -> anyhow::Resu
     let Stage { world, map, .. } = &*backends.stage;
     let endpoints = start_endpoints(backends).await?;
     let file = folder.join("fleet.yaml");
-    let text = world.fleet_file(map, |place| endpoints[world.index(place)].to_string());
+    let text = world.fleet_file(map, 0.0, |place| endpoints[world.index(place)].to_string());
     std::fs::write(&file, text)?;
     let plane = ControlPlane::start(&file, "memory").await?;
     let mut addresses = Vec::new();

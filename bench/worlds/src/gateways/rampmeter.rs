@@ -56,11 +56,16 @@ pub(super) struct Fleet {
 pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Replica>, Links)> {
     let stage = &backends.stage;
     let clock = backends.clock.get();
-    let address = |place| format!("127.0.0.1:{}", FIRST_PORT + stage.world.index(place));
-    let file = stage.world.fleet_file(&stage.map, address);
+    let file = fleet_file(backends);
     let replica =
         Arc::new(Replica::start(&file, Timestamp::from_millis(unix_ms(clock.now()))).await?);
     Ok((replica.clone(), Links::new(stage.clone(), clock, replica)))
+}
+
+fn fleet_file(backends: &Backends) -> String {
+    let stage = &backends.stage;
+    let address = |place| format!("127.0.0.1:{}", FIRST_PORT + stage.world.index(place));
+    stage.world.fleet_file(&stage.map, backends.now(), address)
 }
 
 impl Fleet {
@@ -71,7 +76,7 @@ impl Fleet {
         Ok(Self { links, agents })
     }
 
-    /// Restarts the control plane or replaces the agents at the times that the scenario specifies.
+    /// Restarts the control plane, adds endpoints or replaces the agents when the scenario says so.
     pub(super) async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
         let world = &backends.stage.world;
         let clock = backends.clock.get();
@@ -80,6 +85,9 @@ impl Fleet {
             if trouble.fault == Fault::PlaneRestart {
                 clock.reach(at).await;
                 self.links.replace(start_replica(backends).await?.0);
+            } else if matches!(trouble.fault, Fault::ScaleOut { .. }) {
+                clock.reach(at).await;
+                self.links.replica().apply(&fleet_file(backends)).await?;
             } else if trouble.fault == Fault::NewAgents {
                 clock.reach(at - 1.0).await;
                 let agents = Self::start_agents(backends, &self.links, &format!("new{nth}-"))?;

@@ -75,7 +75,10 @@ impl Told {
                 (place.endpoint + call.number) % world.endpoints,
             )
         };
-        let place = world.places(region).min_by_key(load)?;
+        let place = world
+            .places(region)
+            .take(world.endpoints_at(backends.now()))
+            .min_by_key(load)?;
         let maxconn =
             (backends.workers(place, backends.now()).0 / self.gateways[region]).floor() + 1.0;
         ((load(&place).0 as f64) < maxconn).then(|| {

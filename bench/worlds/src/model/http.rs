@@ -78,6 +78,14 @@ pub(crate) async fn serve(
     let mut read = Vec::with_capacity(512);
     loop {
         let call = read_request(&mut stream, &mut read).await?;
+        let region = place.region;
+        let is_stream = backends.stage.world.streams && call.is_some();
+        if is_stream {
+            let head = format!(
+                "HTTP/1.1 200 \r\n{REGION}: {region}\r\ntransfer-encoding: chunked\r\n\r\n"
+            );
+            stream.write_all(head.as_bytes()).await?;
+        }
         let reply = match call.and_then(|call| backends.stage.calls.get(call)) {
             Some(call) => tokio::select! {
                 biased;
@@ -93,11 +101,18 @@ pub(crate) async fn serve(
         let Reply::Status(status, retry_after) = reply else {
             return Ok(());
         };
+        if is_stream {
+            // After the headers, a server can report an error only by closing the connection.
+            if status != 200 {
+                return Ok(());
+            }
+            stream.write_all(b"2\r\nok\r\n0\r\n\r\n").await?;
+            continue;
+        }
         let retry_after = match retry_after {
             0 => String::new(),
             seconds => format!("retry-after: {seconds}\r\n"),
         };
-        let region = place.region;
         let text = format!(
             "HTTP/1.1 {status} \r\n{retry_after}{REGION}: {region}\r\ncontent-length: 2\r\n\r\nok"
         );

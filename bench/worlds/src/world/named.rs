@@ -11,7 +11,7 @@ const FOR_GOOD: f64 = f64::INFINITY;
 
 /// The named scenarios: each has a name, a description, and the settings that differ from the
 /// defaults.
-pub(crate) const NAMED: [(&str, &str, &str); 30] = [
+pub(crate) const NAMED: [(&str, &str, &str); 31] = [
     ("healthy", "nothing happens", ""),
     (
         "heavy",
@@ -44,6 +44,11 @@ pub(crate) const NAMED: [(&str, &str, &str); 30] = [
         "autoscale",
         "demand outgrows east, which doubles 15 s later",
         "rate=18 cap=30 scale=4.5 end=75",
+    ),
+    (
+        "scaleout",
+        "demand outgrows two endpoints, and six more start 15 s later",
+        "requests=even scale=4 endpoints=8 cap=40 rate=6 deadline=5 priorities=1 end=50",
     ),
     ("errors", "a fifth of east's requests fails for 5 s", ""),
     ("blip", "east fails altogether for 1.5 s", "end=70"),
@@ -145,6 +150,10 @@ fn troubles(name: &str) -> Vec<Trouble> {
         "autoscale" => vec![
             crowd(48.0).lasting(FOR_GOOD),
             Fault::Growth.lasting(FOR_GOOD).after(15.0),
+        ],
+        "scaleout" => vec![
+            crowd(35.0).lasting(FOR_GOOD),
+            Fault::ScaleOut { from: 2 }.lasting(FOR_GOOD).after(15.0),
         ],
         "errors" => vec![errors(0.2).lasting(5.0)],
         "blip" => vec![errors(1.0).lasting(1.5)],

@@ -6,7 +6,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 
 use super::{
-    World,
+    AgentKind, World,
     trouble::{Fault, Trouble},
 };
 
@@ -37,7 +37,8 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             neighbours: additional services on the same endpoints, with 3 requests/s each;
             newest_first=1: serve the newest queued request first; pool_timeout: the wait in the queue
             after which a request fails with 500; bypass: the share of requests that need no worker;
-            unequal: the size of the first endpoint relative to each of the others
+            unequal: the size of the first endpoint relative to each of the others;
+            streams=1: send the headers of a 200 at once and queue afterwards, like a model server
   callers   rate: the clients' request rate; requests (web, tail, even, cached, fixed, reports, chat,
             completions): the request mix; scale: a factor on the work per request; deadline: the client
             timeout; retries; priorities=1: use request priorities; heavy: the share of requests from a
@@ -46,7 +47,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
   time      warm: the length of the warm-up, after which faults begin and requests are scored; end
   troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
             every region. Some faults also have: share, status (0 means a connection reset), pause,
-            who (one, all, turn), times, hits, peak, each, abusers, abuse (the abusers' rate),
+            who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' rate),
             retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers).
             Prefix a key with a number to set only that fault, as in 2.lasts=5";
 
@@ -83,6 +84,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "event_loop" => self.event_loop = switch(value)?,
             "newest_first" => self.newest_first = switch(value)?,
             "pool_timeout" => self.pool_timeout = within(value, SECONDS)?,
+            "streams" => self.streams = switch(value)?,
             "bypass" => self.bypass = within(value, SHARE)?,
             "unequal" => self.unequal = within(value, FACTOR)?,
             "loops" => self.loops = within(value, 0..=1_000_000)?,
@@ -124,6 +126,9 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
         for trouble in &self.troubles {
             match &trouble.fault {
                 Fault::Trace { rates, .. } if rates.is_empty() => bail!("trace needs rates=FILE"),
+                Fault::ScaleOut { .. } if !self.plane || self.kind != AgentKind::Gateway => {
+                    bail!("scaleout needs plane=1 and kind=gateway")
+                }
                 Fault::Abuse { rate, .. } | Fault::Batch { rate, .. } => others += rate,
                 _ => {}
             }
@@ -160,6 +165,7 @@ impl Trouble {
             ("pause", Pauses { pause, .. }) => *pause = within(value, 0.0..=15.0)?,
             ("who", Pauses { who, .. }) => *who = word(value)?,
             ("times", Slow { times } | Trace { times, .. }) => *times = within(value, FACTOR)?,
+            ("from", ScaleOut { from }) => *from = within(value, 1..=64)?,
             ("hits", CacheMisses { hits }) => *hits = within(value, SHARE)?,
             ("peak", Crowd { peak } | Spikes { peak, .. }) => *peak = within(value, RATE)?,
             ("each", Spikes { each, .. }) => *each = within(value, 0.0..=10.0)?,
@@ -248,13 +254,14 @@ impl fmt::Display for World {
             f,
             "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
              queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1} thrash={thrash:.2} \
-             event_loop={} neighbours={} newest_first={} pool_timeout={:.1} bypass={:.2} unequal={:.2}",
+             event_loop={} neighbours={} newest_first={} pool_timeout={:.1} bypass={:.2} unequal={:.2} streams={}",
             on(self.event_loop),
             self.neighbours,
             on(self.newest_first),
             self.pool_timeout,
             self.bypass,
-            self.unequal
+            self.unequal,
+            on(self.streams)
         )?;
         let Self {
             rate,

@@ -41,6 +41,8 @@ pub(crate) enum Fault {
     CacheMisses { hits: f64 },
     /// The number of workers doubles.
     Growth,
+    /// Every region has only its first `from` endpoints until this fault begins.
+    ScaleOut { from: usize },
     /// A traffic spike: users send `peak` requests per second.
     Crowd { peak: f64 },
     /// Repeated traffic spikes: users periodically send `peak` requests per second for `each`
@@ -103,7 +105,7 @@ impl Fault {
             Self::Pauses { .. } => "gc",
             Self::Slow { .. } => "cold",
             Self::CacheMisses { .. } => "cache",
-            Self::Growth => "autoscale",
+            Self::Growth | Self::ScaleOut { .. } => "autoscale",
             Self::Crowd { .. } => "crowd",
             Self::Spikes { .. } => "spikes",
             Self::Trace { .. } => "trace",
@@ -167,6 +169,7 @@ impl fmt::Display for Trouble {
             Fault::CacheMisses { hits } => {
                 format!("cache hits in {at} fall to {:.0} %", hits * 100.0)
             }
+            Fault::ScaleOut { from } => format!("every region grows from {from} endpoints to all"),
             Fault::Growth => format!("{at} has twice the workers"),
             Fault::Crowd { peak } => format!("users ask {peak:.1}/s"),
             Fault::Spikes { peak, each } => {
