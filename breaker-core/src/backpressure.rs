@@ -5,8 +5,10 @@
 //! | `cohorts` | groups requests by send time and measures their latency |
 //! | `demand` | tracks agents' request rates, requests in flight and queues |
 //! | `baseline` | keeps a backend's steady-state baseline |
+//! | `throughput` | finds the queues that latency does not show |
 //! | `model` | estimates a backend's workers and its latency without queueing |
 //! | `algorithm` | computes the limit |
+//! | `capacity_tests` | schedules the experiments with a higher and a lower limit |
 //! | `inputs`, `phase` | define the algorithm's inputs and phases |
 //! | `overload` | distinguishes a sustained overload from a burst |
 //! | `limit` | divides the limit among priorities and agents |
@@ -17,6 +19,7 @@
 
 mod algorithm;
 mod baseline;
+mod capacity_tests;
 mod cohorts;
 mod demand;
 mod inputs;
@@ -26,6 +29,7 @@ mod overload;
 mod phase;
 #[cfg(test)]
 mod tests;
+mod throughput;
 
 pub use self::{
     algorithm::LimitAlgorithm,

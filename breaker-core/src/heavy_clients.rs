@@ -17,7 +17,7 @@ const HEAVY: f64 = 0.05;
 const BY_CHANCE: f64 = 3.0;
 
 /// Returns whether a client that sent `requests` out of `all` recent requests counts as heavy. A
-/// heavy client's requests are rejected first when load is shed.
+/// heavy client's requests are rejected first when load is shed, and are served last in a queue.
 pub fn is_heavy(requests: f64, all: f64) -> bool {
     let least = HEAVY * all;
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()

@@ -26,6 +26,7 @@ pub mod histogram;
 pub mod ids;
 pub mod load;
 pub mod local;
+mod normal_load;
 pub mod outcome;
 pub mod outliers;
 pub mod plan;

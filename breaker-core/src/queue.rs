@@ -12,7 +12,7 @@
 
 pub(crate) mod client_timeout;
 mod limiter;
-mod mean;
+pub(crate) mod mean;
 mod monitor;
 
 use std::time::Duration;

@@ -113,6 +113,7 @@ impl From<Grant> for v1::LimitGrant {
             probes: grant.probes as f32,
             latency_seconds: grant.latency as f32,
             base_seconds: grant.base as f32,
+            client_timeout_seconds: grant.client_timeout.map(|seconds| seconds as f32),
             ..Self::default()
         }
     }
@@ -128,6 +129,7 @@ impl v1::LimitGrant {
         [grant.latency, grant.base] = [self.latency_seconds, self.base_seconds].map(number);
         grant.chance = numbers(&self.chance);
         grant.served = numbers(&self.served);
+        grant.client_timeout = self.client_timeout_seconds.map(number);
         Some(grant)
     }
 }

@@ -1,21 +1,15 @@
-//! Learns a backend's steady-state latency, concurrency and request rate. The limit algorithm
+//! Feeds a backend's baseline with the cohorts that were measured in steady state. The limit algorithm
 //! detects queueing by comparing with this baseline.
 
 use super::{blend, cohorts::Cohort, model::LEAST_BASE};
-
-/// The time constant, in seconds, of the moving averages that track a backend's normal behaviour.
-/// After this time, an average has moved two thirds of the way to a changed value.
-const BASELINE_TIME_CONSTANT: f64 = 120.0;
+use crate::normal_load::{NormalLoad, kept_after};
 
 /// The number of latency measurements in steady state that are needed before the backend's learned
 /// normal behaviour is trusted.
 const KNOWN_FROM: f64 = 4.0;
 
-/// Constants for estimating how much a backend's latency varies, measured as the variance of
-/// log(latency). `VARIANCE` is the initial value, used until the variance has been measured.
-/// `MOST_WEIGHT` caps how much one new measurement can move the running average.
+/// The variance of log(latency) that is assumed until the variance has been measured.
 const VARIANCE: f64 = 0.3;
-const MOST_WEIGHT: f64 = 0.1;
 
 /// A backend in steady state is assumed to have capacity for at least this multiple of its current
 /// load.
@@ -23,67 +17,98 @@ const HEADROOM: f64 = 1.25;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LoadBaseline {
-    pub(super) latency: f64,
-    /// The number of requests that the backend normally has in flight, or 0 if nothing has been
-    /// measured yet.
-    pub(super) in_flight: f64,
+    normal: NormalLoad,
     /// The variance of the logarithm of a single request's latency.
     pub(super) variance: f64,
-    rate: f64,
     cohorts: f64,
 }
 
 impl LoadBaseline {
-    /// Takes `latency` and `in_flight` as a first guess at the backend's normal latency and
-    /// concurrency. Does nothing if these normal values are already set. The guess may include
-    /// queueing.
+    /// Takes `latency` and `in_flight` as a first guess at the baseline, unless a baseline exists. The
+    /// guess may include queueing, so the first measurement outweighs it.
     pub(super) fn guess(&mut self, latency: f64, in_flight: f64) {
-        if self.in_flight == 0.0 {
-            self.latency = latency;
-            self.in_flight = in_flight;
+        if self.in_flight() == 0.0 {
+            *self = self.with(latency, in_flight);
             self.variance = VARIANCE;
         }
+    }
+
+    /// Returns this baseline with another latency and number of requests in flight.
+    pub(super) fn with(&self, latency: f64, in_flight: f64) -> Self {
+        let mut other = Self {
+            normal: NormalLoad::default(),
+            ..*self
+        };
+        other.add(latency, in_flight, self.rate(), 1e-3);
+        other
     }
 
     pub(super) fn is_known(&self) -> bool {
         self.cohorts >= KNOWN_FROM
     }
 
+    pub(super) fn latency(&self) -> f64 {
+        self.normal.latency.get()
+    }
+
+    pub(super) fn in_flight(&self) -> f64 {
+        self.normal.in_flight()
+    }
+
+    pub(super) fn rate(&self) -> f64 {
+        self.normal.rate.get()
+    }
+
+    pub(super) fn scale(&mut self, factor: f64) {
+        self.normal.scale(factor);
+    }
+
     /// Returns the normal time between two responses in seconds, up to half a second.
     pub(super) fn response_gap(&self) -> f64 {
-        self.rate.max(2.0).recip()
+        self.rate().max(2.0).recip()
     }
 
     /// Returns a lower bound on how many requests the backend can process in parallel, based on its
     /// normal concurrency. `rate` is the current request rate. If that rate is normal, the bound
     /// also includes the backend's usual random peaks.
     pub(super) fn least_workers(&self, rate: f64) -> f64 {
-        let peaks = f64::from(rate < HEADROOM * self.rate) * self.in_flight.sqrt();
-        (HEADROOM * self.in_flight + peaks).max(1.0)
+        let peaks = f64::from(rate < HEADROOM * self.rate()) * self.in_flight().sqrt();
+        (HEADROOM * self.in_flight() + peaks).max(1.0)
     }
 
-    /// Updates the backend's normal latency, concurrency and request rate from `cohort`, a group of
-    /// requests that was sent over `seconds` while the backend was in steady state.
+    /// Updates the baseline from `cohort`, a group of requests that was sent over `seconds` while the
+    /// backend was in steady state.
     pub(super) fn learn(&mut self, cohort: &Cohort, rate: f64, seconds: f64) {
+        // The first cohort after a pause must not get the weight of the whole pause.
+        let seconds = if self.cohorts == 0.0 {
+            0.1
+        } else {
+            seconds.clamp(0.1, 10.0)
+        };
         self.cohorts += 1.0;
-        let weight = self.cohorts.recip().max(seconds / BASELINE_TIME_CONSTANT);
-        let error = ((cohort.latency + LEAST_BASE) / (self.latency + LEAST_BASE)).ln();
+        let error = ((cohort.latency + LEAST_BASE) / (self.latency() + LEAST_BASE)).ln();
         // Count at most 20 samples when estimating the variance, because requests that are sent
         // together do not have independent latencies.
         let variance = (cohort.count.min(20.0) * error * error).clamp(0.1, 2.0);
-        blend(&mut self.variance, variance, weight.min(MOST_WEIGHT));
-        blend(&mut self.rate, rate, weight);
-        self.move_to(cohort, weight);
+        let weight = self
+            .cohorts
+            .max(10.0)
+            .recip()
+            .max(1.0 - kept_after(seconds));
+        blend(&mut self.variance, variance, weight);
+        self.add(cohort.latency, cohort.in_flight, rate, seconds);
     }
 
-    /// Slowly moves the backend's normal latency and concurrency towards those of `cohort`, a group
-    /// of requests that was slow even though it did not queue.
+    /// Moves the baseline towards `cohort`, a group of requests that was slow even though it did not
+    /// queue. A young baseline moves no faster than an old one.
     pub(super) fn adapt(&mut self, cohort: &Cohort, seconds: f64) {
-        self.move_to(cohort, (seconds / BASELINE_TIME_CONSTANT).min(MOST_WEIGHT));
+        let weight = self.normal.rate.weight * (1.0 - kept_after(seconds.clamp(0.0, 10.0)));
+        self.add(cohort.latency, cohort.in_flight, self.rate(), weight);
     }
 
-    fn move_to(&mut self, cohort: &Cohort, weight: f64) {
-        blend(&mut self.latency, cohort.latency, weight);
-        blend(&mut self.in_flight, cohort.in_flight, weight);
+    fn add(&mut self, latency: f64, in_flight: f64, rate: f64, seconds: f64) {
+        self.normal.learn_latency(latency, seconds, seconds);
+        self.normal
+            .learn_load(rate * seconds, rate, in_flight, seconds);
     }
 }

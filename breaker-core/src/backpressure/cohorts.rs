@@ -18,7 +18,7 @@ pub(super) const NOISE: f64 = 0.2;
 /// The number of consecutively sent requests needed for one latency measurement. `SIZE` requests
 /// are needed if they were sent within about one response time. If they were sent over a longer
 /// time, proportionally fewer are needed, but at least `LEAST_SIZE`.
-const SIZE: f64 = 20.0;
+const SIZE: f64 = 16.0;
 const LEAST_SIZE: f64 = 5.0;
 
 /// When latency is estimated, a request that has no response yet is assumed to take this many times
@@ -87,6 +87,10 @@ pub(super) struct Cohort {
     /// The share of this group's ended requests that were wasted, because their clients received no
     /// response.
     pub(super) in_vain: f64,
+    /// The share of this group's ended requests that failed or were cancelled after waiting, and the
+    /// time for which those requests had waited.
+    pub(super) lost: f64,
+    pub(super) lost_after: f64,
 }
 
 impl Cohort {
@@ -124,6 +128,12 @@ impl Cohorts {
         if at >= self.first {
             *self.steps.entry(at).or_default() += step;
         }
+    }
+
+    /// Discards the requests that were sent before `now`, because the backend has changed since then.
+    pub(super) fn skip_until(&mut self, now: f64) {
+        self.first = ((now + NOISE) / STEP) as u64;
+        self.steps = self.steps.split_off(&self.first);
     }
 
     /// Removes and returns the groups of requests (cohorts) whose latency is now known, oldest
@@ -207,6 +217,8 @@ impl Sums {
             in_flight: self.in_flight / sent,
             latency: self.latency(UNANSWERED),
             in_vain: (wasted + lost) / (answered + lost),
+            lost: lost / (answered + lost),
+            lost_after: (lost / lost_speed - NOISE).max(NOISE),
         })
     }
 

@@ -64,6 +64,20 @@ impl Demand {
     pub fn rate(&self) -> f64 {
         self.wanted.iter().sum()
     }
+
+    /// Returns the expected demand of `count` other agents whose traffic resembles this agent's.
+    pub(super) fn of_similar_agents(&self, count: f64) -> Self {
+        Self {
+            wanted: self.wanted.map(|rate| count * rate),
+            answered: count * self.answered,
+            unserved: count * self.unserved,
+            need: self.need.map(|need| count * need),
+            in_flight: count * self.mean_in_flight,
+            mean_in_flight: count * self.mean_in_flight,
+            waiting: count * self.waiting,
+            agents: count,
+        }
+    }
 }
 
 impl AddAssign for Demand {

@@ -3,9 +3,9 @@
 use super::Demand;
 
 /// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
-/// (the latency without queueing). For example, a base latency of 1 s allows 0.9 s of queueing.
-const DELAY_SHARE: f64 = 0.5;
-const DELAY: f64 = 0.4;
+/// (the latency without queueing). For example, a base latency of 1 s allows 0.55 s of queueing.
+const DELAY_SHARE: f64 = 0.3;
+const DELAY: f64 = 0.25;
 
 /// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
 /// This applies even if clients want faster responses, because a shorter queue would leave the
@@ -58,11 +58,35 @@ pub struct LimitInputs {
     /// A concurrency limit that was decided elsewhere, such as by another replica. If set, that
     /// limit is adopted instead of computing a new one.
     pub leader: Option<LearnedState>,
+    /// The number of the backend's endpoints, or 0 if it is unknown.
+    pub endpoints: u32,
+    /// The share of the backend's traffic that an agent without a control plane expects to send, above 0
+    /// and up to 1. The agent then assumes that the other agents' traffic resembles its own, and learns
+    /// the limit of the whole fleet. `others` is ignored, and `leader` must not be set.
+    pub fleet_share: Option<f64>,
 }
 
 impl LimitInputs {
+    /// Returns the demand of all agents.
+    pub(super) fn fleet_demand(&self) -> Demand {
+        let mut all = self.own;
+        all += self.fleet_share.map_or(self.others, |share| {
+            self.own.of_similar_agents(share.recip() - 1.0)
+        });
+        all
+    }
+
+    /// Estimates the requests in flight from all agents, at a time when the measured agents had `own`.
+    pub(super) fn fleet_in_flight(&self, own: f64) -> f64 {
+        let mean = self.own.mean_in_flight;
+        match self.fleet_share {
+            Some(share) => own + (share.recip() - 1.0) * mean,
+            None => own * (1.0 + self.others.mean_in_flight / mean.max(0.1)),
+        }
+    }
+
     /// Returns how long requests may queue inside a backend whose latency without queueing is
-    /// `base`. Queueing may normally use at most half of the time between `base` and the client
+    /// `base`. Queueing may normally use at most a third of the time between `base` and the client
     /// timeout or latency target.
     pub(super) fn allowed(&self, base: f64) -> f64 {
         let longest = self
@@ -71,7 +95,7 @@ impl LimitInputs {
             .chain(self.patience)
             .fold(f64::INFINITY, f64::min);
         (DELAY_SHARE * base + DELAY)
-            .min((longest - base) / 2.0)
+            .min((longest - base) / 3.0)
             .max(LEAST_DELAY_SHARE * base)
     }
 }

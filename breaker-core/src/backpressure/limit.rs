@@ -3,6 +3,9 @@
 
 use super::{Demand, DemandTracker, LearnedState, demand::RANKS};
 
+/// The shortest time, in seconds, for which an excess request of a patient client may wait for a slot.
+const EXCESS_WAIT: f64 = 0.85;
+
 /// An active concurrency limit for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
@@ -25,6 +28,7 @@ pub struct Limit {
     /// The requests per second that the backend serves during a sustained overload. Infinite at
     /// other times.
     pub(super) capacity: f64,
+    pub(super) client_timeout: Option<f64>,
 }
 
 /// One agent's share of a backend's concurrency limit ([`Limit`]). Arrays are indexed by request
@@ -51,6 +55,27 @@ pub struct Grant {
     pub latency: f64,
     /// The backend's latency without queueing, in seconds. Copied from [`LearnedState::base`].
     pub base: f64,
+    /// The time after which most clients give up, in seconds, if that has been observed.
+    pub client_timeout: Option<f64>,
+}
+
+impl Grant {
+    /// Returns the seconds that a request can queue and still get its response before the client gives
+    /// up, or `None` if no client timeout has been observed.
+    pub fn spare_time(&self) -> Option<f64> {
+        self.client_timeout
+            .map(|timeout| (timeout - self.latency).max(timeout / 10.0))
+    }
+
+    /// Returns the seconds after which a queued request of the given priority is rejected, if not all
+    /// such requests can be served. The wait is up to three times longer if most of them are served,
+    /// because the queue must then bridge the gaps between arrivals to keep the backend busy.
+    pub fn excess_wait(&self, priority: usize) -> f64 {
+        let rejected = (1.0 - self.served[priority]).clamp(0.2, 0.6);
+        let wait = (EXCESS_WAIT + self.base / 4.0) * 0.6 / rejected;
+        self.spare_time()
+            .map_or(wait, |spare| wait.min(spare / 2.0))
+    }
 }
 
 impl Limit {
@@ -82,6 +107,7 @@ impl Limit {
             probes: self.probes / all.agents.max(1.0),
             latency: self.latency,
             base: self.memory.base,
+            client_timeout: self.client_timeout,
         }
     }
 

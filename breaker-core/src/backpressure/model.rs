@@ -42,22 +42,13 @@ pub(super) struct Changes {
     /// probability of a small change, to the next higher or next lower candidate value.
     workers_jump: f32,
     workers_drift: f32,
-    /// The strength of the capacity model's assumption that slowdowns end. Without this bias
-    /// towards lower latencies, the latency estimate would drift upwards while the concurrency
-    /// limit is constant.
-    ///
-    /// The model keeps a probability for each candidate latency, in ascending order. Each update
-    /// reduces that probability by this share times the candidate's index, so higher latencies lose
-    /// more.
-    fades: f32,
 }
 
 /// How likely a backend's capacity is assumed to change when the concurrency-limit algorithm sees
 /// all of the backend's requests.
 pub(super) const WHOLE: Changes = Changes {
     workers_jump: 0.0015,
-    workers_drift: 0.02,
-    fades: 0.0015,
+    workers_drift: 0.03,
 };
 
 /// The assumptions used when the backend also gets requests that the limit algorithm cannot see.
@@ -65,13 +56,12 @@ pub(super) const WHOLE: Changes = Changes {
 /// more frequent changes.
 pub(super) const SHARED: Changes = Changes {
     workers_jump: 0.03,
-    workers_drift: 0.3,
-    fades: 0.008,
+    workers_drift: 0.45,
 };
 
 /// The probability that the backend's latency changes again right after a sudden change. The value
 /// is high because a slowdown usually develops over several measurements.
-const CHANGES_AGAIN: f32 = 0.3;
+const CHANGES_AGAIN: f32 = 0.45;
 
 /// The exponent that sets how sharply the modelled latency starts to rise as a backend fills up. A
 /// higher exponent gives a sharper bend. The rise is gradual because requests start to wait before
@@ -115,7 +105,7 @@ impl Model {
     /// the number of parallel workers. Otherwise it starts from the backend's normal behaviour
     /// (`baseline`) and the current request `rate`.
     pub(super) fn new(baseline: &LoadBaseline, estimate: Estimate, rate: f64) -> Self {
-        let latency = baseline.latency.max(LEAST_BASE);
+        let latency = baseline.latency().max(LEAST_BASE);
         // Choose the weight for capacity estimates that contradict the backend's normal behaviour,
         // by assuming a lower latency or fewer parallel workers. Such estimates count as unlikely
         // once the normal behaviour is known.
@@ -191,8 +181,8 @@ impl Model {
                     * self.new_workers[w]
                     * (by_base[b] + BASE_JUMPS * self.new_base[b]);
                 let fit = fits[queue.saturating_add(b * PARTS).min(fits.len() - 1)];
-                let faded = changes.fades * b as f32 * *cell;
-                *cell = fit * (*cell + new_base + latencies * (drifted + new_workers - faded));
+
+                *cell = fit * (*cell + new_base + latencies * (drifted + new_workers));
                 total += *cell;
                 jumped += fit * new_base;
             }
@@ -204,14 +194,26 @@ impl Model {
             .for_each(|cell| *cell /= total);
     }
 
-    /// Makes the model less certain that the backend is full. A tenth of the probability moves to
+    /// Makes the model less certain that the backend is full. A sixth of the probability moves to
     /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
-    pub(super) fn doubt_queue(&mut self, mut baseline: LoadBaseline, cohort: &Cohort) {
-        baseline.latency = cohort.latency;
-        baseline.in_flight = cohort.in_flight;
+    pub(super) fn doubt_queue(&mut self, baseline: &LoadBaseline, cohort: &Cohort) {
+        let baseline = baseline.with(cohort.latency, cohort.in_flight);
         let other = Self::new(&baseline, Estimate::default(), 0.0).cells;
         for (cell, other) in self.cells.iter_mut().flatten().zip(other.iter().flatten()) {
-            *cell += (other - *cell) / 10.0;
+            *cell += (other - *cell) / 6.0;
+        }
+    }
+
+    /// Expects the number of workers to change by `factor`. A fifth of the probability stays where it
+    /// is, because more endpoints add no capacity if they all wait for one database.
+    pub(super) fn scale_workers(&mut self, factor: f64) {
+        let rows = (factor.ln() / STEP).round() as isize;
+        for (from, row) in self.cells.clone().iter().enumerate() {
+            let to = from.saturating_add_signed(rows).min(WORKERS - 1);
+            for (b, cell) in row.iter().enumerate() {
+                self.cells[from][b] -= 0.8 * cell;
+                self.cells[to][b] += 0.8 * cell;
+            }
         }
     }
 

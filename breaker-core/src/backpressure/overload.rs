@@ -4,11 +4,10 @@
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
 /// The time, in seconds, that requests must keep queueing before an overload counts as sustained.
-/// The backend's normal latency is added to this time. If demand is less than twice the capacity,
-/// the queueing must last up to twice as long.
+/// If demand is less than twice the capacity, the queueing must last up to twice as long. If clients
+/// are already giving up, half of the time is enough.
 ///
-/// A sustained overload ends once there has been no backlog for this many seconds plus the normal
-/// latency.
+/// A sustained overload ends once there has been no backlog for this many seconds.
 const LASTS_AFTER: f64 = 4.0;
 
 /// The queue length per agent above which an overload is declared sustained sooner than usual,
@@ -38,6 +37,17 @@ const SHARE_STEP: f64 = 0.1;
 /// the last second by this factor.
 const GROWS: f64 = 1.03;
 
+/// The condition of a backend that has a concurrency limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Backend {
+    /// The backend sends no responses, and may only have stalled.
+    Silent,
+    /// The backend responds, and might serve more requests under a higher limit.
+    Responding,
+    /// More requests in flight would bring no more responses.
+    Full,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Overload {
     /// How long, in seconds, agents have had a backlog of requests for the backend. This determines
@@ -53,9 +63,8 @@ pub(super) struct Overload {
 }
 
 impl Overload {
-    /// Updates the overload state after `passed` seconds. `is_busy` is true if the backend is
-    /// responding and has a queue. `usual` is the backend's baseline latency.
-    pub(super) fn follow(&mut self, now: &Demand, is_busy: bool, usual: f64, passed: f64) {
+    /// Updates the overload state after `passed` seconds.
+    pub(super) fn follow(&mut self, now: &Demand, backend: Backend, passed: f64) {
         let loses = |share: f64| now.unserved > share * now.rate();
         let has_backlog =
             now.waiting > now.answered + NO_QUEUE_IN_FLIGHT && now.rate() > FITS * now.answered;
@@ -72,15 +81,19 @@ impl Overload {
         } else if stands && is_steady {
             // Count down slowly, because a growing backlog also pauses by chance.
             -0.25
-        } else if stands && is_busy {
+        } else if stands && backend != Backend::Silent {
             let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
-            by_size.max((now.rate() / now.answered - 1.0).clamp(0.5, 1.0))
+            let by_demand = (now.rate() / now.answered - 1.0).clamp(0.5, 1.0);
+            by_size.max(if loses(SHARE_STEP) { 2.0 } else { by_demand })
         } else {
             -1.0
         };
-        let longest = LASTS_AFTER + usual;
-        self.stood = (self.stood + pace * passed).clamp(0.0, longest);
-        self.is_sustained = self.stood >= longest || (self.is_sustained && self.stood > 0.0);
+        self.stood = (self.stood + pace * passed).clamp(0.0, LASTS_AFTER);
+        self.is_sustained = if self.is_sustained {
+            self.stood > 0.0
+        } else {
+            self.stood >= LASTS_AFTER && backend == Backend::Full
+        };
 
         let before = std::mem::replace(&mut self.demand, *now);
         if self.is_sustained {
@@ -105,12 +118,6 @@ impl Overload {
         } else if (unserved - self.unserved).abs() >= SHARE_STEP {
             self.unserved = unserved;
         }
-    }
-
-    /// Returns whether the overload is mild, meaning that the backend serves more than half of the
-    /// demand.
-    pub(super) fn is_mild(&self) -> bool {
-        self.demand.rate() < 2.0 * self.demand.answered
     }
 
     /// Returns the requests per second that are certain to be served, or infinity outside a

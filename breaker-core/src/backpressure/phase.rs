@@ -4,6 +4,7 @@
 //! Off ──latency rises──▶ Precaution ──a queue is seen──▶ Limiting ◀──▶ TestingHigher, TestingLower
 //! ```
 //!
+//! An experiment that disproves the queue leads back to `Precaution`.
 //! Every phase returns to `Off` once the limit has not been needed for a few seconds.
 
 /// What the limit algorithm is currently doing for one backend.
@@ -34,6 +35,10 @@ impl Phase {
             Self::TestingHigher => "testing_higher",
             Self::TestingLower => "testing_lower",
         }
+    }
+
+    pub(super) const fn is_test(self) -> bool {
+        matches!(self, Self::TestingHigher | Self::TestingLower)
     }
 
     /// Returns whether the backend has shown a queue under the current limit.

@@ -14,9 +14,9 @@ pub(super) const LONGEST_SAMPLE: f64 = 10.0;
 /// A moving average in which older values have less weight. Used for a backend's latencies and
 /// request rates.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Mean {
-    pub(super) sum: f64,
-    pub(super) weight: f64,
+pub(crate) struct Mean {
+    pub(crate) sum: f64,
+    pub(crate) weight: f64,
 }
 
 impl Mean {
@@ -29,7 +29,7 @@ impl Mean {
         }
     }
 
-    pub(super) fn get(self) -> f64 {
+    pub(crate) fn get(self) -> f64 {
         if self.weight > 0.0 {
             self.sum / self.weight
         } else {
@@ -39,7 +39,7 @@ impl Mean {
 
     /// Updates the moving average: multiplies the weight of all earlier values by `kept`, so that
     /// they fade, and then adds `sum` with the given `weight`.
-    pub(super) fn add(&mut self, sum: f64, weight: f64, kept: f64) {
+    pub(crate) fn add(&mut self, sum: f64, weight: f64, kept: f64) {
         self.sum = self.sum * kept + sum;
         self.weight = self.weight * kept + weight;
     }

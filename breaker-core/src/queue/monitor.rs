@@ -9,6 +9,7 @@ use super::{
     mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
 };
 use crate::{
+    normal_load::{NormalLoad, kept_after},
     time::Timestamp,
     waits::{Ages, BUCKETS, Waits, middle},
 };
@@ -21,10 +22,6 @@ const QUICK: f32 = 0.2;
 /// abnormal. The margin is the client timeout minus the baseline latency. For example, a baseline
 /// of 2 s and a timeout of 4 s give a margin of 2 s, so 0.6 s of extra latency is abnormal.
 const SPARE: f64 = 0.3;
-
-/// How slowly a backend's baseline rate and latency adapt. After this many seconds, the baseline
-/// has moved about two thirds of the way to a new value.
-const BASELINE_TIME_CONSTANT: f64 = 120.0;
 
 /// The weight of a measurement in a backend's baseline while the backend has a queue. The weight is
 /// far below the normal 1, so that an overload is not quickly learned as normal.
@@ -88,9 +85,7 @@ pub struct QueueMonitor {
     served_at: Timestamp,
     /// The baseline latency of the backend's fast responses, in seconds.
     baseline_quick: Option<f64>,
-    baseline_latency: Mean,
-    baseline_rate: Mean,
-    baseline_stay: Mean,
+    normal: NormalLoad,
     /// The mean time that a request stays in flight in another region, in seconds.
     expected_stay: f64,
     /// The minimum throughput assumed for the backend just after its queue has drained, in requests
@@ -121,9 +116,7 @@ impl QueueMonitor {
             fails_within: None,
             served_at: now,
             baseline_quick: None,
-            baseline_latency: Mean::default(),
-            baseline_rate: Mean::default(),
-            baseline_stay: Mean::default(),
+            normal: NormalLoad::default(),
             expected_stay: 0.0,
             assumed_capacity: 0.0,
             recovered_at: now,
@@ -187,7 +180,7 @@ impl QueueMonitor {
         self.at = now;
         // Ignore clients that gave up sooner than the backend normally responds, because they say
         // nothing about the backend.
-        let mut gave_up = waits.left.longer_than(self.baseline_latency.get());
+        let mut gave_up = waits.left.longer_than(self.normal.latency.get());
         let answered = waits.answered.total() as f64;
         let left = gave_up.total() as f64;
         self.wanted
@@ -220,7 +213,7 @@ impl QueueMonitor {
         self.latest.iter_mut().for_each(|count| *count *= kept);
         self.assumed_response *= kept;
         add(&mut self.latest, &waits.answered);
-        gave_up.merge(&waits.deadlines.longer_than(self.baseline_latency.get()));
+        gave_up.merge(&waits.deadlines.longer_than(self.normal.latency.get()));
         self.patience.add(&waits.answered, &gave_up, passed);
         if waits.in_flight == 0 && left == 0.0 && self.state.leaving < 0.5 {
             self.served_at = now;
@@ -263,7 +256,7 @@ impl QueueMonitor {
         let confirmed = waits.confirmed.as_secs_f64();
         let silent = self.silent_for().min(confirmed);
         let quick = self.quick().map(|quick| quick.min(confirmed));
-        let usual = self.baseline_latency.get();
+        let usual = self.normal.latency.get();
         let patience = self.patience.seconds(&waits.waiting);
         let excess = match (quick, self.baseline_quick) {
             (Some(quick), Some(baseline_quick)) => {
@@ -302,9 +295,9 @@ impl QueueMonitor {
             delay: quick.unwrap_or_default().max(silent),
             excess: if is_used { excess.max(0.0) } else { 0.0 },
             patience,
-            baseline_rate: self.baseline_rate.get(),
-            stay: if self.baseline_rate.weight >= LONGEST_SAMPLE {
-                self.baseline_stay.get().max(usual)
+            baseline_rate: self.normal.rate.get(),
+            stay: if self.normal.rate.weight >= LONGEST_SAMPLE {
+                self.normal.stay.get().max(usual)
             } else {
                 self.expected_stay
             },
@@ -316,7 +309,7 @@ impl QueueMonitor {
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
         let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
-        state.is_in_demand = state.wanted > (1.1 + chance) * self.baseline_demand();
+        state.is_in_demand = state.wanted > (1.1 + chance) * self.normal.demand();
         state.is_slow_by_demand =
             state.is_slow() && (state.is_in_demand || self.state.is_slow_by_demand);
         if state.is_surging() {
@@ -361,40 +354,27 @@ impl QueueMonitor {
         let weight = if self.state.is_full { WHILE_FULL } else { 1.0 };
         let count = weight * answered.total() as f64;
         let passed = weight * passed;
-        let kept = (-passed / BASELINE_TIME_CONSTANT).exp();
+        let kept = kept_after(passed);
         let counts = answered.counts().iter().map(|count| *count as f32);
         // While the backend has a queue, cap the latency that enters its baseline, because waits of
         // many seconds would outweigh all other samples.
-        let latency = if self.state.is_full && self.baseline_latency.weight >= SAMPLE_REQUESTS {
+        let latency = if self.state.is_full && self.normal.latency.weight >= SAMPLE_REQUESTS {
             mean(counts).min(self.state.short_wait())
         } else {
             mean(counts)
         };
-        self.baseline_latency.add(latency * count, count, kept);
+        self.normal.learn_latency(latency, count, passed);
         // Update the baseline request rate only after the first response and while there is demand,
         // so that idle periods do not lower it.
         if self.baseline_quick.is_some() && self.wanted.sum >= 1.0 {
-            self.baseline_rate.add(count, passed, kept);
-            let waiting = self.state.waiting;
-            let wanted = self.state.wanted;
-            self.baseline_stay
-                .add(waiting * passed, wanted * passed, kept);
+            self.normal
+                .learn_load(count, self.state.wanted, self.state.waiting, passed);
         }
         let is_measured = self.assumed_response <= QUICK * self.latest.iter().sum::<f32>();
         if let Some(quick) = self.quick().filter(|_| is_measured) {
             let risen = |usual: f64| usual * kept + quick * (1.0 - kept);
             self.baseline_quick = Some(self.baseline_quick.map_or(quick, risen).min(quick));
         }
-    }
-
-    /// Returns the baseline demand in requests per second. This exceeds the baseline throughput,
-    /// because some requests fail or are abandoned.
-    fn baseline_demand(&self) -> f64 {
-        let wanted = self.baseline_stay.weight;
-        let seconds = self.baseline_rate.weight;
-        // Before the first response, the division is 0 / 0. The resulting NaN is harmless, because
-        // `max` ignores it.
-        (wanted / seconds).max(self.baseline_rate.get())
     }
 
     /// Returns the latency of the fastest fifth of recent responses, in seconds.

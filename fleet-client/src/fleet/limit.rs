@@ -45,6 +45,8 @@ pub(super) struct Settings {
     /// the agent's order of preference.
     pub(super) is_standby: bool,
     pub(super) latency_target: Option<Duration>,
+    /// The share of the backend's traffic that this agent expects to send while it has no control plane.
+    pub(super) fleet_share: Option<f64>,
 }
 
 /// The state of one backend's learned concurrency limit. It is created when the backend gets its
@@ -129,6 +131,11 @@ impl LocalLimit {
         terms.patience = patience;
         terms.target = settings.latency_target.map(|target| target.as_secs_f64());
         terms.is_partial = true;
+        terms.endpoints = endpoints(backend);
+        terms.fleet_share = settings
+            .fleet_share
+            .filter(|share| !settings.obeys_fleet && *share > 0.0)
+            .map(|share| share.clamp(1e-4, 1.0));
         terms.unix = clock::unix_ms() as f64 / 1e3;
         terms.leader = granted.map(|grant| {
             let mut memory = LearnedState::default();
@@ -233,6 +240,7 @@ impl LocalLimit {
         // begun while that measurement was taken.
         report.now = step_of(self.sampled) + 1;
         report.is_hot = is_hot;
+        report.endpoints = endpoints(backend);
         for (at, step) in std::mem::take(&mut self.steps) {
             let mut wire = v1::FlowStep::from(step);
             wire.age = u32::try_from(report.now.saturating_sub(at)).unwrap_or(u32::MAX);
@@ -245,4 +253,8 @@ impl LocalLimit {
             backend.shared.queue.heavy_path().unwrap_or_default();
         report
     }
+}
+
+fn endpoints(backend: &Backend) -> u32 {
+    u32::try_from(backend.shared.addresses.undrained().len()).unwrap_or(u32::MAX)
 }

@@ -82,6 +82,7 @@ struct User {
     offset: u64,
     reported: Timestamp,
     is_hot: bool,
+    endpoints: u32,
     /// The longest response time among the agent's recently completed requests. `longest_at` is
     /// when the agent reported that response time.
     longest: Duration,
@@ -132,6 +133,7 @@ impl Pool {
         user.meter.add((&flow).into(), seconds(now));
         user.reported = now;
         user.is_hot = flow.is_hot;
+        user.endpoints = flow.endpoints;
         user.waits_since = now - Ages::from_counts(waits.waiting.iter().copied()).longest();
         let ended = flow
             .steps
@@ -200,9 +202,23 @@ impl Pool {
             .map(|target| target.as_secs_f64());
         terms.patience = ctx.snapshots().queue(name).patience;
         terms.unix = seconds(now);
+        if self.limit.is_some() {
+            terms.endpoints = self.endpoints();
+        }
         terms.leader = self.leader(ctx.name(), others).or(self.restored.take());
         self.limit = self.algorithm.decide(&terms, seconds(now));
         self.heavy.take_if(|_| self.limit.is_none());
+    }
+
+    /// Returns the median of the numbers of endpoints that agents report, or 0 if no agent reports one.
+    fn endpoints(&self) -> u32 {
+        let counts = self.users.values().map(|user| user.endpoints);
+        let mut counts = Vec::from_iter(counts.filter(|count| *count > 0));
+        counts.sort_unstable();
+        counts
+            .get(counts.len().saturating_sub(1) / 2)
+            .copied()
+            .unwrap_or(0)
     }
 
     fn sum_users(&mut self, hot: Duration, now: Timestamp) -> LimitInputs {
@@ -296,10 +312,16 @@ impl Pool {
 
 fn is_alike(a: &Grant, b: &Grant) -> bool {
     let figures = |grant: &Grant| {
-        [grant.places, grant.reserve, grant.probes, grant.latency]
-            .into_iter()
-            .chain(grant.chance)
-            .chain(grant.served)
+        [
+            grant.places,
+            grant.reserve,
+            grant.probes,
+            grant.latency,
+            grant.client_timeout.unwrap_or(0.0),
+        ]
+        .into_iter()
+        .chain(grant.chance)
+        .chain(grant.served)
     };
     figures(a)
         .zip(figures(b))

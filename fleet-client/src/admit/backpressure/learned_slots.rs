@@ -167,6 +167,12 @@ impl LearnedSlots {
     /// into short intervals (time steps) and keyed by the interval's number.
     pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
         let mut steps = BTreeMap::<u64, Step>::new();
+        // A backend that needs a limit may fail or lose requests after a short wait in its queue.
+        let lost_after = if self.limit().is_some() {
+            NOTICED / 5
+        } else {
+            NOTICED
+        };
         for core in self.cores.iter().filter_map(OnceLock::get) {
             // Read the request counts from every entry of this core's ring buffer, newest first.
             // Start one interval (time step) after `now`, because the core's clock may be that far
@@ -184,7 +190,7 @@ impl LearnedSlots {
             }
             core.unread.store(0, Relaxed);
             for (sent, took, ending) in core.received.lock().try_iter() {
-                ending.add_to(steps.entry(step_of(sent)).or_default(), took);
+                ending.add_to(steps.entry(step_of(sent)).or_default(), took, lost_after);
             }
         }
         let ended = steps
@@ -214,14 +220,14 @@ impl Counts {
 }
 
 impl Ending {
-    fn add_to(self, step: &mut Step, took: Duration) {
+    fn add_to(self, step: &mut Step, took: Duration, lost_after: Duration) {
         match self {
             Self::Served | Self::Wasted => {
                 step.answered += 1.0;
                 step.speed += speed(took.as_secs_f64());
                 step.wasted += f64::from(self == Self::Wasted);
             }
-            Self::Unserved if took >= NOTICED => {
+            Self::Unserved if took >= lost_after => {
                 step.lost += 1.0;
                 step.lost_speed += speed(took.as_secs_f64());
             }

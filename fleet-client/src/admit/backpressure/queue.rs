@@ -21,13 +21,9 @@ use super::sub_queues::SubQueues;
 use crate::admit::backend::{Backend, SharedState};
 
 /// The maximum time that a request may wait in the queue during a burst or a backend stall. Each
-/// request may wait for the backend's normal latency on top of this time.
+/// request may wait for the backend's normal latency on top of this time, and longer if clients
+/// have been seen to wait longer.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
-
-/// The maximum time that a request may wait in the queue during a sustained overload. The value is
-/// somewhat below one second so that the actual wait stays under a second, although the background
-/// task enforces the limit with some delay.
-const SHORT_WAIT: Duration = Duration::from_millis(850);
 
 /// The wait after which a request may pass lighter requests of its priority. The value leaves time
 /// to serve all such requests, with every other slot, within [`LONGEST_WAIT`].
@@ -170,7 +166,7 @@ impl Queue {
         sub_queues.clients_leave = grant.is_some()
             && now.since(Timestamp::from_millis(self.left_ms.load(Relaxed))) < NEWEST_FIRST_FOR;
         sub_queues.starving_before = now - STARVING_AFTER;
-        sub_queues.refuse_excess(SHORT_WAIT, now);
+        sub_queues.refuse_excess(now);
     }
 
     /// Wakes all requests queued for any region of the service, so that they try again to be
@@ -197,6 +193,11 @@ impl Queue {
 }
 
 impl SharedState {
+    /// Returns whether a learned concurrency limit is active.
+    pub fn has_learned_limit(&self) -> bool {
+        self.learned_slots.limit().is_some()
+    }
+
     /// Returns whether a new request must queue because of the learned concurrency limit.
     pub(crate) fn is_at_limit(&self) -> bool {
         self.learned_slots

@@ -11,7 +11,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use breaker_core::{Priority, Timestamp, backpressure::Grant};
@@ -207,11 +206,15 @@ impl SubQueues {
     /// Rejects queued requests that the backend is unlikely to serve. A request is rejected if both
     /// of these hold:
     ///
-    /// * It has waited for at least the duration `longest`.
+    /// * It has waited for at least [`Grant::excess_wait`].
     /// * The backend lacks the capacity to serve all requests in its sub-queue.
-    pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
-        let is_excess =
-            |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);
+    pub(super) fn refuse_excess(&mut self, now: Timestamp) {
+        let Some(grant) = self.grant else { return };
+        let is_excess = |entry: &&Arc<Entry>| {
+            now.since(entry.arrived).as_secs_f64()
+                >= grant.excess_wait(entry.key.0.priority as usize)
+                && !self.fits(entry.key.0)
+        };
         for key in Vec::from_iter(
             self.asleep
                 .values()
@@ -302,7 +305,7 @@ mod tests {
         ]
         .map(|(priority, client)| join(&mut lines, priority, client, "/"));
         assert!(critical.key < light.key && light.key < heavy.key);
-        lines.refuse_excess(Duration::ZERO, Timestamp::default());
+        lines.refuse_excess(Timestamp::from_millis(2000));
         assert_eq!(
             [critical, light, heavy, low].map(|entry| entry.is_refused.load(Relaxed)),
             [false, false, true, true]

@@ -247,6 +247,12 @@ impl<'a> Queued<'a> {
         });
         sub_queues.add(&entry);
         let latency = Duration::from_secs_f64(sub_queues.grant.map_or(0.0, |grant| grant.latency));
+        let bearable = Duration::from_secs_f64(
+            sub_queues
+                .grant
+                .and_then(|grant| grant.spare_time())
+                .unwrap_or(0.0),
+        );
         drop(sub_queues);
         // Compute how long the request may wait in the queue if it must be answered within `time`.
         // The backend's latency is subtracted, to leave time for the response. At least a tenth of
@@ -257,7 +263,11 @@ impl<'a> Queued<'a> {
         } else {
             settings
                 .timeout
-                .unwrap_or(settings.total.min(LONGEST_WAIT + usual.unwrap_or_default()))
+                .unwrap_or(
+                    settings
+                        .total
+                        .min(bearable.max(LONGEST_WAIT + usual.unwrap_or_default())),
+                )
                 .min(settings.latency_target.map_or(Duration::MAX, spare))
         };
         let now = Instant::now();

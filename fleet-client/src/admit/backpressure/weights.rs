@@ -1,7 +1,7 @@
 //! Tracks which clients and kinds of request demand most of a backend's time. Among queued requests
 //! of the same priority, the requests of those clients and kinds are served last.
 
-use breaker_core::Priority;
+use breaker_core::{Priority, heavy_clients::is_heavy};
 
 use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
 
@@ -17,16 +17,15 @@ const HALVED_AFTER: u32 = 128;
 /// is computed. Without them, the first few clients would each seem to cause a large share.
 const DOUBT: f32 = 8.0;
 
-/// The thresholds at which a client counts as a heavy user, as shares of the backend's time. Each
-/// threshold that a client exceeds adds one to the weight of its queued requests, and requests with
-/// a higher weight are served later. A kind of request also gains one weight if it exceeds the last
-/// threshold.
-const HEAVY: [f32; 2] = [0.125, 0.5];
+/// The share of the backend's time above which a client or a kind of request dominates the backend. A
+/// request gains one weight if its client is [heavy](is_heavy), one if its client dominates, and one if
+/// its kind dominates. Requests with a higher weight are served later.
+const DOMINANT: f32 = 0.5;
 
 /// The penalty (weight) that puts a long-running request behind all other queued requests of the
 /// same priority. Requests with a higher weight are served later, and this weight exceeds the sum
 /// of all other weights.
-const LONG: usize = HEAVY.len() + 2;
+const LONG: usize = 4;
 
 /// The latency multiple that identifies long-running kinds of request, which are served last in the
 /// queue. A kind is long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where `base` is
@@ -111,12 +110,12 @@ impl Weights {
         let takes = takes.unwrap_or(mean);
         let [caller, kind] =
             [info.client, info.kind.url].map(|hash| (hash ^ hash >> 32) as usize % COUNTERS);
-        let exceeds = |count: f32, share: f32| count > share * (self.all + DOUBT * mean);
-        let is_heavy_kind = exceeds(self.kinds[kind], HEAVY[1]);
-        let weight = HEAVY
-            .iter()
-            .filter(|share| exceeds(self.clients[caller], **share))
-            .count()
+        let dominates = |time: f32| time > DOMINANT * (self.all + DOUBT * mean);
+        let is_heavy_kind = dominates(self.kinds[kind]);
+        // Express the client's time as a number of average requests.
+        let is_heavy_client = is_heavy((self.clients[caller] / mean).into(), self.requests.into());
+        let weight = usize::from(is_heavy_client)
+            + usize::from(dominates(self.clients[caller]))
             + usize::from(is_heavy_kind)
             + LONG * usize::from(is_long);
         if is_heavy_kind && self.heavy.as_ref().is_none_or(|(known, _)| *known != kind) {
@@ -146,6 +145,6 @@ impl Weights {
     pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
         let (kind, path) = self.heavy.as_ref()?;
         let share = self.kinds[*kind] / self.all;
-        (share > HEAVY[1] && share < 1.0).then(|| (path.clone(), share))
+        (share > DOMINANT && share < 1.0).then(|| (path.clone(), share))
     }
 }

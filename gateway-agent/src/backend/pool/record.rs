@@ -135,8 +135,13 @@ impl Pool {
     pub(crate) fn cost(&self, now: Duration) -> Cost {
         let latency = self.record.latency.get();
         let misses = self.record.misses.get();
+        let mut slow_start = self.target.slow_start_left(now);
+        // A cold endpoint serves clients better than the queue of an overloaded backend does.
+        if !slow_start.is_zero() && self.shared.has_learned_limit() {
+            slow_start = Duration::ZERO;
+        }
         Cost::new(latency, misses, self.in_flight.get())
-            .starting(self.target.slow_start_left(now))
+            .starting(slow_start)
             .needed(self.target.is_needed(now))
     }
 

@@ -1,0 +1,93 @@
+//! Schedules the experiments that check the estimate of a backend's capacity.
+//!
+//! At a constant limit, a queue and a slowdown give the same latency. Only another limit tells them
+//! apart: a full backend serves as many requests per second as before, while the throughput of a
+//! backend with idle workers follows the limit. A backend whose base latency is normal needs no test,
+//! because its extra latency can only be a queue.
+
+use super::{
+    NO_QUEUE_IN_FLIGHT, Phase,
+    baseline::LoadBaseline,
+    cohorts::{Cohort, NOISE},
+    model::Estimate,
+};
+
+/// One test multiplies the limit by this factor. The other test divides the estimated number of
+/// workers by it.
+const TEST_FACTOR: f64 = 1.6;
+
+/// The two tests alternate at an interval of at least this many base latencies, and at least this
+/// many seconds.
+const TESTED_EVERY: f64 = 20.0;
+
+/// The factor by which the base latency must exceed the normal latency for tests to run.
+const UNUSUAL: f64 = 1.4;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CapacityTests {
+    /// The base latency at which more requests in flight were last seen to bring no more responses.
+    proven_at_base: f64,
+    /// The limit of the latest test, and the time at which that test began.
+    limit: f64,
+    began: f64,
+}
+
+impl CapacityTests {
+    /// Returns whether the backend has slowed down so much that it may have idle workers.
+    pub(super) fn needs_proof(&self, base: f64, baseline: &LoadBaseline) -> bool {
+        is_slower(base, baseline) && base > 2.0 * self.proven_at_base
+    }
+
+    pub(super) fn prove_full(&mut self, base: f64) {
+        self.proven_at_base = base;
+    }
+
+    /// Returns the test that has become due in the `passed` seconds before the time `unix`. Intervals
+    /// are powers of two on that shared clock, so that agents without a control plane test together.
+    pub(super) fn due(
+        &self,
+        backend: Estimate,
+        baseline: &LoadBaseline,
+        unix: f64,
+        passed: f64,
+    ) -> Option<Phase> {
+        let interval = (TESTED_EVERY * backend.base.max(1.0)).log2().ceil().exp2();
+        let is_doubtful = !baseline.is_known() || is_slower(backend.base, baseline);
+        if self.needs_proof(backend.base, baseline) {
+            Some(Phase::TestingHigher)
+        } else if !is_doubtful || unix % interval > passed {
+            None
+        } else if unix % (2.0 * interval) < interval {
+            Some(Phase::TestingHigher)
+        } else {
+            (backend.workers > TEST_FACTOR * NO_QUEUE_IN_FLIGHT).then_some(Phase::TestingLower)
+        }
+    }
+
+    pub(super) fn start(&mut self, test: Phase, limit: f64, backend: Estimate, now: f64) {
+        self.began = now;
+        self.limit = if test == Phase::TestingHigher {
+            TEST_FACTOR * limit
+        } else {
+            backend.workers / TEST_FACTOR
+        };
+    }
+
+    /// Returns whether `cohort` was sent after the agents had received the latest test's limit.
+    pub(super) fn includes(&self, cohort: &Cohort) -> bool {
+        cohort.began >= self.began + NOISE
+    }
+
+    /// Returns the limit to enforce in `phase`, if the limit outside of tests is `learned`.
+    pub(super) fn limit_in(&self, phase: Phase, learned: f64) -> f64 {
+        match phase {
+            Phase::Off | Phase::Precaution | Phase::Limiting => learned,
+            Phase::TestingHigher => learned.max(self.limit),
+            Phase::TestingLower => learned.min(self.limit),
+        }
+    }
+}
+
+fn is_slower(base: f64, baseline: &LoadBaseline) -> bool {
+    base + NOISE > UNUSUAL * (baseline.latency() + NOISE)
+}
