@@ -45,7 +45,7 @@ use crate::{
     store::{About, ConfigChange, ConfigRecord, FileStanding},
 };
 
-/// The interval at which the fleet file on disk is checked for changes.
+/// The time for which the fleet file on disk must stay unchanged before it is applied.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The configuration in the store is polled once per this many checks of the fleet file. Polling is
@@ -140,8 +140,17 @@ pub(crate) async fn watch(ctx: &dyn DecisionContext, file: Option<ConfigFile>) {
             let _ = refresh(ctx).await;
         }
         looks = looks.wrapping_add(1);
-        if !pause(ctx, LOOK).await {
-            return;
+        // Notice a change early, so that the wait for a second, matching read begins early too.
+        for _ in 0..4 {
+            if !pause(ctx, LOOK / 4).await {
+                return;
+            }
+            if file
+                .as_ref()
+                .is_some_and(|file| file.seen != read(&file.file.path))
+            {
+                break;
+            }
         }
     }
 }
