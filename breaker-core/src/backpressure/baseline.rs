@@ -1,6 +1,8 @@
 //! Feeds a backend's baseline with the cohorts that were measured in steady state. The limit algorithm
 //! detects queueing by comparing with this baseline.
 
+use std::cmp::Ordering;
+
 use super::{blend, cohorts::Cohort, model::LEAST_BASE};
 use crate::normal_load::{NormalLoad, kept_after};
 
@@ -63,9 +65,15 @@ impl LoadBaseline {
         self.normal.scale(factor);
     }
 
-    /// Returns the normal time between two responses in seconds, up to half a second.
-    pub(super) fn response_gap(&self) -> f64 {
-        self.rate().max(2.0).recip()
+    /// Compares `responses` per second with what the backend normally serves. A difference that is small,
+    /// or that chance can explain, counts as equal.
+    pub(super) fn compare(&self, responses: f64) -> Ordering {
+        let tolerance = (self.rate() / 5.0).max(self.rate().sqrt());
+        if (responses - self.rate()).abs() > tolerance {
+            responses.total_cmp(&self.rate())
+        } else {
+            Ordering::Equal
+        }
     }
 
     /// Returns a lower bound on how many requests the backend can process in parallel, based on its
@@ -77,7 +85,7 @@ impl LoadBaseline {
     }
 
     /// Updates the baseline from `cohort`, a group of requests that was sent over `seconds` while the
-    /// backend was in steady state.
+    /// backend was in steady state and served `rate` requests per second.
     pub(super) fn learn(&mut self, cohort: &Cohort, rate: f64, seconds: f64) {
         // The first cohort after a pause must not get the weight of the whole pause.
         let seconds = if self.cohorts == 0.0 {

@@ -64,10 +64,18 @@ impl CapacityTests {
         }
     }
 
-    pub(super) fn start(&mut self, test: Phase, limit: f64, backend: Estimate, now: f64) {
+    /// Begins a test. `bearable` is the factor by which latency can rise before clients give up.
+    pub(super) fn start(
+        &mut self,
+        test: Phase,
+        limit: f64,
+        backend: Estimate,
+        bearable: Option<f64>,
+        now: f64,
+    ) {
         self.began = now;
         self.limit = if test == Phase::TestingHigher {
-            TEST_FACTOR * limit
+            limit * bearable.unwrap_or(TEST_FACTOR).clamp(1.2, TEST_FACTOR)
         } else {
             backend.workers / TEST_FACTOR
         };

@@ -84,6 +84,8 @@ pub(super) struct Cohort {
     /// was being sent.
     pub(super) in_flight: f64,
     pub(super) latency: f64,
+    /// The latency of only those requests that were served, or infinity if none was.
+    pub(super) served_in: f64,
     /// The share of this group's ended requests that were wasted, because their clients received no
     /// response.
     pub(super) in_vain: f64,
@@ -94,6 +96,15 @@ pub(super) struct Cohort {
 }
 
 impl Cohort {
+    /// Leaves out the pending and lost requests, if responses faster than `normal` have overtaken them.
+    /// Only the backend's [throughput](super::throughput) can show that such requests wait in a queue.
+    pub(super) fn ignore_overtaken(&mut self, normal: f64) {
+        if self.served_in < normal && self.latency > 1.5 * self.served_in {
+            self.latency = self.served_in;
+            self.lost = 0.0;
+        }
+    }
+
     /// Returns whether the backend's work on this group of requests was wasted, because over 90 %
     /// of the clients got no response.
     pub(super) fn is_wasted(&self) -> bool {
@@ -217,6 +228,7 @@ impl Sums {
             in_flight: self.in_flight / sent,
             latency: self.latency(UNANSWERED),
             in_vain: (wasted + lost) / (answered + lost),
+            served_in: (answered.max(1.0) / speed - NOISE).max(0.0),
             lost: lost / (answered + lost),
             lost_after: (lost / lost_speed - NOISE).max(NOISE),
         })

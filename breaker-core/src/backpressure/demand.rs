@@ -10,7 +10,7 @@ pub(super) const RANKS: usize = 8;
 
 /// The periods, in seconds, over which request rates (`RATE_SPAN`) and the number of concurrency
 /// slots that requests need (`NEED_SPAN`) are averaged.
-const RATE_SPAN: f64 = 2.0;
+pub(super) const RATE_SPAN: f64 = 2.0;
 const NEED_SPAN: f64 = 0.4;
 
 /// A sample of one agent's requests to one backend. Arrays are indexed by priority, most important

@@ -85,6 +85,16 @@ impl LimitInputs {
         }
     }
 
+    /// Returns how many slots of `limit` are expected to be unused, because they are on their way to
+    /// the agents that have requests.
+    pub(super) fn idle_slots(&self, limit: f64) -> f64 {
+        (self.own.agents + self.others.agents - 2.0)
+            .max(0.0)
+            .min(limit)
+            .sqrt()
+            * 1.5
+    }
+
     /// Returns how long requests may queue inside a backend whose latency without queueing is
     /// `base`. Queueing may normally use at most a third of the time between `base` and the client
     /// timeout or latency target.

@@ -74,7 +74,7 @@ impl Grant {
         let rejected = (1.0 - self.served[priority]).clamp(0.2, 0.6);
         let wait = (EXCESS_WAIT + self.base / 4.0) * 0.6 / rejected;
         self.spare_time()
-            .map_or(wait, |spare| wait.min(spare / 2.0))
+            .map_or(wait, |spare| wait.min(0.75 * spare))
     }
 }
 

@@ -4,8 +4,7 @@
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
 /// The time, in seconds, that requests must keep queueing before an overload counts as sustained.
-/// If demand is less than twice the capacity, the queueing must last up to twice as long. If clients
-/// are already giving up, half of the time is enough.
+/// If demand is less than twice the capacity, the queueing must last up to twice as long.
 ///
 /// A sustained overload ends once there has been no backlog for this many seconds.
 const LASTS_AFTER: f64 = 4.0;
@@ -84,7 +83,7 @@ impl Overload {
         } else if stands && backend != Backend::Silent {
             let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
             let by_demand = (now.rate() / now.answered - 1.0).clamp(0.5, 1.0);
-            by_size.max(if loses(SHARE_STEP) { 2.0 } else { by_demand })
+            by_size.max(by_demand)
         } else {
             -1.0
         };

@@ -24,6 +24,11 @@ struct Rig {
     sample: Sample,
     /// The number of clients, if each waits for its response before it sends another request.
     clients: Option<f64>,
+    /// Whether the backend serves the newest queued request first.
+    newest_first: bool,
+    /// The ticks after which the backend fails a queued request, and the number of such failures.
+    pool_timeout: Option<u64>,
+    failed: u32,
 }
 
 /// The throughput and latency measured over the second half of a run.
@@ -68,6 +73,7 @@ impl Rig {
                 self.sample.answered += 1.0;
                 latencies.extend((tick >= ticks / 2).then_some(took));
             }
+            self.fail_overdue();
             self.send(rate);
             while self.working.len() < workers
                 && let Some(sent) = self.queued.pop_front()
@@ -82,6 +88,31 @@ impl Rig {
         Served {
             rate: 2.0 * count / seconds,
             latency: latencies.iter().sum::<f64>() / count,
+        }
+    }
+
+    fn fail_overdue(&mut self) {
+        while let Some(timeout) = self.pool_timeout
+            && let Some(sent) = self
+                .queued
+                .pop_front_if(|sent| *sent + timeout <= self.ticks)
+        {
+            self.failed += 1;
+            self.algorithm.record(
+                sent / 10,
+                Step {
+                    lost: 1.0,
+                    lost_speed: speed(timeout as f64 * TICK),
+                    ..Step::default()
+                },
+            );
+            self.algorithm.record(
+                self.ticks / 10,
+                Step {
+                    ended: 1.0,
+                    ..Step::default()
+                },
+            );
         }
     }
 
@@ -102,7 +133,11 @@ impl Rig {
                 .is_none_or(|limit| self.in_flight() < limit.memory.places)
         {
             self.waiting -= 1.0;
-            self.queued.push_back(self.ticks);
+            if self.newest_first {
+                self.queued.push_front(self.ticks);
+            } else {
+                self.queued.push_back(self.ticks);
+            }
             self.algorithm.record(
                 self.ticks / 10,
                 Step {
@@ -367,4 +402,82 @@ fn a_slowdown_passes_through_every_phase() {
     rig.run(30.0, 30.0, 10, 0.1);
     assert_eq!(rig.algorithm.phase(), Phase::Off);
     assert_eq!(rig.algorithm.estimated_workers(), None);
+}
+
+#[test]
+fn a_queue_that_is_served_out_of_order_is_limited() {
+    let mut rig = Rig::warm();
+    rig.newest_first = true;
+    let served = rig.run(30.0, 200.0, 10, 0.1);
+    assert!(
+        served.rate > 95.0 && rig.in_flight() < 100.0,
+        "{served:?}, {:?}",
+        rig.limit
+    );
+}
+
+#[test]
+fn requests_stop_reaching_the_timeout_of_a_connection_pool() {
+    let mut rig = Rig {
+        pool_timeout: Some(100),
+        ..Rig::default()
+    };
+    rig.run(30.0, 5.0, 8, 0.8);
+    rig.run(20.0, 30.0, 8, 0.8);
+    assert!(std::mem::take(&mut rig.failed) > 0);
+    let served = rig.run(30.0, 30.0, 8, 0.8);
+    assert!(
+        served.rate > 9.0 && rig.failed < 15,
+        "{served:?}, {} failed",
+        rig.failed
+    );
+}
+
+#[test]
+fn new_endpoints_raise_the_limit_at_once_but_only_for_good_if_they_add_workers() {
+    for workers in [16, 4] {
+        let mut rig = Rig::default();
+        rig.terms.endpoints = 2;
+        rig.run(20.0, 6.0, 4, 0.4);
+        rig.run(20.0, 60.0, 4, 0.4);
+        rig.terms.endpoints = 8;
+        rig.run(0.3, 60.0, workers, 0.4);
+        assert_eq!(rig.working.len(), workers);
+        let served = rig.run(30.0, 60.0, workers, 0.4);
+        assert!(
+            served.rate > 2.4 * workers as f64 && served.latency < 1.3,
+            "{workers}: {served:?}"
+        );
+    }
+}
+
+#[test]
+fn nothing_is_rejected_while_a_higher_limit_brings_more_responses() {
+    let mut rig = Rig::warm();
+    // A slowdown that develops like this looks exactly like a growing queue.
+    for tenth in 0..400 {
+        rig.run(0.1, 30.0, 2000, (1.0 + 0.3 * f64::from(tenth)).min(4.0));
+        assert!(
+            rig.limit.is_none_or(|limit| limit.refused() == [0.0; 4]),
+            "{tenth}: {:?}",
+            rig.limit
+        );
+    }
+    assert!(rig.waiting < 1.0);
+}
+
+#[test]
+fn an_excess_request_is_rejected_before_its_client_gives_up() {
+    let wait = |served, client_timeout| {
+        Grant {
+            served: [served; 4],
+            latency: 0.4,
+            client_timeout,
+            ..Grant::default()
+        }
+        .excess_wait(0)
+    };
+    assert!((0.2..0.4).contains(&wait(0.9, Some(0.8))));
+    assert!(wait(0.3, None) < 1.0 && wait(0.9, None) > 2.0);
+    assert_eq!(wait(0.3, Some(30.0)), wait(0.3, None));
 }

@@ -22,10 +22,6 @@ use crate::{
 /// Older steps are dropped.
 const MOST_STEPS: usize = 300;
 
-/// The utilisation of the concurrency limit above which the agent reports to the control plane more
-/// often, because limiting may soon be needed.
-const NEAR: f64 = 0.7;
-
 /// The most time, in seconds, that an agent can save up in `LocalLimit::credit` for using one extra
 /// concurrency slot. An agent earns such time when its limit is fractional, such as 2.25. The cap
 /// keeps it from using the extra slot for a long stretch.
@@ -61,6 +57,8 @@ pub(super) struct LocalLimit {
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
     is_active: bool,
+    /// Whether this agent's own requests suggest that a limit may soon be needed.
+    is_near: bool,
     /// The time, in seconds, for which the agent may still use one extra concurrency slot. This is
     /// how fractional limits work: a limit of 2.25, for example, gives two slots all the time and a
     /// third slot for a quarter of the time.
@@ -92,10 +90,7 @@ impl LocalLimit {
     /// Returns whether a concurrency limit is active or may be needed soon, in which case the agent
     /// reports to the control plane more often.
     pub(super) fn is_hot(&self) -> bool {
-        let own = self.algorithm.memory();
-        let is_near =
-            own.places > 0.0 && self.unreported.in_flight.iter().sum::<f64>() > NEAR * own.places;
-        self.is_active || self.granted.is_some() || own.is_limiting || is_near
+        self.is_active || self.granted.is_some() || self.is_near
     }
 
     /// Returns whether any requests have arrived, are queued or are in flight. While this is
@@ -153,6 +148,7 @@ impl LocalLimit {
                  plane");
         }
         self.own = own;
+        self.is_near = self.algorithm.is_near_limit(&terms.own);
         let grant = granted
             .filter(|_| settings.is_on)
             .or(own.map(|limit| limit.grant(&self.demand_tracker)));

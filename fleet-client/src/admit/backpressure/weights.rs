@@ -10,8 +10,9 @@ use crate::admit::{latency::request_class::without_identifiers, service::Request
 const COUNTERS: usize = 256;
 
 /// The number of requests after which the recorded use of backend time by each client and kind of
-/// request is halved, so that old traffic fades out.
-const HALVED_AFTER: u32 = 128;
+/// request is halved, so that old traffic fades out. The number is large enough that the requests for
+/// one web page do not make their client heavy.
+const HALVED_AFTER: u32 = 384;
 
 /// The number of imaginary requests that are added to the total when a client's share of the load
 /// is computed. Without them, the first few clients would each seem to cause a large share.

@@ -1,0 +1,219 @@
+//! Turns measurements into changes of the concurrency limit.
+
+use super::{LimitAlgorithm, NEAR, QUICK, SPARE};
+use crate::backpressure::{
+    Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+    cohorts::{Cohort, NOISE},
+    model::{Model, SHARED, WHOLE},
+};
+
+/// The ideal limit is estimated as a probability distribution. The concurrency limit is left
+/// unchanged while it lies between these two quantiles, so that it does not follow noise.
+const BETWEEN: [f32; 2] = [0.4, 0.7];
+
+/// The maximum factor for one adjustment of the concurrency limit.
+const MOST_CHANGE: f64 = 4.0;
+
+/// After a backend has shown queueing, its concurrency limit rises gradually towards a higher
+/// estimate. This is the time constant of that rise, in seconds.
+const RISES_WITHIN: f64 = 4.0;
+
+/// A reason to change the concurrency limit.
+pub(super) enum Adjustment {
+    /// The backend is in steady state, so the limit follows its normal load.
+    Steady,
+    /// The limit must admit this many requests.
+    AtLeast(f64),
+    /// Another replica or the control plane has decided on the limit.
+    Adopt(LearnedState),
+    /// The backend's size has changed by this factor.
+    Scale(f64),
+    /// Almost all clients gave up, so the measured latency shows only their timeout.
+    Halve,
+    /// The backend has a queue with `in_flight` requests.
+    Lower { ideal: f64, in_flight: f64 },
+    /// The backend may have room for more than the `in_flight` requests of the last `seconds`.
+    Raise {
+        ideal: f64,
+        in_flight: f64,
+        seconds: f64,
+    },
+}
+
+impl LimitAlgorithm {
+    /// Changes the concurrency limit. No other function does.
+    pub(super) fn set_limit(&mut self, adjustment: Adjustment, all: &Demand, terms: &LimitInputs) {
+        let limit = self.concurrency;
+        let towards = |target: f64, weight: f64| limit + (target - limit) * weight.min(1.0);
+        self.concurrency = match adjustment {
+            Adjustment::Steady => {
+                let generous = self.generous(all, terms);
+                towards(generous, 1.0 - NEAR).max(generous)
+            }
+            Adjustment::AtLeast(least) => limit.max(least),
+            Adjustment::Adopt(leader) if leader.is_limiting => leader.places.max(f64::MIN_POSITIVE),
+            Adjustment::Adopt(leader) => leader.places,
+            Adjustment::Scale(factor) => factor * limit,
+            Adjustment::Halve => {
+                let least = self.baseline.in_flight().max(NO_QUEUE_IN_FLIGHT);
+                limit.min((self.last.in_flight / 2.0).max(least))
+            }
+            Adjustment::Lower { ideal, in_flight } => limit
+                .min(ideal.max(in_flight / MOST_CHANGE))
+                .max(NO_QUEUE_IN_FLIGHT),
+            Adjustment::Raise {
+                ideal,
+                in_flight,
+                seconds,
+            } => {
+                let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
+                let higher = ideal.min(wanted.max(self.generous(all, terms))).max(limit);
+                let weight = if self.phase.has_seen_queue() {
+                    seconds / RISES_WITHIN
+                } else {
+                    1.0
+                };
+                towards(higher, weight)
+            }
+        };
+    }
+
+    /// Scales what has been learned when the number of endpoints changes, or the share of the
+    /// backend that the measurements cover.
+    pub(super) fn follow_size(&mut self, all: &Demand, terms: &LimitInputs) {
+        let share = std::mem::replace(&mut self.fleet_share, terms.fleet_share);
+        if share != terms.fleet_share {
+            let factor = share.unwrap_or(1.0) / terms.fleet_share.unwrap_or(1.0);
+            self.baseline.scale(factor);
+            self.scale(factor, all, terms);
+        }
+        let factor = f64::from(terms.endpoints) / f64::from(self.endpoints);
+        if !factor.is_normal() || !self.phase.has_seen_queue() {
+            self.endpoints = terms.endpoints;
+        } else if factor.min(factor.recip()) <= NEAR {
+            self.endpoints = terms.endpoints;
+            self.scale(factor.clamp(MOST_CHANGE.recip(), MOST_CHANGE), all, terms);
+            self.cohorts.skip_until(self.at);
+        }
+    }
+
+    fn scale(&mut self, factor: f64, all: &Demand, terms: &LimitInputs) {
+        self.backend.workers *= factor;
+        if let Some(model) = &mut self.model {
+            model.scale_workers(factor);
+        }
+        self.set_limit(Adjustment::Scale(factor), all, terms);
+    }
+
+    /// Learns from the latency of one cohort of requests, and adjusts the limit to it.
+    pub(super) fn measure(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
+        let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
+        self.baseline.guess(cohort.latency, cohort.in_flight);
+        let corrected = self
+            .throughput
+            .correct(cohort, all, &self.baseline, self.phase);
+        let adjustment = if self.is_steady(corrected.latency, terms) {
+            self.baseline
+                .learn(&cohort, self.throughput.responses(all), seconds);
+            self.model = None;
+            self.backend.base = self.baseline.latency();
+            self.backend.workers = 0.0;
+            Adjustment::Steady
+        } else if cohort.is_wasted() {
+            self.note_queue();
+            Adjustment::Halve
+        } else if terms.leader.is_none() {
+            self.update_model(corrected, seconds, all, terms)
+        } else {
+            return;
+        };
+        if self.phase.is_test() && self.tests.includes(&cohort) {
+            self.end_test(all, terms);
+        }
+        self.set_limit(adjustment, all, terms);
+    }
+
+    /// Updates the model with the latest cohort, and returns the change that the model calls for.
+    fn update_model(
+        &mut self,
+        cohort: Cohort,
+        seconds: f64,
+        all: &Demand,
+        terms: &LimitInputs,
+    ) -> Adjustment {
+        let is_limited = self.phase != Phase::Off;
+
+        let in_flight = cohort.in_flight;
+        let model = self
+            .model
+            .get_or_insert_with(|| Box::new(Model::new(&self.baseline, self.backend, all.rate())));
+        let is_shared = terms.is_partial && self.phase.has_seen_queue();
+        model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
+        self.backend = model.estimate();
+        let longest = self.throughput.longest_safe_delay();
+        let [least, most] = model
+            .ideal_limit(BETWEEN, |base| terms.allowed(base).min(longest))
+            .map(|ideal| ideal + terms.idle_slots(ideal));
+
+        // The model may mistake a hidden queue for a slowdown, but the fast responses rule that out.
+        let enough = self
+            .throughput
+            .enough_for(in_flight, self.last.latency, terms);
+        let most = most.min(enough.unwrap_or(most));
+        let has_queue = enough.is_some() || in_flight > self.backend.workers;
+        if is_limited && has_queue {
+            self.note_queue();
+            // So many requests have already tested a higher limit.
+            if in_flight > 2.0 * most {
+                self.tests.prove_full(self.backend.base);
+            }
+        } else if !is_limited && !has_queue {
+            self.baseline.adapt(&cohort, seconds);
+        }
+        // Long-running requests get slots of their own, provided that they delay nobody.
+        let is_quick =
+            !has_queue && cohort.latency < self.backend.base + QUICK * self.allowed(terms);
+        let are_harmless = is_quick || self.throughput.are_long_running();
+        let long_running = f64::from(are_harmless) * (self.last.in_flight - in_flight);
+        if has_queue && self.concurrency > most && in_flight > NEAR * most {
+            Adjustment::Lower {
+                ideal: most + long_running,
+                in_flight,
+            }
+        } else {
+            let doubles = !has_queue && !self.phase.has_seen_queue();
+            Adjustment::Raise {
+                ideal: least.max(f64::from(doubles) * 2.0 * in_flight) + long_running,
+                in_flight,
+                seconds,
+            }
+        }
+    }
+
+    /// Returns whether the backend is in steady state: no concurrency limit is active, and the
+    /// latest measured latency is close to normal.
+    fn is_steady(&self, latency: f64, terms: &LimitInputs) -> bool {
+        let normal = self.baseline.latency();
+        // Tolerate less extra latency when more requests are in flight than normal. Otherwise the
+        // delay from a slowly growing queue would be learned as the backend's normal latency.
+        let may_queue = self.last.in_flight > 1.5 * self.baseline.in_flight();
+        let share = if may_queue { QUICK } else { 1.0 };
+        self.phase == Phase::Off && latency - normal <= share * terms.allowed(normal)
+    }
+
+    /// Returns the concurrency limit for a healthy backend: twice the number of requests that it is
+    /// working on, plus the number that it serves in one second.
+    fn generous(&self, all: &Demand, terms: &LimitInputs) -> f64 {
+        let Cohort {
+            in_flight, latency, ..
+        } = self.last;
+        let waiting = self.rate(all) * (latency - self.backend.base).max(0.0);
+        let served = all
+            .answered
+            .max(in_flight / (latency + NOISE))
+            .min(all.rate());
+        2.0 * (in_flight - waiting)
+            + served * terms.target.map_or(SPARE, |target| target.min(SPARE))
+            + NO_QUEUE_IN_FLIGHT
+    }
+}

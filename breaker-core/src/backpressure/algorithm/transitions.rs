@@ -1,0 +1,146 @@
+//! Moves the limit algorithm from one [phase](Phase) to another. No other module changes the phase.
+
+use super::{LimitAlgorithm, NEAR, QUICK, adjustments::Adjustment};
+use crate::backpressure::{
+    Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, capacity_tests::CapacityTests,
+    model::Estimate,
+};
+
+/// The concurrency limit is lifted after it has not been needed for this many seconds.
+const STAYS: f64 = 5.0;
+
+/// If a backend sends no response for this many seconds and its clients keep waiting, the requests
+/// may be long polls, so the concurrency limit is lifted. The value is shorter than the agents'
+/// queue timeout, so that the limit is lifted before it rejects requests.
+const LONG_POLL: f64 = 9.0;
+
+impl LimitAlgorithm {
+    /// Leaves or enters [`Phase::Off`]. `silent` is the time for which no request has had a response.
+    pub(super) fn start_or_lift(
+        &mut self,
+        latency: f64,
+        silent: f64,
+        all: &Demand,
+        terms: &LimitInputs,
+    ) {
+        let are_long_polls = silent > LONG_POLL + self.backend.base
+            && all.unserved < 0.1
+            && !self.phase.has_seen_queue()
+            && self.queued_at < self.at;
+        if let Some(leader) = terms.leader {
+            self.follow(leader, all, terms);
+        } else if are_long_polls {
+            self.phase = Phase::Off;
+        } else if self.is_needed(latency, all, terms) {
+            self.needed_at = self.at;
+            // The limit can be below one request if it was an agent's share of the fleet's limit.
+            self.set_limit(Adjustment::AtLeast(1.0), all, terms);
+            if self.phase == Phase::Off {
+                self.phase = if self.queued_at < self.at {
+                    Phase::Precaution
+                } else {
+                    Phase::Limiting
+                };
+            }
+        } else if self.at - self.needed_at >= STAYS {
+            self.phase = Phase::Off;
+        }
+    }
+
+    /// Records that the backend has shown a queue.
+    pub(super) fn note_queue(&mut self) {
+        self.queued_at = self.at;
+        if self.phase == Phase::Precaution {
+            self.phase = Phase::Limiting;
+        }
+    }
+
+    /// Leaves [`Phase::Limiting`] for a capacity test, if one is due and requests are waiting for a
+    /// limit that has taken full effect.
+    pub(super) fn start_test(&mut self, passed: f64, all: &Demand, terms: &LimitInputs) {
+        let is_settled = NEAR * self.last.in_flight.max(all.in_flight) < self.concurrency;
+        if self.phase == Phase::Limiting
+            && is_settled
+            && (self.overload.is_sustained || all.waiting > all.answered / 2.0)
+            && !self.last.is_wasted()
+            && let Some(model) = &mut self.model
+            && let Some(test) = self
+                .tests
+                .due(self.backend, &self.baseline, terms.unix, passed)
+        {
+            self.phase = test;
+            let bearable = terms
+                .patience
+                .map(|timeout| NEAR * timeout / self.last.latency);
+            self.tests
+                .start(test, self.concurrency, self.backend, bearable, self.at);
+            if test == Phase::TestingHigher {
+                model.doubt_queue(&self.baseline, &self.last);
+            }
+        }
+    }
+
+    /// Adopts a limit that another replica or the control plane has decided on.
+    fn follow(&mut self, leader: LearnedState, all: &Demand, terms: &LimitInputs) {
+        let LearnedState { places, base, .. } = leader;
+        self.set_limit(Adjustment::Adopt(leader), all, terms);
+        self.backend = Estimate { base, workers: 0.0 };
+        self.model = None;
+        if !leader.is_limiting {
+            self.phase = Phase::Off;
+            return;
+        }
+        if !self.phase.has_seen_queue() || self.last.latency > base + QUICK * self.allowed(terms) {
+            self.queued_at = self.at;
+        }
+        self.phase = Phase::Limiting;
+        self.needed_at = self.at;
+        self.backend.workers = places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
+        self.baseline.guess(base, self.backend.workers);
+    }
+
+    /// Ends a capacity test. If the backend had no clear queue at the higher limit, that limit stays and may
+    /// keep rising quickly.
+    pub(super) fn end_test(&mut self, all: &Demand, terms: &LimitInputs) {
+        let has_queue = self.last.is_wasted() || NEAR * self.last.in_flight > self.backend.workers;
+        if self.phase == Phase::TestingHigher && !has_queue {
+            self.set_limit(Adjustment::AtLeast(self.learned(1.0).places), all, terms);
+            self.tests = CapacityTests::default();
+            self.phase = Phase::Precaution;
+        } else {
+            self.tests.prove_full(self.backend.base);
+            self.phase = Phase::Limiting;
+        }
+    }
+
+    /// Returns whether a concurrency limit is needed. A limit starts when requests are slow and
+    /// accumulate. It stays active while requests are queued or the number in flight is close to
+    /// the limit.
+    fn is_needed(&self, latency: f64, all: &Demand, terms: &LimitInputs) -> bool {
+        // Under more load than normal, a smaller delay is enough, and the more so the more requests pile up.
+        // A wave of long polls also raises the measured latency a little, but not the throughput.
+        let share = if self.is_busier(all) {
+            QUICK * (self.concurrency / 2.0 / all.in_flight).min(1.0)
+        } else {
+            1.0
+        };
+        let is_late =
+            self.concurrency > 0.0 && latency > self.backend.base + share * self.allowed(terms);
+        let is_too_late = self.last.in_vain > 0.5
+            || terms
+                .target
+                .is_some_and(|target| self.last.latency > target);
+        let piles_up = all.in_flight > self.concurrency / 2.0
+            || (all.in_flight > NO_QUEUE_IN_FLIGHT && is_too_late);
+        let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
+        (is_late && piles_up) || (self.phase != Phase::Off && is_reached)
+    }
+
+    /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.
+    pub(super) fn forget_queue(&mut self, all: &Demand, terms: &LimitInputs) {
+        self.model = None;
+        self.backend.workers = 0.0;
+        self.phase = Phase::Precaution;
+        self.set_limit(Adjustment::AtLeast(2.0 * all.in_flight), all, terms);
+    }
+}
