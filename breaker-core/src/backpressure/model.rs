@@ -42,6 +42,10 @@ pub(super) struct Changes {
     /// probability of a small change, to the next higher or next lower candidate value.
     workers_jump: f32,
     workers_drift: f32,
+    /// A bias towards lower base latencies. Agents that learn separately would otherwise take each
+    /// other's queue for a slowdown, and outbid each other. Each update reduces the probability of a
+    /// base latency by this share times its index.
+    fades: f32,
 }
 
 /// How likely a backend's capacity is assumed to change when the concurrency-limit algorithm sees
@@ -49,6 +53,7 @@ pub(super) struct Changes {
 pub(super) const WHOLE: Changes = Changes {
     workers_jump: 0.0015,
     workers_drift: 0.03,
+    fades: 0.0,
 };
 
 /// The assumptions used when the backend also gets requests that the limit algorithm cannot see.
@@ -56,7 +61,8 @@ pub(super) const WHOLE: Changes = Changes {
 /// more frequent changes.
 pub(super) const SHARED: Changes = Changes {
     workers_jump: 0.03,
-    workers_drift: 0.45,
+    workers_drift: 0.3,
+    fades: 0.008,
 };
 
 /// The probability that the backend's latency changes again right after a sudden change. The value
@@ -182,7 +188,8 @@ impl Model {
                     * (by_base[b] + BASE_JUMPS * self.new_base[b]);
                 let fit = fits[queue.saturating_add(b * PARTS).min(fits.len() - 1)];
 
-                *cell = fit * (*cell + new_base + latencies * (drifted + new_workers));
+                let faded = changes.fades * b as f32 * *cell;
+                *cell = fit * (*cell + new_base + latencies * (drifted + new_workers - faded));
                 total += *cell;
                 jumped += fit * new_base;
             }
