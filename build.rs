@@ -19,7 +19,8 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 13] = [
+const NEW_FILES: [&str; 14] = [
+    "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
     "rampmeter/v1/rollout_service.proto",
     "rampmeter/v1/rollout_records.proto",
@@ -72,7 +73,8 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 /// The fields that were added to released messages, as (message, field). They exist on the wire and
 /// in reflection, but are left out of the generated structs, where they would break struct
 /// literals. `AgentMessage` and `PlaneMessage` have these fields instead.
-const NOT_IN_RUST: [(&str, &str); 11] = [
+const NOT_IN_RUST: [(&str, &str); 12] = [
+    ("ConnectResponse", "replica_status"),
     ("ConnectResponse", "stage"),
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),

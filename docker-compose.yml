@@ -1,5 +1,6 @@
-# Runs a complete fleet on one machine: two control planes that share a Redis with Sentinel, agents
+# Runs a complete fleet on one machine: three control planes that share a Redis with Sentinel, agents
 # in three POPs, and a demo service in two regions. Agents connect to the control planes over TLS.
+# Each control plane stands for one region, together with one Redis server and one sentinel.
 #
 #   docker compose up --build
 #   curl -i localhost:8081/                                  # through POP fra1
@@ -7,6 +8,7 @@
 #   docker compose exec control-plane-a rampctl status
 #   docker compose stop pay-us-east                          # break a region
 #   docker compose kill redis-a                              # break the store
+#   docker compose kill pay-us-east control-plane-a redis-a sentinel-1      # lose all of us-east
 #
 # No client address is trusted, so you need a token on the host, including for the dashboard at https://localhost:7780:
 #   TOKEN=$(docker compose exec -T control-plane-a rampctl token create --name me --role admin)
@@ -32,7 +34,7 @@ x-control-plane: &control-plane
     - --listen=0.0.0.0:7700
     - --http=0.0.0.0:7780
     - --pki=/var/lib/rampmeter/pki
-    - --advertise=control-plane-a:7700,control-plane-b:7700
+    - --advertise=control-plane-a:7700,control-plane-b:7700,control-plane-c:7700
     - --require-tls
   environment: &local-admin
     RAMPMETER_LOCAL_PKI: /var/lib/rampmeter/pki
@@ -49,6 +51,7 @@ x-agent: &agent
     RAMPMETER_ADMIN: 0.0.0.0:9901
     RAMPMETER_ADMIN_REQUIRE_TLS: "true"
     RAMPMETER_STATE_DIR: /var/lib/rampmeter
+    RAMPMETER_BOOTSTRAP_CONFIG: /etc/rampmeter/fleet.yaml
   command: [gateway-agent]
   depends_on:
     join: {condition: service_completed_successfully}
@@ -65,15 +68,16 @@ x-sentinel: &sentinel
   <<: *redis
   # Sentinel rewrites its configuration, so it needs a file of its own.
   # Sentinel monitors Redis by IP address. A host name disappears with its container, and slow DNS lookups block failover.
+  # After a split vote, the sentinels wait twice the failover-timeout before they vote again.
   command:
     - sh
     - -c
     - |
       printf '%s\n' 'sentinel monitor rampmeter 172.29.77.2 6379 2' \
         'sentinel down-after-milliseconds rampmeter 2000' \
-        'sentinel failover-timeout rampmeter 10000' > /data/sentinel.conf
+        'sentinel failover-timeout rampmeter 3000' > /data/sentinel.conf
       exec redis-sentinel /data/sentinel.conf
-  depends_on: [redis-a, redis-b]
+  depends_on: [redis-a, redis-b, redis-c]
 
 services:
   redis-a:
@@ -86,16 +90,27 @@ services:
     command: [redis-server, --appendonly, "yes", --maxmemory-policy, noeviction, --protected-mode, "no", --replicaof, 172.29.77.2, "6379"]
     networks: {default: {ipv4_address: 172.29.77.3}}
     volumes: [redis-b:/data]
+  redis-c:
+    <<: *redis
+    command: [redis-server, --appendonly, "yes", --maxmemory-policy, noeviction, --protected-mode, "no", --replicaof, 172.29.77.2, "6379"]
+    networks: {default: {ipv4_address: 172.29.77.4}}
+    volumes: [redis-c:/data]
   sentinel-1: *sentinel
   sentinel-2: *sentinel
   sentinel-3: *sentinel
 
   control-plane-a:
     <<: *control-plane
+    environment: {<<: *local-admin, RAMPMETER_REGION: us-east}
     ports: ["127.0.0.1:7700:7700", "127.0.0.1:7780:7780"]
   control-plane-b:
     <<: *control-plane
+    environment: {<<: *local-admin, RAMPMETER_REGION: us-west}
     ports: ["127.0.0.1:7701:7700", "127.0.0.1:7781:7780"]
+  control-plane-c:
+    <<: *control-plane
+    environment: {<<: *local-admin, RAMPMETER_REGION: us-central}
+    ports: ["127.0.0.1:7702:7700", "127.0.0.1:7782:7780"]
 
   # Creates a join token for each POP, and a token for Prometheus.
   join:
@@ -119,17 +134,17 @@ services:
     <<: *agent
     environment: {<<: *agent-environment, RAMPMETER_JOIN: /join/fra1, RAMPMETER_ID: agent-fra1}
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:9901:9901"]
-    volumes: [state-fra1:/var/lib/rampmeter, join:/join:ro]
+    volumes: [state-fra1:/var/lib/rampmeter, join:/join:ro, "./deploy:/etc/rampmeter:ro"]
   agent-iad1:
     <<: *agent
     environment: {<<: *agent-environment, RAMPMETER_JOIN: /join/iad1, RAMPMETER_ID: agent-iad1}
     ports: ["127.0.0.1:8082:8080", "127.0.0.1:9902:9901"]
-    volumes: [state-iad1:/var/lib/rampmeter, join:/join:ro]
+    volumes: [state-iad1:/var/lib/rampmeter, join:/join:ro, "./deploy:/etc/rampmeter:ro"]
   agent-sin1:
     <<: *agent
     environment: {<<: *agent-environment, RAMPMETER_JOIN: /join/sin1, RAMPMETER_ID: agent-sin1}
     ports: ["127.0.0.1:8083:8080", "127.0.0.1:9903:9901"]
-    volumes: [state-sin1:/var/lib/rampmeter, join:/join:ro]
+    volumes: [state-sin1:/var/lib/rampmeter, join:/join:ro, "./deploy:/etc/rampmeter:ro"]
 
   pay-us-east: *backend
   pay-us-west: *backend
@@ -166,6 +181,7 @@ volumes:
   join:
   redis-a:
   redis-b:
+  redis-c:
   scrape:
   state-fra1:
   state-iad1:

@@ -76,6 +76,9 @@ pub struct PlaneMessage {
     /// The part that the agent plays in the running staged rollout of a configuration change.
     #[prost(message, optional, boxed, tag = "15")]
     pub stage: Option<Box<v1::Stage>>,
+    /// The status of the replica that serves the stream.
+    #[prost(message, optional, boxed, tag = "16")]
+    pub replica_status: Option<Box<v1::ReplicaStatus>>,
 }
 
 impl AgentMessage {

@@ -7,6 +7,7 @@ pub mod decision;
 pub mod event;
 pub mod explain;
 pub mod histogram;
+mod replica;
 mod rollout;
 pub mod steering;
 pub mod words;

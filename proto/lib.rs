@@ -26,3 +26,9 @@ pub use fold::fold;
 
 /// The encoded `FileDescriptorSet` of all of Rampmeter's `.proto` files.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rampmeter.bin"));
+
+/// The gRPC response header in which a replica warns that its view of the fleet is partial.
+pub const WARNING_HEADER: &str = "rampmeter-warning";
+
+/// The gRPC response header in which an isolated replica names the agents that a command reached.
+pub const REACHED_HEADER: &str = "rampmeter-reached";

@@ -17,7 +17,7 @@ while read -r name; do
     outage::* | recovery::* | steady::*) alone+=("$name") ;;
     # Each of these needs about half a core: they run one at a time, with priority over the rest.
     bulkhead::* | edge::splits::* | headroom::* | probing::* | reload::* | replicas::* | shedding::* | vantage::* | \
-      *::twenty_*) heavy+=("$name") ;;
+      disaster::isolation::* | *::twenty_*) heavy+=("$name") ;;
     *) light+=("$name") ;;
   esac
 done < <("$@" --list | sed -n 's/: test$//p')

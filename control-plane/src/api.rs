@@ -10,6 +10,7 @@ pub mod health;
 pub mod http;
 pub(crate) mod listener;
 pub(crate) mod lookup;
+mod notices;
 pub mod services;
 
 // Re-exports that keep the paths of the last release working.

@@ -13,7 +13,7 @@ mod peer;
 mod pki;
 mod rejections;
 mod revocations;
-mod rules;
+pub(crate) mod rules;
 pub(crate) mod stream_expiry;
 pub(crate) mod token_creators;
 

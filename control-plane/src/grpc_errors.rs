@@ -151,8 +151,9 @@ pub fn of_store(error: &StoreError) -> Status {
     tracing::warn!(%error, "an API call failed because of a store error");
     let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
     details.set_error_info("STORE_UNAVAILABLE", DOMAIN, HashMap::new());
-    let message = "the store is unavailable: nothing can be changed until it recovers; existing decisions \
-         remain active";
+    let message = "the store is unavailable, and existing decisions remain active. Drains, \
+                   overrides and approvals work again within seconds. For other changes, restore \
+                   the store or follow \"Rescue the control plane\" in the runbook";
     with_details(Code::Unavailable, message, details)
 }
 

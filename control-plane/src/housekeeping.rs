@@ -8,15 +8,14 @@ use tokio::time::Instant;
 
 use crate::{
     decisions::splits,
-    recovery::{RecoveryContext, startup},
+    recovery::{RecoveryContext, presence, startup},
     state::{
-        endpoint_drains, hosts,
-        journal::{EVERY, exchange},
+        endpoint_drains, hosts, isolation,
+        journal::{self, EVERY},
         peers::{PRESENCE, forget_moved, report_lost, settle_moved},
         shutdown::pause,
         store_calls,
     },
-    store::Presence,
 };
 
 /// Regularly writes this replica's presence record (its list of agents) to the store and reads
@@ -34,15 +33,11 @@ pub(crate) async fn run_heartbeats(ctx: &dyn RecoveryContext) {
 /// store and reads the records of the other replicas.
 pub(crate) async fn heartbeat(ctx: &dyn RecoveryContext) {
     let now = ctx.clock().now();
-    let presence = Presence {
-        version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
-        agents: ctx.sessions().presence(now),
-        file: ctx.config_file().borrow().clone(),
-        authority: match &ctx.access().pki {
-            Some(pki) => pki.current().authority(),
-            None => String::new(),
-        },
-    };
+    let presence = presence::own(ctx, now);
+    if isolation::is_isolated(ctx) {
+        ctx.peers().learn_alone(ctx.name(), presence, now);
+        return;
+    }
     startup::remember_identity(ctx).await;
     // If the store is unreachable, keep the last known list of replicas and their agents. The error
     // can be ignored here because `write` logs it.
@@ -85,7 +80,7 @@ pub(crate) async fn run_journal(ctx: Arc<dyn RecoveryContext>) {
     loop {
         // A failed sync of the journal needs no handling, because the changes stay in memory until
         // the store is reachable again.
-        let exchanged = exchange(ctx.as_ref()).await;
+        let exchanged = journal::share(ctx.as_ref()).await;
         if exchanged.is_ok() {
             endpoint_drains::report_expired(ctx.as_ref()).await;
             splits::forget_removed(ctx.as_ref()).await;

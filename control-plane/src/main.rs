@@ -7,7 +7,7 @@ use control_plane::{
     Beside, Listeners, Options,
     cli::{Flags, StartError},
     config::ConfigFile,
-    serve_adapters,
+    serve::serve_in_region,
     store::ReplicaId,
 };
 use fleet_config::log_filter;
@@ -94,13 +94,20 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         store,
         store_name: args.store_name(),
     };
+    let region = flags.region();
     let beside = Beside {
         links: flags.args.dashboard_link,
         collector: flags.args.otlp_metrics,
     };
-    serve_adapters(options, (access, beside, adapters), listeners, ended())
-        .await
-        .map_err(|e| (1, format!("{e:#}")))
+    serve_in_region(
+        region,
+        options,
+        (access, beside, adapters),
+        listeners,
+        ended(),
+    )
+    .await
+    .map_err(|e| (1, format!("{e:#}")))
 }
 
 fn with_code(error: StartError) -> (u8, String) {

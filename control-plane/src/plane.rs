@@ -9,6 +9,7 @@ pub(crate) mod released;
 
 use std::sync::Arc;
 
+use rampmeter_api::v1;
 use tokio::sync::watch;
 
 use self::released::Fleet;
@@ -32,6 +33,7 @@ use crate::{
         clock::Clock,
         config::{ActiveConfig, ConfigLocks},
         events::FailedTrials,
+        isolation::Isolation,
         journal::Journal,
         metrics::Metrics,
         peers::Peers,
@@ -122,6 +124,10 @@ pub struct Plane {
     proxy_outcomes: RecentProxyOutcomes,
     concurrency_limits: ConcurrencyLimits,
     store_history: StoreHistory,
+    isolation: watch::Sender<Option<Arc<Isolation>>>,
+    replica_status: watch::Sender<Arc<v1::ReplicaStatus>>,
+    /// The value of `--region`, or an empty string.
+    pub(crate) region: String,
     active_config: watch::Sender<Option<Arc<ActiveConfig>>>,
     /// Keeps `fleet` up to date. This is `None` if no code outside this crate can read that field.
     pub(crate) fleet_mirror: Option<released::FleetMirror>,
@@ -170,6 +176,9 @@ impl Plane {
             proxy_outcomes: RecentProxyOutcomes::default(),
             concurrency_limits: ConcurrencyLimits::default(),
             store_history: StoreHistory::default(),
+            isolation: watch::Sender::new(None),
+            replica_status: watch::Sender::default(),
+            region: String::new(),
             active_config: watch::Sender::new(None),
             fleet_mirror: None,
         }

@@ -1,9 +1,12 @@
 //! Restores decisions after the store has lost data, from the copies that replicas and agents hold.
 
 pub(crate) mod adoption;
+pub(crate) mod approvals;
 pub(crate) mod backup;
 pub(crate) mod empty_store;
+pub(crate) mod isolation;
 pub(crate) mod overrides;
+pub(crate) mod presence;
 pub(crate) mod startup;
 
 use self::backup::Backups;

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
+use breaker_core::ids::RegionName;
 use program::collector::{Collector, Sender};
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::transport::Server;
@@ -26,9 +27,9 @@ use crate::{
     },
     housekeeping,
     plane::Plane,
-    recovery::{backup, empty_store, overrides, startup},
+    recovery::{approvals, backup, empty_store, isolation, overrides, startup},
     reporting::{graphs, links::Link, outages, what_if},
-    state::shutdown::until_set,
+    state::{replica_status, shutdown::until_set},
     store::{ReplicaId, Store},
 };
 
@@ -138,9 +139,31 @@ pub async fn serve_adapters(
     listeners: Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
+    serve_in_region(
+        None,
+        options,
+        (access, beside, adapters),
+        listeners,
+        shutdown,
+    )
+    .await
+}
+
+/// Runs a replica like [`serve_adapters`], but also takes the region that the replica runs in.
+///
+/// # Errors
+/// Fails if the gRPC reflection service cannot be built or the server fails.
+pub async fn serve_in_region(
+    region: Option<RegionName>,
+    options: Options,
+    (access, beside, adapters): (Access, Beside, AdapterOptions),
+    listeners: Listeners,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let plane = Plane::unstarted(options.name, options.store, options.store_name);
     let mut plane = plane.with(access);
     plane.links = beside.links;
+    plane.region = region.map(|name| name.to_string()).unwrap_or_default();
     plane.adapters.envoys.report_interval = adapters.envoy_report_interval;
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
@@ -151,6 +174,9 @@ pub async fn serve_adapters(
     tasks.spawn(rollouts::run(plane.clone()));
     tasks.spawn(route_usage::run(plane.clone()));
     tasks.spawn(overrides::run(plane.clone()));
+    tasks.spawn(approvals::run(plane.clone()));
+    tasks.spawn(isolation::run(plane.clone()));
+    tasks.spawn(replica_status::run(plane.clone()));
     tasks.spawn(backup::run(plane.clone()));
     tasks.spawn(empty_store::run(plane.clone()));
     tasks.spawn(outages::run(plane.clone()));

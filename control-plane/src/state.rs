@@ -7,16 +7,20 @@ pub(crate) mod config;
 pub(crate) mod endpoint_drains;
 pub(crate) mod events;
 pub(crate) mod hosts;
+pub(crate) mod isolation;
 pub(crate) mod journal;
 pub(crate) mod lost_decisions;
 pub(crate) mod metrics;
 pub(crate) mod peers;
+pub(crate) mod replica_status;
 pub(crate) mod sessions;
 pub(crate) mod shutdown;
 pub(crate) mod store_calls;
+pub(crate) mod stores;
 
 use std::sync::Arc;
 
+use rampmeter_api::v1;
 use tokio::sync::watch;
 
 use self::{
@@ -24,6 +28,7 @@ use self::{
     clock::Clock,
     config::{ActiveConfig, ConfigLocks},
     events::FailedTrials,
+    isolation::Isolation,
     journal::Journal,
     metrics::Metrics,
     peers::Peers,
@@ -46,6 +51,12 @@ pub(crate) trait StateContext: Send + Sync + 'static {
     fn store_up(&self) -> &watch::Sender<bool>;
     /// What this replica remembers about earlier calls to the store.
     fn store_history(&self) -> &StoreHistory;
+    /// This replica's isolation, or `None` while it uses the shared store.
+    fn isolation(&self) -> &watch::Sender<Option<Arc<Isolation>>>;
+    /// The status that this replica sends to its agents.
+    fn replica_status(&self) -> &watch::Sender<Arc<v1::ReplicaStatus>>;
+    /// The region that this replica runs in, or an empty string if that is unknown.
+    fn region(&self) -> &str;
     /// The active configuration, for tasks that wait for a change.
     fn active_config(&self) -> &watch::Sender<Option<Arc<ActiveConfig>>>;
     /// The locks that order changes to the configuration.

@@ -36,6 +36,10 @@ pub struct Newer {
     /// fleet serves high-priority requests first.
     #[arg(long, conflicts_with_all = ["envoy", "keep"])]
     pub overload: bool,
+    /// Demonstrate the loss of a region together with the control plane instead: the agents fail
+    /// over by themselves, and serve high-priority requests first.
+    #[arg(long, conflicts_with_all = ["envoy", "keep", "overload"])]
+    pub disaster: bool,
 }
 
 /// The options of the demo.

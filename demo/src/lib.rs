@@ -6,6 +6,7 @@
 
 pub mod backend;
 pub mod cli;
+mod disaster;
 pub mod envoy;
 pub mod fleet;
 pub mod http;

@@ -25,6 +25,8 @@ async fn main() -> ExitCode {
         run::with_envoys(&cli.demo).await
     } else if newer.overload {
         run::overload(&cli.demo).await
+    } else if newer.disaster {
+        run::disaster(&cli.demo).await
     } else {
         run::run(cli).await
     };

@@ -122,6 +122,18 @@ pub async fn overload(options: &Demo) -> anyhow::Result<ExitCode> {
     Ok(conclude(options.output, &view, &checks, start))
 }
 
+/// Runs the demo in which a region fails together with the control plane.
+///
+/// # Errors
+///
+/// Fails if a component cannot be started.
+pub async fn disaster(options: &Demo) -> anyhow::Result<ExitCode> {
+    let start = Instant::now();
+    let mut view = view(options.output);
+    let checks = crate::disaster::play(&mut view).await?;
+    Ok(conclude(options.output, &view, &checks, start))
+}
+
 fn conclude(output: Output, view: &View, checks: &[Check], start: Instant) -> ExitCode {
     let passed = checks.iter().all(|check| check.passed);
     match output {

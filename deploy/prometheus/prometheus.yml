@@ -11,7 +11,7 @@ scrape_configs:
     authorization: {credentials_file: /scrape/token}
     tls_config: {ca_file: /scrape/ca.pem, server_name: control-plane.rampmeter}
     static_configs:
-      - targets: ["control-plane-a:7780", "control-plane-b:7780"]
+      - targets: ["control-plane-a:7780", "control-plane-b:7780", "control-plane-c:7780"]
   - job_name: rampmeter-agent
     honor_labels: true
     scheme: https

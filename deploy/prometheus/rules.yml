@@ -207,6 +207,14 @@ groups:
           summary: "Control plane {{ $labels.instance }} cannot reach the store, but other replicas can"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
+      - alert: RampmeterTwoStores
+        expr: max(rampmeter_control_other_stores) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The control planes use two different stores"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#rescue-the-control-plane"
+
       - alert: RampmeterProcessDown
         # Matches any target that exported Rampmeter metrics in the last day, so that job names do not matter.
         expr: |

@@ -219,6 +219,20 @@ tests:
               runbook_url: /consoles/rampmeter-runbook.html#nothing-decides
       - {alertname: RampmeterStoreUnreachable, eval_time: 9m, exp_alerts: []}
 
+  - name: the old store returns after a rescue
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_other_stores{job="c",instance="c1"}', values: "0x8 1x32"}
+    alert_rule_test:
+      - {alertname: RampmeterTwoStores, eval_time: 3m, exp_alerts: []}
+      - alertname: RampmeterTwoStores
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "The control planes use two different stores"
+              runbook_url: /consoles/rampmeter-runbook.html#rescue-the-control-plane
+
   - name: no agent reaches a control plane
     interval: 15s
     input_series:

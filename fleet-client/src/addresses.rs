@@ -29,6 +29,7 @@ use discovered::Lists;
 use ejections::Ejections;
 use newcomers::Newcomer;
 
+mod deleted_names;
 mod discovered;
 mod ejections;
 mod health;
@@ -89,6 +90,7 @@ pub struct TargetAddress {
     /// The number of requests that hold a slot under `limits.endpoint_concurrency`, over all cores.
     pub(crate) requests: AtomicU32,
     ejections: Ejections,
+    deletion: deleted_names::Deletion,
     newcomer: Newcomer,
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
@@ -113,6 +115,7 @@ impl TargetAddress {
             connections: AtomicU32::new(0),
             requests: AtomicU32::new(0),
             ejections: Ejections::default(),
+            deletion: Default::default(),
             newcomer,
             look_up: AtomicBool::new(false),
             refused: AtomicBool::new(false),
@@ -165,7 +168,9 @@ pub struct TargetConnection(Arc<TargetAddress>);
 
 impl Drop for TargetConnection {
     fn drop(&mut self) {
-        self.0.connections.fetch_sub(1, Relaxed);
+        if self.0.connections.fetch_sub(1, Relaxed) == 1 {
+            self.0.deletion.interrupt();
+        }
     }
 }
 
@@ -383,6 +388,7 @@ impl Addresses {
     pub fn refused(&self, target: &TargetAddress) {
         target.refused.store(true, Relaxed);
         target.look_up.store(true, Relaxed);
+        target.deletion.interrupt();
     }
 
     /// Returns the endpoints that refused a connection since the last call.

@@ -4,14 +4,14 @@
 use std::{
     io,
     net::{SocketAddr, TcpListener},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     thread,
 };
 
 use breaker_core::{AgentId, PopId};
 use fleet_client::{
-    config::{configuration::ConfigSource, persist, state_dir::StateDir},
+    config::{bootstrap::Bootstrap, configuration::ConfigSource, persist, state_dir::StateDir},
     fleet::{
         control::Control,
         credentials::Credentials,
@@ -144,6 +144,21 @@ impl Agent {
         sockets: Sockets,
         collector: Option<Collector>,
     ) -> Result<Self, StartError> {
+        Self::start_with_bootstrap(settings, sockets, collector, None)
+    }
+
+    /// Like [`Self::start_with`], but serves with the fleet file at `bootstrap` if the agent has no
+    /// saved configuration and cannot reach a control plane.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a setting is invalid.
+    pub fn start_with_bootstrap(
+        settings: Settings,
+        sockets: Sockets,
+        collector: Option<Collector>,
+        bootstrap: Option<&Path>,
+    ) -> Result<Self, StartError> {
         let state_dir = settings.state_dir.as_deref().map(|path| {
             StateDir::open(path).map_err(|error| StartError::StateDir {
                 path: path.to_owned(),
@@ -159,6 +174,11 @@ impl Agent {
         control.unsaved.name = fresh;
         control.keep_answers(settings.host.host().load().config.cache_bytes);
         let link = prepare(&mut control, settings.source, state_dir.as_ref())?;
+        let bootstrap = bootstrap
+            .filter(|_| !control.is_ready())
+            .map(|path| read_bootstrap(path, &control))
+            .transpose()?
+            .flatten();
         let handover = sockets.handover;
         let takes_over = handover.as_ref().is_some_and(|h| h.predecessor.is_some());
         if takes_over && !control.is_ready() {
@@ -201,6 +221,7 @@ impl Agent {
         let beside = ControlParts {
             control: Shared::new(control),
             link,
+            bootstrap,
             collector,
             state_dir,
             host: settings.host,
@@ -306,6 +327,18 @@ impl ConfigFeed {
     }
 }
 
+/// Reads the bootstrap file. Unusable contents are only logged, because they must not stop an agent
+/// that can get its configuration from the control plane.
+fn read_bootstrap(path: &Path, control: &Control) -> Result<Option<Bootstrap>, StartError> {
+    let flag = format!("--bootstrap-config {}", path.display());
+    let yaml = local_file::read_text(path)
+        .map_err(|why| StartError::Config(format!("{flag} cannot be read: {why}")))?;
+    let parsed = Bootstrap::parse(yaml, control);
+    Ok(parsed
+        .inspect_err(|why| tracing::error!("ignoring {flag}: {why}"))
+        .ok())
+}
+
 fn prepare(
     control: &mut Control,
     source: Source,
@@ -347,6 +380,7 @@ fn prepare(
 struct ControlParts {
     control: Shared,
     link: ConfigFeed,
+    bootstrap: Option<Bootstrap>,
     collector: Option<Collector>,
     state_dir: Option<StateDir>,
     admin: TcpListener,
@@ -425,6 +459,9 @@ impl ControlParts {
             reload.host,
             finishing.clone(),
         ));
+        if let Some(bootstrap) = self.bootstrap {
+            tasks.spawn_local(bootstrap.run(control.clone(), finishing.clone()));
+        }
         match self.link {
             ConfigFeed::Stream(addresses) => {
                 let dialer = Dialer::new(control.clone(), addresses, self.address);

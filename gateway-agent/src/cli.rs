@@ -172,6 +172,11 @@ struct Newer {
     #[command(flatten)]
     log_format: program::log::LogFormat,
 
+    /// Fleet file to serve with if this agent has no saved configuration, and no control plane sends
+    /// one within 3 s. The control plane's configuration replaces it.
+    #[arg(long, env = "RAMPMETER_BOOTSTRAP_CONFIG", value_name = "FILE")]
+    bootstrap_config: Option<PathBuf>,
+
     /// Like --admin-login, but also for requests from this machine: without TLS, only /healthz and
     /// /readyz are served. Use this behind any proxy or sidecar.
     #[arg(long, env = "RAMPMETER_ADMIN_REQUIRE_TLS")]
@@ -192,6 +197,11 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// Returns the value of `--bootstrap-config`.
+    pub fn bootstrap_config(&self) -> Option<PathBuf> {
+        self.newer.bootstrap_config.clone()
+    }
+
     /// Returns whether the flags ask for logs to be written as JSON.
     pub fn logs_json(&self) -> bool {
         self.newer.log_format.is_json()
@@ -254,7 +264,7 @@ impl Cli {
         self.join(newer)?;
         if self.config.is_some() && !self.control_plane.is_empty() {
             let why = "--control-plane (RAMPMETER_CONTROL_PLANE) and --config (RAMPMETER_CONFIG) \
-                 cannot be used together: remove one of them";
+                 cannot be used together: remove one of them, or use --bootstrap-config";
             return Err(why.to_owned());
         }
         if self.handover.is_some() && self.config.is_none() && self.state_dir.is_none() {

@@ -56,6 +56,7 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     let listen = cli.listen;
     let admin = cli.admin;
     let handover = cli.handover.clone();
+    let bootstrap = flags.bootstrap_config();
     let settings = flags.settings().map_err(anyhow::Error::msg)?;
     let addresses = cli::addresses(listen, &settings.host.host().load());
     let addresses = addresses.map_err(anyhow::Error::msg)?;
@@ -70,7 +71,8 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut agent = Agent::start_with(settings, sockets, collector)?;
+    let mut agent =
+        Agent::start_with_bootstrap(settings, sockets, collector, bootstrap.as_deref())?;
     let listeners: Vec<_> = agent.listeners.iter().map(ToString::to_string).collect();
     println!(
         "gateway-agent {} listening on {}, admin on {}",

@@ -143,7 +143,8 @@ pub async fn connect(uri: Uri, tls: Arc<ClientConfig>) -> io::Result<TokioIo<Con
         let connecting = connector.connect(name.clone(), stream);
         async { connecting.await.map_err(in_a_sentence) }
     };
-    let connected = network::connect_then(host, uri.port_u16().unwrap_or(443), handshake).await?;
+    let connected =
+        network::connect_verified(host, uri.port_u16().unwrap_or(443), handshake).await?;
     Ok(TokioIo::new(Connection(connected)))
 }
 

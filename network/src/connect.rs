@@ -7,7 +7,12 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, task::spawn_blocking};
 
+use crate::last_good;
 use crate::{ATTEMPT_DELAY, alternate_families, race};
+
+/// How long a connection waits for DNS if the name's last good addresses are known. A lookup that
+/// takes longer still updates those addresses for the next connection.
+const LOOKUP_WAIT: std::time::Duration = std::time::Duration::from_millis(300);
 
 /// Why a DNS lookup returned no addresses.
 #[derive(Debug, thiserror::Error)]
@@ -36,9 +41,14 @@ pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupErro
             ..AddrInfoHints::default()
         };
         match getaddrinfo(Some(&host), Some(&port.to_string()), Some(hints)) {
-            Ok(found) => Ok(found.flatten().map(|info| info.sockaddr).collect()),
+            Ok(found) => {
+                let found = Vec::from_iter(found.flatten().map(|info| info.sockaddr));
+                last_good::remember(&host, found.iter().map(SocketAddr::ip));
+                Ok(found)
+            }
             Err(error) => Err(match error.kind() {
                 LookupErrorKind::NoName | LookupErrorKind::NoData => {
+                    last_good::mark_deleted(&host);
                     LookupError::NoSuchName(error.into())
                 }
                 _ => LookupError::Failed(error.into()),
@@ -48,6 +58,24 @@ pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupErro
     found
         .await
         .map_err(|error| LookupError::Failed(error.into()))?
+}
+
+/// Resolves a host, and falls back to its last good addresses if the lookup fails or is slow.
+async fn resolve(host: &str, port: u16, verifies_peer: bool) -> io::Result<Vec<SocketAddr>> {
+    let known =
+        || Some(last_good::addresses(host, port, verifies_peer)).filter(|all| !all.is_empty());
+    let known_later = async {
+        tokio::time::sleep(LOOKUP_WAIT).await;
+        known()
+    };
+    tokio::select! {
+        biased;
+        found = lookup(host, port) => match found {
+            Ok(addresses) => Ok(addresses),
+            Err(LookupError::NoSuchName(error) | LookupError::Failed(error)) => known().ok_or(error),
+        },
+        Some(addresses) = known_later => Ok(addresses),
+    }
 }
 
 /// Connects to a host.
@@ -68,9 +96,26 @@ pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
     port: u16,
     handshake: impl Fn(TcpStream) -> F,
 ) -> io::Result<T> {
-    let addresses = lookup(host, port).await;
-    let addresses =
-        addresses.map_err(|(LookupError::NoSuchName(error) | LookupError::Failed(error))| error)?;
+    connect_any(resolve(host, port, false).await?, handshake).await
+}
+
+/// Connects like [`connect_then`], for a `handshake` that verifies the peer's identity. The last
+/// good addresses are then safe to try even if the name has been deleted.
+///
+/// # Errors
+/// Fails if the host has no address, or the connection or handshake fails on every address.
+pub async fn connect_verified<T, F: Future<Output = io::Result<T>>>(
+    host: &str,
+    port: u16,
+    handshake: impl Fn(TcpStream) -> F,
+) -> io::Result<T> {
+    connect_any(resolve(host, port, true).await?, handshake).await
+}
+
+async fn connect_any<T, F: Future<Output = io::Result<T>>>(
+    addresses: Vec<SocketAddr>,
+    handshake: impl Fn(TcpStream) -> F,
+) -> io::Result<T> {
     let refused = &std::sync::OnceLock::new();
     let handshake = &handshake;
     let mut attempts = Vec::new();

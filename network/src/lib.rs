@@ -9,11 +9,14 @@ mod connect;
 pub mod dns;
 #[cfg(feature = "fetch")]
 pub mod fetch;
+pub mod last_good;
 mod local;
 mod race;
 
 pub use self::{
-    connect::{LookupError, connect, connect_plain, connect_then, host_of, lookup},
+    connect::{
+        LookupError, connect, connect_plain, connect_then, connect_verified, host_of, lookup,
+    },
     local::{is_forwarded, is_forwarded_for_this_machine, is_loopback_host, is_this_machine},
     race::{ATTEMPT_DELAY, alternate_families, race},
 };

@@ -1,6 +1,9 @@
 //! Connects to a control plane over gRPC, with the user's credentials and timeout. The user can
 //! give several addresses, so that rampctl keeps working when one replica is down.
 
+mod choice;
+mod notices;
+
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -26,6 +29,7 @@ use tonic::{
 };
 use tower::service_fn;
 
+use self::notices::Notices;
 use crate::{
     cli::Proof,
     failure::{Failure, root_cause},
@@ -76,6 +80,7 @@ pub(crate) struct Client {
     proof: Proof,
     channel: Wire,
     connected: Instant,
+    pub(crate) notices: Notices,
 }
 
 impl Client {
@@ -104,26 +109,22 @@ impl Client {
             let why = format!("{url}: the token would be sent unencrypted: use https://");
             return Err(Failure::Refused(why));
         }
-        let mut reasons = Vec::new();
-        for address in all.split(',') {
-            match open(address, timeout, tls.clone()).await {
-                Ok(channel) => {
-                    let channel = InterceptedService::new(channel, Bearer(token));
-                    return Ok(Self {
-                        proof,
-                        all: all.to_owned(),
-                        address: address.to_owned(),
-                        timeout,
-                        channel,
-                        connected: Instant::now(),
-                    });
-                }
-                Err(reason) => reasons.push(reason),
-            }
-        }
-        Err(Failure::Unreachable {
+        let addresses = Vec::from_iter(all.split(','));
+        let chosen = choice::first(&addresses, timeout, |address| {
+            open(address, timeout, tls.clone())
+        });
+        let (address, channel) = chosen.await.map_err(|reasons| Failure::Unreachable {
             address: all.replace(',', " or "),
             reason: reasons.join("; "),
+        })?;
+        Ok(Self {
+            proof,
+            all: all.to_owned(),
+            address: address.to_owned(),
+            timeout,
+            channel: InterceptedService::new(channel, Bearer(token)),
+            connected: Instant::now(),
+            notices: Notices::default(),
         })
     }
 
@@ -232,6 +233,11 @@ impl Client {
 
     /// Returns the response message of a call, or converts its error status into a `Failure`.
     pub(crate) fn answer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
+        self.notices.record(
+            result
+                .as_ref()
+                .map_or_else(Status::metadata, Response::metadata),
+        );
         let answer = result.map(Response::into_inner);
         answer.map_err(|status| self.failure(&status))
     }

@@ -76,6 +76,15 @@ impl Io<'_> {
         )?)
     }
 
+    /// Prints the notices that came with the control plane's last response.
+    fn warn_of_notices(&mut self, client: &Client) -> Result<(), Failure> {
+        client
+            .notices
+            .take()
+            .iter()
+            .try_for_each(|notice| self.warn(notice))
+    }
+
     /// Prints a protobuf message as an indented JSON document.
     fn json<M: Named>(&mut self, message: &M) -> Result<(), Failure> {
         self.print(&json::text(message, true)?)
@@ -128,7 +137,7 @@ impl Invocation {
         };
         identity::use_local_pki(&mut cli.proof)?;
         let client = &Client::connect(&cli.control_plane, cli.timeout, cli.proof).await?;
-        match added {
+        let result = match added {
             Added::Outages { name, limit } => {
                 history::list(client, cli.output, io, name, limit).await
             }
@@ -148,7 +157,8 @@ impl Invocation {
             Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
             Added::Split(command) => split::run(client, cli.output, io, command).await,
             Added::Envoy(command) => crate::envoy::run(&cli.control_plane, io, command),
-        }
+        };
+        result.and(io.warn_of_notices(client))
     }
 }
 
@@ -211,8 +221,9 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
     identity::use_local_pki(&mut proof)?;
     let client = &Client::connect(&cli.control_plane, cli.timeout, proof.clone()).await?;
     let output = cli.output;
-    match cli.command {
-        Command::Status => read::show_status(client, output, io).await,
+    let result = match cli.command {
+        // The status already lists the notices among its problems.
+        Command::Status => return read::show_status(client, output, io).await,
         Command::Backends { service, states } => {
             read::show_backends(client, output, io, service, &states).await
         }
@@ -313,5 +324,6 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         | Command::Validate { .. }
         | Command::Authority(_)
         | Command::Logout => Ok(()),
-    }
+    };
+    result.and(io.warn_of_notices(client))
 }

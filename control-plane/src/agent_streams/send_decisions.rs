@@ -169,6 +169,7 @@ impl Writer {
             Trigger::Quotas => self.session.quotas.take(now).map(Message::QuotaGrant),
             Trigger::Allowances => return self.send_allowances(),
             Trigger::DrainedEndpoints => return self.send_drained_endpoints(),
+            Trigger::ReplicaStatus => return self.send_replica_status(),
             Trigger::Rollbacks => return self.send_rollbacks(),
             Trigger::Backup(Step::Send(message)) => return self.waiting.push_back(message),
             Trigger::Backup(Step::Release) => return self.release(),
@@ -333,6 +334,17 @@ impl Writer {
         }
         let mut message = PlaneMessage::default();
         message.rolled_back_splits = Some(splits::for_agents(self.ctx.journal()));
+        self.waiting.push_back(message.encode_to_vec().into());
+    }
+
+    fn send_replica_status(&mut self) {
+        let status = self.ctx.replica_status().borrow().clone();
+        // Every agent that reads this message also supports rollouts.
+        if status.store.is_none() || self.agent_lacks(features::ROLLOUT) {
+            return;
+        }
+        let mut message = PlaneMessage::default();
+        message.replica_status = Some(Box::new((*status).clone()));
         self.waiting.push_back(message.encode_to_vec().into());
     }
 

@@ -7,6 +7,7 @@ mod services;
 
 use program::metrics::{Families, Labels};
 
+use crate::state::{isolation, stores};
 use crate::{
     agent_streams::adapters,
     aggregation::AggregationContext,
@@ -52,6 +53,16 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Whether the store is reachable.",
     )
     .set(*plane.store_up().borrow());
+    all.gauge(
+        "rampmeter_control_isolated",
+        "Whether this replica decides for its own agents without the store.",
+    )
+    .set(isolation::is_isolated(plane));
+    all.gauge(
+        "rampmeter_control_other_stores",
+        "Other stores that agents have seen in use in the last minute.",
+    )
+    .set(stores::others(plane).len());
     all.gauge(
         "rampmeter_control_config_revision",
         "Revision of the active configuration, or 0 if there is none.",

@@ -13,6 +13,7 @@ use identity::Holder;
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt};
 
+use super::notices;
 use crate::{
     auth::{AuthContext, Peer, Proof, Who, aliases, bearer, stream_expiry::until_revoked},
     plane::Plane,
@@ -63,6 +64,7 @@ where
             proof: Proof::Plain,
         });
         let path = request.uri().path();
+        let call = notices::Call::of(path);
         let access = self.plane.access();
         match access.authorise_with_owners(path, request.headers(), &peer, SystemTime::now()) {
             Ok((who, roles, only)) => {
@@ -76,6 +78,14 @@ where
                     .map(|known| aliases(known, bearer(request.headers())))
                     .unwrap_or_default();
                 let answer = self.inner.call(request);
+                let plane = self.plane.clone();
+                let answer = async move {
+                    let mut response = answer.await?;
+                    if let Some(call) = call {
+                        notices::add(plane.as_ref(), call, response.headers_mut()).await;
+                    }
+                    Ok(response)
+                };
                 match who {
                     // If the client is a person, make the response stream end when their credential
                     // is revoked. Streams to agents need no such wrapper, because their handlers

@@ -85,9 +85,10 @@ fn response(status: WireStatus) -> HealthCheckResponse {
 /// unreachable. Runs until the process shuts down.
 pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
     let mut store_up = plane.store_up().subscribe();
+    let mut status = plane.replica_status().subscribe();
     loop {
         let up = *store_up.borrow_and_update();
-        let operators = if up {
+        let operators = if up && !status.borrow_and_update().superseded {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -96,7 +97,7 @@ pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
             ("", ServingStatus::Serving),
             ("rampmeter.v1.AgentService", ServingStatus::Serving),
             ("rampmeter.v1.FleetService", ServingStatus::Serving),
-            // Operators cannot change anything while the store is unreachable.
+            // Clients prefer a replica whose changes reach the whole fleet.
             ("rampmeter.v1.OperatorService", operators),
         ];
         for (service, status) in statuses {
@@ -104,6 +105,7 @@ pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
         }
         tokio::select! {
             _ = store_up.changed() => {}
+            _ = status.changed() => {}
             () = until_set(plane.shutting_down()) => break,
         }
     }

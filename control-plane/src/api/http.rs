@@ -23,6 +23,7 @@ use super::{
     dashboard::{Dashboard, READERS},
     families,
 };
+use crate::state::isolation;
 use crate::{
     aggregation::AggregationContext,
     auth::{AuthContext, Peer, Proof},
@@ -162,6 +163,8 @@ fn ready(plane: &Plane) -> Response<Full<Bytes>> {
     let settled = *plane.settled().borrow();
     let store = if *plane.store_up().borrow() {
         "ok"
+    } else if isolation::is_isolated(plane) {
+        "unavailable, so this replica decides for its own agents"
     } else {
         "unavailable, so the last decisions stay active"
     };

@@ -9,6 +9,7 @@ pub mod identity;
 pub mod operator;
 mod paging;
 mod regions;
+mod replicas;
 mod rollouts;
 mod splits;
 
@@ -23,7 +24,8 @@ use rampmeter_api::v1::{
     host_service_server::HostServiceServer, identity_service_server::IdentityServiceServer,
     operator_service_server::OperatorServiceServer,
     owner_token_service_server::OwnerTokenServiceServer,
-    region_service_server::RegionServiceServer, revocation_service_server::RevocationServiceServer,
+    region_service_server::RegionServiceServer, replica_service_server::ReplicaServiceServer,
+    revocation_service_server::RevocationServiceServer,
     rollout_service_server::RolloutServiceServer, shadow_service_server::ShadowServiceServer,
     split_service_server::SplitServiceServer, token_service_server::TokenServiceServer,
 };
@@ -31,7 +33,8 @@ use tonic::service::Routes;
 
 use self::{
     configs::Configs, endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts,
-    identity::Identities, operator::Operator, regions::Regions, rollouts::Rollouts, splits::Splits,
+    identity::Identities, operator::Operator, regions::Regions, replicas::Replicas,
+    rollouts::Rollouts, splits::Splits,
 };
 use crate::plane::Plane;
 
@@ -58,6 +61,7 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
         .add_service(HistoryServiceServer::new(History(plane.clone())))
         .add_service(RegionServiceServer::new(Regions(plane.clone())))
         .add_service(ShadowServiceServer::new(Regions(plane.clone())))
+        .add_service(ReplicaServiceServer::new(Replicas(plane.clone())))
         .add_service(HostServiceServer::new(Hosts(plane.clone())))
         .add_service(FleetServiceServer::new(Reader::new(plane.clone())))
 }

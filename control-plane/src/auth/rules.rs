@@ -30,7 +30,7 @@ pub(super) fn need(path: &str) -> Need {
         | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _)
         | ("rampmeter.v1.IdentityService", "Join" | "GetCaller") => Need::Nothing,
         ("rampmeter.v1.IdentityService", "Renew") => Need::Certificate,
-        ("rampmeter.v1.AgentService", _) => Need::Agent,
+        ("rampmeter.v1.AgentService" | "rampmeter.v1.ReplicaService", _) => Need::Agent,
         (
             "envoy.service.load_stats.v3.LoadReportingService"
             | "envoy.service.runtime.v3.RuntimeDiscoveryService",
@@ -83,4 +83,9 @@ pub(super) fn is_open_to_owners(path: &str) -> bool {
 /// Returns whether `path` is a gRPC health check.
 pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/grpc.health.v1.Health/")
+}
+
+/// Returns whether the call at `path` is for people and scripts, and requires a role.
+pub(crate) fn needs_role(path: &str) -> bool {
+    matches!(need(path), Need::Role(_))
 }

@@ -3,6 +3,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+use breaker_core::ids::RegionName;
 use clap::{ArgMatches, Args as _, Command, CommandFactory, FromArgMatches};
 
 use super::{Args, adapters::AdapterFlags, providers::Providers};
@@ -44,6 +45,11 @@ struct Newer {
     /// Do not create a CA in --pki. Instead, wait until another program has put valid files there
     #[arg(long, env = "RAMPMETER_WAIT_FOR_PKI", requires = "pki")]
     wait_for_pki: bool,
+
+    /// Region that this replica runs in, as named in the fleet file. `rampctl survive` warns if one
+    /// region holds every replica
+    #[arg(long, value_name = "NAME", env = "RAMPMETER_REGION", value_parser = RegionName::new)]
+    region: Option<RegionName>,
 
     /// Timeout for each call to the store. Defaults to four round trips, within 300ms to 2s
     #[arg(long, value_name = "DURATION", env = "RAMPMETER_STORE_TIMEOUT", value_parser = timeout)]
@@ -88,6 +94,11 @@ impl Flags {
     /// Returns the clap command with all flags.
     pub fn command() -> Command {
         AdapterFlags::augment_args(Providers::augment(Newer::augment_args(Args::command())))
+    }
+
+    /// Returns the region that this replica runs in, if one was given.
+    pub fn region(&self) -> Option<RegionName> {
+        self.newer.region.clone()
     }
 
     /// Returns whether logs are written as JSON.

@@ -132,10 +132,10 @@ impl BackendRecord {
             breaker: next,
             last_transition: transition.unwrap_or_else(|| self.last_transition.clone()),
         };
-        let commit = ctx
-            .store()
-            .commit(self.name.clone(), self.version, record.clone(), news);
-        match store_calls::write(ctx, "commit", commit).await? {
+        let commit = store_calls::write_decision(ctx, "commit", |store| {
+            store.commit(self.name.clone(), self.version, record.clone(), news)
+        });
+        match commit.await? {
             Commit::Done(version) => {
                 self.version = Some(version);
                 self.take(Some(record));
@@ -200,10 +200,10 @@ impl ServiceRecord {
         };
         let news = events::of_steering(ctx, &self.name, &next, &step.happenings, caller);
         let name = self.name.clone();
-        let commit = ctx
-            .store()
-            .commit_service(name, self.version, next.clone(), news);
-        match store_calls::write(ctx, "commit_service", commit).await? {
+        let commit = store_calls::write_decision(ctx, "commit_service", |store| {
+            store.commit_service(name, self.version, next.clone(), news)
+        });
+        match commit.await? {
             Commit::Done(version) => {
                 self.version = Some(version);
                 self.take(Some(Steering { version, ..next }));

@@ -37,7 +37,7 @@ use crate::{
     aggregation::evaluation_queue::TrialReport,
     state::{
         config::{self, ActiveConfig},
-        events,
+        events, isolation,
         shutdown::until_set,
         store_calls,
     },
@@ -340,6 +340,13 @@ impl Coordinator {
     /// This is detected by an increase in the epoch number of a backend's record. The first epoch
     /// seen for a backend is never logged, because there is no earlier one to compare it with.
     async fn notice_epoch(&mut self, reply: &SyncReply) {
+        // An isolation reports its own start and end, so neither of its epochs is logged here.
+        if isolation::is_isolated(self.ctx.as_ref()) {
+            for state in &reply.backends {
+                self.memory.entry(state.name.clone()).or_default().epoch = 0;
+            }
+            return;
+        }
         let mut newest = 0;
         for state in &reply.backends {
             let memory = self.memory.entry(state.name.clone()).or_default();

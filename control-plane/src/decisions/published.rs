@@ -415,6 +415,11 @@ impl PublishedDecisions {
         self.inner.lock().sequence
     }
 
+    /// Returns the sequence number of the newest change that is sent to agents without delay.
+    pub(crate) fn urgent_sequence(&self) -> u64 {
+        self.inner.lock().wanted
+    }
+
     /// Returns how long ago the decision change with this `sequence` number was made, or `None` if
     /// its time was not recorded or is no longer kept.
     pub fn age(&self, sequence: u64) -> Option<Duration> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use breaker_core::{BackendName, ids::ServiceName};
+use rampmeter_api::v1;
 use tokio::sync::watch;
 
 use super::Plane;
@@ -27,6 +28,7 @@ use crate::{
         clock::Clock,
         config::{ActiveConfig, ConfigLocks},
         events::FailedTrials,
+        isolation::Isolation,
         journal::Journal,
         metrics::Metrics,
         peers::Peers,
@@ -59,6 +61,18 @@ impl StateContext for Plane {
 
     fn store_history(&self) -> &StoreHistory {
         &self.store_history
+    }
+
+    fn isolation(&self) -> &watch::Sender<Option<Arc<Isolation>>> {
+        &self.isolation
+    }
+
+    fn replica_status(&self) -> &watch::Sender<Arc<v1::ReplicaStatus>> {
+        &self.replica_status
+    }
+
+    fn region(&self) -> &str {
+        &self.region
     }
 
     fn active_config(&self) -> &watch::Sender<Option<Arc<ActiveConfig>>> {

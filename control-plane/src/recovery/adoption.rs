@@ -19,6 +19,9 @@ use crate::{
 /// clock.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
 
+/// How far two replicas' estimates of the store's clock may differ.
+const CLOCK_ERROR: Duration = Duration::from_secs(1);
+
 /// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
 /// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
 /// successful sync.
@@ -37,9 +40,9 @@ pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: Ag
     if brought.backends.is_empty() && brought.services.is_empty() {
         return;
     }
-    if brought.fleet == identity.fleet {
+    if brought.fleet == identity.fleet && !is_from_isolation(ctx, &brought) {
         keep(ctx, brought).await;
-    } else if brought.fleet.is_empty() {
+    } else if brought.fleet.is_empty() || brought.fleet == identity.fleet {
         outdo(ctx, &brought).await;
     } else {
         tracing::warn!(
@@ -47,6 +50,25 @@ pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: Ag
             "ignoring an agent's decisions, because they belong to another fleet"
         );
     }
+}
+
+/// Returns whether an agent's decisions belong to an epoch that began elsewhere while this replica
+/// was using the store. An isolated replica made them from a partial view, so they must not replace
+/// the store's. Operators' commands arrive separately, in the agent's backup.
+fn is_from_isolation(ctx: &dyn DecisionContext, brought: &AgentDecisions) -> bool {
+    let Some(available_for) = store_calls::available_for(ctx) else {
+        return false;
+    };
+    let now = ctx.clock().now();
+    let meanwhile =
+        (now - available_for + CLOCK_ERROR).as_millis()..(now + CLOCK_ERROR).as_millis();
+    brought.backends.iter().any(|held| {
+        meanwhile.contains(&held.version.epoch)
+            && ctx
+                .published()
+                .version(&held.backend)
+                .is_some_and(|own| own.epoch < held.version.epoch)
+    })
 }
 
 /// Reads the fleet identity (the ID that distinguishes this fleet from others) from the store. If
@@ -99,12 +121,11 @@ pub(crate) async fn keep(ctx: &dyn AggregationContext, brought: AgentDecisions) 
     }
 }
 
-/// Makes an agent of an older release, which does not say which fleet it belongs to, accept this
-/// fleet's decisions.
+/// Makes an agent accept the store's decisions in place of its own, which must not be restored.
+/// They come from an isolated replica, or the agent is too old to say which fleet they belong to.
 ///
-/// If the agent's decisions have higher versions than the store's, they come from another fleet and
-/// are not restored. However, the agent would ignore this fleet's decisions because of their lower
-/// versions. The store's versions are therefore raised above the agent's.
+/// The agent would ignore decisions with lower versions than its own. The store's versions are
+/// therefore raised above the agent's.
 async fn outdo(ctx: &dyn DecisionContext, brought: &AgentDecisions) {
     let latest = (ctx.clock().now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
@@ -155,6 +176,10 @@ fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
 ) -> impl Iterator<Item = (About, Version)> + 'a {
     stored.iter().filter_map(|ours| {
         let held = held.get(&ours.name).copied()?;
-        (ours.version < Some(held)).then(|| (ours.name.clone().into(), held))
+        let unwritten = Version {
+            epoch: ours.epoch,
+            revision: 0,
+        };
+        (ours.version.unwrap_or(unwritten) < held).then(|| (ours.name.clone().into(), held))
     })
 }

@@ -32,6 +32,7 @@ use crate::{
     state::{
         StateContext,
         config::{self, ActiveConfig},
+        isolation::is_isolated,
         journal::{self, Record, records::key},
         lost_decisions,
         shutdown::pause,
@@ -91,7 +92,7 @@ pub(crate) async fn around<T>(ctx: &dyn DecisionContext, call: impl Future<Outpu
     reconcile(ctx).await;
     let answer = call.await;
     // If this write fails, the next periodic journal exchange stores the changes.
-    let _ = journal::exchange(ctx).await;
+    let _ = journal::share(ctx).await;
     answer
 }
 
@@ -131,7 +132,7 @@ async fn reconcile_once(ctx: &dyn DecisionContext) -> Option<()> {
     // outdated override or drain (an `Order`) is never committed. Replicas always write an `Order`
     // to the journal before they commit it again. So if another replica has a newer `Order`, this
     // replica either reads it here or fails its own compare-and-set.
-    journal::catch_up(ctx).await.then_some(())?;
+    (is_isolated(ctx) || journal::catch_up(ctx).await).then_some(())?;
     for (key, place) in &due {
         let order = ctx.journal().lock().orders.get(key).cloned()?;
         if let Some(mut next) = records.reconcile(ctx, &fleet, place, &order).await {
@@ -172,6 +173,23 @@ fn judge(order: &Order, committed: &Order, now: Timestamp) -> Verdict {
         (false, true) => Verdict::Confirm,
         (false, false) => Verdict::Restore,
     }
+}
+
+/// Compares like [`judge`], except that an isolated replica always trusts the journal. No older
+/// control plane writes to its store, and another isolated replica may have chosen the same epoch.
+fn judge_here(ctx: &dyn StateContext, order: &Order, committed: &Order, now: Timestamp) -> Verdict {
+    match judge(order, committed, now) {
+        Verdict::Follow if is_isolated(ctx) => Verdict::Restore,
+        verdict => verdict,
+    }
+}
+
+/// Returns whether the journal has an operator's command that the `committed` state lacks.
+pub(super) fn is_outdated(ctx: &dyn StateContext, committed: &Order) -> bool {
+    let orders = &ctx.journal().lock().orders;
+    orders
+        .get(&committed.key())
+        .is_some_and(|order| judge(order, committed, ctx.clock().now()) == Verdict::Restore)
 }
 
 /// Returns a copy of the journal record `order` with its override or drain removed if that has
@@ -289,7 +307,7 @@ async fn reconcile_override(
 ) -> Option<Order> {
     let committed = of_breaker(&known.name, &known.breaker);
     let now = ctx.clock().now();
-    match judge(order, &committed, now) {
+    match judge_here(ctx, order, &committed, now) {
         Verdict::Agrees => None,
         Verdict::Follow => Some(committed),
         Verdict::Confirm => {
@@ -297,13 +315,10 @@ async fn reconcile_override(
                 breaker: known.breaker,
                 last_transition: known.last_transition,
             };
-            let commit = ctx
-                .store()
-                .commit(known.name, known.version, same, Vec::new());
-            confirmed(
-                committed,
-                store_calls::write(ctx, "commit", commit).await.ok()?,
-            )
+            let commit = store_calls::write_decision(ctx, "commit", |store| {
+                store.commit(known.name, known.version, same, Vec::new())
+            });
+            confirmed(committed, commit.await.ok()?)
         }
         Verdict::Restore => {
             let over = lasting(order, now)
@@ -330,19 +345,14 @@ async fn reconcile_drain(
     let committed = of_steering(&known.name, region, &known.steering);
     let now = ctx.clock().now();
     let service = fleet.file.services.get(&known.name)?;
-    match judge(order, &committed, now) {
+    match judge_here(ctx, order, &committed, now) {
         Verdict::Agrees => None,
         Verdict::Follow => Some(committed),
         Verdict::Confirm => {
-            let commit =
-                ctx.store()
-                    .commit_service(known.name, known.version, known.steering, Vec::new());
-            confirmed(
-                committed,
-                store_calls::write(ctx, "commit_service", commit)
-                    .await
-                    .ok()?,
-            )
+            let commit = store_calls::write_decision(ctx, "commit_service", |store| {
+                store.commit_service(known.name, known.version, known.steering, Vec::new())
+            });
+            confirmed(committed, commit.await.ok()?)
         }
         Verdict::Restore
             if committed.drain.is_none() && is_one_too_many(ctx, order, &known.name, service) =>

@@ -18,7 +18,7 @@ use crate::{
         snapshots::{self, BackendSnapshot},
         statistics::SPAN,
     },
-    state::shutdown::pause,
+    state::{isolation::is_deciding, shutdown::pause},
 };
 
 /// The length of history that a graph covers.
@@ -130,7 +130,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
     while pause(ctx.as_ref(), SPAN).await {
         // Add no graph points while the store is unreachable, because the backends' statistics are
         // not updated then.
-        let Some(fleet) = ctx.config().filter(|_| *ctx.store_up().borrow()) else {
+        let Some(fleet) = ctx.config().filter(|_| is_deciding(ctx.as_ref())) else {
             continue;
         };
         let now = ctx.clock().now();

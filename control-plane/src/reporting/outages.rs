@@ -27,6 +27,7 @@ use crate::{
     state::{
         StateContext,
         config::{self, ActiveConfig},
+        isolation::is_deciding,
         journal::{Journal, Record, Table},
         shutdown::pause,
     },
@@ -72,7 +73,7 @@ pub(crate) fn observe(ctx: &dyn AggregationContext, fleet: &ActiveConfig, name: 
     // Skip the update while the store is unreachable, because the backend's statistics are then
     // stale. Also skip it until the journal (the stored history) has been read, because the journal
     // may already contain a record of this outage.
-    if !*ctx.store_up().borrow() || !ctx.journal().lock().is_read {
+    if !is_deciding(ctx) || !ctx.journal().lock().is_read {
         return;
     }
     let now = ctx.clock().now();

@@ -34,6 +34,7 @@ use crate::{
     decisions::DecisionContext,
     state::{
         config::{self, ActiveConfig},
+        isolation::is_deciding,
         shutdown::pause,
     },
 };
@@ -82,7 +83,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
         // statistics are then not being updated.
         let Some(fleet) = ctx
             .config()
-            .filter(|_| *ctx.store_up().borrow() && ctx.journal().lock().is_read)
+            .filter(|_| is_deciding(ctx.as_ref()) && ctx.journal().lock().is_read)
         else {
             continue;
         };

@@ -19,7 +19,9 @@ use rampmeter_api::{
     v1,
 };
 
+use super::isolation;
 use super::{StateContext, store_calls};
+use crate::store::Store;
 use crate::store::{About, AgentPresence, EventPage, EventQuery, StoreError};
 
 /// The maximum length of an event summary, in bytes. Without a limit, a rejected fleet file could
@@ -335,8 +337,8 @@ impl FailedTrials {
 /// Appends events to the store without changing any backend's or service's record. If the store
 /// is unreachable, the events are dropped and appear only in the log.
 pub(crate) async fn append(ctx: &dyn StateContext, about: impl Into<About>, events: Vec<Bytes>) {
-    let append = ctx.store().append(about.into(), events);
-    let _ = store_calls::write(ctx, "append", append).await;
+    let about = about.into();
+    let _ = store_calls::write_decision(ctx, "append", |store| store.append(about, events)).await;
 }
 
 /// Reads a page of events from the store. Such reads can be slow, so a timeout does not mark
@@ -345,7 +347,10 @@ pub(crate) async fn read_page(
     ctx: &dyn StateContext,
     query: EventQuery,
 ) -> Result<EventPage, StoreError> {
-    let mut page = store_calls::measure(ctx.metrics(), "events", ctx.store().events(query)).await?;
+    let mut page = match isolation::current(ctx) {
+        Some(isolation) => isolation.store.events(query).await?,
+        None => store_calls::measure(ctx.metrics(), "events", ctx.store().events(query)).await?,
+    };
     page.events.iter_mut().for_each(hide_secrets);
     Ok(page)
 }

@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
-    store::{Loss, Order, OutageRecord, Peak, ShadowHour},
+    store::{Approval, Loss, Order, OtherStore, OutageRecord, Peak, ShadowHour},
     v1,
 };
 use tokio::sync::watch;
 
+use super::isolation;
 use super::{StateContext, config, store_calls};
 use crate::store::{JournalId, JournalReply, JournalRequest, StoreError};
 
@@ -61,6 +62,9 @@ pub(crate) struct Tables {
     pub(crate) rollouts: Table<v1::Rollout>,
     pub(crate) traffic: Table<v1::ReplicaTraffic>,
     pub(crate) orders: Table<Order>,
+    pub(crate) approvals: Table<Approval>,
+    pub(crate) store_identities: Table<v1::StoreIdentity>,
+    pub(crate) other_stores: Table<OtherStore>,
     pub(crate) losses: Table<Loss>,
     pub(crate) tokens: Table<v1::Token>,
     pub(crate) outages: Table<OutageRecord>,
@@ -85,7 +89,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 13] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 16] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -93,6 +97,9 @@ impl Tables {
             &mut self.rollouts,
             &mut self.traffic,
             &mut self.orders,
+            &mut self.approvals,
+            &mut self.store_identities,
+            &mut self.other_stores,
             &mut self.losses,
             &mut self.tokens,
             &mut self.outages,
@@ -153,6 +160,16 @@ pub(crate) async fn exchange(ctx: &dyn StateContext) -> Result<bool, StoreError>
     let has_backlog = journal.lock().merge(&reply, &mut position);
     announce(ctx);
     Ok(has_backlog)
+}
+
+/// Passes the journal's changes on like [`exchange`]. An isolated replica passes them only to its
+/// agents, and writes them to the store when the isolation ends.
+pub(crate) async fn share(ctx: &dyn StateContext) -> Result<bool, StoreError> {
+    if isolation::is_isolated(ctx) {
+        announce(ctx);
+        return Ok(false);
+    }
+    exchange(ctx).await
 }
 
 /// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are

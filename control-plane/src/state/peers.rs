@@ -35,6 +35,9 @@ pub struct Peers(Mutex<Known>);
 #[derive(Debug, Default)]
 struct Known {
     replicas: Vec<(ReplicaId, Presence)>,
+    /// While this replica is isolated, the last list that it read from the store. Those replicas
+    /// may still be running, so their shares of fleet-wide limits stay reserved.
+    before_isolation: Option<Vec<(ReplicaId, Presence)>>,
     /// The time at which `replicas` was read from the store.
     learned: Timestamp,
     /// The number of connected agents in each POP.
@@ -51,6 +54,13 @@ struct Known {
     counted: Option<(Timestamp, (u32, u32))>,
     /// The cached result of [`Peers::all_enforce_learned_limits`].
     enforce_limits: OnceCell<bool>,
+}
+
+impl Known {
+    /// Returns the list of replicas that was last read from the store.
+    fn last_read(&self) -> &[(ReplicaId, Presence)] {
+        self.before_isolation.as_ref().unwrap_or(&self.replicas)
+    }
 }
 
 impl Peers {
@@ -83,11 +93,19 @@ impl Peers {
         })
     }
 
-    /// Returns whether any replica other than `me` is alive.
+    /// Returns the agents like [`Self::agents`], including those that an isolated replica no longer
+    /// sees.
+    pub(crate) fn last_known_agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
+        let known = self.0.lock();
+        let connected = latest(known.last_read(), is_connected).into_iter();
+        connected.map(|(r, a)| (r.clone(), a.clone())).collect()
+    }
+
+    /// Returns whether any replica other than `me` was alive when the store was last read.
     pub(crate) fn has_others(&self, me: &ReplicaId) -> bool {
         self.0
             .lock()
-            .replicas
+            .last_read()
             .iter()
             .any(|(replica, _)| replica != me)
     }
@@ -174,7 +192,12 @@ impl Peers {
             return counts;
         }
         let count = |age: Duration| {
-            let all = known.heard.iter().chain(known.orphans.values());
+            // An isolated replica decides only for its own agents, so it waits for no others.
+            let orphans = known
+                .orphans
+                .values()
+                .filter(|_| known.before_isolation.is_none());
+            let all = known.heard.iter().chain(orphans);
             let within = all.filter(|at| now.since(**at) <= age);
             u32::try_from(within.count()).unwrap_or(u32::MAX)
         };
@@ -204,7 +227,17 @@ impl Peers {
         })
     }
 
+    /// Records the replicas that the store lists.
     pub(crate) fn learn(&self, replicas: Vec<(ReplicaId, Presence)>, now: Timestamp) {
+        self.replace(replicas, false, now);
+    }
+
+    /// Records that the isolated replica `me` sees only its own agents.
+    pub(crate) fn learn_alone(&self, me: &ReplicaId, own: Presence, now: Timestamp) {
+        self.replace(vec![(me.clone(), own)], true, now);
+    }
+
+    fn replace(&self, replicas: Vec<(ReplicaId, Presence)>, is_isolated: bool, now: Timestamp) {
         let mut population = BTreeMap::<PopId, u32>::new();
         for (_, agent) in latest(&replicas, is_connected) {
             *population.entry(agent.pop.clone()).or_default() += 1;
@@ -213,6 +246,8 @@ impl Peers {
         let heard = all.map(|(_, agent)| agent.heard).collect();
         let mut known = self.0.lock();
         let before = std::mem::take(&mut known.replicas);
+        let last_read = known.before_isolation.take();
+        known.before_isolation = is_isolated.then(|| last_read.unwrap_or_else(|| before.clone()));
         // Track an agent as missing (an orphan) only if its replica has disappeared. If a live
         // replica stops listing an agent, that agent has shut down cleanly.
         let is_gone = |replica: &ReplicaId| replicas.iter().all(|(live, _)| live != replica);

@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::isolation;
 use super::{StateContext, events, metrics::Metrics};
+use crate::store::Store;
 use crate::store::{Answer, BackendState, Corrupt, Record, StoreError, SyncReply, SyncRequest};
 
 /// The minimum interval between log messages about the same unreadable stored record.
@@ -59,19 +61,18 @@ pub(crate) async fn sync(
     }
     let held = request.held.clone();
     let services = request.held_services.clone();
-    let asks = !request.is_empty();
-    let answer = ctx.store().sync(request);
-    // An empty sync request writes nothing, so its success does not show that the store accepts
-    // writes. Such a request therefore goes through `read`, which never marks the store as
-    // available.
-    let reply = if asks {
-        write(ctx, "sync", answer).await?
+    let reply = if let Some(isolation) = isolation::current(ctx) {
+        isolation.store.sync(request).await?
+    } else if request.is_empty() {
+        // An empty sync request writes nothing, so its success does not show that the store accepts
+        // writes. Such a request therefore goes through `read`, which never marks the store as
+        // available.
+        read(ctx, "sync", ctx.store().sync(request)).await?
     } else {
-        read(ctx, "sync", answer).await?
-    };
-    if asks {
+        let reply = write(ctx, "sync", ctx.store().sync(request)).await?;
         ctx.clock().set(reply.now, start.elapsed());
-    }
+        reply
+    };
     let restored = ctx.agent_copies().told(&held, &services).into_iter();
     join_all(restored.map(|(name, record)| report_adopted(ctx, name, record, &reply))).await;
     log_unreadable(ctx.store_history(), &reply.corrupt);
@@ -143,6 +144,21 @@ pub(crate) async fn write<T>(
     result
 }
 
+/// Writes a decision or an event like [`write()`]. An isolated replica writes to its own store.
+pub(crate) async fn write_decision<T>(
+    ctx: &dyn StateContext,
+    call: &'static str,
+    make: impl FnOnce(&dyn Store) -> Answer<'_, T>,
+) -> Result<T, StoreError> {
+    if let Some(isolation) = isolation::current(ctx) {
+        let _no_merge = isolation.merging.read().await;
+        if isolation::is_isolated(ctx) {
+            return make(&isolation.store).await;
+        }
+    }
+    write(ctx, call, make(ctx.store())).await
+}
+
 /// Awaits a store call that only reads, and marks the store as unavailable if the call shows it
 /// to be unreachable or unusable. Unlike with [`write`], success does not mark the store as
 /// available, because a store that is out of memory still serves reads while rejecting writes.
@@ -172,8 +188,28 @@ pub(crate) fn unavailable_for(ctx: &dyn StateContext) -> Option<Duration> {
     (!is_up).then(|| changed().elapsed())
 }
 
+/// Returns an isolated replica to the shared store. `is_current` means that the store has received
+/// up-to-date decisions, so that the outage does not count for [`has_just_recovered`].
+pub(crate) fn end_isolation(ctx: &dyn StateContext, is_current: bool) {
+    if is_current {
+        ctx.store_history().changed.lock().0 = Instant::now();
+    }
+    ctx.isolation().send_replace(None);
+    set_available(ctx, None);
+}
+
+/// Returns how long the store has been available, or `None` if it is unavailable.
+pub(crate) fn available_for(ctx: &dyn StateContext) -> Option<Duration> {
+    let is_up = *ctx.store_up().borrow();
+    is_up.then(|| ctx.store_history().changed.lock().0.elapsed())
+}
+
 fn set_available(ctx: &dyn StateContext, error: Option<&StoreError>) {
     let up = error.is_none();
+    // The store counts as unavailable until an isolated replica has merged its decisions.
+    if up && isolation::is_isolated(ctx) {
+        return;
+    }
     let changed = ctx
         .store_up()
         .send_if_modified(|was| std::mem::replace(was, up) != up);
@@ -188,8 +224,7 @@ fn set_available(ctx: &dyn StateContext, error: Option<&StoreError>) {
         None => tracing::info!(store = %ctx.store_name(), "the store is available again"),
         Some(error) => tracing::warn!(
             store = %ctx.store_name(), %error,
-            "the store is unavailable; the last decisions remain active and agents rely on \
-             their local breakers"
+            "the store is unavailable; the last decisions remain active"
         ),
     }
 }

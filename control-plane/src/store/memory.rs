@@ -123,6 +123,20 @@ impl MemoryStore {
         }
     }
 
+    /// Returns the current epoch.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.shared.state.lock().epoch
+    }
+
+    /// Removes all events, and returns those of each subject, oldest first.
+    pub(crate) fn take_events(&self) -> BTreeMap<About, Vec<Bytes>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for event in self.shared.state.lock().events.drain(..) {
+            all.entry(event.about).or_default().push(event.bytes);
+        }
+        all
+    }
+
     fn now(&self) -> Timestamp {
         let unix = self.shared.start_unix + self.shared.start.elapsed();
         Timestamp::from_millis(unix.as_millis() as u64)

@@ -169,7 +169,7 @@ async fn every_call_is_open_to_just_these_tokens() {
             .map(|(_, name)| name + " "),
     );
     // These calls need an agent's certificate or a join token, so they are not tested here.
-    let mut tried = BTreeSet::from(["Connect", "Join"].map(str::to_owned));
+    let mut tried = BTreeSet::from(["Connect", "Join", "Survey"].map(str::to_owned));
     for line in format!("+++++++ {readers}{{}}{CALLS}").lines() {
         let (head, body) = line.split_at(line.find('{').unwrap());
         let files = [

@@ -20,6 +20,9 @@ controlPlane:
   # Set to false if this cluster's agents connect to a control plane that runs elsewhere.
   enabled: true
   replicas: 2
+  # This cluster's region, as the fleet file names it. To survive the loss of a region, install the chart in three regions
+  # with the same `store`, CA and `advertise`. See "Several regions" in docs/guides/install.md.
+  region: ""
   # The URL of the Redis that the replicas share. See docs/guides/operations.md for Sentinel and Redis Cluster URLs.
   # Redis needs `appendonly yes` and a persistent volume, because the pods have no disk on which to keep revocations.
   # For a managed Redis without that setting, see "Managed Redis" in docs/guides/operations.md.
@@ -32,7 +35,7 @@ controlPlane:
   # Set to true to allow logins with Kubernetes service account tokens. See docs/guides/identity.md.
   mountServiceAccountToken: false
   # The address at which agents and operators outside this cluster reach the control plane, such as cp.example.com:7700.
-  # If empty, the Service's address is used.
+  # List the addresses of all regions, separated by commas. If empty, the Service's address is used.
   advertise: ""
   service:
     # Use LoadBalancer if agents outside this cluster connect. Those agents need a certificate or a token.
@@ -54,8 +57,11 @@ agent:
   enabled: true
   # DaemonSet runs one agent on each node. Deployment runs `replicas` agents; set `replicas` to null to let a
   # HorizontalPodAutoscaler choose the number. StatefulSet is like Deployment, but gives each agent a volume, so that a
-  # replaced pod can serve even while the control plane is unreachable.
+  # replaced pod keeps the latest configuration, drains and addresses while the control plane is unreachable.
   kind: Deployment
+  # If true, a new pod that cannot reach a control plane serves with `fleet` below. Set this to false if you change access
+  # rules with `rampctl apply`, because `fleet` then lacks those changes.
+  bootstrap: true
   # The storage class of the StatefulSet's volumes. If empty, the cluster's default is used.
   storageClassName: ""
   replicas: 2

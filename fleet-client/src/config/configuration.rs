@@ -26,7 +26,7 @@ pub enum ConfigSource {
     ControlPlane,
     /// The configuration was restored from the state directory at startup.
     Disk,
-    /// The configuration was read from the file given with `--config`.
+    /// The configuration was read from the file given with `--config` or `--bootstrap-config`.
     File,
 }
 

@@ -11,6 +11,7 @@ use crate::{
     clock::unix_ms,
     config::{
         configuration::{ConfigSource, FleetText},
+        saved_addresses,
         state_dir::{Saved, StateDir},
     },
     fleet::{
@@ -40,6 +41,7 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// Loads the state that the agent saved before it was restarted.
 pub fn restore(control: &mut Control, dir: &StateDir) {
+    saved_addresses::restore(dir);
     let now = control.clock.now();
     if let Some(saved) = dir.load::<v1::Decisions>(DECISIONS) {
         control.restore(&saved, unix_ms(), now);
@@ -63,11 +65,13 @@ pub fn restore(control: &mut Control, dir: &StateDir) {
 pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool>) {
     let mut tick = interval(EVERY);
     let mut complained = false;
+    let mut addresses = saved_addresses::Writer::default();
     loop {
         let stopped = tokio::select! {
             _ = tick.tick() => false,
             () = stopped(&mut stop) => true,
         };
+        addresses.save(dir.clone()).await;
         let changed = take(&mut control.lock());
         let dir = dir.clone();
         let all = changed.unsaved();

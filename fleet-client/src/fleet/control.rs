@@ -106,6 +106,12 @@ pub struct Control {
     pub(crate) fleet: String,
     pub(crate) link: Option<Link>,
     pub status: LinkStatus,
+    /// The status of the connected replica. Its POP sizes outlast the stream.
+    pub(super) replica: v1::ReplicaStatus,
+    /// Whether the last replica that responded rejected this agent.
+    pub(crate) is_rejected: bool,
+    /// The regions that accept no connections while no control plane decides for this agent.
+    pub(super) lost_regions: BTreeSet<String>,
     pub probing: Findings,
     pub(super) extension: ExtensionSlot,
     /// A slot in which the proxy stores its own state for use by the background task.
@@ -188,6 +194,9 @@ impl Control {
             fleet: String::new(),
             link: None,
             status: LinkStatus::default(),
+            replica: v1::ReplicaStatus::default(),
+            is_rejected: false,
+            lost_regions: BTreeSet::new(),
             probing: Findings::new(clock.now()),
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
@@ -251,6 +260,21 @@ impl Control {
         self.source != ConfigSource::None
     }
 
+    /// Returns whether the connected replica decides for this agent without its store.
+    pub fn has_isolated_replica(&self) -> bool {
+        self.replica.isolated
+    }
+
+    /// Returns whether the agent has no address for any endpoint, because no name has resolved.
+    pub fn lacks_addresses(&self) -> bool {
+        let table = self.table.load();
+        let mut backends = table
+            .backends()
+            .map(|backend| &backend.shared.addresses)
+            .peekable();
+        backends.peek().is_some() && backends.all(|addresses| addresses.is_unresolved())
+    }
+
     /// Returns the revision of the active configuration, or 0 if there is none or it came from a
     /// local file.
     pub fn config_revision(&self) -> u64 {
@@ -270,6 +294,7 @@ impl Control {
         self.link = Some(link);
         self.status.connected = Some(connected);
         self.status.streams += 1;
+        self.is_rejected = false;
         self.status.last_error = None;
         for backend_state in self.backends.values_mut() {
             backend_state.local.rejoined();
@@ -286,6 +311,11 @@ impl Control {
         self.enter_stage(v1::Stage::default(), None, self.clock.now());
         self.usage.disconnected();
         self.status.connected = None;
+        (
+            self.replica.store,
+            self.replica.isolated,
+            self.replica.superseded,
+        ) = Default::default();
         self.status.last_error = why.or(self.status.last_error.take());
         self.connect_probes(false, self.clock.now());
     }
@@ -373,7 +403,9 @@ impl Control {
 
     pub(super) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
         let valid_for = self.valid_for(name.as_str());
+        let contingency = self.contingency_plan(name, now);
         if let Some(service_state) = self.services.get_mut(name) {
+            service_state.contingency = contingency;
             let held = self.steerings.get(name.as_str());
             service_state.refresh(held, valid_for, &self.identity.pop, now);
         }

@@ -210,9 +210,20 @@ impl Control {
             .discovery
             .iter()
             .filter_map(|(name, discovery)| discovery.sentence(name));
+        let deleted = self.backends.iter().filter_map(|(name, state)| {
+            let endpoint = state.backend.shared.addresses.deleted_name()?;
+            Some(format!(
+                "{name} uses the last addresses of {endpoint}, whose DNS name no longer exists"
+            ))
+        });
         let proxy = *self.extension.lock();
         let of_proxy = proxy.map(|proxy| proxy.problems(&self.table.load()));
-        of_proxy.into_iter().flatten().chain(lists).collect()
+        of_proxy
+            .into_iter()
+            .flatten()
+            .chain(lists)
+            .chain(deleted)
+            .collect()
     }
 }
 

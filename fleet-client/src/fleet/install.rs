@@ -184,7 +184,7 @@ impl Control {
             .retain(|name| next.is_staged() || next.services.contains_key(name));
     }
 
-    fn check_pop(&self, config: &FleetConfig) -> Result<(), String> {
+    pub(crate) fn check_pop(&self, config: &FleetConfig) -> Result<(), String> {
         let pop = &self.identity.pop;
         if config.pops.contains_key(pop.as_str()) {
             return Ok(());

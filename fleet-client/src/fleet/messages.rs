@@ -65,9 +65,23 @@ impl Control {
         self.refresh_all(now);
     }
 
+    /// Records the connected replica's status. A replica that has just started has not counted the
+    /// agents yet, so the previous counts then stay.
+    pub(super) fn take_replica_status(&mut self, mut status: v1::ReplicaStatus) {
+        if status.pops.is_empty() {
+            status.pops = std::mem::take(&mut self.replica.pops);
+        }
+        self.replica = status;
+    }
+
+    /// Returns whether the replica evaluates reports, either with its store or in isolation.
+    pub(super) fn replica_decides(&self) -> bool {
+        !self.status.store_unavailable || self.replica.isolated
+    }
+
     /// Applies decisions from the control plane. Returns how many were new.
     pub fn apply(&mut self, message: &v1::Decisions, now: Timestamp) -> usize {
-        if self.status.store_unavailable && !message.store_unavailable {
+        if !self.replica_decides() && !message.store_unavailable {
             self.unconfirmed_until = now + DECIDES_AGAIN;
         }
         self.status.store_unavailable = message.store_unavailable;
@@ -173,10 +187,10 @@ impl Control {
     }
 
     /// Renews the validity of the stored decisions, because the control plane has been heard from.
-    /// Does nothing if the control plane's store is unavailable or has only just recovered, because
+    /// Does nothing if the replica cannot decide or has only just regained its store, because
     /// the decisions may then be outdated.
     pub fn heard(&mut self, now: Timestamp) {
-        if !self.status.store_unavailable && now >= self.unconfirmed_until {
+        if self.replica_decides() && now >= self.unconfirmed_until {
             self.decisions.heard(now);
             self.steerings.heard(now);
         }

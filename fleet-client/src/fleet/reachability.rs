@@ -101,7 +101,7 @@ async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
 impl Control {
     /// Returns whether a control plane is responding and able to make decisions.
     pub(super) fn is_guided(&self) -> bool {
-        !self.is_silent() && !self.status.store_unavailable
+        !self.is_silent() && self.replica_decides()
     }
 
     fn checks(&self) -> Vec<Check> {

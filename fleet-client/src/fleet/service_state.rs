@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use breaker_core::Plan;
 use breaker_core::{PopId, Steering, Timestamp};
 use rampmeter_api::v1;
 
@@ -49,6 +50,8 @@ pub struct ServiceState {
     /// The earliest time at which one of the service's region drains or failure drills expires. The
     /// routing must be recomputed then.
     until: Option<Timestamp>,
+    /// The plan that replaces the control plane's while a region and the control plane are lost.
+    pub(super) contingency: Option<Plan>,
 }
 
 impl ServiceState {
@@ -64,6 +67,7 @@ impl ServiceState {
             tidied: now,
             fresh: false,
             until: None,
+            contingency: None,
             service,
         }
     }
@@ -163,9 +167,15 @@ impl ServiceState {
         self.fresh = held.is_some_and(|held| held.is_fresh(now, valid_for));
         let steering = held.map(|held| &held.decision);
         self.until = steering.and_then(|steering| ends(steering, now));
+        let replanned = steering
+            .zip(self.contingency.clone())
+            .map(|(steering, plan)| Steering {
+                plan: Some(plan),
+                ..steering.clone()
+            });
         let routing = RegionRouting::of(&Directions {
-            steering,
-            fresh: self.fresh,
+            steering: replanned.as_ref().or(steering),
+            fresh: self.fresh || replanned.is_some(),
             pop,
             regions: &self.service.regions,
             now,

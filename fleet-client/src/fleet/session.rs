@@ -193,11 +193,12 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the agent is still waiting for a configuration: none is active, and none has
-    /// been rejected as invalid.
+    /// Returns whether the agent is still waiting for a configuration: at most a bootstrap file is
+    /// active, and none has been rejected as invalid.
     fn lacks_config(&self) -> bool {
         let control = self.control.lock();
-        !control.is_ready() && control.config_error.is_none()
+        matches!(control.source, ConfigSource::None | ConfigSource::File)
+            && control.config_error.is_none()
     }
 
     /// Returns whether the agent and the control plane have both sent messages recently enough that
@@ -257,6 +258,9 @@ impl<'a> Session<'a> {
     async fn take(&mut self, message: PlaneMessage) -> Option<End> {
         self.activity.received = Instant::now();
         self.activity.unanswered = 0;
+        if let Some(status) = message.replica_status {
+            self.control.lock().take_replica_status(*status);
+        }
         if let Some(allowances) = message.allowances {
             self.control.lock().allow(allowances);
         }

@@ -2,6 +2,7 @@
 //! messages on an established stream.
 
 mod replicas;
+mod survey;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -29,6 +30,7 @@ use tonic_types::StatusExt;
 use crate::{
     dice::uniform,
     fleet::{
+        contingency,
         credentials::Credentials,
         drive::{Shared, stopped},
         link::{QUEUE, wrap},
@@ -42,6 +44,9 @@ use crate::{
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a connection attempt runs before other control planes are tried as well. An address in
+/// a lost region does not respond at all.
+const TRY_OTHERS_AFTER: Duration = Duration::from_secs(1);
 /// The interval between log messages while no control plane is reachable.
 const LOG_EVERY: Duration = Duration::from_mins(1);
 
@@ -203,8 +208,8 @@ pub(crate) enum End {
     Refused(Status),
     /// The control plane asked the agent to reconnect after this delay.
     GoAway(Duration),
-    /// The connected control plane replica cannot reach its store, so the agent moves to a replica
-    /// that can. The value is the new replica's index in the address list.
+    /// The connected control plane replica has lost its store or uses a replaced one, so the agent
+    /// moves. The value is the new replica's index in the address list.
     Move(usize),
     /// To spread agents evenly, this agent should move to the control plane at this index in the
     /// address list.
@@ -250,19 +255,31 @@ impl Dialer {
     /// Keeps the agent connected to a control plane until stopped.
     pub async fn run(self, stop: watch::Receiver<bool>) {
         let control = self.control.clone();
+        let resolving = replicas::keep_resolved(self.addresses.clone());
         tokio::select! {
             biased;
             () = self.keep_connected(stop) => {}
             never = reachability::run(&control) => match never {},
+            never = contingency::probe::run(&control) => match never {},
+            never = resolving => match never {},
         }
     }
 
     async fn keep_connected(mut self, mut stop: watch::Receiver<bool>) {
         let mut next = 0;
         loop {
-            let place = next % self.addresses.len();
+            let (place, connected) = tokio::select! {
+                biased;
+                () = stopped(&mut stop) => return,
+                connected = self.connect(next % self.addresses.len()) => connected,
+            };
             let to = self.addresses[place].clone();
-            let end = self.call((&to, place), &mut stop).await;
+            let end = match connected {
+                Ok(connection) => self.call((&to, place), connection, &mut stop).await,
+                Err(end) => end,
+            };
+            self.control.lock().is_rejected |=
+                matches!(&end, End::Refused(status) if status.code() != Code::AlreadyExists);
             self.is_settled &= matches!(end, End::Spread(_));
             self.control.lock().disconnected(describe(&end));
             if matches!(end, End::Stopped) {
@@ -272,7 +289,7 @@ impl Dialer {
             self.log(&to, &end, wait);
             next = match end {
                 End::Move(place) | End::Spread(place) => place,
-                _ => next + 1,
+                _ => place + 1,
             };
             tokio::select! {
                 () = sleep(wait) => {}
@@ -281,10 +298,32 @@ impl Dialer {
         }
     }
 
-    /// Connects to a control plane and runs the stream until it closes.
+    /// Connects to the control plane at index `first`. If that takes long, the others are tried at
+    /// the same time. Returns the index that the result belongs to.
+    async fn connect(&self, first: usize) -> (usize, Result<Connection, End>) {
+        let who = &self.control.lock().identity.clone();
+        let mut others = Vec::new();
+        for place in (first + 1..self.addresses.len()).chain(0..first) {
+            others.push(
+                async move { Ok::<_, End>((place, self.addresses[place].connect(who).await?)) },
+            );
+        }
+        let others = async {
+            sleep(TRY_OTHERS_AFTER).await;
+            network::race(others, network::ATTEMPT_DELAY).await
+        };
+        tokio::select! {
+            biased;
+            connected = self.addresses[first].connect(who) => (first, connected),
+            Ok((place, connection)) = others => (place, Ok(connection)),
+        }
+    }
+
+    /// Runs a stream to a control plane until it closes.
     async fn call(
         &mut self,
         (to, place): (&ControlPlane, usize),
+        connection: Connection,
         stop: &mut watch::Receiver<bool>,
     ) -> End {
         let (up, queue) = mpsc::channel(QUEUE);
@@ -293,12 +332,12 @@ impl Dialer {
         let diverted = ReceiverStream::new(diverted).map(AgentMessage::from);
         let messages = futures_util::stream::select(queue, diverted).boxed();
         let opened = tokio::select! {
-            opened = self.open(to, &up, messages) => opened,
+            opened = self.open(&connection, &up, messages) => opened,
             () = stopped(stop) => return End::Stopped,
         };
         match opened {
             Err(end) => end,
-            Ok((down, welcome, connection)) => {
+            Ok((down, welcome)) => {
                 self.attempts = 0;
                 let session = Session::begin(&self.control, to, &welcome, up, diversions);
                 let own =
@@ -306,7 +345,7 @@ impl Dialer {
                 let ended = tokio::select! {
                     ended = session.run(down, stop, self.addresses.len() > 1) => ended,
                     never = to.keep_valid(connection) => match never {},
-                    place = replicas::with_store(&self.control, &self.addresses) => End::Move(place),
+                    place = replicas::better(&self.control, &self.addresses, place) => End::Move(place),
                     place = own => End::Spread(place),
                 };
                 self.alone = (Instant::now(), None);
@@ -315,15 +354,13 @@ impl Dialer {
         }
     }
 
-    /// Connects, sends `Hello` and waits for `Welcome`.
+    /// Sends `Hello` and waits for `Welcome`.
     async fn open(
         &self,
-        to: &ControlPlane,
+        connection: &Connection,
         up: &mpsc::Sender<AgentMessage>,
         messages: Upstream,
-    ) -> Result<(Downstream, v1::Welcome, Connection), End> {
-        let who = self.control.lock().identity.clone();
-        let connection = to.connect(&who).await?;
+    ) -> Result<(Downstream, v1::Welcome), End> {
         let mut hello = wrap(Up::Hello(self.hello()));
         hello.backup = Some(self.control.lock().backup.for_hello().into());
         // Sending `Hello` cannot fail, because the outgoing queue is still empty.
@@ -337,7 +374,7 @@ impl Dialer {
             Err(_) => Err(End::Lost(format!("no response within {PATIENCE:?}"))),
             Ok(Err(status)) => Err(ended_by(status)),
             Ok(Ok((down, Some(first)))) => match first.message {
-                Some(Down::Welcome(welcome)) => Ok((down, welcome, connection)),
+                Some(Down::Welcome(welcome)) => Ok((down, welcome)),
                 Some(Down::GoAway(go)) => Err(go_away(&go)),
                 _ => Err(End::Lost(
                     "the control plane's first message was not Welcome".to_owned(),
@@ -423,8 +460,8 @@ impl Dialer {
             }
             End::Move(_) => tracing::warn!(
                 address,
-                "the connected control plane replica cannot reach its store; moving to one that \
-                 can"
+                "the connected control plane replica cannot reach its store or uses a replaced one; \
+                 moving to another replica"
             ),
             End::Spread(_) => tracing::info!(
                 address,
@@ -462,7 +499,7 @@ fn describe(end: &End) -> Option<String> {
             "the control plane asked this agent to reconnect later or to another replica"
                 .to_owned(),
         ),
-        End::Move(_) => Some("the control plane could not reach its store".to_owned()),
+        End::Move(_) => Some("the control plane could not reach the current store".to_owned()),
         End::Spread(_) | End::Stopped => None,
     }
 }

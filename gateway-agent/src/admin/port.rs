@@ -250,6 +250,12 @@ fn ready(control: &Shared, draining: bool) -> Response<Full<Bytes>> {
         return text(StatusCode::SERVICE_UNAVAILABLE, "draining\n");
     }
     let control = control.lock();
+    if control.lacks_addresses() {
+        return text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no endpoint's host name has been resolved\n",
+        );
+    }
     if control.is_ready() {
         return text(StatusCode::OK, "ready\n");
     }

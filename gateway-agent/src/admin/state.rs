@@ -47,6 +47,7 @@ pub fn state(control: &Control) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "features": fleet_config::features::known(),
         "ready": control.is_ready(),
+        "lost_regions": control.lost_regions(),
         "config": {
             "revision": control.config_revision(),
             "rollout": control.rollout(),
@@ -102,6 +103,7 @@ fn link(control: &Control) -> Value {
         "connected_since_unix_ms": connected.map(|c| c.since_unix_ms),
         "last_error": status.last_error,
         "store_unavailable": status.store_unavailable,
+        "isolated": control.has_isolated_replica(),
         "streams": status.streams,
         "reports": status.reports,
         "report_bytes": status.report_bytes,

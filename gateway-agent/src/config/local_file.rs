@@ -42,7 +42,7 @@ pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
     Ok((text, file))
 }
 
-fn read_text(path: &Path) -> Result<String, String> {
+pub(crate) fn read_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
     fleet_config::decode(bytes)
 }

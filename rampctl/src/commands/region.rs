@@ -54,6 +54,9 @@ pub(super) async fn survive(
     io.answer(output, &answer, |answer, eye| {
         regions::loss(&region, answer, eye)
     })?;
+    for warning in &answer.warnings {
+        io.warn(warning)?;
+    }
     judge(&region, &answer, is_strict)
 }
 

@@ -5,6 +5,7 @@ use rampmeter_api::v1::{
     ApprovePlanRequest, ClearDrainRequest, ClearOverrideRequest, DrainRegionRequest,
     GetServiceRequest, GetServiceResponse, Mode, OverrideBackendRequest,
 };
+use tonic_types::StatusExt;
 
 use super::Io;
 use crate::{
@@ -14,6 +15,10 @@ use crate::{
     view::plans,
     words,
 };
+
+/// How often an approval without `--version` is tried. During an outage, the proposal often changes
+/// between reading its version and approving it.
+const APPROVAL_ATTEMPTS: usize = 5;
 
 pub(crate) async fn force(
     client: &Client,
@@ -149,24 +154,35 @@ pub(super) async fn approve(
     approve: Approve,
 ) -> Result<(), Failure> {
     let service = approve.service;
-    // Always name the version of the plan to approve. Otherwise, a newer plan that became pending
-    // in the meantime could be approved by accident.
-    let version = match approve.version {
-        Some(version) => version,
-        None => {
-            let waiting = service_of(client, service.clone()).await?.proposed_plan;
-            waiting.and_then(|plan| plan.version).ok_or_else(|| {
-                Failure::Refused(format!("no plan for {service} is waiting for approval"))
-            })?
-        }
-    };
-    let request = client.request(ApprovePlanRequest {
+    let mut request = ApprovePlanRequest {
         service: service.clone(),
-        version: Some(version),
+        version: approve.version,
         reason: approve.why.reason,
         actor: client.actor(approve.why.actor),
-    });
-    let answer = client.answer(client.operator().approve_plan(request).await)?;
+    };
+    let mut attempts = 0;
+    let answer = loop {
+        if approve.version.is_none() {
+            let waiting = service_of(client, service.clone()).await?.proposed_plan;
+            let version = waiting.and_then(|plan| plan.version).ok_or_else(|| {
+                Failure::Refused(format!("no plan for {service} is waiting for approval"))
+            })?;
+            request.version = Some(version);
+        }
+        let result = client
+            .operator()
+            .approve_plan(client.request(request.clone()))
+            .await;
+        attempts += 1;
+        let info = result
+            .as_ref()
+            .err()
+            .and_then(StatusExt::get_details_error_info);
+        let has_changed = info.is_some_and(|info| info.reason == "ANOTHER_PLAN");
+        if !has_changed || approve.version.is_some() || attempts == APPROVAL_ATTEMPTS {
+            break client.answer(result)?;
+        }
+    };
     io.answer(output, &answer, |answer, eye| {
         let plan = answer.plan.clone().unwrap_or_default();
         plans::one(&format!("{service}: active"), &plan, eye)

@@ -66,7 +66,7 @@ fn store(fleet: &GetFleetResponse) -> Word {
     } else {
         Word::new(
             format_args!(
-                "{}, NOT available: fleet-wide decisions cannot change",
+                "{}, NOT available: changes cannot reach the whole fleet",
                 fleet.store
             ),
             Tone::Bad,

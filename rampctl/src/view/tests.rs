@@ -190,7 +190,7 @@ fn the_fleet_at_a_glance() {
     insta::assert_snapshot!(status::render(&fleet, &named, &[], eye()), @r"
     version   0.1.0
     config    revision 3
-    store     redis://10.0.0.1:6379/0, NOT available: fleet-wide decisions cannot change
+    store     redis://10.0.0.1:6379/0, NOT available: changes cannot reach the whole fleet
     backends  12: 3 open, 0 half-open, 2 ramping
     open      payments/us-east, payments/us-west and 1 more
     manual    2 drained, 1 in a drill

@@ -13,7 +13,7 @@ use fleet_config::Kind;
 
 use crate::{
     decisions::DecisionContext,
-    state::{config::ActiveConfig, store_calls},
+    state::{config::ActiveConfig, isolation, store_calls},
 };
 
 /// How long the store may be unreachable before Envoys and HAProxys stop getting weights. No new
@@ -129,7 +129,7 @@ impl Steering {
         if weights.is_none() && shadowed.is_none() && leases.is_empty() {
             return None;
         }
-        let store_away = store_calls::unavailable_for(ctx);
+        let store_away = store_calls::unavailable_for(ctx).filter(|_| !isolation::is_isolated(ctx));
         weights.take_if(|_| store_away >= Some(STALE_AFTER));
         if let Some(weights) = weights
             .as_mut()

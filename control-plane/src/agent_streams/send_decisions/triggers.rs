@@ -54,6 +54,8 @@ pub(super) enum Trigger {
     /// to the agent.
     Rollbacks,
     Backup(Step),
+    /// The status of this replica was loaded or has changed.
+    ReplicaStatus,
     /// The agent should be asked to report immediately.
     Ask,
     /// It is time to send a heartbeat to the agent.
@@ -113,6 +115,9 @@ pub(super) fn all(
         allowances.boxed(),
         drained.map(|_| Trigger::DrainedEndpoints).boxed(),
         rollbacks.map(|_| Trigger::Rollbacks).boxed(),
+        WatchStream::new(ctx.replica_status().subscribe())
+            .map(|_| Trigger::ReplicaStatus)
+            .boxed(),
         asks.boxed(),
         timer(ctx.clone(), session.clone()),
         end.into_stream().boxed(),

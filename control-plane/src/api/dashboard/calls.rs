@@ -68,7 +68,7 @@ pub(super) async fn answer(
         return refused(&status);
     }
     match call(services, request, peer, &method).await {
-        Ok(json) => with_json(StatusCode::OK, json),
+        Ok(response) => response,
         Err(status) => refused(&status),
     }
 }
@@ -92,7 +92,7 @@ async fn call(
     request: Request<Incoming>,
     peer: &Peer,
     method: &MethodDescriptor,
-) -> Result<Vec<u8>, Status> {
+) -> Result<Response<Body>, Status> {
     let (parts, body) = request.into_parts();
     let limit = match method.name() {
         "ApplyConfig" | "ChangeConfig" | "CheckConfig" => FILE_BODY,
@@ -125,7 +125,13 @@ async fn call(
     let answer = answer.map_err(internal)?;
     let mut text = Vec::new();
     json::write(&answer, &mut serde_json::Serializer::new(&mut text)).map_err(internal)?;
-    Ok(text)
+    let mut response = with_json(StatusCode::OK, text);
+    for name in [rampmeter_api::REACHED_HEADER, rampmeter_api::WARNING_HEADER] {
+        for value in headers.get_all(name) {
+            response.headers_mut().append(name, value.clone());
+        }
+    }
+    Ok(response)
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {

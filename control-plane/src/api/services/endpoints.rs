@@ -102,7 +102,7 @@ impl EndpointService for Endpoints {
 impl Endpoints {
     /// Syncs with the store, and returns the active endpoint drains from all replicas.
     async fn in_force(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
-        let exchanged = journal::exchange(self.0.as_ref()).await;
+        let exchanged = journal::share(self.0.as_ref()).await;
         exchanged.map_err(|error| grpc_errors::of_store(&error))?;
         Ok(endpoint_drains::in_force(self.0.as_ref()))
     }
@@ -127,7 +127,7 @@ impl Endpoints {
                 caller,
             );
         }
-        if journal::exchange(plane.as_ref()).await.is_err() {
+        if journal::share(plane.as_ref()).await.is_err() {
             return vec![
                 "the store is unreachable: agents get this change once it is reachable again"
                     .to_owned(),

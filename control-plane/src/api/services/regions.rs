@@ -56,9 +56,13 @@ impl RegionService for Regions {
         let (region, mut services) = drains::targets(&fleet, &request.region, &request.service)?;
         services
             .retain(|name| !request.only_movable || fleet.file.services[*name].backends.len() > 1);
-        Ok(Response::new(
-            what_if::loss(self.0.as_ref(), &fleet, &region, services, request.drain).await,
-        ))
+        let mut loss =
+            what_if::loss(self.0.as_ref(), &fleet, &region, services, request.drain).await;
+        if !request.drain {
+            loss.warnings
+                .extend(placement_warning(&self.0, region.as_str()));
+        }
+        Ok(Response::new(loss))
     }
 
     async fn drain_movable_services(
@@ -86,5 +90,30 @@ impl ShadowService for Regions {
             });
         let span = span.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(shadow::report(self.0.as_ref(), &fleet, span)))
+    }
+}
+
+/// Returns a warning unless some replica is known to run outside `lost`.
+fn placement_warning(plane: &Plane, lost: &str) -> Option<String> {
+    let others = plane
+        .shared_resources
+        .of_others(|usage| Some(usage.region.clone()));
+    let regions = || {
+        others
+            .iter()
+            .map(|(_, region)| region.as_str())
+            .chain([plane.region()])
+    };
+    if regions().all(|region| region == lost) {
+        Some(format!(
+            "every control plane replica runs in {lost}, so operators could not act after its \
+             loss: run a replica in another region"
+        ))
+    } else if regions().all(|region| region == lost || region.is_empty()) {
+        Some(format!(
+            "no control plane replica is known to run outside {lost}: set --region on each replica"
+        ))
+    } else {
+        None
     }
 }

@@ -74,7 +74,7 @@ impl Splits {
         caller: &Caller,
     ) -> Result<Vec<v1::Split>, Status> {
         let plane = &self.0;
-        journal::exchange(plane.as_ref())
+        journal::share(plane.as_ref())
             .await
             .map_err(|error| grpc_errors::of_store(&error))?;
         let (mut meant, others): (Vec<_>, Vec<_>) = splits::all(plane.as_ref())
@@ -117,7 +117,7 @@ impl Splits {
         }
         // Write the changed splits to the store now. A failure is ignored, because the next sync
         // with the store writes them.
-        let _ = journal::exchange(plane.as_ref()).await;
+        let _ = journal::share(plane.as_ref()).await;
         Ok(meant.into_iter().map(|(_, split)| split).collect())
     }
 }

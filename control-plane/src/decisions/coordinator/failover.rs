@@ -2,6 +2,7 @@
 //! demand at all replicas' agents.
 
 mod regions;
+mod unseen_demand;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -172,7 +173,7 @@ impl Coordinator {
         held.learn(&regions);
         let mut observed = Observed {
             regions: regions.inputs(),
-            demand: of_orders(fleet, name, &figures),
+            demand: unseen_demand::add(ctx.as_ref(), fleet, name, of_orders(fleet, name, &figures)),
             // Only the replica whose name sorts first commits the region capacities that it has
             // learned from traffic. Each replica has observed a different period, so several
             // replicas would keep overwriting each other's values.

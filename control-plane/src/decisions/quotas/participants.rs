@@ -30,7 +30,7 @@ pub(super) struct Participants {
 impl Participants {
     pub(super) fn of(ctx: &dyn DecisionContext) -> Self {
         let now = ctx.clock().now();
-        let peers = ctx.peers().agents().into_iter();
+        let peers = ctx.peers().last_known_agents().into_iter();
         let elsewhere = peers.filter(|(replica, agent)| {
             *replica != *ctx.name() && Kind::of(&agent.version).can().reads_fleet_file
         });
@@ -46,11 +46,10 @@ impl Participants {
         let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();
         let others = elsewhere.iter().filter(|agent| !own.contains_key(*agent));
         let known = own.len() + others.count();
-        let replicas = ctx.peers().replicas();
         Self {
             now,
             known: u32::try_from(known).unwrap_or(u32::MAX),
-            accompanied: replicas.iter().any(|(replica, _)| *replica != *ctx.name()),
+            accompanied: ctx.peers().has_others(ctx.name()),
             is_apart: ctx.shared_resources().is_apart(),
             own,
         }

@@ -152,6 +152,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
         || own != UsageRegister::default();
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
     own.unrouted = ctx.route_usage().unrouted(now).encode_to_vec();
+    own.region = ctx.region().to_owned();
     let is_limiting;
     (own.limits, is_limiting) = ctx.concurrency_limits().register();
     let others = if ctx.peers().has_others(ctx.name()) {

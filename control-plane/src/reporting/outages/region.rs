@@ -27,6 +27,7 @@ use crate::{
     },
     state::{
         config::ActiveConfig,
+        isolation::is_deciding,
         journal::{Journal, Record, records, time},
     },
 };
@@ -41,7 +42,7 @@ const SHEDS_FROM: f64 = 0.05;
 
 /// Opens, updates and closes the outage records of all regions.
 pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
-    if !*ctx.store_up().borrow() || !ctx.journal().lock().is_read {
+    if !is_deciding(ctx) || !ctx.journal().lock().is_read {
         return;
     }
     let backends = ctx.snapshots().all();

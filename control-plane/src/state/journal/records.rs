@@ -7,7 +7,7 @@ use breaker_core::Timestamp;
 use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
-    store::{FailedTrials, Loss, Order, OutageRecord, Peak, ShadowHour},
+    store::{Approval, FailedTrials, Loss, Order, OtherStore, OutageRecord, Peak, ShadowHour},
     v1::{self, RegionOutage},
 };
 
@@ -129,6 +129,50 @@ impl Record for Order {
 
 pub(crate) fn key(backend: &str, is_drain: bool) -> String {
     format!("{backend} {}", if is_drain { "drain" } else { "override" })
+}
+
+impl Record for Approval {
+    const KIND: &'static str = "approval";
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = Order::KEPT_FOR;
+
+    fn key(&self) -> String {
+        self.service.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for v1::StoreIdentity {
+    const KIND: &'static str = "store";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 100;
+    const KEPT_FOR: Duration = Duration::MAX;
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.create_ms)
+    }
+}
+
+impl Record for OtherStore {
+    const KIND: &'static str = "other-store";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 16;
+    const KEPT_FOR: Duration = Duration::from_mins(2);
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
 }
 
 impl Record for Loss {

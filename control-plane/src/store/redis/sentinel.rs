@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, future::pending, time::Duration};
 
-use futures_util::{StreamExt, future::join_all};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use redis::{
     AsyncConnectionConfig, ConnectionInfo, ErrorKind, RedisError, RedisResult, TlsCertificates,
     aio::PubSubStream,
@@ -22,6 +22,8 @@ use crate::store::StoreError;
 /// message about a new master is lost.
 const ASK_EVERY: Duration = Duration::from_secs(3);
 
+/// How long to wait for each remaining sentinel after a majority has responded.
+const STRAGGLERS: Duration = Duration::from_millis(200);
 const SWITCHED: &str = "+switch-master";
 
 /// The sentinels that watch one master.
@@ -54,10 +56,9 @@ impl Sentinels {
     /// Asks all sentinels for the master's address, and returns the address from the newest
     /// configuration. Each sentinel has the time `within` to accept the connection and respond.
     pub(super) async fn master(&self, within: Duration) -> Result<Address, StoreError> {
-        let asked = self.logins.iter().map(|logins| self.ask(logins, within));
         let mut newest: Option<ReportedMaster> = None;
         let mut why = None;
-        for answer in join_all(asked).await {
+        for answer in self.ask_all(within).await {
             match answer {
                 Ok(named) if newest.as_ref().is_none_or(|n| n.epoch < named.epoch) => {
                     newest = Some(named);
@@ -72,6 +73,22 @@ impl Sentinels {
         newest.map(|named| named.address).ok_or_else(|| {
             why.unwrap_or_else(|| StoreError::Unavailable("no sentinel is configured".to_owned()))
         })
+    }
+
+    /// Collects the sentinels' responses. Once a majority has named a master, the others get only
+    /// [`STRAGGLERS`] more, because a sentinel in a lost region never responds.
+    async fn ask_all(&self, within: Duration) -> Vec<Result<ReportedMaster, StoreError>> {
+        let mut asked =
+            FuturesUnordered::from_iter(self.logins.iter().map(|logins| self.ask(logins, within)));
+        let mut answers = Vec::new();
+        let mut wait = 2 * within;
+        while let Ok(Some(answer)) = timeout(wait, asked.next()).await {
+            answers.push(answer);
+            if 2 * answers.iter().flatten().count() > self.logins.len() {
+                wait = STRAGGLERS;
+            }
+        }
+        answers
     }
 
     async fn ask(

@@ -1,6 +1,7 @@
 {{- if .Values.agent.enabled }}
 {{- $name := printf "%s-agent" .Release.Name }}
 {{- $values := .Values.agent }}
+{{- $bootstrap := and $values.bootstrap .Values.fleet }}
 {{- $region := ($values.kubernetes).region }}
 {{- $host := deepCopy $values.host }}
 {{- with $region }}
@@ -21,6 +22,10 @@ metadata:
 data:
   host.yaml: |
     {{- toYaml $host | nindent 4 }}
+  {{- with $bootstrap }}
+  bootstrap.yaml: |
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -108,6 +113,9 @@ spec:
             {{- end }}
             - --state-dir=/var/lib/rampmeter
             - --host-config=/etc/rampmeter/host.yaml
+            {{- if $bootstrap }}
+            - --bootstrap-config=/etc/rampmeter/bootstrap.yaml
+            {{- end }}
             - --admin=0.0.0.0:9901
             - --admin-require-tls
             {{- if .Values.publicMetrics }}

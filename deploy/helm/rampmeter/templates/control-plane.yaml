@@ -77,6 +77,9 @@ spec:
             - --wait-for-pki
             - --advertise={{ $values.advertise | default (printf "%s.%s.svc:7700" $name .Release.Namespace) }}
             - --require-tls
+            {{- with $values.region }}
+            - --region={{ . }}
+            {{- end }}
             {{- if .Values.publicMetrics }}
             - --public-metrics
             {{- end }}

@@ -19,6 +19,7 @@ use fleet_client::{
 };
 use fleet_config::Endpoint;
 use futures_util::{StreamExt, stream};
+use network::last_good;
 use network::{LookupError, dns::Resolver};
 use tokio::{
     task::JoinSet,
@@ -28,10 +29,13 @@ use tokio::{
 /// The timeout for resolving one name. After a timeout, the previous addresses stay in use.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// If DNS is silent for this long, names without any address get their last good addresses.
+const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 /// The maximum number of names that are resolved concurrently.
 const AT_A_TIME: usize = 16;
 
-/// How long DNS must keep reporting that a name does not exist before its addresses are dropped.
+/// How long DNS must keep reporting that a name does not exist before its addresses are dropped,
+/// unless they are needed and safe to keep.
 const GONE_AFTER: Duration = Duration::from_secs(15);
 
 type Resolved = Result<Vec<SocketAddr>, LookupError>;
@@ -44,6 +48,8 @@ enum Failing {
     /// DNS has been reporting that the name has no addresses, starting at the given time. The
     /// lookup is repeated every second.
     Missing(Instant),
+    /// The name is gone, but a backend still uses its addresses. The lookup is repeated every second.
+    Kept,
     Gone,
 }
 
@@ -52,7 +58,7 @@ impl Failing {
         match (self, error) {
             (Self::Resolver, LookupError::NoSuchName(_)) => Self::Missing(now),
             (Self::Missing(since), LookupError::NoSuchName(_)) if now < since + GONE_AFTER => self,
-            (Self::Gone, _) | (_, LookupError::NoSuchName(_)) => Self::Gone,
+            (Self::Gone | Self::Kept, _) | (_, LookupError::NoSuchName(_)) => Self::Gone,
             _ => Self::Resolver,
         }
     }
@@ -100,7 +106,10 @@ impl Names {
                 .borrow()
                 .get(endpoint)
                 .is_some_and(|end| *end <= now)
-                || matches!(self.failing.get(endpoint), Some(Failing::Missing(_)))
+                || matches!(
+                    self.failing.get(endpoint),
+                    Some(Failing::Missing(_) | Failing::Kept)
+                )
         });
         self.resolve(snapshot, &names).await;
     }
@@ -120,41 +129,69 @@ impl Names {
             .map(async |endpoint| (endpoint.clone(), lookup(endpoint, own.as_ref()).await));
         let mut lookups = stream::iter(lookups).buffer_unordered(AT_A_TIME);
         let mut found = Vec::new();
-        while let Some((endpoint, resolved)) = lookups.next().await {
+        let mut is_slow = false;
+        loop {
+            let (endpoint, resolved) = match timeout(SLOW_LOOKUP, lookups.next()).await {
+                Ok(Some(result)) => result,
+                Ok(None) => break,
+                Err(_) => {
+                    if !std::mem::replace(&mut is_slow, true) {
+                        users
+                            .iter()
+                            .for_each(|(name, users)| use_last_good(name, users));
+                    }
+                    continue;
+                }
+            };
             let backends = users[&endpoint]
                 .iter()
                 .map(|backend| &backend.shared.addresses);
             match resolved {
                 Ok(addresses) => {
                     self.failing.remove(&endpoint);
+                    last_good::remember(&endpoint.host, addresses.iter().map(SocketAddr::ip));
                     backends.for_each(|known| {
                         known.resolved(&endpoint, addresses.clone(), clock::instant());
+                        known.set_deleted(&endpoint, false);
                     });
                     found.push(endpoint);
                 }
-                Err(why) if self.has_just_gone(&endpoint, &why) => {
-                    backends.for_each(|known| known.forget(&endpoint));
-                }
-                Err(_) => {}
+                Err(why) => self.failed(&endpoint, &why, &users[&endpoint]),
             }
         }
         self.ask_for_ttls(found);
     }
 
-    /// Records a failed DNS lookup of the endpoint's host name. Returns `true` only the first time
-    /// that the name has been missing from DNS for long enough that its addresses must be dropped.
-    fn has_just_gone(&mut self, endpoint: &Endpoint, why: &LookupError) -> bool {
+    /// Records a failed DNS lookup of the endpoint's host name, and updates the addresses of the
+    /// backends that use it.
+    fn failed(&mut self, endpoint: &Endpoint, why: &LookupError, users: &[&Arc<Backend>]) {
         self.expiries.borrow_mut().remove(endpoint);
         let state = self.failing.entry(endpoint.clone()).or_insert_with(|| {
             tracing::warn!(%endpoint, %why, "DNS lookup failed, keeping the previous addresses");
             Failing::Resolver
         });
         let before = std::mem::replace(state, state.after(why, Instant::now()));
-        let has_gone = *state == Failing::Gone && before != *state;
-        if has_gone {
-            tracing::warn!(%endpoint, "the DNS name no longer exists, dropping its addresses");
+        if *state == Failing::Resolver {
+            return use_last_good(endpoint, users);
         }
-        has_gone
+        last_good::mark_deleted(&endpoint.host);
+        let is_gone = *state == Failing::Gone;
+        for addresses in users.iter().map(|backend| &backend.shared.addresses) {
+            addresses.set_deleted(endpoint, true);
+            if is_gone && addresses.keep_if_safe(endpoint, clock::instant()) {
+                *state = Failing::Kept;
+            }
+        }
+        match *state {
+            same if same == before => {}
+            Failing::Gone => {
+                tracing::warn!(%endpoint, "the DNS name no longer exists, dropping its addresses");
+            }
+            Failing::Kept => {
+                tracing::warn!(%endpoint, "the DNS name no longer exists, but its backend has no other address; keeping the addresses while they reach the same server");
+            }
+            _ => {}
+        }
     }
 
     /// Starts a background task that queries the TTLs of `names`. If the previous task is still
@@ -180,6 +217,20 @@ impl Names {
                 .for_each_concurrent(AT_A_TIME, ask)
                 .await;
         });
+    }
+}
+
+/// Gives the last good addresses of `endpoint` to those `users` that have none, such as after a
+/// restart.
+fn use_last_good(endpoint: &Endpoint, users: &[&Arc<Backend>]) {
+    for addresses in users.iter().map(|backend| &backend.shared.addresses) {
+        if !addresses.has_address_of(endpoint) {
+            addresses.resolved(
+                endpoint,
+                last_good::addresses(&endpoint.host, endpoint.port, false),
+                clock::instant(),
+            );
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 import { change } from './change.js';
 import { h, remember } from './draw.js';
 import { flows } from './flows.js';
-import { fleet, now } from './live.js';
+import { fleet, isPartialView, now } from './live.js';
 import {
   badge, condition, drillAt, hurt, isOf, linksOf, lostBy, mayChange, next, shape, toBackend, withCommands,
 } from './parts.js';
@@ -30,7 +30,7 @@ export function fleetPage(redraw, _, query) {
     .sort((a, b) => pain(serviceOf(b.backend.name)) - pain(serviceOf(a.backend.name))
       || a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
   // Outages, rollouts and splits have cards.
-  const problems = (fleet.all.problems ?? []).filter((text) => !regionsDown().some((outage) => text.startsWith(outage.headline)))
+  const problems = (fleet.all.problems ?? []).filter((text) => !isPartialView(text) && !regionsDown().some((outage) => text.startsWith(outage.headline)))
     .filter((text) => !/`rampctl (rollout|split resume)/.test(text) && !isOthers(serviceOf(text.split(' ')[0])))
     .filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
   return [

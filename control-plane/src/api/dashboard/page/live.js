@@ -81,7 +81,9 @@ export async function call(method, body = {}) {
     body: JSON.stringify(body),
   }).catch(() => { throw new Error('the control plane is not responding'); });
   if (!response.ok) throw await refusal(response);
-  return response.json();
+  const result = await response.json();
+  const reached = response.headers.get('rampmeter-reached');
+  return reached ? { ...result, warnings: [...(result.warnings ?? []), reached] } : result;
 }
 
 /** Reads the feed for ever; after an interruption it begins with the whole picture again. */
@@ -189,3 +191,6 @@ function changed(before, fields) {
   for (const name in fields) if (fields[name] === null) delete after[name];
   return after;
 }
+
+/** Returns whether a problem says that this replica does not see the whole fleet. Every page shows such a problem. */
+export const isPartialView = (problem) => /^(partial view|the fleet has two stores):/.test(problem);

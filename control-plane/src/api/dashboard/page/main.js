@@ -6,7 +6,7 @@ import { byHand, byHandPage } from './by-hand.js';
 import { draw, h } from './draw.js';
 import { eventsPage } from './events.js';
 import { fleetPage } from './fleet.js';
-import { fleet, follow, hasToken, link, logIn, onChange } from './live.js';
+import { fleet, follow, hasToken, isPartialView, link, logIn, onChange } from './live.js';
 import { outagesPage } from './outages.js';
 import { condition, isLately, links, shape } from './parts.js';
 import { regionsPage } from './regions.js';
@@ -83,6 +83,8 @@ function notice() {
       'The control plane is not responding. Gateways keep applying its last decisions. Showing the last known state while reconnecting.');
   }
   if (!link.heard && link.error) return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'), `${link.error}; retrying`);
+  const partial = fleet.all.problems?.filter(isPartialView).join('. ');
+  if (partial) return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'), partial);
   return link.isOld && h('p', { class: 'notice', key: 'notice' }, 'The control plane has a newer version of this page.',
     h('button', { type: 'button', onclick: () => location.reload() }, 'Reload'));
 }

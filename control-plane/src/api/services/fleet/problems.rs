@@ -9,6 +9,7 @@ use rampmeter_api::v1;
 use super::render;
 use crate::{
     aggregation::AggregationContext,
+    api::notices,
     auth::{AuthContext, durability},
     decisions::{DecisionContext, config_changes::required_features, rollouts, splits},
     plane::Plane,
@@ -34,7 +35,7 @@ pub(super) fn all(
     fleet: Option<&ActiveConfig>,
     agents: &[v1::Agent],
 ) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut all = notices::warnings(plane);
     let mut add = |found: Vec<String>, what: &str| {
         let more = found.len().saturating_sub(NAMED);
         all.extend(found.into_iter().take(NAMED));

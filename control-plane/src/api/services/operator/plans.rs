@@ -14,7 +14,8 @@ use crate::{
     decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
     grpc_errors,
     plane::Plane,
-    state::{StateContext, config},
+    recovery::approvals,
+    state::{StateContext, config, journal},
 };
 
 pub(super) async fn approve(
@@ -47,6 +48,9 @@ pub(super) async fn approve(
             known.try_commit(plane, &settings, SteeringInput::Approve, now, Some(&caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) => {
+                approvals::note(plane, &known);
+                // If this write fails, the next periodic journal exchange stores the approval.
+                let _ = journal::share(plane).await;
                 plane.evaluation_queue().urge_services([name.clone()]);
                 fields::audit("ApprovePlan", name.as_str(), &caller);
                 let version = known.steering.version;

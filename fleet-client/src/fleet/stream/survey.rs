@@ -1,0 +1,101 @@
+//! Asks every replica in the address list for its status.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rampmeter_api::v1::{self, replica_service_client::ReplicaServiceClient};
+use tokio::time::{Instant, timeout};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+use super::{ControlPlane, PATIENCE};
+use crate::fleet::{drive::Shared, local::Identity};
+
+/// The gRPC service whose health check returns SERVING only while the replica can reach its store.
+const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
+
+/// What an agent knows about one replica.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Replica {
+    pub(super) response_time: Duration,
+    pub(super) has_store: bool,
+    /// The replica's status, which is empty if the replica is too old to have one.
+    pub(super) status: v1::ReplicaStatus,
+}
+
+impl Replica {
+    /// Describes the replica that the agent is connected to.
+    pub(super) fn connected(control: &Shared) -> Self {
+        let control = control.lock();
+        Self {
+            response_time: Duration::ZERO,
+            has_store: !control.status.store_unavailable,
+            status: control.replica.clone(),
+        }
+    }
+
+    /// Returns the replica's store if the replica can reach it.
+    pub(super) fn store(&self) -> Option<&v1::StoreIdentity> {
+        self.status.store.as_ref().filter(|_| self.has_store)
+    }
+
+    /// Returns whether both replicas are known to use different stores.
+    pub(super) fn has_other_store_than(&self, other: &Self) -> bool {
+        self.store()
+            .zip(other.store())
+            .is_some_and(|(one, other)| one.id != other.id)
+    }
+}
+
+/// Returns what each of `planes` responds, and tells replicas of different stores about each other.
+pub(super) async fn all(
+    control: &Shared,
+    planes: &[ControlPlane],
+    connected: usize,
+) -> Vec<Option<Replica>> {
+    let who = control.lock().identity.clone();
+    let own = Replica::connected(control);
+    let all = join_all(planes.iter().map(|plane| ask(plane, &who, own.store()))).await;
+    let other = all
+        .iter()
+        .flatten()
+        .find(|one| one.has_other_store_than(&own));
+    if let Some(other) = other {
+        ask(&planes[connected], &who, other.store()).await;
+    }
+    all
+}
+
+async fn ask(
+    plane: &ControlPlane,
+    who: &Identity,
+    seen: Option<&v1::StoreIdentity>,
+) -> Option<Replica> {
+    let channel = plane.channel(who).await.ok()?;
+    let mut request = v1::SurveyRequest::default();
+    request.seen = seen.cloned();
+    let asked = Instant::now();
+    let mut client = ReplicaServiceClient::new(channel.clone());
+    let response = timeout(PATIENCE, client.survey(request)).await.ok()?;
+    let response_time = asked.elapsed();
+    let (has_store, status) = match response.map(tonic::Response::into_inner) {
+        Ok(response) => (response.store_available, response.status),
+        // An older replica lacks the call.
+        Err(_) => {
+            let request = HealthCheckRequest {
+                service: NEEDS_STORE.to_owned(),
+            };
+            let health = timeout(PATIENCE, HealthClient::new(channel).check(request)).await;
+            (
+                health.ok()?.ok()?.get_ref().status() == ServingStatus::Serving,
+                None,
+            )
+        }
+    };
+    Some(Replica {
+        response_time,
+        has_store,
+        status: status.unwrap_or_default(),
+    })
+}
