@@ -26,6 +26,7 @@ use crate::{
     },
     fleet::{
         apply::ReceivedDecision,
+        contingency::limit::ContingencyLimit,
         limit::{self, LocalLimit},
         local::{Identity, Local},
         queue::LocalQueue,
@@ -87,6 +88,9 @@ pub struct BackendState {
     pub(crate) tuning: Tuning,
     pub(super) limit: Option<Box<LocalLimit>>,
     pub(super) limit_settings: limit::Settings,
+    /// This agent's part of the service's demand in the last failover plan, in requests per second.
+    pub(super) planned_demand: Option<ByPriority>,
+    pub(super) contingency_limit: Option<Box<ContingencyLimit>>,
     /// The service's total timeout, which is the longest that a request can take.
     total: Duration,
     read: Reading,
@@ -125,6 +129,8 @@ impl BackendState {
             changes: VecDeque::new(),
             tuning: Tuning::default(),
             limit: None,
+            planned_demand: None,
+            contingency_limit: None,
             limit_settings: limit::Settings::default(),
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),

@@ -112,6 +112,8 @@ pub struct Control {
     pub(crate) is_rejected: bool,
     /// The regions that accept no connections while no control plane decides for this agent.
     pub(super) lost_regions: BTreeSet<String>,
+    /// The last time at which this agent had lost its control plane.
+    pub(super) unguided_at: Option<Timestamp>,
     pub probing: Findings,
     pub(super) extension: ExtensionSlot,
     /// A slot in which the proxy stores its own state for use by the background task.
@@ -197,6 +199,7 @@ impl Control {
             replica: v1::ReplicaStatus::default(),
             is_rejected: false,
             lost_regions: BTreeSet::new(),
+            unguided_at: None,
             probing: Findings::new(clock.now()),
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
@@ -403,6 +406,7 @@ impl Control {
 
     pub(super) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
         let valid_for = self.valid_for(name.as_str());
+        self.update_fleet_shares(name);
         let contingency = self.contingency_plan(name, now);
         if let Some(service_state) = self.services.get_mut(name) {
             service_state.contingency = contingency;
@@ -419,8 +423,10 @@ impl Control {
         self.note_refusing(name, alone, now);
         let valid_for = self.valid_for(name.service());
         let stay = self.stay_elsewhere(name);
-        let obeys_fleet =
-            self.usage.grants_limits && !self.is_silent() && !self.stage.isolates(name.service());
+        let obeys_fleet = self.apply_contingency_limit(name, now)
+            || (self.usage.grants_limits
+                && !self.is_silent()
+                && !self.stage.isolates(name.service()));
         let Some(backend_state) = self.backends.get_mut(name) else {
             return;
         };

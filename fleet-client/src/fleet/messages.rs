@@ -67,11 +67,17 @@ impl Control {
 
     /// Records the connected replica's status. A replica that has just started has not counted the
     /// agents yet, so the previous counts then stay.
-    pub(super) fn take_replica_status(&mut self, mut status: v1::ReplicaStatus) {
+    pub(crate) fn take_replica_status(&mut self, mut status: v1::ReplicaStatus) {
         if status.pops.is_empty() {
-            status.pops = std::mem::take(&mut self.replica.pops);
+            status.pops.clone_from(&self.replica.pops);
         }
+        let is_recounted = status.pops != self.replica.pops;
         self.replica = status;
+        if is_recounted {
+            for name in Vec::from_iter(self.services.keys().cloned()) {
+                self.update_fleet_shares(&name);
+            }
+        }
     }
 
     /// Returns whether the replica evaluates reports, either with its store or in isolation.

@@ -12,6 +12,7 @@ pub mod discovery;
 mod diversions;
 pub mod drive;
 mod endpoint_drains;
+mod fleet_share;
 mod install;
 mod limit;
 pub mod link;

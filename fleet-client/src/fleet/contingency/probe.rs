@@ -40,6 +40,7 @@ pub(in crate::fleet) async fn run(control: &Shared) -> Infallible {
     let mut due = Instant::now();
     loop {
         sleep(POLL_LINK_EVERY).await;
+        control.lock().note_silence();
         let mut lost = None;
         if !control.lock().is_guided() && due <= Instant::now() {
             let targets = control.lock().probe_targets();
@@ -80,6 +81,13 @@ async fn unreachable(targets: BTreeMap<String, Vec<SocketAddr>>) -> BTreeSet<Str
 }
 
 impl Control {
+    /// Records the time if a control plane that had counted the agents has stopped responding.
+    pub(crate) fn note_silence(&mut self) {
+        if self.is_silent() && !self.replica.pops.is_empty() {
+            self.unguided_at = Some(self.clock.now());
+        }
+    }
+
     /// Picks random addresses in each region, so that no endpoint gets the whole fleet's probes.
     /// Only services that have demand and could fail over are included.
     fn probe_targets(&self) -> BTreeMap<String, Vec<SocketAddr>> {

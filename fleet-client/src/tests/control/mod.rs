@@ -2,6 +2,7 @@
 
 mod alone;
 mod avoided;
+mod contingency;
 mod cut_off;
 mod fleets;
 mod gate;
