@@ -122,14 +122,19 @@ impl LimitAlgorithm {
         let passed = (now - std::mem::replace(&mut self.at, now)).clamp(0.0, 1.0);
         let all = terms.fleet_demand();
         let confirmed = terms.confirmed.unwrap_or(f64::INFINITY);
-        self.throughput.fade(passed);
+        self.answered_at = (terms.own.in_flight > 0.0).then(|| self.answered_at.unwrap_or(now));
+        let silent = self
+            .answered_at
+            .map_or(0.0, |at| now - terms.lag - at)
+            .min(confirmed);
+        self.throughput.advance(passed, silent);
         self.follow_size(&all, terms);
         for mut cohort in self
             .cohorts
             .take(terms.own.in_flight, self.backend.base, now - terms.lag)
         {
             cohort.in_flight = terms.fleet_in_flight(cohort.in_flight);
-            if !self.phase.has_seen_queue() && !self.is_busier(&all) {
+            if self.baseline.is_known() && !self.phase.has_seen_queue() && !self.is_busier(&all) {
                 cohort.ignore_overtaken(self.backend.base + QUICK * self.allowed(terms));
             }
             cohort.latency = cohort.latency.min(confirmed);
@@ -138,15 +143,10 @@ impl LimitAlgorithm {
         if self.throughput.refutes_queue(&all, self.concurrency) {
             self.forget_queue(&all, terms);
         }
-        self.answered_at = (terms.own.in_flight > 0.0).then(|| self.answered_at.unwrap_or(now));
-        let silent = self
-            .answered_at
-            .map_or(0.0, |at| now - terms.lag - at)
-            .min(confirmed);
         // A quiet backend with a few long polls is silent between any two of its responses, so unanswered
         // requests suggest a queue only once two responses are missing.
         let unanswered = silent.max(self.cohorts.at_least.min(confirmed));
-        let overdue = unanswered - (2.0 / self.throughput.responses(&all)).min(1.0);
+        let overdue = unanswered - self.throughput.normal_silence(&all);
         let latency = self
             .last
             .latency
@@ -201,10 +201,12 @@ impl LimitAlgorithm {
     /// Returns the requests per second that may pass the limit to detect a recovery. Without them, stuck
     /// requests could occupy every slot.
     fn probes(&self, backend: Backend, silent: f64, all: &Demand) -> f64 {
+        let half_as_many_again = self.concurrency / 2.0 / self.last.latency.max(SPARE);
         match backend {
             Backend::Silent => PROBES / silent,
+            _ if self.last.is_wasted() => half_as_many_again,
             Backend::Responding if has_collapsed(all.answered, self.baseline.rate()) => {
-                PROBES.min(self.concurrency / 2.0 / self.last.latency.max(SPARE))
+                PROBES.min(half_as_many_again)
             }
             Backend::Responding | Backend::Full => 0.0,
         }

@@ -66,10 +66,10 @@ impl LoadBaseline {
     }
 
     /// Compares `responses` per second with what the backend normally serves. A difference that is small,
-    /// or that chance can explain, counts as equal.
+    /// or that chance can explain, counts as equal, and so does any rate while the baseline is unknown.
     pub(super) fn compare(&self, responses: f64) -> Ordering {
         let tolerance = (self.rate() / 5.0).max(self.rate().sqrt());
-        if (responses - self.rate()).abs() > tolerance {
+        if self.is_known() && (responses - self.rate()).abs() > tolerance {
             responses.total_cmp(&self.rate())
         } else {
             Ordering::Equal

@@ -60,7 +60,7 @@ impl CapacityTests {
         } else if unix % (2.0 * interval) < interval {
             Some(Phase::TestingHigher)
         } else {
-            (backend.workers > TEST_FACTOR * NO_QUEUE_IN_FLIGHT).then_some(Phase::TestingLower)
+            Some(Phase::TestingLower)
         }
     }
 
@@ -77,7 +77,7 @@ impl CapacityTests {
         self.limit = if test == Phase::TestingHigher {
             limit * bearable.unwrap_or(TEST_FACTOR).clamp(1.2, TEST_FACTOR)
         } else {
-            backend.workers / TEST_FACTOR
+            (backend.workers / TEST_FACTOR).max(NO_QUEUE_IN_FLIGHT)
         };
     }
 

@@ -8,7 +8,10 @@
 //! queue keeps its throughput, while long polls occupy the slots and the throughput collapses.
 
 use super::{
-    Demand, LimitInputs, Phase, Step, baseline::LoadBaseline, blend, cohorts::Cohort,
+    Demand, LimitInputs, Phase, Step,
+    baseline::LoadBaseline,
+    blend,
+    cohorts::{Cohort, NOISE},
     demand::RATE_SPAN,
 };
 
@@ -35,6 +38,7 @@ pub(super) struct Throughput {
     /// They fade like the rates of a [`Demand`].
     served: f64,
     ignored: f64,
+    silent: f64,
     /// The time after which the backend fails requests that are still waiting, if it does so.
     fails_after: Option<f64>,
 }
@@ -69,7 +73,14 @@ impl Throughput {
         all.answered * self.served / (self.served + self.ignored).max(f64::MIN_POSITIVE)
     }
 
-    pub(super) fn fade(&mut self, seconds: f64) {
+    /// Returns the seconds in which two responses are due, up to one second.
+    pub(super) fn normal_silence(&self, all: &Demand) -> f64 {
+        (2.0 / self.responses(all)).min(1.0)
+    }
+
+    /// Lets `seconds` pass. The backend has sent no response for the last `silent` seconds.
+    pub(super) fn advance(&mut self, seconds: f64, silent: f64) {
+        self.silent = silent;
         let kept = (-seconds / RATE_SPAN).exp();
         self.served *= kept;
         self.ignored *= kept;
@@ -139,7 +150,10 @@ impl Throughput {
         let in_flight = cohort.in_flight.min(all.in_flight) - always_long;
         let latency = in_flight / all.answered.max(0.1) / SPREAD;
         let tolerated = cohort.latency + f64::from(!is_limited) * HIDDEN_DELAY;
-        let piles_up = all.answered < KEEPS_UP * all.rate() && KEEPS_UP * latency > tolerated;
+        // In a stall, requests pile up without being overtaken.
+        let piles_up = self.silent <= self.normal_silence(all) + NOISE
+            && all.answered < KEEPS_UP * all.rate()
+            && KEEPS_UP * latency > tolerated;
         self.overtaken = match self.overtaken {
             Overtaken::NotQueued if piles_up || is_limited => Overtaken::NotQueued,
             _ if !piles_up => Overtaken::Unknown,
