@@ -185,15 +185,20 @@ impl LocalLimit {
         (sample, has_news)
     }
 
+    /// Tells the backend whether to ignore its throttle, because the active limit already does that job.
+    pub(super) fn replace_throttle(&self, backend: &Backend) {
+        let replaces = self.is_active && (self.own.is_some() || self.granted_replaces_throttle);
+        backend
+            .shared
+            .learned_slots
+            .replaces_throttle
+            .store(replaces, Relaxed);
+    }
+
     fn apply(&mut self, backend: &Backend, grant: Option<Grant>, now: Timestamp) {
         let shared = &backend.shared;
         self.is_active = grant.is_some();
-        let replaces_throttle =
-            self.is_active && (self.own.is_some() || self.granted_replaces_throttle);
-        shared
-            .learned_slots
-            .replaces_throttle
-            .store(replaces_throttle, Relaxed);
+        self.replace_throttle(backend);
         shared.queue.follow(grant, now);
         shared.learned_slots.set_limit(
             grant.map(|grant| self.whole_slots(&grant, shared.learned_slots.in_flight())),

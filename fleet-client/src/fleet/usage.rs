@@ -119,7 +119,12 @@ impl Control {
         self.usage.grants_limits |= allowances.grants_limits;
         for grant in &allowances.limits {
             if let Some(state) = self.backends.get_mut(grant.backend.as_str()) {
-                state.limit.get_or_insert_default().grant(grant);
+                let limit = state.limit.get_or_insert_default();
+                limit.grant(grant);
+                // The throttle that restates this limit may arrive before the next time step.
+                if grant.replaces_throttle {
+                    limit.replace_throttle(&state.backend);
+                }
                 let name = state.backend.name.clone();
                 self.refresh(&name, self.clock.now());
             }
