@@ -151,7 +151,8 @@ mod tests {
             .unwrap()
             .field
         {
-            let bytes = [(field.number() as u8) << 3 | 2, 0];
+            let mut bytes = Vec::new();
+            prost::encoding::string::encode(field.number() as u32, &String::new(), &mut bytes);
             assert_eq!(
                 PlaneMessage::decode(&bytes[..]).unwrap().encode_to_vec(),
                 bytes
