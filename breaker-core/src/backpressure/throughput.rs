@@ -35,7 +35,7 @@ pub(super) struct Throughput {
     /// The share of about the last 30 requests that waited for nothing.
     lost: f64,
     /// Recent counts of successful responses, and of requests that quickly failed or were cancelled.
-    /// They fade like the rates of a [`Demand`].
+    /// Both counts fade like the rates of a [`Demand`].
     served: f64,
     ignored: f64,
     silent: f64,

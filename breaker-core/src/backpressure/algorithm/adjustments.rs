@@ -163,7 +163,7 @@ impl LimitAlgorithm {
         let has_queue = enough.is_some() || in_flight > self.backend.workers;
         if is_limited && has_queue {
             self.note_queue();
-            // So many requests have already tested a higher limit.
+            // Twice the ideal limit was in flight, so a test with a higher limit is not needed.
             if in_flight > 2.0 * most {
                 self.tests.prove_full(self.backend.base);
             }

@@ -72,7 +72,7 @@ impl RecentDemand {
 /// service's recent average demand.
 pub(super) fn believed(known: &FleetDemand, lately: f64, own: f64) -> f64 {
     let others = (known.wanted - own).max(0.0);
-    // The two figures were taken at different times, so they can differ although no other agent exists.
+    // `known.wanted` and `own` were read at different times, so they can differ with only one agent.
     if others <= 0.0 || known.agents == 1 {
         return f64::INFINITY;
     }
