@@ -122,7 +122,8 @@ pub(crate) async fn keep(ctx: &dyn AggregationContext, brought: AgentDecisions) 
 }
 
 /// Makes an agent accept the store's decisions in place of its own, which must not be restored.
-/// They come from an isolated replica, or the agent is too old to say which fleet they belong to.
+/// This is needed if the agent's decisions come from an isolated replica, or if the agent is too old
+/// to name its fleet.
 ///
 /// The agent would ignore decisions with lower versions than its own. The store's versions are
 /// therefore raised above the agent's.

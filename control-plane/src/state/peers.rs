@@ -126,6 +126,11 @@ impl Peers {
         self.0.lock().orphans.keys().cloned().collect()
     }
 
+    /// Returns whether any agent is [missing](Self::missing).
+    pub(crate) fn has_missing(&self) -> bool {
+        !self.0.lock().orphans.is_empty()
+    }
+
     /// Returns the number of connected agents in each POP.
     pub(crate) fn population(&self) -> BTreeMap<PopId, u32> {
         self.0.lock().population.clone()

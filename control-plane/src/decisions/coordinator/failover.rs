@@ -1,6 +1,7 @@
 //! Computes a service's failover plan from its regions' breakers and capacities, and from the
 //! demand at all replicas' agents.
 
+mod demand_floor;
 mod regions;
 mod unseen_demand;
 
@@ -16,7 +17,7 @@ use breaker_core::{
 use fleet_config::model::Service;
 use tokio::time::Instant;
 
-use self::regions::Regions;
+use self::{demand_floor::DemandFloor, regions::Regions};
 use super::{CALM, Coordinator, HOT, SPACING, breakers::surroundings::Population};
 use crate::{
     aggregation::AggregationContext,
@@ -55,6 +56,7 @@ pub(super) struct ServiceSteering {
     capacities: BTreeMap<RegionName, LearnedCapacity>,
     /// The service's demand at the last evaluation, in requests per second.
     demand: f64,
+    floor: DemandFloor,
 }
 
 impl Coordinator {
@@ -92,6 +94,7 @@ impl Coordinator {
             view
         });
         let others: ServiceView = others.sum();
+        let replicas = state.others.iter().map(|(id, _)| id.clone()).collect();
         let known = ServiceRecord::of(state);
         known.announce(self.ctx.as_ref());
         let name = known.name.clone();
@@ -99,6 +102,7 @@ impl Coordinator {
             Some(held) => {
                 held.known = known;
                 held.others = others;
+                held.floor.follow_replicas(replicas, self.ctx.clock().now());
             }
             None => {
                 self.services
@@ -122,6 +126,15 @@ impl Coordinator {
         let service = fleet.file.services.get(name);
         let mut backends = service.iter().flat_map(|service| service.backends.values());
         backends.any(|backend| self.queue(&backend.name).is_full)
+    }
+
+    /// Returns whether the measured demand may lack some agents, because their replica has disappeared,
+    /// they have just moved to this replica, or their replica has not yet returned to the store.
+    fn may_miss_agents(&self) -> bool {
+        let (_, moved) = &self.moved;
+        self.ctx.peers().has_missing()
+            || moved.values().any(|share| *share > 0.0)
+            || store_calls::has_just_recovered(self.ctx.as_ref())
     }
 
     /// Evaluates one service and commits its failover plan. Returns the time until the service's
@@ -148,6 +161,7 @@ impl Coordinator {
         }
         let ctx = self.ctx.clone();
         let is_full = self.is_any_region_full(name, fleet);
+        let may_miss_agents = self.may_miss_agents();
         let own = self.views.remove(name);
         let own = own.unwrap_or_else(|| own_view(ctx.as_ref(), name, fleet));
         let (Some(service), Some(held)) =
@@ -171,9 +185,15 @@ impl Coordinator {
         let regions = Regions::read(ctx.as_ref(), service);
         let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
         held.learn(&regions);
+        let now = ctx.clock().now();
+        if may_miss_agents {
+            held.floor.hold(now);
+        }
+        let demand =
+            unseen_demand::add(ctx.as_ref(), fleet, name, of_orders(fleet, name, &figures));
         let mut observed = Observed {
             regions: regions.inputs(),
-            demand: unseen_demand::add(ctx.as_ref(), fleet, name, of_orders(fleet, name, &figures)),
+            demand: held.floor.apply(demand, now),
             // Only the replica whose name sorts first commits the region capacities that it has
             // learned from traffic. Each replica has observed a different period, so several
             // replicas would keep overwriting each other's values.
@@ -233,6 +253,7 @@ impl ServiceSteering {
             breakers: BTreeMap::new(),
             capacities: BTreeMap::new(),
             demand: 0.0,
+            floor: DemandFloor::default(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Estimates the demand of the agents that an isolated replica cannot see.
 //!
-//! Those agents still use the same backends. Each isolated replica therefore plans for the whole
+//! Unseen agents still use the same backends. Each isolated replica therefore plans for the whole
 //! fleet, and its own agents take only their part of each region's capacity. The unseen demand is
 //! assumed never to fall, and to rise in proportion to the demand that the replica sees.
 
