@@ -1,19 +1,20 @@
 //! Connects to a control plane, and reconnects when the stream closes. `session.rs` handles the
 //! messages on an established stream.
 
+mod connection;
 mod replicas;
 mod survey;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 pub(crate) use breaker_core::session::PATIENCE;
 use breaker_core::{
     session::{SLOWLY, wait_after_go_away, wait_after_loss, wait_after_refusal},
     shed::ShedKey,
 };
-use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use rampmeter_api::{
-    AgentMessage, PlaneMessage,
+    AgentMessage,
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
 use tokio::{
@@ -21,183 +22,28 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{
-    Code, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+pub use self::connection::ControlPlane;
+pub(crate) use self::connection::Downstream;
+use self::connection::{Connection, Upstream};
 use crate::{
     dice::uniform,
     fleet::{
         contingency,
-        credentials::Credentials,
         drive::{Shared, stopped},
         link::{QUEUE, wrap},
-        local::Identity,
         reachability,
         session::Session,
     },
 };
-
-/// The interval between HTTP/2 keepalive pings.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a connection attempt runs before other control planes are tried as well. An address in
 /// a lost region does not respond at all.
 const TRY_OTHERS_AFTER: Duration = Duration::from_secs(1);
 /// The interval between log messages while no control plane is reachable.
 const LOG_EVERY: Duration = Duration::from_mins(1);
-
-/// The maximum size of a message from the control plane, in bytes: the largest fleet file plus some
-/// overhead.
-const MAX_MESSAGE_BYTES: usize = fleet_config::MAX_FILE_BYTES + (4 << 20);
-
-/// A control plane's address.
-#[derive(Debug, Clone)]
-pub struct ControlPlane {
-    address: String,
-    endpoint: Endpoint,
-    /// The credentials to use if the address is an `https://` URL.
-    credentials: Option<Arc<Credentials>>,
-}
-
-impl ControlPlane {
-    /// Parses a URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The latter also needs
-    /// [`Self::with_credentials`].
-    ///
-    /// # Errors
-    /// Fails if the URL has any other form, with a message that describes the allowed ones.
-    pub fn new(url: &str) -> Result<Self, String> {
-        let allowed =
-            "expected http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:7700";
-        let uri: http::Uri = url
-            .parse()
-            .map_err(|error| format!("{url:?} is not a valid URL ({error}): {allowed}"))?;
-        let plain = matches!(uri.path(), "" | "/") && uri.query().is_none();
-        let has_scheme = matches!(uri.scheme_str(), Some("http" | "https"));
-        let complete = has_scheme && uri.port().is_some();
-        if !(plain && complete) {
-            return Err(format!(
-                "{url:?} is not a valid control plane address: {allowed}"
-            ));
-        }
-        let endpoint = Endpoint::from(uri)
-            .connect_timeout(PATIENCE)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true);
-        Ok(Self {
-            address: url.to_owned(),
-            endpoint,
-            credentials: None,
-        })
-    }
-
-    /// Returns the control plane's URL.
-    pub(crate) fn address(&self) -> &str {
-        &self.address
-    }
-
-    /// Returns whether the connection uses TLS.
-    pub fn is_tls(&self) -> bool {
-        self.endpoint.uri().scheme_str() == Some("https")
-    }
-
-    /// Sets the credentials to present to this control plane. They are ignored unless the
-    /// connection uses TLS.
-    #[must_use]
-    pub fn with_credentials(self, credentials: Arc<Credentials>) -> Self {
-        Self {
-            credentials: Some(credentials).filter(|_| self.is_tls()),
-            ..self
-        }
-    }
-
-    /// Returns the credentials to present to this control plane.
-    pub fn credentials(&self) -> Option<&Arc<Credentials>> {
-        self.credentials.as_ref()
-    }
-
-    /// Trusts the CA certificates that this control plane has sent.
-    pub(crate) fn trust(&self, authorities: &str) {
-        if let Some(credentials) = &self.credentials {
-            credentials.trust(authorities);
-        }
-    }
-
-    async fn connect(&self, who: &Identity) -> Result<Connection, End> {
-        #[cfg(feature = "simulation")]
-        if crate::simulation::network().is_some() {
-            return Ok(Connection::Simulated);
-        }
-        self.channel(who).await.map(Connection::Grpc)
-    }
-
-    async fn channel(&self, who: &Identity) -> Result<Channel, End> {
-        if let Some(credentials) = &self.credentials {
-            return credentials.connect(&self.endpoint, who).await;
-        }
-        if self.is_tls() {
-            return Err(End::Lost(
-                "an https:// control plane requires an agent certificate; get one with --join"
-                    .to_owned(),
-            ));
-        }
-        // Add an outer timeout, because the endpoint's own timeout does not cover DNS resolution.
-        let connected = timeout(
-            PATIENCE,
-            self.endpoint
-                .connect_with_connector(tower::service_fn(network::connect_plain)),
-        )
-        .await;
-        let late = |_| End::Lost(format!("no connection within {PATIENCE:?}"));
-        let connected = connected.map_err(late)?;
-        connected.map_err(|error| End::Lost(with_causes(&error)))
-    }
-
-    /// Keeps renewing the agent's certificate over this connection to the control plane. The future
-    /// never completes, and does nothing on a connection without TLS.
-    async fn keep_valid(&self, connection: Connection) -> std::convert::Infallible {
-        match (&self.credentials, &connection) {
-            (Some(credentials), Connection::Grpc(channel)) => {
-                credentials.keep_valid(channel.clone()).await
-            }
-            _ => std::future::pending().await,
-        }
-    }
-}
-
-/// The stream of messages that the agent sends to the control plane.
-type Upstream = BoxStream<'static, AgentMessage>;
-
-/// The stream of messages that the agent receives from the control plane.
-pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
-
-/// A connection to a control plane.
-enum Connection {
-    Grpc(Channel),
-    #[cfg(feature = "simulation")]
-    Simulated,
-}
-
-impl Connection {
-    /// Opens the bidirectional stream to the control plane, sends `messages` on it, and returns the
-    /// incoming messages.
-    async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
-        match self {
-            Self::Grpc(channel) => {
-                let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
-                Ok(down.await?.boxed())
-            }
-            #[cfg(feature = "simulation")]
-            Self::Simulated => crate::simulation::network()
-                .map(|network| network.call(messages))
-                .ok_or_else(|| Status::unavailable("the simulation has ended")),
-        }
-    }
-}
 
 /// Why a stream to the control plane closed.
 #[derive(Debug)]

@@ -1,0 +1,167 @@
+//! Opens a connection to one control plane address.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::BoxStream};
+use rampmeter_api::{AgentMessage, PlaneMessage};
+use tokio::time::timeout;
+use tonic::{
+    Status,
+    transport::{Channel, Endpoint},
+};
+
+use super::{End, PATIENCE, with_causes};
+use crate::fleet::{credentials::Credentials, local::Identity};
+
+/// The interval between HTTP/2 keepalive pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum size of a message from the control plane, in bytes: the largest fleet file plus some
+/// overhead.
+const MAX_MESSAGE_BYTES: usize = fleet_config::MAX_FILE_BYTES + (4 << 20);
+
+/// A control plane's address.
+#[derive(Debug, Clone)]
+pub struct ControlPlane {
+    pub(super) address: String,
+    pub(super) endpoint: Endpoint,
+    /// The credentials to use if the address is an `https://` URL.
+    pub(super) credentials: Option<Arc<Credentials>>,
+}
+
+impl ControlPlane {
+    /// Parses a URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The latter also needs
+    /// [`Self::with_credentials`].
+    ///
+    /// # Errors
+    /// Fails if the URL has any other form, with a message that describes the allowed ones.
+    pub fn new(url: &str) -> Result<Self, String> {
+        let allowed =
+            "expected http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:7700";
+        let uri: http::Uri = url
+            .parse()
+            .map_err(|error| format!("{url:?} is not a valid URL ({error}): {allowed}"))?;
+        let plain = matches!(uri.path(), "" | "/") && uri.query().is_none();
+        let has_scheme = matches!(uri.scheme_str(), Some("http" | "https"));
+        let complete = has_scheme && uri.port().is_some();
+        if !(plain && complete) {
+            return Err(format!(
+                "{url:?} is not a valid control plane address: {allowed}"
+            ));
+        }
+        let endpoint = Endpoint::from(uri)
+            .connect_timeout(PATIENCE)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_while_idle(true);
+        Ok(Self {
+            address: url.to_owned(),
+            endpoint,
+            credentials: None,
+        })
+    }
+
+    /// Returns the control plane's URL.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Returns whether the connection uses TLS.
+    pub fn is_tls(&self) -> bool {
+        self.endpoint.uri().scheme_str() == Some("https")
+    }
+
+    /// Sets the credentials to present to this control plane. They are ignored unless the
+    /// connection uses TLS.
+    #[must_use]
+    pub fn with_credentials(self, credentials: Arc<Credentials>) -> Self {
+        Self {
+            credentials: Some(credentials).filter(|_| self.is_tls()),
+            ..self
+        }
+    }
+
+    /// Returns the credentials to present to this control plane.
+    pub fn credentials(&self) -> Option<&Arc<Credentials>> {
+        self.credentials.as_ref()
+    }
+
+    /// Trusts the CA certificates that this control plane has sent.
+    pub(crate) fn trust(&self, authorities: &str) {
+        if let Some(credentials) = &self.credentials {
+            credentials.trust(authorities);
+        }
+    }
+
+    pub(super) async fn connect(&self, who: &Identity) -> Result<Connection, End> {
+        #[cfg(feature = "simulation")]
+        if crate::simulation::network().is_some() {
+            return Ok(Connection::Simulated);
+        }
+        self.channel(who).await.map(Connection::Grpc)
+    }
+
+    pub(super) async fn channel(&self, who: &Identity) -> Result<Channel, End> {
+        if let Some(credentials) = &self.credentials {
+            return credentials.connect(&self.endpoint, who).await;
+        }
+        if self.is_tls() {
+            return Err(End::Lost(
+                "an https:// control plane requires an agent certificate; get one with --join"
+                    .to_owned(),
+            ));
+        }
+        // Add an outer timeout, because the endpoint's own timeout does not cover DNS resolution.
+        let connected = timeout(
+            PATIENCE,
+            self.endpoint
+                .connect_with_connector(tower::service_fn(network::connect_plain)),
+        )
+        .await;
+        let late = |_| End::Lost(format!("no connection within {PATIENCE:?}"));
+        let connected = connected.map_err(late)?;
+        connected.map_err(|error| End::Lost(with_causes(&error)))
+    }
+
+    /// Keeps renewing the agent's certificate over this connection to the control plane. The future
+    /// never completes, and does nothing on a connection without TLS.
+    pub(super) async fn keep_valid(&self, connection: Connection) -> std::convert::Infallible {
+        match (&self.credentials, &connection) {
+            (Some(credentials), Connection::Grpc(channel)) => {
+                credentials.keep_valid(channel.clone()).await
+            }
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+/// The stream of messages that the agent sends to the control plane.
+pub(super) type Upstream = BoxStream<'static, AgentMessage>;
+
+/// The stream of messages that the agent receives from the control plane.
+pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
+
+/// A connection to a control plane.
+pub(super) enum Connection {
+    Grpc(Channel),
+    #[cfg(feature = "simulation")]
+    Simulated,
+}
+
+impl Connection {
+    /// Opens the bidirectional stream to the control plane, sends `messages` on it, and returns the
+    /// incoming messages.
+    pub(super) async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
+        match self {
+            Self::Grpc(channel) => {
+                let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
+                Ok(down.await?.boxed())
+            }
+            #[cfg(feature = "simulation")]
+            Self::Simulated => crate::simulation::network()
+                .map(|network| network.call(messages))
+                .ok_or_else(|| Status::unavailable("the simulation has ended")),
+        }
+    }
+}
