@@ -20,6 +20,9 @@ pub use crate::released::classify::*;
 /// The header in which language model APIs give the retry delay, in milliseconds.
 const RETRY_AFTER_MS: &str = "retry-after-ms";
 
+/// An error that arrives sooner than this is assumed to have cost the backend no work and no wait.
+pub(crate) const QUICK_ERROR: Duration = Duration::from_millis(200);
+
 /// The outcome of a request, with the retry delay that the backend asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -185,9 +188,45 @@ pub fn is_error(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
     status.as_u16() >= 400 || (grpc && headers.get("grpc-status").is_some_and(|code| code != "0"))
 }
 
+/// Returns whether the concurrency limit should count a response that took `waited` as served.
+///
+/// A slow client error, such as a 401 after a password check, is ordinary work. If it counted as a lost
+/// request, one client's wrong passwords could lower the limit for all clients.
+#[inline]
+pub fn is_served(grpc: bool, status: StatusCode, headers: &HeaderMap, waited: Duration) -> bool {
+    !is_error(grpc, status, headers)
+        || (waited >= QUICK_ERROR
+            && at_header(grpc, status, headers)
+                .is_none_or(|verdict| verdict.class == OutcomeClass::Success))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_slow_client_error_counts_as_served() {
+        for (status, grpc_status, expected) in [
+            (200, None, [true, true]),
+            (401, None, [false, true]),
+            (429, None, [false, false]),
+            (500, None, [false, false]),
+            (200, Some("5"), [false, true]),
+            (200, Some("14"), [false, false]),
+        ] {
+            let status = StatusCode::from_u16(status).unwrap();
+            let headers = headers(grpc_status.map(|code| ("grpc-status", code)).as_slice());
+            let served = [5, 300].map(|ms| {
+                is_served(
+                    grpc_status.is_some(),
+                    status,
+                    &headers,
+                    Duration::from_millis(ms),
+                )
+            });
+            assert_eq!(served, expected, "{status} {grpc_status:?}");
+        }
+    }
 
     fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let pair = |(name, value): &(&'static str, &str)| {

@@ -31,7 +31,7 @@ impl Call {
         if grpc && is_deadline(headers) && !self.permit.is_late(waited) {
             return None;
         }
-        if classify::is_error(grpc, status, headers) {
+        if !classify::is_served(grpc, status, headers, waited) {
             self.permit.answered_error(waited);
         }
         self.permit.answered(waited);

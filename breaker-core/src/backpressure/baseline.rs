@@ -22,6 +22,8 @@ pub(super) struct LoadBaseline {
     normal: NormalLoad,
     /// The variance of the logarithm of a single request's latency.
     pub(super) variance: f64,
+    /// The mean difference between the measured and the normal responses per second.
+    fluctuation: f64,
     cohorts: f64,
 }
 
@@ -63,12 +65,16 @@ impl LoadBaseline {
 
     pub(super) fn scale(&mut self, factor: f64) {
         self.normal.scale(factor);
+        self.fluctuation *= factor;
     }
 
-    /// Compares `responses` per second with what the backend normally serves. A difference that is small,
-    /// or that chance can explain, counts as equal, and so does any rate while the baseline is unknown.
+    /// Compares `responses` per second with what the backend normally serves. The rates count as equal if
+    /// their difference is small, can be explained by chance, or is usual for this backend. Any rate counts
+    /// as equal while the baseline is unknown.
     pub(super) fn compare(&self, responses: f64) -> Ordering {
-        let tolerance = (self.rate() / 5.0).max(self.rate().sqrt());
+        let tolerance = (self.rate() / 5.0)
+            .max(self.rate().sqrt())
+            .max(self.fluctuation);
         if self.is_known() && (responses - self.rate()).abs() > tolerance {
             responses.total_cmp(&self.rate())
         } else {
@@ -105,6 +111,8 @@ impl LoadBaseline {
             .max(1.0 - kept_after(seconds));
         blend(&mut self.variance, variance, weight);
         self.add(cohort.latency, cohort.in_flight, rate, seconds);
+        let difference = (rate - self.rate()).abs();
+        blend(&mut self.fluctuation, difference, weight);
     }
 
     /// Moves the baseline towards `cohort`, a group of requests that was slow even though it did not
@@ -118,5 +126,31 @@ impl LoadBaseline {
         self.normal.learn_latency(latency, seconds, seconds);
         self.normal
             .learn_load(rate * seconds, rate, in_flight, seconds);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lull_between_usual_bursts_is_no_fall_in_throughput() {
+        let cohort = Cohort {
+            count: 10.0,
+            in_flight: 1.0,
+            latency: 0.1,
+            ..Cohort::default()
+        };
+        for (rates, expected) in [
+            ([12.0; 4], Ordering::Less),
+            ([6.0, 30.0, 6.0, 6.0], Ordering::Equal),
+        ] {
+            let mut baseline = LoadBaseline::default();
+            for rate in rates.repeat(20) {
+                baseline.learn(&cohort, rate, 1.0);
+            }
+            assert_eq!(baseline.compare(6.0), expected);
+            assert_eq!(baseline.compare(40.0), Ordering::Greater);
+        }
     }
 }

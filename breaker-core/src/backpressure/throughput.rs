@@ -26,7 +26,7 @@ const KEEPS_UP: f64 = 0.8;
 const HIDDEN_DELAY: f64 = 0.4;
 
 /// A backend is losing requests while more than this share fails or is abandoned after waiting.
-const LOSING: f64 = 0.1;
+pub(super) const LOSING: f64 = 0.1;
 
 /// What the throughput of one backend has shown.
 #[derive(Debug, Clone, Copy, Default)]

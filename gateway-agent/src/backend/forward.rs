@@ -155,7 +155,7 @@ pub(crate) fn forward(
             Ok(answered) => {
                 let status = answered.response.status();
                 let fields = answered.response.headers();
-                if classify::is_error(call.grpc, status, fields) {
+                if !classify::is_served(call.grpc, status, fields, waited) {
                     permit.answered_error(waited);
                 }
                 let measure = Measure::of(&answered, &progress, &call);

@@ -5,6 +5,7 @@ use crate::backpressure::{
     Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
     cohorts::{Cohort, NOISE},
     model::{Model, SHARED, WHOLE},
+    throughput::LOSING,
 };
 
 /// The ideal limit is estimated as a probability distribution. The concurrency limit is left
@@ -28,7 +29,7 @@ pub(super) enum Adjustment {
     Adopt(LearnedState),
     /// The backend's size has changed by this factor.
     Scale(f64),
-    /// Almost all clients gave up, so the measured latency shows only their timeout.
+    /// Almost all clients gave up, so the measured latency may show only their timeout.
     Halve,
     /// The backend has a queue with `in_flight` requests.
     Lower { ideal: f64, in_flight: f64 },
@@ -121,6 +122,10 @@ impl LimitAlgorithm {
             Adjustment::Steady
         } else if cohort.is_wasted() {
             self.note_queue();
+            // A response that came too late for its client still shows the backend's true latency.
+            if cohort.lost < LOSING && terms.leader.is_none() {
+                self.update_model(corrected, seconds, all, terms);
+            }
             Adjustment::Halve
         } else if terms.leader.is_none() {
             self.update_model(corrected, seconds, all, terms)

@@ -169,7 +169,7 @@ impl LearnedSlots {
         let mut steps = BTreeMap::<u64, Step>::new();
         // A backend that needs a limit may fail or lose requests after a short wait in its queue.
         let lost_after = if self.limit().is_some() {
-            NOTICED / 5
+            crate::classify::QUICK_ERROR
         } else {
             NOTICED
         };

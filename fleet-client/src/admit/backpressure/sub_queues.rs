@@ -313,6 +313,27 @@ mod tests {
     }
 
     #[test]
+    fn a_hot_resource_waits_behind_others_but_a_popular_fixed_path_does_not() {
+        let mut lines = overloaded();
+        let mut round = |client: u64| {
+            [
+                "/order/100",
+                &format!("/order/{}", 101 + client),
+                "/home",
+                "/api/2/search",
+                "/cart",
+            ]
+            .map(|path| join(&mut lines, Priority::Normal, client, path).key.0)
+        };
+        for client in 0..50 {
+            round(client);
+        }
+        let [hot, others @ ..] = round(50);
+        assert_eq!(others, [SubQueueId::first_of(Priority::Normal); 4]);
+        assert!(hot > others[0]);
+    }
+
+    #[test]
     fn an_expensive_route_waits_last_leaves_places_free_and_is_named() {
         let mut lines = overloaded();
         for client in 0..20 {

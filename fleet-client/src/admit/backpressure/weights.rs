@@ -1,12 +1,14 @@
-//! Tracks which clients and kinds of request demand most of a backend's time. Among queued requests
-//! of the same priority, the requests of those clients and kinds are served last.
+//! Tracks which clients, kinds of request and resources demand most of a backend's time. Among queued
+//! requests of the same priority, their requests are served last.
 
 use breaker_core::{Priority, heavy_clients::is_heavy};
 
-use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
+use crate::admit::{
+    latency::request_class::{resource, without_identifiers},
+    service::RequestInfo,
+};
 
-/// The size of the hash table that tracks how much of the backend's time each client uses. A second
-/// table of the same size tracks kinds of request.
+/// The size of each hash table that tracks the backend's time by client, kind of request or resource.
 const COUNTERS: usize = 256;
 
 /// The number of requests after which the recorded use of backend time by each client and kind of
@@ -19,14 +21,14 @@ const HALVED_AFTER: u32 = 384;
 const DOUBT: f32 = 8.0;
 
 /// The share of the backend's time above which a client or a kind of request dominates the backend. A
-/// request gains one weight if its client is [heavy](is_heavy), one if its client dominates, and one if
-/// its kind dominates. Requests with a higher weight are served later.
+/// request gains one weight if its client is [heavy](is_heavy), one if its client dominates, one if its
+/// kind dominates, and one if its resource is hot. Requests with a higher weight are served later.
 const DOMINANT: f32 = 0.5;
 
 /// The penalty (weight) that puts a long-running request behind all other queued requests of the
 /// same priority. Requests with a higher weight are served later, and this weight exceeds the sum
 /// of all other weights.
-const LONG: usize = 4;
+const LONG: usize = 5;
 
 /// The latency multiple that identifies long-running kinds of request, which are served last in the
 /// queue. A kind is long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where `base` is
@@ -61,6 +63,8 @@ impl SubQueueId {
 pub(super) struct Weights {
     clients: [f32; COUNTERS],
     kinds: [f32; COUNTERS],
+    /// The time per path with an identifier, such as `/orders/1234`.
+    resources: [f32; COUNTERS],
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
@@ -74,6 +78,7 @@ impl Default for Weights {
         Self {
             clients: [0.0; COUNTERS],
             kinds: [0.0; COUNTERS],
+            resources: [0.0; COUNTERS],
             lines: Default::default(),
             all: 0.0,
             requests: 0,
@@ -99,6 +104,7 @@ impl Weights {
                 .clients
                 .iter_mut()
                 .chain(&mut self.kinds)
+                .chain(&mut self.resources)
                 .chain(self.lines.as_flattened_mut());
             counts
                 .chain([&mut self.all])
@@ -109,13 +115,20 @@ impl Weights {
             .zip(base)
             .is_some_and(|(takes, base)| takes > TIMES_BASE * base as f32 + 1.0);
         let takes = takes.unwrap_or(mean);
-        let [caller, kind] =
-            [info.client, info.kind.url].map(|hash| (hash ^ hash >> 32) as usize % COUNTERS);
+        let index = |hash: u64| (hash ^ hash >> 32) as usize % COUNTERS;
+        let [caller, kind] = [info.client, info.kind.url].map(index);
+        let resource = resource(path).map(index);
         let dominates = |time: f32| time > DOMINANT * (self.all + DOUBT * mean);
         let is_heavy_kind = dominates(self.kinds[kind]);
-        // Express the client's time as a number of average requests.
-        let is_heavy_client = is_heavy((self.clients[caller] / mean).into(), self.requests.into());
-        let weight = usize::from(is_heavy_client)
+        // Express the time as a number of average requests.
+        let is_heavy = |time: f32| is_heavy((time / mean).into(), self.requests.into());
+        // Requests for one resource often wait for the same lock, and would fill every slot. A resource
+        // that is the only one of its kind is just a fixed path with a number in it.
+        let is_hot = resource
+            .map(|at| self.resources[at])
+            .is_some_and(|time| is_heavy(time) && time < self.kinds[kind]);
+        let weight = usize::from(is_heavy(self.clients[caller]))
+            + usize::from(is_hot)
             + usize::from(dominates(self.clients[caller]))
             + usize::from(is_heavy_kind)
             + LONG * usize::from(is_long);
@@ -124,6 +137,9 @@ impl Weights {
         }
         self.clients[caller] += takes;
         self.kinds[kind] += takes;
+        if let Some(resource) = resource {
+            self.resources[resource] += takes;
+        }
         self.lines[info.priority as usize][weight] += takes;
         self.all += takes;
         self.requests += 1;

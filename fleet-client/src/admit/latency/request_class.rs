@@ -89,15 +89,26 @@ impl RequestClass {
 /// the readable name for a group of similar URLs.
 pub(crate) fn without_identifiers(path: &str) -> String {
     let shown = path.split('/').take(MAX_SEGMENTS + 1).map(|text| {
-        let mut segment = Segment::default();
-        text.bytes().for_each(|byte| segment.push(byte));
-        if segment.hash() == SPREAD || text.len() > LONGEST_WORD {
+        if is_identifier(text) || text.len() > LONGEST_WORD {
             "*"
         } else {
             text
         }
     });
     Vec::from_iter(shown).join("/")
+}
+
+/// Returns the hash of `path` if it names a single resource by an identifier, such as `/orders/1234`.
+pub(crate) fn resource(path: &str) -> Option<u64> {
+    path.split('/')
+        .any(is_identifier)
+        .then(|| ShedKey::of(path.as_bytes()).bits())
+}
+
+fn is_identifier(text: &str) -> bool {
+    let mut segment = Segment::default();
+    text.bytes().for_each(|byte| segment.push(byte));
+    segment.hash() == SPREAD
 }
 
 fn joined(hash: u64, next: u64) -> u64 {
