@@ -72,7 +72,14 @@ impl Plan {
         for (order, origin) in &next.origins {
             change = change.max(match self.origins.get(order) {
                 None => Change::Urgent,
-                Some(_) if origin.demand <= 0.0 => Change::None,
+                // Without demand, only a change of the regions justifies a new plan. A plan that was restored
+                // from an agent does not describe its regions, so its shares are compared instead.
+                Some(current)
+                    if origin.demand <= 0.0
+                        && (!self.regions.is_empty() || current.shares == origin.shares) =>
+                {
+                    Change::None
+                }
                 Some(current) => current.change(origin),
             });
         }
@@ -216,6 +223,35 @@ impl OriginPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        ByPriority, Timestamp,
+        plan::{PlanInput, RegionInput, plan},
+    };
+
+    #[test]
+    fn an_idle_services_restored_plan_follows_a_drain_and_its_end() {
+        let order = ["east", "west"].map(|name| RegionName::new(name).unwrap());
+        let planned = |is_east_drained: bool| {
+            let regions = [is_east_drained, false].map(|drained| RegionInput {
+                admission: 1.0,
+                drained,
+                ..RegionInput::default()
+            });
+            let input = PlanInput {
+                regions: order.iter().cloned().zip(regions).collect(),
+                origins: [(order.to_vec(), ByPriority::default())].into(),
+                target_utilization: 0.8,
+                failback_per_second: 0.1,
+            };
+            plan(&input, None, Timestamp::default())
+        };
+        for is_drained in [false, true] {
+            let mut restored = planned(is_drained);
+            restored.regions.clear();
+            assert!(restored.differs(&planned(!is_drained), 0.8));
+            assert!(!restored.differs(&planned(is_drained), 0.8));
+        }
+    }
 
     #[test]
     fn a_further_region_or_shedding_is_news_and_other_shares_are_not() {
