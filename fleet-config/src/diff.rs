@@ -1,6 +1,7 @@
 //! Describes the differences between two configurations, one line per change. It compares parsed
 //! settings rather than text, so that reformatting a file is not a change.
 
+pub(crate) mod listing;
 mod sections;
 mod service;
 

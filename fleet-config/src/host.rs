@@ -25,7 +25,7 @@ use crate::{
 };
 
 pub use limits::{HostLimits, UpstreamLimits};
-pub use options::{Cluster, HostOptions};
+pub use options::{Cluster, HostOptions, RejectionStatus};
 
 /// The settings in an agent's host file.
 #[derive(Debug, Clone, Default, PartialEq)]

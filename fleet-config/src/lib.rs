@@ -58,6 +58,7 @@ mod values;
 
 pub use access::{Access, ForwardAuth, Jwt};
 pub use cors::{Cors, CorsOptions};
+pub use diff::listing::ServiceListing;
 pub use discovery::KubernetesService;
 pub use encoding::decode;
 pub use envoy::EnvoyBootstrap;
@@ -66,7 +67,7 @@ pub use filters::Filters;
 pub use headers::{FieldValue, HeaderChanges, read_value};
 pub use host::{
     AccessLog, AddressRange, CacheBytes, ClientAuth, Cluster, HostConfig, HostLimits, HostOptions,
-    Listener, ListenerTls, Tracing, UpstreamLimits,
+    Listener, ListenerTls, RejectionStatus, Tracing, UpstreamLimits,
 };
 pub use kind::{Capabilities, Kind};
 pub use log::log_filter;

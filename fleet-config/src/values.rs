@@ -121,7 +121,7 @@ pub(crate) fn number(at: &At<'_>) -> Option<f64> {
 
 /// Parses a whole number. Forms such as `20.0` and `1e+06` are accepted, because spreadsheets and
 /// Helm produce them.
-fn whole(at: &At<'_>) -> Option<i128> {
+pub(crate) fn whole(at: &At<'_>) -> Option<i128> {
     if let Value::Integer(number) = at.value {
         return Some(*number);
     }

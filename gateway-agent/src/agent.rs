@@ -38,6 +38,7 @@ use crate::{
     config::{host, host::HostFile, local_file},
     core::Edge,
     probe::prober,
+    request::proxy_detector::ProxyDetector,
     serve::{
         capacity,
         capacity::Memory,
@@ -213,6 +214,7 @@ impl Agent {
             connections: Some(connections),
             places: Serving::of(&control).places.clone(),
             telemetry: Serving::of(&control).telemetry.clone(),
+            proxy_detector: Arc::default(),
             renew: reload.upstream.clone(),
         };
         let mut outputs = Outputs::new(&Serving::of(&control).telemetry, agent.id.as_str());
@@ -226,6 +228,7 @@ impl Agent {
             state_dir,
             host: settings.host,
             outputs,
+            proxy_detector: edge.proxy_detector.clone(),
             admin: sockets.admin,
             address: agent.listen,
             reload,
@@ -387,6 +390,7 @@ struct ControlParts {
     address: SocketAddr,
     host: HostFile,
     outputs: Outputs,
+    proxy_detector: Arc<ProxyDetector>,
     reload: Reload,
     stopping: watch::Receiver<bool>,
     /// Tells the threads that serve requests to stop accepting connections and finish their
@@ -451,6 +455,7 @@ impl ControlParts {
         }
         let host = self.host.host().clone();
         tasks.spawn_local(outputs::run(self.outputs, host, finishing.clone()));
+        tasks.spawn_local(self.proxy_detector.run(control.clone(), finishing.clone()));
         let limits = self.host.host().clone();
         let reload = self.reload;
         tasks.spawn_local(host::watch(

@@ -42,7 +42,8 @@ use crate::{
     limits::{LEAST_REQUESTS, REQUESTS_PER_CONNECTION},
     request::{
         agent_error::AgentError, body::BoxedResponse, counting::Counting, destination,
-        destination::Destination, headers::Via, rewrite::Naming, trip::Trip,
+        destination::Destination, headers::Via, proxy_detector::ProxyDetector, rewrite::Naming,
+        trip::Trip,
     },
     serve::{activity::RequestLimit, connection_limit::ConnectionLimit, drain::Drain},
     telemetry::setup::{CoreTelemetry, Telemetry},
@@ -59,6 +60,8 @@ pub struct Edge {
     pub(crate) places: ConnectionLimit,
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
+    /// Detects proxies that are missing from `trusted_proxies`.
+    pub(crate) proxy_detector: Arc<ProxyDetector>,
     /// Wakes the task that refreshes DNS names and TLS files.
     pub(crate) renew: Arc<Notify>,
     /// The number of client connections that the file descriptor limit allows, or `None` for no

@@ -146,6 +146,7 @@ pub struct Control {
     /// The error for which the agent rejected the latest version of its host file or of a
     /// certificate, or `None` if there was no error.
     pub host_error: Option<String>,
+    host_warning: Option<String>,
     /// The state files that need to be written.
     pub unsaved: Unsaved,
 }
@@ -171,6 +172,18 @@ impl Unsaved {
 }
 
 impl Control {
+    /// Returns the warning that the host file does not suit the agent's traffic, if there is one.
+    #[doc(hidden)]
+    pub fn host_warning(&self) -> Option<String> {
+        self.host_warning.clone()
+    }
+
+    /// Sets or clears the warning about the host file, which `rampctl status` shows.
+    #[doc(hidden)]
+    pub fn set_host_warning(&mut self, warning: Option<String>) {
+        self.host_warning = warning;
+    }
+
     /// Creates the state of an agent that has no configuration and no decisions yet.
     pub fn new(identity: Identity, cores: usize) -> Self {
         let clock = Clock::new();
@@ -219,6 +232,7 @@ impl Control {
             yaml: None,
             config_error: None,
             host_error: None,
+            host_warning: None,
             unsaved: Unsaved::default(),
         }
     }

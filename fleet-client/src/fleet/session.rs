@@ -240,6 +240,7 @@ impl<'a> Session<'a> {
         let control = self.control.lock();
         report.file_error = control.host_error.clone().unwrap_or_default();
         report.problems = control.problems();
+        report.problems.extend(control.host_warning());
         report.problems.truncate(PROBLEMS_REPORTED);
         message.host = Some(report.clone());
         if self.host_reported != message.host && self.up.try_send(message).is_ok() {

@@ -140,6 +140,10 @@ fn any<T: ToString>(items: &[T]) -> Option<Shown> {
 /// Returns the key that identifies a route in a diff. Routes have no names, so the key consists of
 /// their match conditions.
 pub(super) fn route_key(route: &Route) -> String {
+    format!("[{}]", conditions(route))
+}
+
+pub(super) fn conditions(route: &Route) -> String {
     let mut key = route.path.to_string();
     if !route.hosts.is_empty() {
         key += &format!(" hosts {}", list(&route.hosts));
@@ -154,10 +158,10 @@ pub(super) fn route_key(route: &Route) -> String {
                 .map(|(name, value)| format!(" {mark}{name}={value:?}")),
         );
     }
-    format!("[{key}]")
+    key
 }
 
-fn show_route(route: &Route, inherited: &Filters) -> Shown {
+pub(super) fn show_route(route: &Route, inherited: &Filters) -> Shown {
     actions(route, inherited)
         .with([("normalize_path", leaf(route.normalize_path))])
         .and("priority", route.priority.map(sections::word).map(leaf))

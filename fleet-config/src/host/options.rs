@@ -13,13 +13,13 @@ use crate::{
     diff::{branch, given, leaf, list, list_settings},
     read::{At, Fields},
     sections::section,
-    values::{file, items},
+    values::{file, items, whole},
 };
 
 /// The directory in which Kubernetes mounts a pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The host settings with which an agent discovers endpoints.
+/// The host settings for discovering endpoints and for rejecting requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostOptions {
@@ -27,6 +27,20 @@ pub struct HostOptions {
     pub kubernetes: Option<Cluster>,
     /// The DNS servers that resolve endpoint names. If empty, the system's servers are used.
     pub dns_servers: Vec<SocketAddr>,
+    /// The status with which the agent rejects requests that a service cannot take.
+    pub rejection_status: RejectionStatus,
+}
+
+/// The status with which an agent rejects requests that a service cannot take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RejectionStatus {
+    /// HTTP 503, or gRPC `UNAVAILABLE`.
+    #[default]
+    Unavailable = 503,
+    /// HTTP 429, or gRPC `RESOURCE_EXHAUSTED`. A gateway in front of the agent does not normally
+    /// count this status as a failure of the agent.
+    TooManyRequests = 429,
 }
 
 /// The settings for connecting to a Kubernetes cluster's API.
@@ -45,7 +59,7 @@ pub struct Cluster {
 }
 
 impl HostOptions {
-    /// Returns the Kubernetes and DNS settings as (key, value) pairs for display, in the same form
+    /// Returns the configured settings as (key, value) pairs for display, in the same form
     /// as [`HostConfig::settings`](super::HostConfig::settings).
     pub fn settings(&self) -> Vec<(String, String)> {
         let kubernetes = self.kubernetes.as_ref().map(|cluster| {
@@ -58,7 +72,13 @@ impl HostOptions {
         });
         let servers = &self.dns_servers;
         let dns = (!servers.is_empty()).then(|| branch([("servers", leaf(list(servers)))]));
-        list_settings(&given([("kubernetes", kubernetes), ("dns", dns)]))
+        let status = self.rejection_status;
+        let status = (status != RejectionStatus::default()).then(|| leaf(status as u16));
+        list_settings(&given([
+            ("kubernetes", kubernetes),
+            ("dns", dns),
+            ("rejection_status", status),
+        ]))
     }
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {
@@ -69,7 +89,20 @@ impl HostOptions {
         section(fields, "dns", |dns| {
             dns.read("servers", &mut options.dns_servers, |at| items(at, server));
         });
+        fields.read(
+            "rejection_status",
+            &mut options.rejection_status,
+            rejection_status,
+        );
         options
+    }
+}
+
+fn rejection_status(at: &At<'_>) -> Option<RejectionStatus> {
+    match whole(at) {
+        Some(429) => Some(RejectionStatus::TooManyRequests),
+        Some(503) => Some(RejectionStatus::Unavailable),
+        _ => at.refuse("a rejection status", "use 429 or 503"),
     }
 }
 

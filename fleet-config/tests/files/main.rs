@@ -8,6 +8,7 @@ mod grants;
 mod host;
 mod joined;
 mod keys;
+mod listing;
 mod mangled;
 mod naming;
 mod options;

@@ -54,7 +54,7 @@ pub fn state(control: &Control) -> Value {
             "source": control.source.as_str(),
             "error": control.config_error,
         },
-        "host": {"error": control.host_error},
+        "host": {"error": control.host_error, "warning": control.host_warning()},
         "problems": control.problems(),
         "control_plane": link(control),
         "errors": errors(control),

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use breaker_core::FailureKind;
+use fleet_config::RejectionStatus;
 use http::{HeaderName, StatusCode};
 
 use crate::{
@@ -98,6 +99,20 @@ pub(super) struct Face {
     /// Whether to close the client's connection after this error response, because the rest of the
     /// request is unwanted or cannot be read safely.
     pub(super) close: bool,
+}
+
+impl Face {
+    /// Applies the host file's `rejection_status`.
+    pub(super) fn with_status(self, status: RejectionStatus) -> Self {
+        match status {
+            RejectionStatus::TooManyRequests => Self {
+                status: StatusCode::TOO_MANY_REQUESTS,
+                grpc: code::RESOURCE_EXHAUSTED,
+                ..self
+            },
+            _ => self,
+        }
+    }
 }
 
 pub(super) const fn face(

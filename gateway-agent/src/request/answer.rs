@@ -11,6 +11,7 @@ use std::time::Duration;
 use breaker_core::breaker::Version;
 use bytes::Bytes;
 use fleet_client::admit::rejection::{OverQuota, Rejected, Shed};
+use fleet_config::RejectionStatus;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use self::words::{Subject, words};
@@ -50,9 +51,9 @@ pub(crate) const BODY_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     {\"type\":\"about:blank\",\"title\":\"Request Timeout\",\"status\":408,\
     \"detail\":\"the rest of the request body did not come in time\",\"reason\":\"body_stalled\"}\n";
 
-/// Builds the 503 response for a request that the agent rejects without contacting the backend, for
+/// Builds the response for a request that the agent rejects without contacting the backend, for
 /// example because the backend's breaker is open.
-pub(crate) fn refused(refusal: &Rejected, grpc: bool) -> Response<Body> {
+pub(crate) fn refused(refusal: &Rejected, status: RejectionStatus, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::SERVICE_UNAVAILABLE,
         code::UNAVAILABLE,
@@ -62,11 +63,17 @@ pub(crate) fn refused(refusal: &Rejected, grpc: bool) -> Response<Body> {
     );
     let subject = Some(Subject::Backend(refusal.backend.as_str()));
     let wait = Some(refusal.retry_after);
-    answer(&face, subject, Some(refusal.version), wait, grpc)
+    answer(
+        &face.with_status(status),
+        subject,
+        Some(refusal.version),
+        wait,
+        grpc,
+    )
 }
 
-/// Builds the 503 response for a request that was shed because no region has spare capacity.
-pub(crate) fn shed(shed: &Shed, grpc: bool) -> Response<Body> {
+/// Builds the response for a request that was shed because no region has spare capacity.
+pub(crate) fn shed(shed: &Shed, status: RejectionStatus, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::SERVICE_UNAVAILABLE,
         code::UNAVAILABLE,
@@ -76,7 +83,13 @@ pub(crate) fn shed(shed: &Shed, grpc: bool) -> Response<Body> {
     );
     let subject = Some(Subject::Service(shed.service.as_str()));
     let wait = Some(shed.retry_after);
-    answer(&face, subject, Some(shed.version), wait, grpc)
+    answer(
+        &face.with_status(status),
+        subject,
+        Some(shed.version),
+        wait,
+        grpc,
+    )
 }
 
 /// Builds the 429 response for a request over its quota, with the headers from
@@ -125,7 +138,12 @@ fn policy(rate: f64) -> (u64, u64) {
 /// Builds the error response for a failed request. If the request was admitted to a backend, `at`
 /// holds the backend's name and the version of the decision that admitted the request. Both are
 /// reported to the client.
-pub(crate) fn fault(fault: AgentError, at: Option<(&str, Version)>, grpc: bool) -> Response<Body> {
+pub(crate) fn fault(
+    fault: AgentError,
+    at: Option<(&str, Version)>,
+    status: RejectionStatus,
+    grpc: bool,
+) -> Response<Body> {
     // These errors are temporary, so tell the client to retry after a second.
     let wait = matches!(
         fault,
@@ -138,14 +156,16 @@ pub(crate) fn fault(fault: AgentError, at: Option<(&str, Version)>, grpc: bool) 
             | AgentError::AuthUnavailable
     )
     .then_some(Duration::from_secs(1));
+    // `Full`, `ShuttingDown` and `Unconfigured` keep their 503, because they concern the whole
+    // agent. A gateway in front is then right to prefer another agent.
+    let face = match fault {
+        AgentError::Limit | AgentError::NoRegion | AgentError::NoEndpoints => {
+            fault.face().with_status(status)
+        }
+        _ => fault.face(),
+    };
     let (backend, version) = at.unzip();
-    answer(
-        &fault.face(),
-        backend.map(Subject::Backend),
-        version,
-        wait,
-        grpc,
-    )
+    answer(&face, backend.map(Subject::Backend), version, wait, grpc)
 }
 
 fn answer(

@@ -233,7 +233,7 @@ impl Cache {
                 let Some(mut response) = instead else {
                     return Err(rejection);
                 };
-                let refusal = rejection.answer(false);
+                let refusal = rejection.answer(Default::default(), false);
                 let reason = refusal.headers().get(OURS).and_then(|v| v.to_str().ok());
                 let stale = is_stale(&response.1);
                 answer::mark(&mut response.0, reason.unwrap_or_default(), stale);

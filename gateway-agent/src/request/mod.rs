@@ -29,6 +29,7 @@ mod max_forwards;
 mod outage;
 mod path_headers;
 pub(crate) mod proxy;
+pub(crate) mod proxy_detector;
 mod read_ahead;
 mod redirect_port;
 pub(crate) mod rejection;

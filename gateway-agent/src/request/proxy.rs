@@ -43,6 +43,9 @@ pub(crate) async fn serve(
     let grpc = asked.grpc;
     let head = asked.parts.method == Method::HEAD;
     let mut record = RequestRecord::begin(core.telemetry.view(), &client, &asked.parts);
+    core.edge
+        .proxy_detector
+        .sample(&client, &asked.parts.headers);
     let mut response = match guarded(handle(&core, client, asked, &mut record)).await {
         Ok(response) => response,
         Err(fault) => reject(&core, None, &fault.into(), grpc, &mut record),
@@ -95,7 +98,10 @@ fn reject(
     }
     record.detail(detail);
     record.ours();
-    Box::new(rejection.answer(grpc))
+    // Read the current host file instead of the connection's, because a gateway in front of the
+    // agent may keep its connections open for days.
+    let status = core.edge.host.load().options.rejection_status;
+    Box::new(rejection.answer(status, grpc))
 }
 
 fn guarded<T>(
@@ -346,10 +352,10 @@ mod tests {
                 .expect("a number"))
         }
         let rejection = Rejection::from(guarded(bug()).await.expect_err("it panicked"));
-        let response = rejection.answer(false);
+        let response = rejection.answer(Default::default(), false);
         assert_eq!(response.status(), http::StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(response.headers()["x-rampmeter"], "reason=internal");
-        let response = rejection.answer(true);
+        let response = rejection.answer(Default::default(), true);
         assert_eq!(response.headers()["grpc-status"], "13");
     }
 }

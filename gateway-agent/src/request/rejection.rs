@@ -3,6 +3,7 @@
 
 use breaker_core::ids::BackendName;
 use fleet_client::admit::rejection::{Denied, OverQuota, Rejected, Shed};
+use fleet_config::RejectionStatus;
 use http::Response;
 
 use crate::request::{agent_error::AgentError, answer, body::Body};
@@ -61,14 +62,14 @@ impl Rejection {
     }
 
     /// Builds the error response for the client.
-    pub(crate) fn answer(&self, grpc: bool) -> Response<Body> {
+    pub(crate) fn answer(&self, status: RejectionStatus, grpc: bool) -> Response<Body> {
         match self {
-            Self::Refused(refusal) => answer::refused(refusal, grpc),
+            Self::Refused(refusal) => answer::refused(refusal, status, grpc),
             Self::OverQuota(over) => answer::over_quota(over, grpc),
-            Self::Shed(shed) => answer::shed(shed, grpc),
-            Self::Error(fault) => answer::fault(*fault, None, grpc),
+            Self::Shed(shed) => answer::shed(shed, status, grpc),
+            Self::Error(fault) => answer::fault(*fault, None, status, grpc),
             Self::ErrorAt(fault, backend, version) => {
-                answer::fault(*fault, Some((backend.as_str(), *version)), grpc)
+                answer::fault(*fault, Some((backend.as_str(), *version)), status, grpc)
             }
         }
     }

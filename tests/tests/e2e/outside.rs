@@ -5,6 +5,7 @@ mod certificates;
 pub(crate) mod discovery;
 mod durability;
 mod files;
+mod gateways;
 mod issuer;
 mod kubernetes;
 mod logins;

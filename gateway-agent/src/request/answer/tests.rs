@@ -71,19 +71,25 @@ fn an_excess_is_answered_with_its_size_and_the_key_that_raises_it() {
             "all fields of the response are longer than upstream.max_header_bytes of the host file: more than 8192 bytes",
         ),
     ] {
-        let Body::Full(text) = fault(said, None, false).into_body() else {
+        let Body::Full(text) = fault(said, None, RejectionStatus::Unavailable, false).into_body()
+        else {
             panic!("no text")
         };
         let text = String::from_utf8_lossy(&text);
         assert!(text.contains(&format!("\"{expected}\"")), "{text}");
-        let grpc = fault(said, None, true);
+        let grpc = fault(said, None, RejectionStatus::Unavailable, true);
         assert_eq!(grpc.headers()[GRPC_MESSAGE], expected);
     }
 }
 
 #[test]
 fn a_refused_method_is_answered_with_the_allowed_ones() {
-    let refused = fault(AgentError::Invalid(Invalid::Connect), None, false);
+    let refused = fault(
+        AgentError::Invalid(Invalid::Connect),
+        None,
+        RejectionStatus::Unavailable,
+        false,
+    );
     let allowed = refused.headers()[header::ALLOW].to_str().expect("text");
     assert!(allowed.starts_with("GET, HEAD, POST") && !allowed.contains("CONNECT"));
 }
@@ -98,7 +104,7 @@ fn answers_after_each_other_are_each_about_their_own() {
             version,
             backend: BackendName::parse(backend).expect("a name"),
         };
-        let response = refused(&refusal, false);
+        let response = refused(&refusal, RejectionStatus::Unavailable, false);
         let Body::Full(text) = response.body() else {
             panic!("no text")
         };
@@ -128,7 +134,12 @@ fn answers_after_each_other_are_each_about_their_own() {
     // Both failures have the reason code `drill` but different statuses, so they must not share a
     // cached body.
     for kind in [FailureKind::Connect, FailureKind::Http5xx] {
-        let response = fault(AgentError::Drill(kind), Some(("a/x", at(1))), false);
+        let response = fault(
+            AgentError::Drill(kind),
+            Some(("a/x", at(1))),
+            RejectionStatus::Unavailable,
+            false,
+        );
         let status = format!("\"status\":{},", response.status().as_u16());
         let Body::Full(text) = response.body() else {
             panic!("no text")
@@ -163,5 +174,22 @@ fn retry_after_is_in_whole_seconds_and_never_zero() {
             seconds,
             "{millis}"
         );
+    }
+}
+
+#[test]
+fn rejection_status_applies_to_a_full_service_but_not_to_a_broken_agent_or_backend() {
+    for (error, status, grpc_status) in [
+        (AgentError::Limit, 429, "8"),
+        (AgentError::NoEndpoints, 429, "8"),
+        (AgentError::NoRegion, 429, "8"),
+        (AgentError::Full, 503, "14"),
+        (AgentError::ShuttingDown, 503, "14"),
+        (AgentError::Unconfigured, 503, "14"),
+        (AgentError::Connect, 502, "14"),
+    ] {
+        let response = |grpc| fault(error, None, RejectionStatus::TooManyRequests, grpc);
+        assert_eq!(response(false).status(), status, "{error:?}");
+        assert_eq!(response(true).headers()[GRPC_STATUS], grpc_status);
     }
 }

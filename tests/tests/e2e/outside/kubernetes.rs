@@ -13,6 +13,7 @@ use test_support::{free_port, until};
 
 use super::{
     discovery::{slice, until_problem, until_served_by},
+    gateways::example,
     issuer::{Issuer, LATER},
     logins::call,
     site::{Site, refuses, says},
@@ -107,7 +108,7 @@ impl Cluster {
         self.get(&format!("{path} --json @body.json"))
     }
 
-    fn install(&self, release: &str, values: &Value) -> Result<String, String> {
+    fn install(&self, release: &str, values: &impl std::fmt::Display) -> Result<String, String> {
         self.site.write("values.json", values);
         let login = format!(
             "--kube-apiserver {} --kube-ca-file k/ca.crt --kube-token of-this-test",
@@ -156,6 +157,16 @@ async fn the_chart_installs_its_pods_are_admitted_and_mistyped_values_are_refuse
         assert!(command.iter().any(|flag| flag.ends_with("-require-tls")));
         says(cluster.site.run(&(command.join(" ") + " --help")), "Usage");
     }
+    says(
+        cluster.install("rampmeter", &example("helm-values.yaml")),
+        "deployed",
+    );
+    cluster.get("api/v1/namespaces/t/services/rampmeter-agent");
+    cluster.site.write("ingress.yaml", example("ingress.yaml"));
+    cluster.get(
+        "apis/networking.k8s.io/v1/namespaces/t/ingresses?fieldValidation=Strict \
+         -H content-type:application/yaml --data-binary @ingress.yaml",
+    );
     refuses(
         cluster.install("e", &json!({"agent": {"replcas": 3}})),
         "replcas",

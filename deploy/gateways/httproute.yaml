@@ -1,0 +1,15 @@
+# Sends one service through the agents of the Helm release `rampmeter`.
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: payments}
+spec:
+  parentRefs: [{name: gateway}]
+  rules:
+    - matches: [{path: {type: PathPrefix, value: /payments}}]
+      filters:
+        - type: RequestHeaderModifier
+          requestHeaderModifier: {set: [{name: X-Service, value: payments}]}
+      timeouts: {request: 70s}
+      backendRefs:
+        - {name: rampmeter-agent, port: 80, weight: 100}
+        - {name: payments, port: 9000, weight: 0}

@@ -1,0 +1,12 @@
+# Sends one service through the agents of the Helm release `rampmeter`.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: payments}
+spec:
+  rules:
+    - host: payments.example.com
+      http:
+        paths:
+          - path: /
+            pathType: Prefix
+            backend: {service: {name: rampmeter-agent, port: {number: 80}}}

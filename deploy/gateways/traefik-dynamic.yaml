@@ -1,0 +1,30 @@
+# Traefik in front of two agents. See docs/guides/existing-gateway.md.
+# Run `traefik --entrypoints.web.address=10.0.0.1:8000 --providers.file.filename=traefik-dynamic.yaml`.
+http:
+  routers:
+    payments: {rule: "PathPrefix(`/payments`)", middlewares: [payments, retry], service: payments}
+    search: {rule: "PathPrefix(`/search`)", middlewares: [search, retry], service: search}
+    # This service does not use Rampmeter.
+    website: {rule: "PathPrefix(`/`)", service: website}
+
+  middlewares:
+    payments: {headers: {customRequestHeaders: {X-Service: payments}}}
+    search: {headers: {customRequestHeaders: {X-Service: search}}}
+    # This middleware retries failed connections, but not responses.
+    retry: {retry: {attempts: 3}}
+
+  services:
+    agents:
+      loadBalancer:
+        servers: [{url: "http://10.0.0.11:8080"}, {url: "http://10.0.0.12:8080"}]
+        healthCheck: {path: /readyz, port: 9901, interval: 3s, timeout: 2s}
+        serversTransport: agents
+    payments: {failover: {service: agents, fallback: payments-direct}}
+    payments-direct: {loadBalancer: {servers: [{url: "http://10.0.1.10:9000"}]}}
+    search: {failover: {service: agents, fallback: search-direct}}
+    search-direct: {loadBalancer: {servers: [{url: "http://10.0.2.10:9000"}]}}
+    website: {loadBalancer: {servers: [{url: "http://10.0.3.10:9000"}]}}
+
+  serversTransports:
+    agents:
+      forwardingTimeouts: {dialTimeout: 1s, idleConnTimeout: 50s}
