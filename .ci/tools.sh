@@ -66,8 +66,9 @@ need_cargo_deny() {
 }
 
 # A program, and Debian's package of it. Only unpacks that: installing it would start a server.
+# An optional third argument names a directory of the package that the program needs at its system-wide path.
 need_unpacked() {
-    has "$1" && return
+    has "$1" && [ -d "${3:-/}" ] && return
     say "unpacking $1 into $tools"
     as_root apt-get update -qq
     local package=$2 work
@@ -77,5 +78,9 @@ need_unpacked() {
     chmod 777 "$work"
     (cd "$work" && apt-get download -qq "$package" && dpkg-deb --extract ./*.deb files)
     mv "$work/files/usr/bin/$1" "$tools/bin"
+    if [ ! -d "${3:-/}" ]; then
+        as_root mkdir -p "$3"
+        as_root cp -r "$work/files$3/." "$3"
+    fi
     rm -rf "$work"
 }

@@ -1,4 +1,4 @@
-# Sends alerts about a service to its owner, and all other alerts to the platform team. `.ci/alerts` tests the routes.
+# Sends alerts about a service to its owner, and all other alerts to the platform team. `.ci/alerts` tests this file.
 route:
   receiver: platform-tickets
   group_by: [alertname, owner]
@@ -9,6 +9,13 @@ route:
       routes:
         - {matchers: [severity="critical"], receiver: payments-pager}
     - {matchers: [severity="critical"], receiver: platform-pager}
+
+# A regional outage pages the platform team once, instead of paging for every service that runs in the region.
+# Remove this rule if the services' owners should be paged too.
+inhibit_rules:
+  - source_matchers: [alertname="RampmeterRegionDown", severity="critical"]
+    target_matchers: [alertname!="RampmeterRegionDown"]
+    equal: [down_region]
 
 # Add pagerduty_configs, email_configs or another integration to each receiver.
 receivers:

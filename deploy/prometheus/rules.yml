@@ -65,14 +65,23 @@ groups:
       - record: service:rampmeter_plan_proposed:bool
         expr: max by (service) (label_replace(rampmeter_control_plan_proposed, "service", "$1", "exported_service", "(.+)"))
 
+      # The number of services in a region's outage whose clients are affected.
+      - record: region:rampmeter_outage:affected
+        expr: sum by (region) (region:rampmeter_outage:services{fate!="moved"}) or 0 * region:rampmeter_outage:seconds
+
       - alert: RampmeterRegionDown
-        # The value is the number of services whose clients are affected. The expression takes the maximum over a short
-        # window, because every change of severity restarts the `for` timer.
+        # The page starts if clients are affected now and were for most of the last minute, and it survives pauses of 45 s.
+        # No warning follows a page, because breakers can stay open for minutes after the region has recovered.
+        # The rule has no `for`, because every change of severity would restart that timer.
         expr: |
-          sum by (region) (max_over_time(region:rampmeter_outage:services{fate!="moved"}[45s]))
-            and region:rampmeter_outage:seconds
-        for: 1m
-        labels: {severity: "{{ if $value }}critical{{ else }}warning{{ end }}"}
+          (
+            region:rampmeter_outage:affected > 0 and quantile_over_time(0.5, region:rampmeter_outage:affected[1m]) > 0
+            or max_over_time(region:rampmeter_outage:affected[45s]) > 0
+              and on (region) ALERTS{alertname="RampmeterRegionDown", severity="critical"}
+            or 0 * region:rampmeter_outage:affected
+              unless on (region) last_over_time(ALERTS{alertname="RampmeterRegionDown", severity="critical"}[10m])
+          ) and region:rampmeter_outage:seconds >= 60
+        labels: {severity: "{{ if $value }}critical{{ else }}warning{{ end }}", down_region: "{{ $labels.region }}"}
         annotations:
           summary: >-
             {{ $labels.region }} has been down for
@@ -82,13 +91,44 @@ groups:
             {{ .Labels.fate | reReplaceAll "nowhere" "with nowhere to go" | reReplaceAll "stays" "still there" | reReplaceAll "needs_" "waiting for " }}{{ end }}
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#region-down"
 
+      - record: service_region:rampmeter_backend:info
+        expr: group by (service, region) (label_replace(backend:rampmeter_out:bool, "region", "$1", "backend_name", ".+/(.+)"))
+      # The services that run in a region whose outage is paging. Their alerts name it in `down_region`, by which
+      # alertmanager.yml inhibits them. This rule must come after RampmeterRegionDown and before those alerts.
+      - record: service_region:rampmeter_region_pages:info
+        expr: |
+          service_region:rampmeter_backend:info
+            and on (region) ALERTS{alertname="RampmeterRegionDown", alertstate="firing", severity="critical"}
+      # The value is 1 while one of the service's backends or regions is down.
+      - record: service:rampmeter_out:bool
+        expr: max by (service) (backend:rampmeter_out:bool or (service_region:rampmeter_backend:info and on (region) region:rampmeter_outage:seconds))
+      - record: service_fate:rampmeter_requests:irate
+        expr: |
+          sum by (service, fate) (label_replace(
+            irate(rampmeter_agent_service_requests_total{fate=~"succeeded|failed|refused|abandoned"}[2m]), "service", "$1", "exported_service", "(.+)"))
+      # The services whose latest requests were served, after an outage that has ended or that failover has absorbed. Their
+      # two-minute rates still include the outage, which must not start a page. A service that keeps going down is excluded.
+      - record: service:rampmeter_recovered:info
+        expr: |
+          (
+            max_over_time(service:rampmeter_out:bool[4m]) == 1 and service:rampmeter_out:bool == 0
+            or group by (service) (service_region:rampmeter_backend:info and on (region) region:rampmeter_outage:affected == 0)
+          ) and resets(service:rampmeter_out:bool[10m]) <= 2
+            unless sum by (service) (service_fate:rampmeter_requests:irate{fate!="succeeded"})
+              > 0.05 * sum by (service) (service_fate:rampmeter_requests:irate)
+
       - alert: RampmeterRequestsFail
         # The second condition excludes services with very little traffic.
-        expr: service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
+        expr: |
+          service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
+            unless on (service) service:rampmeter_recovered:info
         for: 2m
         labels:
           severity: critical
           owner: &owner '{{ range printf "service:rampmeter_owner:info{service=%q}" $labels.service | query }}{{ .Labels.owner }}{{ else }}none{{ end }}'
+          down_region: &down_region >-
+            {{ with printf "service_region:rampmeter_region_pages:info{service=%q}" $labels.service | query -}}
+            {{ . | sortByLabel "region" | first | label "region" }}{{ else }}none{{ end }}
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{service='%s'}" $labels.service | query -}}
@@ -117,23 +157,27 @@ groups:
         expr: |
           max_over_time(backend:rampmeter_out:bool[2m]) == 1
             and on (service) service_fate:rampmeter_requests:rate2m{fate="refused"} > 0.1
+            unless on (service) service:rampmeter_recovered:info
         for: 150s
-        labels: {severity: critical, owner: *owner}
+        labels: {severity: critical, owner: *owner, down_region: *down_region}
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{backend_name='%s'}" $labels.backend_name | query -}}
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            {{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} lack the capacity for all of its requests
+            {{ $labels.backend_name }} is
+            {{ if printf "backend:rampmeter_out:bool{backend_name=%q} == 1" $labels.backend_name | query }}open{{ else }}recovering{{ end }},
+            and the other regions of {{ $labels.service }} lack the capacity for all of its requests
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-room-elsewhere"
 
       - alert: RampmeterPlanWaits
         expr: |
           service:rampmeter_plan_proposed:bool == 1
             and service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
+            unless on (service) service:rampmeter_recovered:info
         for: 1m
-        labels: {severity: critical, owner: *owner}
+        labels: {severity: critical, owner: *owner, down_region: *down_region}
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{service='%s'}" $labels.service | query -}}

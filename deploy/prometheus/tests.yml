@@ -52,7 +52,7 @@ tests:
       - alertname: RampmeterRequestsFail
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay, owner: none}
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
             exp_annotations:
               summary: 10% of the requests to pay fail, are rejected or are abandoned by clients
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
@@ -67,7 +67,7 @@ tests:
       - alertname: RampmeterRequestsFail
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay, owner: none}
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
             exp_annotations:
               summary: 100% of the requests to pay fail, are rejected or are abandoned by clients
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
@@ -94,13 +94,13 @@ tests:
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="RampmeterNoRoomElsewhere",alertstate="firing"}[9m:15s]) >= bool 36
         eval_time: 12m
-        exp_samples: [{labels: '{alertname="RampmeterNoRoomElsewhere",alertstate="firing",backend_name="pay/us-east",service="pay",owner="none",severity="critical"}', value: 1}]
+        exp_samples: [{labels: '{alertname="RampmeterNoRoomElsewhere",alertstate="firing",backend_name="pay/us-east",service="pay",owner="none",severity="critical",down_region="none"}', value: 1}]
     alert_rule_test:
       - {alertname: RampmeterNoRoomElsewhere, eval_time: 15m, exp_alerts: []}
       - alertname: RampmeterNoRoomElsewhere
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay, owner: none, backend_name: pay/us-east}
+          - exp_labels: {severity: critical, service: pay, owner: none, backend_name: pay/us-east, down_region: none}
             exp_annotations:
               summary: >-
                 pay/us-east has had an outage for 3m 0s: connections fail; 1200 requests moved; 3 trials failed.
@@ -163,7 +163,7 @@ tests:
       - alertname: RampmeterPlanWaits
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay, owner: none}
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
             exp_annotations:
               summary: Traffic for pay will not fail over until an operator approves the new plan
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
@@ -394,18 +394,105 @@ tests:
       - alertname: RampmeterRegionDown
         eval_time: 2m
         exp_alerts:
-          - exp_labels: {severity: warning, region: east}
+          - exp_labels: {severity: warning, region: east, down_region: east}
             exp_annotations:
               summary: "east has been down for 2m 0s. Services: 31 moved"
               runbook_url: /consoles/rampmeter-runbook.html#region-down
       - alertname: RampmeterRegionDown
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, region: east}
+          - exp_labels: {severity: critical, region: east, down_region: east}
             exp_annotations:
               summary: "east has been down for 5m 0s. Services: 31 moved, 2 with nowhere to go"
               runbook_url: /consoles/rampmeter-runbook.html#region-down
       - {alertname: RampmeterRegionDown, eval_time: 6m, exp_alerts: []}
+
+  - name: nothing starts to fire after a region has recovered, although the ramp rejects requests for 30 s more
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east"}', values: "0x6 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="nowhere"}', values: "3x6 stale"}
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x6 1x53"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded"}', values: "0x8 150+150x51"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused"}', values: "0+150x8 1200x51"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled"}', values: "0x60"}
+    promql_expr_test:
+      - expr: group by (alertname, service, down_region) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="RampmeterRegionDown",down_region="east"}', value: 1}
+
+  - name: no warning follows the page while the last breakers are closing
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east"}', values: "0x20 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="nowhere"}', values: "3x6 0x13 stale"}
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x6 1x53"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded"}', values: "0x8 150+150x51"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused"}', values: "0+150x8 1200x51"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled"}', values: "0x60"}
+    promql_expr_test:
+      - expr: group by (alertname, severity) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="RampmeterRegionDown",severity="critical"}', value: 1}
+
+  - name: nobody is paged if clients are served again within a minute
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east"}', values: "0x20 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="nowhere"}', values: "3x3 0x16 stale"}
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x6 1x53"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded"}', values: "0x3 150+150x56"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused"}', values: "0+150x3 450x56"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled"}', values: "0x60"}
+    promql_expr_test:
+      - expr: group by (alertname, severity) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="RampmeterRegionDown",severity="warning"}', value: 1}
+
+  - name: a long regional outage labels the alerts of its services, but not those of other regions or of later failures
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east"}', values: "0x24 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="nowhere"}', values: "3x24 stale"}
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x24 1x35"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded"}', values: "0x26 150+150x33"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused"}', values: "0+150x26 3900x33"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled"}', values: "0x60"}
+      - {series: 'rampmeter_control_backend_state{service="mail",backend_name="mail/west",state="CLOSED"}', values: "1x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="mail",fate="succeeded"}', values: "0x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="mail",fate="refused"}', values: "0+150x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="mail",fate="drilled"}', values: "0x60"}
+      - {series: 'rampmeter_control_backend_state{service="cart",backend_name="cart/east",state="CLOSED"}', values: "1x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="cart",fate="succeeded"}', values: "0x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="cart",fate="refused"}', values: "0+150x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="cart",fate="drilled"}', values: "0x60"}
+    promql_expr_test:
+      - expr: group by (alertname, service, down_region) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="RampmeterRegionDown",down_region="east"}', value: 1}
+          - {labels: '{alertname="RampmeterRequestsFail",service="pay",down_region="east"}', value: 1}
+          - {labels: '{alertname="RampmeterNoRoomElsewhere",service="pay",down_region="east"}', value: 1}
+          - {labels: '{alertname="RampmeterRequestsFail",service="cart",down_region="east"}', value: 1}
+          - {labels: '{alertname="RampmeterRequestsFail",service="cart",down_region="none"}', value: 1}
+          - {labels: '{alertname="RampmeterRequestsFail",service="mail",down_region="none"}', value: 1}
+
+  - name: a service that keeps failing and recovering pages
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x2 1x2 0x2 1x2 0x2 1x2 0x2 1x2 0x2 1x2 0x2 1x2"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded"}', values: "0+150x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused"}', values: "100+100x2 300x2 400+100x2 600x2 700+100x2 900x2 1000+100x2 1200x2 1300+100x2 1500x2 1600+100x2 1800x2"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled"}', values: "0x60"}
+    promql_expr_test:
+      - expr: group by (alertname, service, down_region) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="RampmeterRequestsFail",service="pay",down_region="none"}', value: 1}
+          - {labels: '{alertname="RampmeterNoRoomElsewhere",service="pay",down_region="none"}', value: 1}
 
   - name: a POP that loses its Envoys pages, as long as a control plane reports on them
     interval: 15s
