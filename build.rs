@@ -90,7 +90,10 @@ const NOT_IN_RUST: [(&str, &str); 12] = [
 
 /// The methods that were added to released services, as (service, method). Each has a default body
 /// that returns `UNIMPLEMENTED`, so that existing implementations of the server trait still compile.
-const ADDED_METHODS: &[(&str, &str)] = &[];
+const ADDED_METHODS: &[(&str, &str)] = &[
+    ("HistoryService", "ListIncidents"),
+    ("ConfigService", "GetServiceSettings"),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -27,7 +27,7 @@ use crate::{
         shared_resources::SharedResources,
     },
     recovery::backup::Backups,
-    reporting::{graphs::Graphs, links::Link, what_if},
+    reporting::{graphs::Graphs, incidents::Incidents, links::Link, what_if},
     state::{
         agent_copies::AgentCopies,
         clock::Clock,
@@ -78,6 +78,7 @@ pub struct Plane {
     pub(crate) failed_trials: FailedTrials,
     /// The last hour of each backend's statistics, for graphs.
     pub(crate) graphs: Graphs,
+    pub(crate) incidents: Incidents,
     pub(crate) what_if: what_if::WhatIf,
     /// The backends whose statistics the agents have been asked to report immediately.
     pub asked: ReportRequester,
@@ -153,6 +154,7 @@ impl Plane {
             backups: Backups::default(),
             failed_trials: FailedTrials::default(),
             graphs: Graphs::default(),
+            incidents: Incidents::default(),
             what_if: Default::default(),
             asked: ReportRequester::default(),
             board: Snapshots::default(),

@@ -28,7 +28,7 @@ use crate::{
     housekeeping,
     plane::Plane,
     recovery::{approvals, backup, empty_store, isolation, overrides, startup},
-    reporting::{graphs, links::Link, outages, what_if},
+    reporting::{graphs, incidents, links::Link, outages, what_if},
     state::{replica_status, shutdown::until_set},
     store::{ReplicaId, Store},
 };
@@ -180,6 +180,7 @@ pub async fn serve_in_region(
     tasks.spawn(backup::run(plane.clone()));
     tasks.spawn(empty_store::run(plane.clone()));
     tasks.spawn(outages::run(plane.clone()));
+    tasks.spawn(incidents::run(plane.clone()));
     tasks.spawn(graphs::run(plane.clone()));
     tasks.spawn(what_if::run(plane.clone()));
     tasks.spawn(crate::api::http::serve(plane.clone(), listeners.http));

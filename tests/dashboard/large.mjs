@@ -102,11 +102,11 @@ function answer(method, { name } = {}) {
 const event = (message) => `data: ${JSON.stringify(message)}\n\n`;
 
 /** Serves the page with such a fleet; gives its address. */
-export async function serve({ port = 0, agents = 1000, services = 50, regionOutages = [] } = {}) {
+export async function serve({ port = 0, agents = 1000, services = 50, regionOutages = [], incidents = {} } = {}) {
   const server = createServer(async (request, response) => {
     const { url } = request;
     if (url === '/dashboard/feed') {
-      const fleet = { ...fleetOf(agents, services, regionOutages), began: new Date().toISOString() };
+      const fleet = { ...fleetOf(agents, services, regionOutages), incidents, began: new Date().toISOString() };
       response.writeHead(200, { 'content-type': 'text/event-stream' });
       response.write(event({ ...fleet, time: Date.now() }));
       response.write(event(second(fleet)));

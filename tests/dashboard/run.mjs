@@ -7,6 +7,7 @@ import { join } from 'node:path';
 
 import { measureCost } from './cost.mjs';
 import { startFleet } from './fleet.mjs';
+import { checkIncidents } from './incidents.mjs';
 import { checkRegionOutages } from './regions.mjs';
 
 const tools = createRequire(join(process.env.HOME_OF_TOOLS, 'x.js'));
@@ -105,7 +106,11 @@ try {
   await test('it explains the cause', async () => {
     await picture('broken', '#/');
     await at('#/');
-    await page.click(`.card:has-text("${BACKEND}") >> text=Explain`);
+    await page.click('.failed-over >> text=payments', { timeout: 60_000 });
+    await page.waitForSelector('td:has-text("path_prefix /payments")');
+    await page.waitForSelector('.settings div:has-text("breaker.open_duration"):has-text("2m")');
+    await picture('service', '#/service/payments');
+    await page.click(`.card:has-text("Repair ${BACKEND}") >> text=Explain`);
     await page.waitForSelector('.why:has-text("down since"):has-text("connections fail")');
     await page.waitForSelector('.graph .mark.bad', { state: 'attached' });
     await page.waitForSelector('h2:has-text("Evidence by POP")');
@@ -170,6 +175,7 @@ try {
   fleet.stop();
 }
 await test('a region outage is the headline', () => checkRegionOutages(browser));
+await test('the headline and the cards follow the harm to clients', () => checkIncidents(browser));
 if (!process.argv.includes('--pictures')) {
   await test('the page stays fast with a large fleet', async () => JSON.stringify(await measureCost(browser)));
 }

@@ -11,6 +11,7 @@ mod paging;
 mod regions;
 mod replicas;
 mod rollouts;
+mod settings;
 mod splits;
 
 #[doc(hidden)]

@@ -44,6 +44,7 @@ pub(super) fn need(path: &str) -> Need {
         )
         | ("rampmeter.v1.EndpointService", "ListEndpointDrains")
         | ("rampmeter.v1.RegionService", "ListRegions" | "PredictLoss")
+        | ("rampmeter.v1.ConfigService", "GetServiceSettings")
         | ("rampmeter.v1.ShadowService", "GetShadowReport")
         | ("rampmeter.v1.SplitService", "ListSplits")
         | ("rampmeter.v1.OperatorService", "GetConfig")

@@ -21,7 +21,7 @@ use crate::{
         shared_resources::SharedResources,
     },
     recovery::{RecoveryContext, backup::Backups},
-    reporting::{ReportingContext, graphs::Graphs, what_if::WhatIf},
+    reporting::{ReportingContext, graphs::Graphs, incidents::Incidents, what_if::WhatIf},
     state::{
         StateContext,
         agent_copies::AgentCopies,
@@ -238,6 +238,10 @@ impl StreamContext for Plane {
 impl ReportingContext for Plane {
     fn graphs(&self) -> &Graphs {
         &self.graphs
+    }
+
+    fn incidents(&self) -> &Incidents {
+        &self.incidents
     }
 
     fn what_if(&self) -> &WhatIf {

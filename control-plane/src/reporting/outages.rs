@@ -9,6 +9,7 @@
 pub(crate) mod describe;
 mod record;
 pub(crate) mod region;
+pub(crate) mod region_report;
 mod situation;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -38,7 +39,7 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// If a service's configuration changed within this time before an outage began, the outage record
 /// names the configuration revision that made the change.
-const JUST_AFTER: Duration = Duration::from_mins(2);
+pub(super) const JUST_AFTER: Duration = Duration::from_mins(2);
 
 /// Opens, updates and closes outage records until the process exits.
 pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
@@ -47,7 +48,10 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
         let ongoing = ongoing_records(ctx.journal()).into_iter();
         let mut names = BTreeSet::from_iter(ongoing.flat_map(|o| BackendName::parse(&o.backend)));
         for (name, seen) in ctx.snapshots().all() {
-            if situation::may_be_in_trouble(&seen) || situation::is_at_limit(ctx.as_ref(), &name) {
+            if situation::may_be_in_trouble(&seen)
+                || situation::is_at_limit(ctx.as_ref(), &name)
+                || ctx.incidents().is_overloaded(&name)
+            {
                 names.insert(name);
             }
         }
@@ -69,7 +73,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
 
 /// Updates a backend's outage record from its current state, opening or closing the record if
 /// necessary.
-pub(crate) fn observe(ctx: &dyn AggregationContext, fleet: &ActiveConfig, name: &BackendName) {
+pub(crate) fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName) {
     // Skip the update while the store is unreachable, because the backend's statistics are then
     // stale. Also skip it until the journal (the stored history) has been read, because the journal
     // may already contain a record of this outage.

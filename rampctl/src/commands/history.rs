@@ -1,11 +1,14 @@
 //! Implements `rampctl outages` and `rampctl outage`.
 //!
-//! Also fetches outages and traffic graphs for other commands. Those fetches treat an error as an
-//! empty result, because older control planes provide neither outages nor graphs.
+//! Also fetches outages, incidents and traffic graphs for other commands. Those fetches treat an
+//! error as an empty result, because older control planes do not provide them.
 
 use std::time::Duration;
 
-use rampmeter_api::v1::{GetOutageRequest, Graph, ListGraphsRequest, ListOutagesRequest, Outage};
+use rampmeter_api::v1::{
+    GetOutageRequest, Graph, Incident, ListGraphsRequest, ListIncidentsRequest, ListOutagesRequest,
+    Outage,
+};
 
 use super::{Io, read::PAGE_SIZE};
 use crate::{cli::Output, client::Client, failure::Failure, view::outages};
@@ -70,6 +73,13 @@ pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
     all.into_iter()
         .map(|outage| (outage.backend.clone(), outage))
         .collect()
+}
+
+/// Fetches the current incidents, the most severe first.
+pub(crate) async fn incidents(client: &Client) -> Vec<Incident> {
+    let request = client.request(ListIncidentsRequest::default());
+    let response = client.history().list_incidents(request).await;
+    response.map_or_else(|_| Vec::new(), |response| response.into_inner().incidents)
 }
 
 /// Fetches the traffic graph of `backend`, or of every backend if `backend` is empty.

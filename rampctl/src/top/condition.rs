@@ -87,6 +87,12 @@ impl Condition {
         word: "drill",
     };
 
+    pub(super) const SLOW: Self = Self {
+        rank: 2,
+        shape: Shape::Part,
+        word: "CLOSED, slow",
+    };
+
     pub(super) fn of(backend: &Backend) -> Self {
         let state = backend.state();
         let mode = backend.mode();

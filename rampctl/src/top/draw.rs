@@ -1,6 +1,7 @@
 //! Renders one frame of `rampctl top` from the fleet's data and the state of the user interface.
 
 mod board;
+mod headline;
 mod over;
 mod report;
 mod table;

@@ -165,6 +165,7 @@ impl Feed {
             Part::Backends => {
                 let all = read::list_backends(client, None, &[]).await?.backends;
                 let requests = pages(all.len());
+                self.tell(News::Incidents(history::incidents(client).await));
                 // If no breaker has ever changed state, there are no outages to fetch.
                 let is_calm = all.iter().all(|one| one.last_change.is_empty());
                 self.tell(News::Backends(all));

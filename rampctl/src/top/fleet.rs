@@ -7,7 +7,7 @@ use std::{
 };
 
 use rampmeter_api::v1::{
-    Backend, Event, GetFleetResponse, Graph, ListAgentsResponse, RegionOutage, Service,
+    Backend, Event, GetFleetResponse, Graph, Incident, ListAgentsResponse, RegionOutage, Service,
 };
 
 use super::{condition::Condition, report::Topic};
@@ -38,6 +38,7 @@ pub(super) enum News {
     Services(Vec<Service>),
     Hosts(Hosts),
     Outages(Ongoing),
+    Incidents(Vec<Incident>),
     /// The control plane's traffic history, which fills the graphs for the time before `top`
     /// started.
     Graphs(Vec<Graph>),
@@ -60,6 +61,8 @@ pub(super) struct Fleet {
     pub(super) agents: ListAgentsResponse,
     pub(super) hosts: Hosts,
     pub(super) outages: Ongoing,
+    /// The current incidents by service.
+    pub(super) incidents: BTreeMap<String, Incident>,
     /// The latest outage of each region, which may have ended.
     pub(super) region_outages: Vec<RegionOutage>,
     /// The most recent events, newest first.
@@ -113,6 +116,10 @@ impl Fleet {
             }
             News::Hosts(hosts) => self.hosts = hosts,
             News::Outages(outages) => self.outages = outages,
+            News::Incidents(all) => {
+                let named = |one: Incident| (one.service.clone(), one);
+                self.incidents = all.into_iter().map(named).collect();
+            }
             News::Graphs(graphs) => graphs.into_iter().for_each(|graph| self.recall(graph)),
             News::Event(event) => self.add(Event {
                 evidence: None,
@@ -188,8 +195,20 @@ impl Fleet {
     pub(super) fn condition(&self, backend: &Backend) -> Condition {
         match self.outages.get(&backend.name) {
             Some(outage) if !outage.drill_id.is_empty() => Condition::DRILL,
-            _ => Condition::of(backend),
+            _ => match Condition::of(backend) {
+                healthy if healthy.is_well() && self.is_slow(backend) => Condition::SLOW,
+                condition => condition,
+            },
         }
+    }
+
+    pub(super) fn incident(&self, service: &str) -> Option<&Incident> {
+        self.incidents.get(service)
+    }
+
+    fn is_slow(&self, backend: &Backend) -> bool {
+        self.incident(service_of(&backend.name))
+            .is_some_and(|incident| incident.slow_backends.contains(&backend.name))
     }
 
     /// Inserts an event into the list, which is sorted by event ID and therefore by time.
@@ -219,7 +238,7 @@ impl Fleet {
     }
 
     /// Returns the backends that match `filter`, grouped by service, as the rows of the main table.
-    /// Services whose outages affect the most requests come first. Ties are broken by the urgency
+    /// Services whose clients are affected the most come first. Ties are broken by the urgency
     /// of each service's worst backend. Within a service, backends are sorted by urgency.
     pub(super) fn rows(&self, filter: &str) -> Vec<(&Backend, Condition)> {
         let mut urgency: BTreeMap<&str, u8> = BTreeMap::new();
@@ -251,6 +270,7 @@ impl Fleet {
         rows.sort_by_key(|(backend, condition)| {
             let service = service_of(&backend.name);
             (
+                std::cmp::Reverse(self.incident(service).map(|incident| incident.severity)),
                 std::cmp::Reverse(pain.get(service).copied().unwrap_or_default()),
                 urgency[service],
                 service,

@@ -123,7 +123,7 @@ fn picture(fleet: &Fleet, screen: &mut Screen, size: (u16, u16), eye: Eye) -> St
 fn what_is_broken_comes_first_and_is_told() {
     let shown = picture(&fleet(), &mut Screen::default(), (80, 24), eye());
     insta::assert_snapshot!(shown, @r"
-    ✗ payments/us-east is OPEN                                                ✓ live
+    ✗ payments/us-east is down (OPEN)                                         ✓ live
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
     ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
@@ -176,7 +176,7 @@ fn a_region_outage_is_the_headline_with_newer_and_older_control_planes() {
 fn a_wide_terminal_shows_notes_and_more_events() {
     let shown = picture(&fleet(), &mut Screen::default(), (200, 40), eye());
     insta::assert_snapshot!(shown, @r"
-    ✗ payments/us-east is OPEN                                                                                                                                                                        ✓ live
+    ✗ payments/us-east is down (OPEN)                                                                                                                                                                 ✓ live
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
     ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
@@ -236,7 +236,7 @@ fn without_answers_the_last_picture_stays_and_says_since_when() {
     );
     let head: Vec<_> = shown.lines().take(7).collect();
     insta::assert_snapshot!(head.join("\n"), @r"
-    ✗ payments/us-east is OPEN                                             ▲ 12s old
+    ✗ payments/us-east is down (OPEN)                                      ▲ 12s old
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ No control plane has responded since 14:02:11 UTC: Connection refused.
     Gateways keep applying the last decisions. Showing the last known state while
@@ -308,7 +308,7 @@ fn an_override_is_asked_for_confirmed_and_made() {
     );
     press(&mut screen, &fleet, "\x1bo\nINC-42: slow disk\n\n");
     insta::assert_snapshot!(picture(&fleet, &mut screen, (80, 24), eye()), @r"
-    ✗ payments/us-east is OPEN                                                ✓ live
+    ✗ payments/us-east is down (OPEN)                                         ✓ live
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
     ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
@@ -420,4 +420,35 @@ fn a_thousand_backends_scroll_and_no_size_is_too_small() {
         }
         screen = Screen::default();
     }
+}
+
+#[test]
+fn the_headline_follows_the_clients_although_every_breaker_is_closed() {
+    let mut fleet = fleet();
+    let backends = vec![well("auth/us-east"), well("payments/us-east")];
+    fleet.hear(News::Backends(backends), eye().now);
+    let show = |fleet: &Fleet| picture(fleet, &mut Screen::default(), (80, 24), eye());
+    assert!(show(&fleet).starts_with("▲ payments is rejecting requests"));
+
+    let mut incident = Incident::default();
+    incident.service = "payments".into();
+    incident.summary = "its summary".into();
+    incident.advice = "Check the database.".into();
+    for (harm, sign) in [
+        (Harm::Recent, '▲'),
+        (Harm::Slow, '▲'),
+        (Harm::Unserved, '✗'),
+    ] {
+        incident.set_harm(harm);
+        fleet.hear(News::Incidents(vec![incident.clone()]), eye().now);
+        let shown = show(&fleet);
+        assert!(
+            shown.starts_with(&format!("{sign} payments: its summary")),
+            "{shown}"
+        );
+        assert!(shown.contains("Advice  Check the database."), "{shown}");
+    }
+    incident.slow_backends = vec!["payments/us-east".into()];
+    fleet.hear(News::Incidents(vec![incident]), eye().now);
+    assert!(show(&fleet).contains("payments/us-east ▲ CLOSED, slow"));
 }

@@ -132,6 +132,12 @@ async fn a_loss_is_predicted_told_as_one_outage_and_ends_when_the_endpoints_are_
         Some((field("headline"), field("details")))
     );
     scene.says("outage ledger/east", 0, "**east is down since");
+    scene.says(
+        "outage east",
+        0,
+        "The outage began: the backend returns 5xx",
+    );
+    scene.comes_to_say("status", "Restore ledger/east").await;
     eventually("SHADOW counts saved requests", SOON, || async {
         settled(scene.json("shadow")["services"][0]["saved"].as_f64()? > RATE)
     })

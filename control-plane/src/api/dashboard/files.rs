@@ -12,7 +12,7 @@ use super::calls;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The URL path, content type and content of each static file of the dashboard.
-static FILES: [(&str, &str, &[u8]); 21] = [
+static FILES: [(&str, &str, &[u8]); 23] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -48,6 +48,16 @@ static FILES: [(&str, &str, &[u8]); 21] = [
         "/dashboard/rollouts.js",
         SCRIPT,
         include_bytes!("page/rollouts.js"),
+    ),
+    (
+        "/dashboard/incidents.js",
+        SCRIPT,
+        include_bytes!("page/incidents.js"),
+    ),
+    (
+        "/dashboard/service.js",
+        SCRIPT,
+        include_bytes!("page/service.js"),
     ),
     ("/dashboard/main.js", SCRIPT, include_bytes!("page/main.js")),
     ("/dashboard/draw.js", SCRIPT, include_bytes!("page/draw.js")),

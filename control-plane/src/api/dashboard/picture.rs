@@ -20,6 +20,7 @@ use crate::{
     decisions::{DecisionContext, rollouts, splits},
     plane::Plane,
     reporting::{
+        ReportingContext,
         outages::{self, region},
         unrouted,
     },
@@ -140,6 +141,8 @@ impl DashboardState {
         compare("refused", "RefusedAgent", named(refused, caller));
         let outages = outages::ongoing(plane);
         compare("outages", "Outage", named(outages, |o| o.backend.clone()));
+        let incidents = named(plane.incidents().list(), |one| one.service.clone());
+        compare("incidents", "Incident", incidents);
         let down = named(region_outages(plane), |outage| outage.region.clone());
         compare("regionOutages", "RegionOutage", down);
         compare("hosts", "Host", named(hosts, |host| host.agent.clone()));

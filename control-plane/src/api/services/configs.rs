@@ -89,6 +89,13 @@ impl ConfigService for Configs {
         Ok(Response::new(response))
     }
 
+    async fn get_service_settings(
+        &self,
+        request: Request<v1::GetServiceSettingsRequest>,
+    ) -> Result<Response<v1::ServiceSettings>, Status> {
+        super::settings::of_service(&self.0, &request.get_ref().service).map(Response::new)
+    }
+
     async fn get_unrouted(
         &self,
         _: Request<v1::GetUnroutedRequest>,

@@ -1,5 +1,5 @@
-//! Implements `HistoryService`, which returns past and ongoing outages, and the data for the
-//! dashboard's graphs.
+//! Implements `HistoryService`, which returns past and ongoing outages, current incidents, and the
+//! data for the dashboard's graphs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     plane::Plane,
     reporting::{
         ReportingContext, graphs,
-        outages::{self, describe, region},
+        outages::{self, describe, region, region_report},
         what_if,
     },
     state::{
@@ -33,6 +33,9 @@ use crate::{
 /// before the start may explain the outage, and events just after the end record the recovery.
 const BEFORE: Duration = Duration::from_mins(5);
 const AFTER: Duration = Duration::from_secs(10);
+
+/// A region's report includes operators' actions on this many of the most affected backends.
+const ACTIONS_OF: usize = 10;
 
 /// The number of graph points per response page, which is about 1 MiB.
 const POINTS: usize = 20_000;
@@ -86,7 +89,9 @@ impl HistoryService for History {
         let mut response = v1::GetOutageResponse::default();
         let of_region = plane.journal().lock().region_outages.get(&id).cloned();
         if let Some(outage) = of_region.or_else(|| region::latest(plane.journal(), &id)) {
-            response.markdown = region::markdown(&outage);
+            let records = region::backend_outages(plane.journal(), &outage);
+            let actions = self.actions(&records).await;
+            response.markdown = region_report::markdown(&outage, &records, actions.as_deref());
             return Ok(Response::new(response));
         }
         let found = {
@@ -121,6 +126,15 @@ impl HistoryService for History {
         }
         response.events = events.unwrap_or_default();
         response.outage = Some(outages::wire(&record, now));
+        Ok(Response::new(response))
+    }
+
+    async fn list_incidents(
+        &self,
+        _: Request<v1::ListIncidentsRequest>,
+    ) -> Result<Response<v1::ListIncidentsResponse>, Status> {
+        let mut response = v1::ListIncidentsResponse::default();
+        response.incidents = self.0.incidents().list();
         Ok(Response::new(response))
     }
 
@@ -170,6 +184,19 @@ impl History {
             Some(fleet) if name.contains('/') => lookup::backend(&fleet, name).map(drop),
             Some(fleet) => lookup::known_service(&fleet, name),
         }
+    }
+
+    /// Returns the operators' actions and configuration changes around the first few `outages`, or
+    /// `None` if the store is unreachable.
+    async fn actions(&self, outages: &[OutageRecord]) -> Option<Vec<v1::Event>> {
+        let mut actions = Vec::new();
+        for outage in outages.iter().take(ACTIONS_OF) {
+            let events = self.events(outage).await?.into_iter();
+            actions.extend(events.filter_map(|folded| folded.event).filter(|event| {
+                !event.actor_reason.is_empty() || event.kind() == v1::EventKind::ConfigApplied
+            }));
+        }
+        Some(actions)
     }
 
     /// Returns the events of an outage's backend and service, and the configuration changes around

@@ -89,7 +89,7 @@ pub(crate) const fn cause(cause: OutageCause) -> &'static str {
         OutageCause::HealthChecks => "every endpoint fails its health checks",
         OutageCause::Failures => "requests fail",
         OutageCause::Limit => {
-            "limits.max_concurrency, fleet_concurrency or max_connections is reached"
+            "limits.max_concurrency, fleet_concurrency, endpoint_concurrency or max_connections is reached"
         }
         OutageCause::Drill => "a drill",
         _ => "the cause is unknown",
@@ -106,11 +106,14 @@ pub(crate) const fn cause_label(of: OutageCause) -> &'static str {
         OutageCause::Abandoned => "callers give up waiting",
         OutageCause::Overload => "it answers 503 or 429",
         OutageCause::Slow => "it is slow",
+        OutageCause::Limit => {
+            "limits.max_concurrency, fleet_concurrency or max_connections is reached"
+        }
         other => cause(other),
     }
 }
 
-fn causes(outage: &OutageRecord) -> String {
+pub(super) fn causes(outage: &OutageRecord) -> String {
     let [first, latest] =
         [outage.first_cause, outage.cause].map(|stored| cause(super::cause(stored)));
     if first == latest {
@@ -156,7 +159,7 @@ pub(super) fn span(span: Duration) -> String {
 }
 
 /// Formats a time as "18:30 UTC", adding the date if it is not today.
-pub(super) fn clock(at: Timestamp, now: Timestamp) -> String {
+pub(in crate::reporting) fn clock(at: Timestamp, now: Timestamp) -> String {
     let at = date_and_time(at);
     let now = date_and_time(now);
     let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
@@ -247,7 +250,7 @@ fn row(folded: &v1::FoldedEvent) -> Option<String> {
 
 /// Escapes operator-supplied text for Markdown, so that it cannot end a table cell or be rendered
 /// as HTML or a link.
-fn plain(text: &str) -> String {
+pub(super) fn plain(text: &str) -> String {
     let mut escaped = String::new();
     for character in breaker_core::text::escape(text).chars() {
         if "\\|<>[]*".contains(character) {

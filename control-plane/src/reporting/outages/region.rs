@@ -2,15 +2,11 @@
 //! its services are down](breaker_core::region), so that operators see one incident instead of one
 //! per backend.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{
     BackendName, Timestamp,
     region::{Sign, is_down},
-    text::whole,
 };
 use rampmeter_api::{
     convert::timestamp,
@@ -185,8 +181,23 @@ fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, si
         .get(name.service())
         .map(|seen| seen.figures.rates)
         .unwrap_or_default();
+    // The prediction rules out a region after a few failed requests in a row. Requests that other
+    // regions actually serve are better evidence that the service has somewhere to go.
+    let is_served_elsewhere = rates.succeeded > rates.failed + rates.refused
+        && service.is_some_and(|(_, service)| {
+            let mut others = service
+                .backends
+                .values()
+                .filter(|other| other.name != *name);
+            others.any(|other| {
+                ctx.snapshots()
+                    .get(&other.name)
+                    .is_some_and(|seen| !seen.is_down() && seen.figures.demand_milli > 0)
+            })
+        });
     match planned.unwrap_or_default().fate() {
-        fate if fate >= Fate::Shed => fate,
+        Fate::Nowhere if !is_served_elsewhere => Fate::Nowhere,
+        fate @ (Fate::Shed | Fate::NeedsApproval | Fate::Stays) => fate,
         _ if sign == Sign::Failing
             && ctx.statistics().diversions.moved(name, ctx.clock().now()) <= rates.failed
             && hurt_per_second(ctx.snapshots(), name) > 0.0 =>
@@ -251,14 +262,11 @@ pub(crate) fn ongoing(journal: &Journal) -> Vec<RegionOutage> {
 /// Returns the region outage that overlaps with a backend's outage, if there is one.
 pub(crate) fn around(journal: &Journal, record: &OutageRecord) -> Option<RegionOutage> {
     let (_, region) = record.backend.split_once('/')?;
-    let overlaps = |outage: &&RegionOutage| {
-        time(outage.start_time) <= record.time() && start(record) <= outage.time()
-    };
     journal
         .lock()
         .region_outages
         .of(region)
-        .rfind(overlaps)
+        .rfind(|outage| overlap(outage, record))
         .cloned()
 }
 
@@ -314,30 +322,25 @@ pub(crate) fn word(fate: Fate) -> String {
         .to_lowercase()
 }
 
-/// Renders a region outage as a Markdown report for a post-mortem.
-pub(crate) fn markdown(outage: &RegionOutage) -> String {
-    let RegionOutage {
-        region, summary, ..
-    } = outage;
-    let began = records::date_and_time(time(outage.start_time));
-    let mut text = format!(
-        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Outcome | Failed \
-         requests | Rejected requests |\n|---|---|---|---|\n"
-    );
+/// Returns the outages of the region's backends that overlap with the region's outage, in the order
+/// of its services.
+pub(crate) fn backend_outages(journal: &Journal, outage: &RegionOutage) -> Vec<OutageRecord> {
+    let outages = &journal.lock().outages;
+    let mut found = Vec::new();
     for one in &outage.services {
-        let _ = writeln!(
-            text,
-            "| {} | {} | {} | {} |",
-            one.service,
-            word(one.fate()),
-            whole(one.failed_requests as f64),
-            whole(one.refused_requests as f64)
+        let backend = format!("{}/{}", one.service, outage.region);
+        found.extend(
+            outages
+                .of(&backend)
+                .filter(|record| overlap(outage, record))
+                .cloned(),
         );
     }
-    text + &format!(
-        "\nRequests are counted from the time each backend's breaker opened. Run `rampctl outage \
-         SERVICE/{region}` for a backend's timeline.\n"
-    )
+    found
+}
+
+fn overlap(outage: &RegionOutage, record: &OutageRecord) -> bool {
+    time(outage.start_time) <= record.time() && start(record) <= outage.time()
 }
 
 #[cfg(test)]

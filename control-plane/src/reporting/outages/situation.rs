@@ -11,6 +11,7 @@ use rampmeter_api::{
 use crate::{
     aggregation::{AggregationContext, snapshots::BackendSnapshot, statistics::SPAN},
     decisions::health_checks,
+    reporting::ReportingContext,
     state::config::ActiveConfig,
 };
 
@@ -74,7 +75,7 @@ impl Situation {
     /// Returns a backend's current state, or `None` if this replica has not evaluated the backend
     /// yet. A backend that was removed from the fleet file counts as healthy.
     pub(super) fn of(
-        ctx: &dyn AggregationContext,
+        ctx: &dyn ReportingContext,
         fleet: &ActiveConfig,
         name: &BackendName,
         now: Timestamp,
@@ -102,6 +103,7 @@ impl Situation {
         let is_open = |circuit: &Circuit| !matches!(circuit, Circuit::Closed { .. });
         let open_pops = breaker.pops.iter().filter(|(_, circuit)| is_open(circuit));
         let is_at_limit = is_at_limit(ctx, name);
+        let is_overloaded = ctx.incidents().is_overloaded(name);
         let states = [
             (
                 OutageState::Down,
@@ -122,7 +124,10 @@ impl Situation {
                 OutageState::Throttled,
                 breaker.throttle.map(|throttle| throttle.since),
             ),
-            (OutageState::Throttled, is_at_limit.then_some(now)),
+            (
+                OutageState::Throttled,
+                (is_at_limit || is_overloaded).then_some(now),
+            ),
             (
                 OutageState::Recovering,
                 (!breaker.is_steady()).then_some(now),
@@ -140,6 +145,9 @@ impl Situation {
             cause: match drill {
                 Some(_) => OutageCause::Drill,
                 None if is_at_limit && !may_be_in_trouble(&seen) => OutageCause::Limit,
+                None if is_overloaded && breaker.is_unrestricted() && !is_unhealthy => {
+                    OutageCause::Slow
+                }
                 None => cause(&seen, is_unhealthy, now),
             },
             pops: open_pops.map(|(pop, _)| pop.to_string()).collect(),

@@ -5,14 +5,16 @@ use rampmeter_api::v1::Backend;
 use ratatui::{Frame, layout::Rect, style::Modifier, text::Line};
 
 use super::{
-    age, keys, silence, spread,
+    age,
+    headline::headline,
+    keys, silence, spread,
     table::{self, fit},
     take, typed, write,
 };
 use crate::{
     style::{Tone, Word},
     top::{
-        condition::{self, Condition, Shape},
+        condition::{self, Condition},
         fleet::{Fleet, service_of},
         screen::Screen,
         text::line,
@@ -24,6 +26,7 @@ use crate::{
 
 /// The height, in lines, of the panel that describes the selected backend: one line for the title,
 /// two for the cause of its state, one for the impact on clients, and one for what happens next.
+/// Advice takes up to two more lines from the list of events.
 const STORY: usize = 5;
 
 /// The maximum number of events to render, which is enough to fill a very tall terminal.
@@ -62,7 +65,7 @@ pub(super) fn board(
     let mut rest = take(&mut area, last);
     if let Some((backend, condition)) = rows.get(chosen) {
         let story = story(fleet, backend, *condition, width, eye);
-        write(frame, take(&mut rest, STORY), story);
+        write(frame, take(&mut rest, STORY.max(story.len())), story);
     }
     write(frame, rest, happened(fleet, width, eye));
     let line = match (screen.is_typing, screen.filter.as_str()) {
@@ -78,53 +81,6 @@ pub(super) fn board(
         }
     };
     write(frame, area, [line]);
-}
-
-/// Returns the top line of the page, which summarises the most serious problem or says that all
-/// backends are healthy.
-fn headline(fleet: &Fleet) -> Word {
-    let (down, _) = regions::separate(&fleet.all.problems, &fleet.region_outages);
-    if let Some(region) = down.first() {
-        return Word::new(
-            format_args!("{} {}", Shape::Open.sign(), region.headline),
-            Shape::Open.tone(),
-        );
-    }
-    let all = fleet.backends.len();
-    let conditions = fleet
-        .backends
-        .values()
-        .map(|one| (one, fleet.condition(one)));
-    let worst: Vec<_> = conditions.filter(|(_, is)| !is.is_well()).collect();
-    // A backend with an ongoing outage counts as down even while its breaker is HALF_OPEN, because
-    // the breaker briefly enters that state for every trial request.
-    let is_down = |(one, is): &&(&Backend, Condition)| {
-        is.rank == 0 || (is.rank == 1 && fleet.outages.contains_key(&one.name))
-    };
-    let open: Vec<_> = worst.iter().filter(is_down).collect();
-    let (shape, text) = match (open.as_slice(), worst.as_slice()) {
-        _ if fleet.heard.is_none() => (Shape::Part, "Waiting for the control plane…".to_owned()),
-        _ if all == 0 && fleet.all.backends > 0 => {
-            (Shape::Part, "Waiting for the control plane…".to_owned())
-        }
-        _ if all == 0 => (Shape::Part, "No backends are configured".to_owned()),
-        ([(one, _)], _) => (Shape::Open, format!("{} is OPEN", one.name)),
-        ([_, ..], _) => {
-            let text = format!("{} of {all} backends are OPEN", open.len());
-            (Shape::Open, text)
-        }
-        ([], [(one, Condition::DRILL)]) => (Shape::Hand, format!("{} is in a drill", one.name)),
-        ([], [(one, _)]) => (Shape::Part, format!("{} needs attention", one.name)),
-        ([], [_, ..]) => {
-            let text = format!("{} of {all} backends need attention", worst.len());
-            (Shape::Part, text)
-        }
-        ([], []) => {
-            let all = words::count(all as u32, "backend");
-            (Shape::Closed, format!("All {all} healthy"))
-        }
-    };
-    Word::new(format_args!("{} {text}", shape.sign()), shape.tone())
 }
 
 /// Returns the fleet's summary line: the request rate, the share of requests not served, the number
@@ -227,7 +183,10 @@ fn story(
         ("Impact", condition::hurt(service, traffic), 1),
         ("Next  ", condition::next(backend, eye), 1),
     ];
-    for (name, answer, most) in answers {
+    let advice = fleet
+        .incident(service)
+        .map(|incident| ("Advice", incident.advice.clone(), 2));
+    for (name, answer, most) in answers.into_iter().chain(advice) {
         let words = [
             Word::new(name, Tone::Faint),
             Word::plain(format!("  {answer}")),

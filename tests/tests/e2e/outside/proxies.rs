@@ -134,13 +134,26 @@ async fn the_dashboard_works_behind_default_nginx_and_asks_for_a_token() {
     let call = format!("-H origin:{page} --json {{}} {page}/rampmeter.v1.FleetService/GetFleet");
     let feed = format!("-N -H accept:text/event-stream {page}/dashboard/feed");
     says(site.curl(&format!("-H accept:text/html {page}/")), "<html");
-    for closed in [&call, &feed, &format!("{page}/metrics")] {
+    let settings =
+        format!(r#"--json {{"service":"s"}} {page}/rampmeter.v1.ConfigService/GetServiceSettings"#);
+    let incidents = format!("--json {{}} {page}/rampmeter.v1.HistoryService/ListIncidents");
+    for closed in [
+        &call,
+        &settings,
+        &incidents,
+        &feed,
+        &format!("{page}/metrics"),
+    ] {
         refuses(site.curl(closed), "401");
     }
     let viewer = token_in(&site.admin(&plane, "token create --name v --role viewer"));
     says(
         site.curl(&format!("--oauth2-bearer {viewer} {call}")),
         "replicas",
+    );
+    says(
+        site.curl(&format!("--oauth2-bearer {viewer} {settings}")),
+        "path_prefix /",
     );
     let mut reading = site.spawn(&format!("curl -m 5 --oauth2-bearer {viewer} {feed}"));
     reading.line("data: ").await.unwrap();

@@ -6,7 +6,7 @@ import { fold, summaryOf } from './fold.js';
 import { graphs } from './graphs.js';
 import { call, fleet, link, now } from './live.js';
 import {
-  condition, drillAt, facts, hurt, linksOf, mayChange, next, shape, table, time, what, withCommands,
+  condition, drillAt, facts, hurt, label, linksOf, mayChange, next, shape, table, time, toService, what, withCommands,
 } from './parts.js';
 import { chosen, timeline } from './timeline.js';
 import { count, notes, percent, rate, reasonOf, since, span, until, version } from './words.js';
@@ -40,12 +40,13 @@ export function backendPage(redraw, [service, region]) {
   const explained = (answer?.summary ?? backend.lastChange ?? '').replace(/^\S+ is (down|throttled|recovering|in a drill)\b.*?(requests? failed[^.]*)\. /, '');
   return [
     h('section', { key: name, class: `headline ${is.tone}` },
-      h('h1', {}, shape(is.shape, is.tone), name, h('span', { class: 'pill' }, is.word)),
+      h('h1', {}, shape(is.shape, is.tone), name, h('span', { class: 'pill' }, label(is))),
       outage && h('p', { class: 'why lead' }, h('span', {}, withCommands(outage.summary)), h('a', { href: `#/outages/${outage.id}` }, 'Timeline as Markdown')),
       h('p', { class: `why ${outage ? 'faint' : ''}` }, explained),
       h('dl', { class: 'story' },
         h('div', {}, h('dt', {}, 'Impact'), h('dd', {}, hurt(service))),
-        h('div', {}, h('dt', {}, 'Next'), h('dd', {}, next(backend)))),
+        h('div', {}, h('dt', {}, 'Next'), h('dd', {}, next(backend))),
+        fleet.incidents[service] && h('div', {}, h('dt', {}, 'Advice'), h('dd', {}, withCommands(fleet.incidents[service].advice)))),
       shown.error && h('p', { class: 'error', role: 'alert' }, shown.error),
       actions(backend)),
     h('div', { key: 'panels', class: 'panels' },
@@ -99,7 +100,7 @@ function actions(backend) {
     backend.override ? act('clear', 'Clear the override…') : [
       act('open', 'Force open…', true), act('close', 'Force closed…'), act('shadow', 'SHADOW mode…')],
     backend.drain ? act('undrain', 'End the drain…') : act('drain', 'Drain…'), target.drill ? act('stop', 'Stop the drill…') : act('drill', 'Drill…'),
-  ], linksOf(backend.name));
+  ], h('a', { class: 'button', href: toService(service) }, 'Routes and settings'), linksOf(backend.name));
 }
 
 function how({ failures = {}, backend }) {

@@ -1,23 +1,15 @@
 // The fleet at a glance: what is broken, where it runs, where traffic goes.
 
-import { change } from './change.js';
 import { h, remember } from './draw.js';
 import { flows } from './flows.js';
-import { fleet, isPartialView, now } from './live.js';
-import {
-  badge, condition, drillAt, hurt, isOf, linksOf, lostBy, mayChange, next, shape, toBackend, withCommands,
-} from './parts.js';
+import { harmed, incidentCards, incidents, severity, toneOf } from './incidents.js';
+import { fleet, isPartialView } from './live.js';
+import { backendsOf, condition, drillAt, isOf, label, shape, toBackend, toService, withCommands } from './parts.js';
 import { changeCards, changeHeadline } from './rollouts.js';
-import { byName, callers, count, drilled, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
-
-/** Broken backends that are described; the table has all. */
-const DESCRIBED = 6;
+import { byName, callers, count, percent, rate, regionOf, serviceOf, span, total } from './words.js';
 
 /** Returns the ongoing region outages. A record from an older replica has no headline, and is shown only as a problem. */
 const regionsDown = () => Object.values(fleet.regionOutages).filter((outage) => outage.headline);
-
-/** Callers who are hurt, in steps that keep cards from changing places all the time. */
-const pain = (service) => Math.ceil(Math.log2(1 + lostBy(service)));
 
 let filter = '';
 
@@ -26,19 +18,15 @@ export function fleetPage(redraw, _, query) {
   const backends = Object.values(fleet.backends).filter(({ name }) => isOf(owner, serviceOf(name)));
   const isOthers = (name) => name in fleet.services && !isOf(owner, name);
   const worst = backends.map((backend) => ({ backend, is: condition(backend) }))
-    .filter(({ is }) => is.rank < 9)
-    .sort((a, b) => pain(serviceOf(b.backend.name)) - pain(serviceOf(a.backend.name))
-      || a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
+    .filter(({ is }) => is.rank < 9);
   // Outages, rollouts and splits have cards.
   const problems = (fleet.all.problems ?? []).filter((text) => !isPartialView(text) && !regionsDown().some((outage) => text.startsWith(outage.headline)))
     .filter((text) => !/`rampctl (rollout|split resume)/.test(text) && !isOthers(serviceOf(text.split(' ')[0])))
-    .filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
+    .filter((text) => !/^clients of |^\d+ more (services have affected|services are rejecting|backends have an outage|backends are slow)/.test(text))
+    .filter((text) => !fleet.outages[text.split(' ')[0]] && !/^\S+ is (slow,|rejecting) /.test(text));
   return [
     headline(worst, backends, owner),
-    worst.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'Backends that need attention' },
-      worst.slice(0, DESCRIBED).map(({ backend }) => card(backend))),
-    worst.length > DESCRIBED && h('p', { key: 'more', class: 'faint' },
-      `${worst.length - DESCRIBED} more are marked in the table below.`),
+    incidentCards(owner),
     changeCards(owner),
     problems.length > 0 && h('ul', { key: 'problems', class: 'problems', 'aria-label': 'Problems' },
       problems.map((text) => h('li', {}, shape('PART', 'warn'), h('span', {}, withCommands(text))))),
@@ -52,13 +40,20 @@ function headline(worst, backends, owner) {
   let text = `All ${count(backends.length, 'backend')}${owner && ` of ${owner}`} healthy`;
   let tone = 'good';
   const [region, ...more] = regionsDown();
-  if (region) [text, tone] = [region.headline, region.drill ? 'hand' : 'bad'];
+  const [[first], hurt] = [incidents(owner), harmed(owner)];
+  const affected = `of ${count(hurt.length, 'service')} are affected`;
+  // A breaker can open up to a second before the control plane reports the effect on clients.
+  const [served, ofDown] = first ? ['; clients are being served', 'warn'] : ['', 'bad'];
+  if (region) [text, tone] = [region.headline + (hurt.length ? `; clients ${affected}` : ''), region.drill && !hurt.length ? 'hand' : 'bad'];
+  else if (hurt.length === 1) [text, tone] = [`${first.service}: ${first.summary}`, toneOf(first)];
+  else if (hurt.length) [text, tone] = [`Clients ${affected}, ${first.service} the most`, toneOf(first)];
   else if (!backends.length) [text, tone] = ['No backends are configured', 'warn'];
-  else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is OPEN`, 'bad'];
-  else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are OPEN`, 'bad'];
+  else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is down${served}`, ofDown];
+  else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are down${served}`, ofDown];
   else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`${worst[0].backend.name} is in a drill`, 'hand'];
   else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs attention`, 'warn'];
   else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need attention`, 'warn'];
+  else if (first?.harm === 'HARM_RECENT') [text, tone] = [`${first.service}: ${first.summary}`, 'warn'];
   else if (changeHeadline(owner)) [text, tone] = [changeHeadline(owner), 'warn'];
   const traffic = Object.entries(fleet.services).filter(([name]) => isOf(owner, name)).map(([, one]) => one.traffic ?? {});
   const unrouted = (!owner && fleet.unrouted.all?.requestsPerSecond) || 0;
@@ -82,35 +77,6 @@ function headline(worst, backends, owner) {
       h('span', {}, `${line}: `, h('a', { href: '#/regions' }, 'details')))));
 }
 
-function card(backend) {
-  const { name } = backend;
-  const is = condition(backend);
-  const [outage, drill] = [fleet.outages[name], drillAt(name)];
-  const service = serviceOf(name);
-  const plan = fleet.services[service]?.proposedPlan;
-  const forced = backend.override ?? backend.drain;
-  const why = drill ? `drill by ${drill.actor}, in which ${drilled(drill)}: ${drill.reason}`
-    : [forced && `${forced.actor}: ${forced.reason}`, outage?.summary].filter(Boolean).join('. The backend is ')
-      || (backend.lastChange ?? '').replace(`${name} `, '');
-  const act = (kind, text, style) => h('button', {
-    key: kind, type: 'button', class: style, onclick: () => change(kind, { backend: name, service, plan, drill }),
-  }, text);
-  const began = drill?.startTime ?? forced?.createTime ?? outage?.startTime ?? backend.stateTime;
-  return h('article', { key: name, class: `card ${is.tone}` },
-    h('header', {}, badge(backend), h('h2', {}, h('a', { href: toBackend(name) }, name)),
-      h('span', { class: 'faint' }, `for ${since(began, now())}`)),
-    h('dl', {},
-      h('dt', {}, 'Cause'), h('dd', {}, why || (backend.throttle === undefined ? 'some requests to this backend are failing' : 'throttled, because demand exceeds what the backend accepts')),
-      h('dt', {}, 'Impact'), h('dd', {}, hurt(service)),
-      h('dt', {}, 'Next'), h('dd', {}, plan ? `a failover plan is waiting for approval: ${plan.summary}` : next(backend))),
-    h('footer', {}, mayChange(service) && [plan && act('approve', 'Approve…', 'main'), drill && act('stop', 'Stop…', 'main')],
-      h('a', { class: 'button', href: toBackend(name) }, 'Explain'),
-      mayChange(service) && !drill && (forced
-        ? act(backend.override ? 'clear' : 'undrain', backend.override ? 'Clear the override…' : 'End the drain…')
-        : [act('close', 'Force closed…'), act('drain', 'Drain…')]),
-      linksOf(name)));
-}
-
 function services(redraw, owner) {
   const regions = [...new Set(Object.keys(fleet.backends).map(regionOf))].sort();
   const wanted = filter.toLowerCase();
@@ -118,7 +84,7 @@ function services(redraw, owner) {
   const names = Object.keys(fleet.services)
     .filter((name) => name.toLowerCase().includes(wanted) && isOf(owner, name))
     .map((name) => ({ name, rank: rank(name) }))
-    .map((one) => ({ ...one, pain: one.rank < 9 ? pain(one.name) : 0 }))
+    .map((one) => ({ ...one, pain: severity(one.name) }))
     .sort((a, b) => b.pain - a.pain || a.rank - b.rank || byName(a.name, b.name));
   return h('section', { class: 'services' },
     h('header', {}, h('h2', {}, 'Services by region'), h('span', { class: 'faint' }, 'request rate, failure rate, p99 latency'),
@@ -133,15 +99,12 @@ function services(redraw, owner) {
       h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, 'Service'),
         regions.map((region) => h('th', { scope: 'col', key: region }, region)))),
       h('tbody', {}, names.map(({ name }) => h('tr', { key: name },
-        h('th', { scope: 'row' }, h('span', { class: 'name' }, name), serviceLine(fleet.services[name])),
+        h('th', { scope: 'row' }, h('a', { class: 'name', href: toService(name) }, name), serviceLine(fleet.services[name])),
         regions.map((region) => {
           const backend = fleet.backends[`${name}/${region}`];
           return h('td', { key: region, class: backend ? '' : 'none' }, backend && cell(backend));
         }))))));
 }
-
-const backendsOf = (service) =>
-  (fleet.services[service].service?.backends ?? []).map((name) => fleet.backends[name]).filter(Boolean);
 
 const serviceLine = remember(({ traffic = {} }) => {
   const lost = (traffic.failedPerSecond ?? 0) + (traffic.refusedPerSecond ?? 0) + (traffic.overQuotaPerSecond ?? 0);
@@ -149,7 +112,7 @@ const serviceLine = remember(({ traffic = {} }) => {
 });
 
 /** A drill or an outage changes a cell, though its backend stays the same. */
-const cell = (backend) => (drillAt(backend.name) || fleet.outages[backend.name] ? describe(backend) : calmCell(backend));
+const cell = (backend) => (drillAt(backend.name) || fleet.outages[backend.name] || severity(serviceOf(backend.name)) ? describe(backend) : calmCell(backend));
 
 const calmCell = remember(describe);
 
@@ -159,7 +122,7 @@ function describe(backend) {
   const failing = traffic.failureRate ?? 0;
   const part = backend.admission < 1 && backend.admission > 0;
   return h('a', { class: `cell ${is.tone}`, href: toBackend(backend.name) },
-    h('span', { class: 'state' }, shape(is.shape, is.tone), is.word,
+    h('span', { class: 'state' }, shape(is.shape, is.tone), label(is),
       part && h('span', { class: 'share' }, percent(backend.admission))),
     h('span', { class: 'region' }, regionOf(backend.name)),
     traffic.requestsPerSecond > 0 ? h('span', { class: 'figures' },

@@ -6,13 +6,15 @@ import { byHand, byHandPage } from './by-hand.js';
 import { draw, h } from './draw.js';
 import { eventsPage } from './events.js';
 import { fleetPage } from './fleet.js';
+import { harmed } from './incidents.js';
 import { fleet, follow, hasToken, isPartialView, link, logIn, onChange } from './live.js';
 import { outagesPage } from './outages.js';
 import { condition, isLately, links, shape } from './parts.js';
 import { regionsPage } from './regions.js';
-import { duration } from './words.js';
+import { servicePage } from './service.js';
+import { count, duration } from './words.js';
 
-const PAGES = { '': fleetPage, backend: backendPage, regions: regionsPage, outages: outagesPage, agents: agentsPage, events: eventsPage, 'by-hand': byHandPage };
+const PAGES = { '': fleetPage, backend: backendPage, service: servicePage, regions: regionsPage, outages: outagesPage, agents: agentsPage, events: eventsPage, 'by-hand': byHandPage };
 
 /** The picture counts as live when it is younger. */
 const LIVE = 3500;
@@ -48,7 +50,7 @@ function top(page) {
   const ill = Object.values(fleet.agents).filter((agent) => (agent.lost ? isLately(agent) : !agent.inSync || fleet.hosts[agent.name]?.fileError)).length;
   const outages = Object.values(fleet.outages).filter((outage) => !outage.drillId).length;
   const hands = Object.values(byHand()).flat().length;
-  const tab = (of, text, n, tone) => h('a', { href: `#/${of}`, 'aria-current': (page === of || (!of && page === 'backend')) && 'page' },
+  const tab = (of, text, n, tone) => h('a', { href: `#/${of}`, 'aria-current': (page === of || (!of && ['backend', 'service'].includes(page))) && 'page' },
     text, n > 0 && h('span', { class: `count ${tone}` }, n));
   const { name, role } = link.caller;
   const skip = (event) => {
@@ -107,11 +109,12 @@ function login() {
     ] : h('p', {}, 'A token must not be sent unencrypted: ', h('a', { href: location.href.replace('http:', 'https:') }, 'open this page over HTTPS')));
 }
 
-/** Says aloud which backends changed their state, and shows in the tab how many are OPEN. */
+/** Says aloud which backends changed their state, and shows in the tab what is affected or down. */
 function tell() {
   const now = new Map(Object.values(fleet.backends).map((one) => [one.name, condition(one).word]));
-  const open = [...now.values()].filter((word) => word === 'OPEN').length;
-  const title = open ? `${open} OPEN – Rampmeter` : 'Rampmeter';
+  const open = [...now.values()].filter((word) => /^(HALF_)?OPEN$/.test(word)).length;
+  const affected = harmed('').length;
+  const title = affected ? `${count(affected, 'service')} affected – Rampmeter` : open ? `${open} down – Rampmeter` : 'Rampmeter';
   if (document.title !== title) document.title = title;
   const changed = states && [...now].filter(([name, word]) => states.has(name) && states.get(name) !== word);
   if (changed?.length) news.textContent = changed.slice(0, 5).map(([name, word]) => `${name} is ${word}`).join(', ');

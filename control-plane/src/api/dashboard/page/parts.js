@@ -35,24 +35,32 @@ export function condition(backend) {
   const failing = backend.traffic?.failureRate ?? 0;
   if (drillAt(backend.name)) return { rank: 3, shape: 'HAND', tone: 'hand', word: 'drill' };
   if (backend.drain) return { rank: 4, shape: 'HAND', tone: 'hand', word: 'drained' };
-  if (mode === 'FORCED_OPEN') return { rank: 3, shape: 'HAND', tone: 'hand', word: mode };
-  if (mode === 'FORCED_CLOSED') return { rank: 3, shape: 'HAND', tone: 'hand', word: mode };
+  if (mode === 'FORCED_OPEN') return { rank: 3, shape: 'HAND', tone: 'hand', word: mode, plain: 'off' };
+  if (mode === 'FORCED_CLOSED') return { rank: 3, shape: 'HAND', tone: 'hand', word: mode, plain: 'on' };
   // What it decides is recorded, and every request is let through.
   const passes = mode === 'SHADOW' || mode === 'DISABLED';
-  if (/OPEN/.test(state) && passes) return { rank: 2, shape: 'PART', tone: 'warn', word: mode };
-  if (state === 'OPEN') return { rank: 0, shape: state, tone: 'bad', word: state };
-  if (state === 'HALF_OPEN') return { rank: 1, shape: state, tone: 'warn', word: state };
-  const isPart = backend.admission < 1 || backend.pops?.length > 0;
-  if (isPart || fleet.outages[backend.name]) return { rank: 2, shape: 'PART', tone: 'warn', word: state };
-  if (failing >= 0.05) return { rank: 2, shape: 'PART', tone: 'warn', word: state };
+  const warn = (plain, rank = 2) => ({ rank, shape: 'PART', tone: 'warn', word: state, plain });
+  if (/OPEN/.test(state) && passes) return { ...warn('down'), word: mode };
+  if (/OPEN/.test(state)) return { rank: state === 'OPEN' ? 0 : 1, shape: state, tone: 'bad', word: state, plain: 'down' };
+  const outage = fleet.outages[backend.name]?.state;
+  if (outage === 'OUTAGE_STATE_DOWN') return { ...warn('down', 1), shape: 'OPEN', tone: 'bad' };
+  if (backend.pops?.some((pop) => /OPEN/.test(pop.state))) return warn('partly down');
+  if (outage === 'OUTAGE_STATE_THROTTLED' || backend.throttle !== undefined) return warn('overloaded');
+  if (fleet.incidents[serviceOf(backend.name)]?.slowBackends?.includes(backend.name)) return warn('slow');
+  if (outage || backend.admission < 1 || backend.pops?.length > 0) return warn('recovering');
+  // A single failed request of a low-traffic backend is an ordinary error.
+  if (failing >= 0.05 && failing * backend.traffic.requestsPerSecond > 0.15) return warn('failing');
   const isIll = backend.endpointStatus?.length > 0 || backend.agentsOpenLocally > 0;
-  if (isIll) return { rank: 5, shape: 'PART', tone: 'warn', word: state };
-  return { rank: 9, shape: 'CLOSED', tone: 'good', word: state };
+  if (isIll) return warn('degraded', 5);
+  return { rank: 9, shape: 'CLOSED', tone: 'good', word: state, plain: 'up' };
 }
+
+/** Returns a condition's plain word, such as "down", followed by the breaker's state. */
+export const label = ({ plain, word }) => (plain ? [plain, ' ', h('small', {}, word)] : word);
 
 export function badge(backend) {
   const is = condition(backend);
-  return h('span', { class: `badge ${is.tone}` }, shape(is.shape), is.word);
+  return h('span', { class: `badge ${is.tone}` }, shape(is.shape), label(is));
 }
 
 /** A kind of event, or the states between which a breaker went. */
@@ -69,6 +77,10 @@ export function what(event) {
 }
 
 export const toBackend = (name) => `#/backend/${name}`;
+export const toService = (name) => `#/service/${name}`;
+
+export const backendsOf = (service) =>
+  (fleet.services[service]?.service?.backends ?? []).map((name) => fleet.backends[name]).filter(Boolean);
 
 /** The backend or the service that an event is about, as a link where it has a page. */
 export function about(event) {
@@ -91,7 +103,7 @@ export const withCommands = (text) => text.split('`').map((part, i) => {
   if (i % 2 === 0) return part;
   const [, command, name] = part.split(' ');
   const href = {
-    agents: '#/agents', events: '#/events', outages: '#/outages', regions: '#/regions', plan: '#/by-hand', explain: toBackend(name), service: `#/events?q=${name}`,
+    agents: '#/agents', events: '#/events', outages: '#/outages', regions: '#/regions', plan: '#/by-hand', explain: toBackend(name), service: toService(name),
   }[command];
   return href ? h('a', { href }, 'details') : h('code', {}, part);
 });
@@ -136,13 +148,8 @@ export function next(backend) {
   }
   if (backend.throttle !== undefined) return 'the throttle is raised as the backend accepts more requests';
   if (backend.admission < 1) return `traffic is ramping up, now at ${percent(backend.admission)}`;
+  if (condition(backend).plain === 'overloaded') return 'more requests are admitted as the backend speeds up';
   return notes(backend, now()).join('; ') || 'no change is expected';
-}
-
-/** Requests a second of a service that fail or are refused. */
-export function lostBy(service) {
-  const traffic = fleet.services[service]?.traffic;
-  return (traffic?.failedPerSecond ?? 0) + (traffic?.refusedPerSecond ?? 0);
 }
 
 /** Who feels it, in a service that has this backend. */
@@ -152,6 +159,7 @@ export function hurt(service) {
   const lost = (traffic.failedPerSecond ?? 0) + (traffic.refusedPerSecond ?? 0)
     + (traffic.overQuotaPerSecond ?? 0);
   if (!lost && !traffic.succeededPerSecond) return `none: ${service} has no traffic`;
+  if (!lost && fleet.incidents[service]?.slowBackends) return `${callers(traffic)}, but slowly`;
   return lost ? h('span', { class: 'hurt bad' }, `clients of ${service}: ${callers(traffic)}`) : `none: ${callers(traffic)}`;
 }
 

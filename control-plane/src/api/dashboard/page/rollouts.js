@@ -8,7 +8,7 @@ import { percent, since, span } from './words.js';
 
 /** @typedef {Record<string, any>} Message */
 
-const SYMPTOMS = { failed: 'failed', refused: 'rejected', unrouted: 'no route', clientErrors: '4xx', slow: 'slow' };
+const SYMPTOMS = { failed: 'failed', refused: 'rejected', unrouted: 'no route', clientErrors: '4xx', slow: 'slow', retried: 'retried', moved: 'moved' };
 
 /** @param {string} owner the owner to filter by, or empty for all owners */
 const rollouts = (owner) => Object.values(fleet.rollouts).filter((one) => !owner || !one.owners || one.owners.includes(owner));
@@ -17,7 +17,8 @@ const rollouts = (owner) => Object.values(fleet.rollouts).filter((one) => !owner
 const splits = (owner) => Object.values(fleet.splits).filter((one) => isOf(owner, one.service));
 
 /** @param {Message} rollout */
-const stateOf = (rollout) => rollout.state.replace('ROLLOUT_STATE_', '').replace('TAKEN_BACK', 'rolled back').toLowerCase();
+const stateOf = (rollout) => (rollout.watch?.state === 'WATCH_STATE_BACKGROUND' ? 'watching'
+  : rollout.state.replace('ROLLOUT_STATE_', '').replace('TAKEN_BACK', 'rolled back').toLowerCase());
 
 /** @param {string} owner */
 export function changeHeadline(owner) {
@@ -59,9 +60,9 @@ function ofRollout(rollout) {
   const when = state === 'running' ? `${since(rollout.stageStartTime, now())} of ${span(rollout.stageTime)}` : `${since(rollout.updateTime, now())} ago`;
   const first = { running: { pause: 'Pause' }, paused: { resume: 'Resume' } }[state];
   return card({ title: `Rollout ${id}`, state, when, target: { id } }, [
-    ['Stage', summary.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes], ['Source', source],
+    ['Stage', summary.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes], ['Owners', rollout.owners?.join(', ')], ['Source', source],
     ['New config', inWords(rollout.staged)], ['Old config', inWords(rollout.others)], ['Note', notes?.join('. ')],
-  ], first ? { ...first, promote: 'Promote', abort: 'Abort' } : {});
+  ], first ? { ...(!rollout.watch && first), promote: 'Promote', abort: 'Abort' } : state === 'watching' ? { abort: 'Abort' } : {});
 }
 
 /** @param {Message} split */

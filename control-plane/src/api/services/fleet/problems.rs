@@ -15,6 +15,7 @@ use crate::{
     plane::Plane,
     recovery::RecoveryContext,
     reporting::{
+        ReportingContext,
         outages::{self, region},
         unrouted,
     },
@@ -53,6 +54,10 @@ pub(super) fn all(
             .map(|outage| format!("{}: `rampctl regions`", outage.summary))
             .collect(),
         "regions are down",
+    );
+    add(
+        plane.incidents().sentences(plane.clock().now()),
+        "services have affected clients: `rampctl services`",
     );
     add(
         outages::sentences(plane),

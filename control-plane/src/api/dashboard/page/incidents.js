@@ -1,0 +1,101 @@
+// Draws one card for each service that needs attention. The control plane ranks the harm and chooses the advice.
+
+import { change } from './change.js';
+import { h } from './draw.js';
+import { fleet, now } from './live.js';
+import { backendsOf, badge, condition, drillAt, isOf, linksOf, mayChange, next, shape, toBackend, toService, withCommands } from './parts.js';
+import { byName, callers, count, drilled, regionOf, since } from './words.js';
+
+/** @typedef {Record<string, any>} Message */
+
+/** The maximum numbers of cards, and of names in the line of moved services. */
+const [CARDS, NAMES] = [6, 12];
+
+/** @type {Record<string, string>} */
+const TONES = { HARM_UNSERVED: 'bad', HARM_SLOW: 'warn', HARM_OVER_QUOTA: 'warn' };
+
+/** @param {Message} [incident] @returns {string | undefined} a colour if clients are affected now */
+export const toneOf = (incident) => TONES[incident?.harm];
+
+/** @param {string} service @returns {number} */
+export const severity = (service) => fleet.incidents[service]?.severity ?? 0;
+
+/** @param {string} a @param {string} b */
+const byHarm = (a, b) => severity(b) - severity(a) || byName(a, b);
+
+/** @param {string} owner @returns {Message[]} the owner's incidents, worst first */
+export const incidents = (owner) => Object.keys(fleet.incidents).filter((name) => isOf(owner, name)).sort(byHarm).map((name) => fleet.incidents[name]);
+
+/** @param {string} owner */
+export const harmed = (owner) => incidents(owner).filter(toneOf);
+
+/** @param {string} service @returns {Message[]} the backends that need attention, worst first */
+const unhealthy = (service) => backendsOf(service).filter((one) => condition(one).rank < 9)
+  .sort((a, b) => condition(a).rank - condition(b).rank);
+
+/** @param {string} service */
+export const needsAttention = (service) => severity(service) > 0 || unhealthy(service).length > 0;
+
+/** @param {string} owner */
+export function incidentCards(owner) {
+  const all = Object.keys(fleet.services).filter((name) => isOf(owner, name) && needsAttention(name)).sort(byHarm);
+  const hasMoved = (/** @type {string} */ name) => fleet.incidents[name]?.harm === 'HARM_MOVED';
+  const [moved, rest] = [all.filter(hasMoved), all.filter((name) => !hasMoved(name))];
+  return [
+    rest.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'Services that need attention' }, rest.slice(0, CARDS).map(card)),
+    rest.length > CARDS && h('p', { key: 'more', class: 'faint' }, `The table below marks ${count(rest.length - CARDS, 'more service')}.`),
+    moved.length > 0 && h('p', { key: 'moved', class: 'marked failed-over' }, shape('CLOSED', 'good'), h('span', {},
+      `Other regions are serving the clients of ${count(moved.length, 'service')}: `,
+      moved.slice(0, NAMES).map((name, i) => [i > 0 && ', ', h('a', { href: toService(name) }, name)]),
+      moved.length > NAMES && ` and ${moved.length - NAMES} more`)),
+  ];
+}
+
+/** @param {Message} backend */
+function cause({ name, override, drain }) {
+  const [drill, forced] = [drillAt(name), override ?? drain];
+  if (drill) return `drill by ${drill.actor}, in which ${drilled(drill)}: ${drill.reason}`;
+  // The counts after the first semicolon are on the backend's page.
+  const outage = fleet.outages[name]?.summary.split(';')[0];
+  if (forced) return `${forced.actor}: ${forced.reason}${outage ? `. The backend is ${outage}` : ''}`;
+  return outage?.replace(/^(down|throttled|recovering,) /, '');
+}
+
+/** @param {string} service */
+export function card(service) {
+  const [incident, backends] = [fleet.incidents[service], unhealthy(service)];
+  const { traffic, proposedPlan: plan } = fleet.services[service];
+  const [worst] = backends;
+  const tone = toneOf(incident) ?? (worst && condition(worst).tone === 'hand' ? 'hand' : 'warn');
+  return h('article', { key: `card ${service}`, class: `card ${tone}` },
+    h('header', {}, h('h2', {}, h('a', { href: toService(service) }, service)),
+      incident && [h('b', { class: 'hurt' }, incident.summary), h('span', { class: 'faint' }, `began ${since(incident.startTime, now())} ago`)]),
+    h('p', { class: 'advice' }, withCommands(incident?.advice ?? `Select Explain to check the requests and endpoints of ${worst.name}.`)),
+    h('dl', {},
+      h('dt', {}, 'Clients'), h('dd', {}, callers(traffic)),
+      backends.map((one) => [h('dt', {}, h('a', { href: toBackend(one.name) }, regionOf(one.name))), h('dd', {}, badge(one), ' ', cause(one))]),
+      (plan || worst) && [h('dt', {}, 'Next'), h('dd', {}, plan ? `a failover plan is waiting for approval: ${plan.summary}` : next(worst))]),
+    h('footer', {}, mayChange(service) && actions(service, backends),
+      worst && [h('a', { class: 'button', href: toBackend(worst.name) }, 'Explain'), linksOf(worst.name)]));
+}
+
+/**
+ * Returns the buttons that can help now. A backend's page has all the others.
+ * @param {string} service
+ * @param {Message[]} backends
+ */
+function actions(service, backends) {
+  const plan = fleet.services[service].proposedPlan;
+  /** @type {(kind: string, text: string, backend?: string) => unknown} */
+  const button = (kind, text, backend) => h('button', {
+    key: text, type: 'button', class: kind === 'approve' && 'main', onclick: () => change(kind, { backend, service, plan, drill: backend && drillAt(backend) }),
+  }, `${text}…`);
+  const hasHealthyRegion = backends.length < backendsOf(service).length;
+  return [plan && button('approve', 'Approve'), backends.map((one) => {
+    const [{ name }, region] = [one, regionOf(one.name)];
+    if (drillAt(name)) return button('stop', 'Stop the drill', name);
+    if (one.override) return button('clear', `Clear the override of ${region}`, name);
+    if (one.drain) return button('undrain', `End the drain of ${region}`, name);
+    return hasHealthyRegion && condition(one).rank === 2 && button('drain', `Drain ${region}`, name);
+  })];
+}

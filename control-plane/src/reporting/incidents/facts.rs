@@ -1,0 +1,153 @@
+//! Captures the current state of a service, reduced to the facts that its incident needs.
+
+use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName};
+use fleet_config::model::Service;
+
+use crate::{
+    aggregation::{
+        snapshots::{BackendSnapshot, services::ServiceSnapshot},
+        statistics::SPAN,
+    },
+    decisions::DecisionContext,
+    state::config,
+    store::CallerView,
+};
+
+/// The share of failed requests from which a backend or a service counts as failing. The alert
+/// `RampmeterRequestsFail` uses the same share.
+pub(super) const NOTABLE: f64 = 0.05;
+
+#[derive(Debug, Default)]
+pub(super) struct Facts {
+    /// The outcomes of the service's requests, per second over the last [`SPAN`].
+    pub(super) rates: CallerView,
+    pub(super) backends: Vec<BackendFacts>,
+    pub(super) awaits_approval: bool,
+    /// Whether a limit in the fleet file causes most of the rejections.
+    pub(super) is_at_limit: bool,
+    /// The configuration revision that last changed the service, and the time of that change.
+    pub(super) last_change: Option<(u64, Timestamp)>,
+}
+
+#[derive(Debug)]
+pub(super) struct BackendFacts {
+    pub(super) name: BackendName,
+    pub(super) state: State,
+    pub(super) is_slow: bool,
+    /// Whether agents reject requests because the backend is slow.
+    pub(super) is_limited: bool,
+    /// Whether the backend's demand is above normal.
+    pub(super) is_in_demand: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Up,
+    /// The breaker is closed, but many requests fail.
+    Failing,
+    Recovering,
+    /// The backend gets a share of its requests, because it responds with 503 or 429.
+    Throttled,
+    DownAtPops,
+    Down,
+    /// The backend is down, but the breaker's mode lets all requests through.
+    DownUnprotected,
+    /// An operator has drained the backend, or forced its breaker open.
+    TakenOut,
+    Drill,
+}
+
+impl Facts {
+    pub(super) fn of(
+        ctx: &dyn DecisionContext,
+        name: &ServiceName,
+        service: &Service,
+        now: Timestamp,
+    ) -> Self {
+        let snapshots = ctx.snapshots();
+        let snapshot = snapshots.services.get(name.as_str()).unwrap_or_default();
+        let rates = snapshot.figures.rates;
+        let names = || service.backends.values().map(|backend| &backend.name);
+        let backends = names().filter_map(|name| {
+            let seen = snapshots.get(name)?;
+            let state = state(name, &seen, service, &snapshot, now);
+            let is_used =
+                !snapshot.figures.is_idle() && !matches!(state, State::Down | State::TakenOut);
+            let is_throttled = seen.breaker.is_metered_for_slowness();
+            let is_full =
+                is_used && (is_throttled || ctx.concurrency_limits().explain(name).is_some());
+            Some(BackendFacts {
+                name: name.clone(),
+                state,
+                is_slow: is_full || (is_used && snapshots.is_slow(name, &seen, now)),
+                is_limited: is_throttled || (is_full && rates.refused > 0.0),
+                is_in_demand: snapshots.queue(name).is_in_demand,
+            })
+        });
+        let at_limit = names().map(|name| ctx.statistics().diversions.refused_at_limit(name, now));
+        Self {
+            rates,
+            backends: backends.collect(),
+            awaits_approval: snapshot.steering.proposed.is_some(),
+            is_at_limit: rates.refused > 0.0 && at_limit.sum::<f64>() > rates.refused / 2.0,
+            last_change: config::last_change(ctx.config_locks(), name.as_str()),
+        }
+    }
+
+    /// Returns the first backend that is in `state`.
+    pub(super) fn find(&self, state: State) -> Option<&BackendName> {
+        let found = self.backends.iter().find(|one| one.state == state);
+        found.map(|one| &one.name)
+    }
+
+    /// Returns whether a backend is down and no other backend can take its requests.
+    pub(super) fn has_no_region(&self) -> bool {
+        let is_out = |one: &BackendFacts| matches!(one.state, State::Down | State::TakenOut);
+        self.find(State::Down).is_some() && self.backends.iter().all(is_out)
+    }
+
+    /// Returns `rate` as a share of all the service's requests.
+    pub(super) fn share(&self, rate: f64) -> f64 {
+        let rates = &self.rates;
+        rate / (rates.succeeded + rates.failed + rates.refused + rates.over_quota)
+            .max(f64::MIN_POSITIVE)
+    }
+}
+
+fn state(
+    name: &BackendName,
+    seen: &BackendSnapshot,
+    service: &Service,
+    snapshot: &ServiceSnapshot,
+    now: Timestamp,
+) -> State {
+    let breaker = &seen.breaker;
+    let steering = &snapshot.steering;
+    let is_failing = || {
+        let counts = seen.figures.seen_since(now - SPAN).counts;
+        (counts.failures + counts.overloads) as f64 > NOTABLE * counts.requests as f64
+    };
+    match breaker.mode(&service.breaker) {
+        _ if steering
+            .running_drill()
+            .is_some_and(|drill| drill.backend == *name) =>
+        {
+            State::Drill
+        }
+        _ if steering.is_drained(name.region(), now) => State::TakenOut,
+        Mode::ForcedOpen => State::TakenOut,
+        Mode::Enforce if seen.is_down() => State::Down,
+        _ if seen.is_down() => State::DownUnprotected,
+        _ if breaker
+            .pops
+            .values()
+            .any(|pop| pop.state() != StateName::Closed) =>
+        {
+            State::DownAtPops
+        }
+        _ if !breaker.is_steady() => State::Recovering,
+        _ if breaker.throttle.is_some() && !breaker.slow => State::Throttled,
+        _ if snapshot.figures.rates.failed > 0.0 && is_failing() => State::Failing,
+        _ => State::Up,
+    }
+}
