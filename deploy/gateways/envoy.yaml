@@ -45,7 +45,7 @@ static_resources:
         - http_health_check: {path: /readyz}
           interval: 1s
           no_traffic_interval: 1s
-          timeout: 2s
+          timeout: 5s
           unhealthy_threshold: 3
           healthy_threshold: 1
       # Requests that wait in an agent's queue count towards these limits.

@@ -17,7 +17,7 @@ http:
     agents:
       loadBalancer:
         servers: [{url: "http://10.0.0.11:8080"}, {url: "http://10.0.0.12:8080"}]
-        healthCheck: {path: /readyz, port: 9901, interval: 3s, timeout: 2s}
+        healthCheck: {path: /readyz, port: 9901, interval: 3s, timeout: 5s}
         serversTransport: agents
     payments: {failover: {service: agents, fallback: payments-direct}}
     payments-direct: {loadBalancer: {servers: [{url: "http://10.0.1.10:9000"}]}}

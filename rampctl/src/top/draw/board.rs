@@ -42,10 +42,12 @@ pub(super) fn board(
     let height = usize::from(area.height);
     let width = area.width;
     let lines = |words: Vec<Vec<Word>>| words.into_iter().map(|words| line(&words, eye.colour));
-    let head = [
-        spread(vec![headline(fleet)], age(fleet, eye), width),
-        figures(fleet),
-    ];
+    let age = age(fleet, eye);
+    let headline = fit(
+        &headline(fleet),
+        usize::from(width).saturating_sub(age.width()),
+    );
+    let head = [spread(vec![headline], age, width), figures(fleet)];
     write(frame, take(&mut area, 2), lines(head.into()));
     let notice = silence(fleet, width, eye);
     write(frame, take(&mut area, notice.len()), notice);

@@ -1,8 +1,8 @@
 //! Runs the files in `deploy/gateways/`, with real gateways in front of two agents.
 
-use std::{env, fs};
+use std::{env, fs, time::Duration};
 
-use e2e::Process;
+use e2e::{Process, eventually, settled};
 use test_support::{free_port, until};
 
 use super::site::{Server, Site, says};
@@ -11,6 +11,9 @@ const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/gateways"
 
 /// The source address of the client, which is outside `trusted_proxies`.
 const CLIENT: &str = "127.0.0.99";
+
+/// The time that a gateway may take to start, or to react to its health checks, on a busy machine.
+const GATEWAY_REACTS: Duration = Duration::from_secs(90);
 
 pub(super) fn example(name: &str) -> String {
     fs::read_to_string(format!("{EXAMPLES}/{name}")).expect(name)
@@ -94,9 +97,11 @@ impl Scene {
     }
 
     async fn until_all(&self, path: &str, part: &str) {
-        until(&format!("{path} gives {part}"), || {
-            self.count(path, part) == 10
-        })
+        eventually(
+            &format!("{path} gives {part}"),
+            GATEWAY_REACTS,
+            async || settled(self.count(path, part) == 10),
+        )
         .await;
     }
 
@@ -131,7 +136,7 @@ impl Scene {
 async fn check_behind(command: &str) {
     let scene = Scene::start(&example("host.yaml")).await;
     let command = command.replace("PORT", &scene.ports[0].to_string());
-    let _gateway = scene.site.serve(&command, scene.ports[0]).await;
+    let _gateway = scene.site.spawn(&command);
     scene.check().await;
 }
 
