@@ -119,7 +119,7 @@ impl Scene {
 
         // Neither rejections nor a backend's errors make the gateway eject or bypass the agents.
         let open = "override payments/us-east --mode FORCED_OPEN --for 9m --reason x --break-glass";
-        self.rampctl(open).unwrap();
+        self.rampctl(open).expect(open);
         self.until_all("/payments", "HTTP/1.1 429").await;
         assert_eq!(self.count("/search/error", "HTTP/1.1 503"), 10);
         assert_eq!(self.count("/search", &through_agent(2)), 10);
