@@ -1,20 +1,28 @@
-//! Detects whether a new fleet file harms clients while only some agents run it. See
+//! Detects whether a new fleet file harms clients during and after its rollout. See
 //! docs/guides/rollouts.md for the behaviour.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `responses` | measures one service's responses at one agent, before and during the rollout |
-//! | `evidence` | compares agents that have the new file with the other agents, and with their own past |
+//! | `clients` | counts problems by group of clients, so that one client cannot cause a rollback |
+//! | `evidence` | adds up the reports of the agents with and without the new file |
+//! | `symptoms` | defines the kinds of harm |
+//! | `evaluator` | decides whether a service is harmed, and whether the new file is the cause |
 //! | `stages` | chooses the agents for each stage |
 
+mod clients;
+mod evaluator;
 mod evidence;
 mod responses;
 mod stages;
+mod symptoms;
 #[cfg(test)]
 mod tests;
 
 pub use self::{
-    evidence::{AgentReport, Evidence, ServiceEvidence, StageEvaluator},
+    clients::{CLIENT_GROUPS, ClientGroups, ClientTotals},
+    evaluator::{Criteria, Finding, Limits, Reference, StageEvaluator},
+    evidence::{AgentReport, Evidence, ServiceEvidence, UNAFFECTED},
     responses::{
         Counts, LATENCY_BUCKETS, ResponseClass, ResponseTracker, Totals, Windows, bucket_of,
         bucket_start, quantile,

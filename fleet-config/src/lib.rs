@@ -33,6 +33,7 @@ mod naming;
 pub mod owners;
 pub mod paths;
 mod pattern;
+pub mod reach;
 mod read;
 mod redirect;
 mod references;

@@ -10,7 +10,7 @@ mod envoy;
 mod files;
 mod identity;
 mod servers;
-mod takeover;
+pub(crate) mod takeover;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

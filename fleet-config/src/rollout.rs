@@ -7,7 +7,7 @@ use crate::{
     read::At,
     sections::secs,
     units::show_duration,
-    values::{count, duration},
+    values::{boolean, count, duration},
 };
 
 /// The settings for rolling out a configuration change to the agents in stages rather than all at
@@ -18,9 +18,13 @@ pub struct Rollout {
     /// How long a configuration change is observed on the agents of one rollout stage before the
     /// next stage starts.
     pub stage_time: Duration,
-    /// The minimum number of requests to the changed services that the agents in the last rollout
-    /// stage must have served.
+    /// The number of requests that a changed service needs for its change to count as verified.
     pub min_requests: u32,
+    /// The maximum time for which an unverified change is watched after all agents have received
+    /// it.
+    pub watch_time: Duration,
+    /// Whether teams are forbidden to skip the stages.
+    pub required: bool,
 }
 
 impl Default for Rollout {
@@ -28,6 +32,8 @@ impl Default for Rollout {
         Self {
             stage_time: secs(30),
             min_requests: 20,
+            watch_time: secs(3600),
+            required: false,
         }
     }
 }
@@ -37,6 +43,8 @@ impl Rollout {
         branch([
             ("stage_time", leaf(show_duration(self.stage_time))),
             ("min_requests", leaf(self.min_requests)),
+            ("watch_time", leaf(show_duration(self.watch_time))),
+            ("required", leaf(self.required)),
         ])
     }
 }
@@ -54,6 +62,12 @@ pub(crate) fn read(at: &At<'_>) -> Option<Rollout> {
         &mut rollout.min_requests,
         count(0..=1_000_000),
     );
+    fields.read(
+        "watch_time",
+        &mut rollout.watch_time,
+        duration(secs(3)..=secs(24 * 3600)),
+    );
+    fields.read("required", &mut rollout.required, boolean);
     fields.finish();
     Some(rollout)
 }

@@ -1,7 +1,7 @@
 //! Converts to and from protobuf the request statistics by which each stage of a configuration
 //! rollout is judged.
 
-use breaker_core::rollout::{Candidate, Counts, Evidence, Windows};
+use breaker_core::rollout::{CLIENT_GROUPS, Candidate, ClientGroups, Counts, Evidence, Windows};
 
 use crate::v1;
 
@@ -16,6 +16,8 @@ impl From<Counts> for v1::AnswerCounts {
             refused,
             unrouted,
             slow,
+            retried: counts.retried as f32,
+            moved: counts.moved as f32,
         }
     }
 }
@@ -33,6 +35,31 @@ fn counts(wire: Option<v1::AnswerCounts>) -> Counts {
         ]
         .map(f64::from),
     )
+    .with_failover(wire.retried.into(), wire.moved.into())
+}
+
+fn encode_clients(groups: &ClientGroups) -> v1::ClientGroupCounts {
+    let encode = |counts: [f64; CLIENT_GROUPS]| counts.map(|count| count.round() as u32).to_vec();
+    v1::ClientGroupCounts {
+        before: encode(groups.before),
+        problems: encode(groups.problems),
+        client_errors: encode(groups.client_errors),
+    }
+}
+
+fn decode_clients(wire: Option<&v1::ClientGroupCounts>) -> ClientGroups {
+    let decode = |counts: &[u32]| {
+        <[u32; CLIENT_GROUPS]>::try_from(counts)
+            .unwrap_or_default()
+            .map(f64::from)
+    };
+    let mut groups = ClientGroups::default();
+    if let Some(wire) = wire {
+        groups.before = decode(&wire.before);
+        groups.problems = decode(&wire.problems);
+        groups.client_errors = decode(&wire.client_errors);
+    }
+    groups
 }
 
 impl v1::StageAnswers {
@@ -46,6 +73,8 @@ impl v1::StageAnswers {
             before,
             stage,
             recent,
+            just_before: Some(windows.just_before.into()),
+            clients: Some(encode_clients(&windows.clients)),
         }
     }
 
@@ -55,6 +84,8 @@ impl v1::StageAnswers {
         let mut windows = Windows::default();
         [windows.before, windows.stage, windows.recent] =
             [self.before, self.stage, self.recent].map(counts);
+        windows.just_before = counts(self.just_before);
+        windows.clients = decode_clients(self.clients.as_ref());
         windows
     }
 }
@@ -75,6 +106,12 @@ impl From<&Evidence> for v1::StageRegister {
                 before,
                 others,
                 outage,
+                testers: Some(of.testers.into()),
+                failover_outage: of.failover_outage,
+                just_before: Some(of.just_before.into()),
+                others_before: Some(of.others_before.into()),
+                others_recent: Some(of.others_recent.into()),
+                clients: Some(encode_clients(&of.clients)),
             }
         });
         Self {
@@ -93,6 +130,12 @@ impl From<v1::StageRegister> for Evidence {
         for wire in register.services {
             let of = evidence.services.entry(wire.service).or_default();
             [of.staged, of.before, of.others] = [wire.staged, wire.before, wire.others].map(counts);
+            of.testers = counts(wire.testers);
+            of.failover_outage = wire.failover_outage;
+            of.just_before = counts(wire.just_before);
+            of.others_before = counts(wire.others_before);
+            of.others_recent = counts(wire.others_recent);
+            of.clients = decode_clients(wire.clients.as_ref());
             of.outage = wire.outage.try_into().unwrap_or_default();
         }
         [evidence.agents, evidence.vanished] =
@@ -114,6 +157,16 @@ impl From<v1::StageCandidate> for Candidate {
 }
 
 impl v1::Rollout {
+    /// Returns whether all agents have the change, and the control plane may still roll it back.
+    pub fn is_watched(&self) -> bool {
+        self.watch.as_ref().is_some_and(|watch| {
+            matches!(
+                watch.state(),
+                v1::WatchState::FinalStage | v1::WatchState::Background
+            )
+        })
+    }
+
     /// Returns whether the rollout is still in progress, meaning running or paused.
     pub fn is_open(&self) -> bool {
         matches!(

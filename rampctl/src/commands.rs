@@ -142,7 +142,7 @@ impl Invocation {
                 history::list(client, cli.output, io, name, limit).await
             }
             Added::Outage { id } => history::show(client, cli.output, io, id).await,
-            Added::Rollout { action } => rollout::run(client, cli.output, io, action).await,
+            Added::Rollout { id, action } => rollout::run(client, cli.output, io, id, action).await,
             Added::Revert { break_glass, by } => {
                 apply::revert(client, cli.output, io, break_glass, by).await
             }

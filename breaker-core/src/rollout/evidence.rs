@@ -1,74 +1,17 @@
-//! Decides whether a rollout must be rolled back.
-//!
-//! To avoid blaming a new fleet file for an unrelated outage, the agents that run it must do
-//! clearly worse than three references: the agents without the file, their own results before the
-//! rollout, and any POP where the same problem began without the file.
+//! Adds up the agents' reports for one rollout stage, separately for the agents with and without
+//! the new fleet file.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use super::{Counts, Windows};
-use crate::{
-    Timestamp,
-    comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share},
-};
+use super::{ClientGroups, Counts, Criteria, Windows, symptoms::Symptom};
+use crate::comparison::CONFIRMING;
 
-/// A new fleet file is blamed for 4xx responses only if their share of all requests rises by at
-/// least this much. The value is large because clients also cause 4xx responses themselves.
-const MORE_CLIENT_ERRORS: f64 = 0.1;
+/// The name under which the services that a change cannot affect are counted together. Their
+/// problems never cause a rollback, but can reveal an outage. No real service can have this name.
+pub const UNAFFECTED: &str = "(other services)";
 
-/// The minimum number of requests that a group of agents needs for its results to be used as a
-/// reference during a rollout.
-const MIN_REQUESTS: f64 = 3.0;
-
-/// The time for which a problem must persist before a rollout is rolled back. The delay lets agents
-/// without the new fleet file report the same problem, which would show that the file is not the
-/// cause.
-const STANDS_FOR: Duration = Duration::from_millis(1400);
-
-#[derive(Debug, Clone, Copy)]
-enum Symptom {
-    Unrouted,
-    /// The request failed, or the agent rejected it. Failures and rejections are counted together
-    /// because, in the same outage, some agents see failures while others already reject requests.
-    NotServed,
-    /// The request failed, was rejected, or got a 4xx response.
-    Errors,
-    Slow,
-}
-
-impl Symptom {
-    const ALL: [Self; 4] = [Self::Unrouted, Self::NotServed, Self::Errors, Self::Slow];
-
-    fn share(self, counts: Counts) -> Share {
-        let bad = match self {
-            Self::Unrouted => counts.unrouted,
-            Self::NotServed => counts.failed + counts.refused,
-            Self::Errors => counts.failed + counts.refused + counts.client_errors,
-            Self::Slow => counts.slow,
-        };
-        Share {
-            bad: bad.min(counts.requests),
-            all: counts.requests,
-        }
-    }
-
-    fn margin(self) -> f64 {
-        match self {
-            Self::Unrouted | Self::NotServed => MORE_FAILED,
-            Self::Errors => MORE_CLIENT_ERRORS,
-            Self::Slow => MORE_SLOW,
-        }
-    }
-
-    fn in_words(self) -> &'static str {
-        match self {
-            Self::Unrouted => "matched no route",
-            Self::NotServed => "failed or were rejected",
-            Self::Errors => "got a 4xx response",
-            Self::Slow => "took over three times as long as before",
-        }
-    }
-}
+/// The minimum number of requests from which a rollout draws any conclusion.
+pub(super) const MIN_REQUESTS: f64 = 3.0;
 
 /// One agent's latest report during a rollout stage.
 #[derive(Debug, Clone, Default)]
@@ -78,6 +21,8 @@ pub struct AgentReport {
     pub pop: String,
     /// Whether the agent was given the new fleet file.
     pub has_file: bool,
+    /// Whether all agents have the new fleet file, and this agent tested it in an earlier stage.
+    pub was_tester: bool,
     /// Whether the agent lost its connection to the control plane and its process did not
     /// reconnect.
     pub has_vanished: bool,
@@ -103,15 +48,74 @@ pub struct ServiceEvidence {
     /// fleet file. Each entry is the highest share of affected requests in any such POP. The new
     /// file is blamed only for clearly higher shares.
     pub outage: [f64; 4],
+    /// The equivalent of `outage` for requests that needed a retry or another region.
+    pub failover_outage: f64,
+    /// The part of `staged` that comes from the agents which tested the file in earlier stages.
+    pub testers: Counts,
+    /// The last few requests of the `before` period.
+    pub just_before: Counts,
+    /// The outcomes at the agents without the new fleet file, from before the stage.
+    pub others_before: Counts,
+    /// The last few requests at the agents without the new fleet file.
+    pub others_recent: Counts,
+    /// The earlier requests at all agents, and the problems at the agents with the new fleet file,
+    /// for each group of clients.
+    pub clients: ClientGroups,
+    /// How the service is evaluated. Replicas do not exchange this field.
+    pub criteria: Criteria,
 }
 
 impl ServiceEvidence {
     /// Returns whether the service also had problems at agents without the new fleet file.
     pub fn has_outage(&self) -> bool {
-        self.outage.iter().any(|share| *share > 0.0)
+        self.outage.iter().any(|share| *share > 0.0) || self.failover_outage > 0.0
+    }
+
+    pub(super) fn outage_share(&self, symptom: Symptom) -> f64 {
+        *self
+            .outage
+            .get(symptom as usize)
+            .unwrap_or(&self.failover_outage)
+    }
+
+    /// Turns the results of the last stage into the baseline for the time when all agents have the
+    /// new fleet file.
+    ///
+    /// If the stage had fewer than `min_requests` requests, they remain part of the evidence. Their
+    /// weight is limited, because they say little about the other POPs.
+    #[must_use]
+    pub fn into_baseline(self, min_requests: f64) -> Self {
+        let weight = f64::from(self.staged.requests < min_requests) * MIN_REQUESTS
+            / self.staged.requests.max(MIN_REQUESTS);
+        Self {
+            staged: Counts::default().plus(weight, self.staged),
+            before: self
+                .before
+                .plus(1.0, self.others_before)
+                .plus(1.0, self.others),
+            just_before: self.others_recent,
+            clients: self.clients.weighted(weight),
+            ..Self::default()
+        }
+    }
+
+    /// Replaces the agents' own baselines with one from [`Self::into_baseline`]. Once a fleet file
+    /// is active, the agents' baselines include its effects.
+    pub fn use_baseline(&mut self, baseline: &Self) {
+        self.before = baseline.before;
+        self.just_before = baseline.just_before;
+        self.staged += baseline.staged;
+        self.clients.before = Default::default();
+        self.clients += baseline.clients;
     }
 
     fn merge(&mut self, other: &Self) {
+        self.testers += other.testers;
+        self.just_before += other.just_before;
+        self.others_before += other.others_before;
+        self.others_recent += other.others_recent;
+        self.clients += other.clients;
+        self.failover_outage = self.failover_outage.max(other.failover_outage);
         self.staged += other.staged;
         self.before += other.before;
         self.others += other.others;
@@ -119,7 +123,8 @@ impl ServiceEvidence {
     }
 
     fn note_outage(&mut self, pop: &Windows) {
-        for (symptom, highest) in Symptom::ALL.into_iter().zip(&mut self.outage) {
+        let shares = self.outage.iter_mut().chain([&mut self.failover_outage]);
+        for (symptom, highest) in Symptom::ALL.into_iter().zip(shares) {
             for now in [pop.stage, pop.recent].map(|counts| symptom.share(counts)) {
                 if now.bad >= MIN_REQUESTS
                     && now.evidence(symptom.share(pop.before), symptom.margin()) >= CONFIRMING
@@ -128,25 +133,6 @@ impl ServiceEvidence {
                 }
             }
         }
-    }
-
-    /// Checks whether the new fleet file harms this service. If so, returns the number of affected
-    /// requests and a description of the problem for operators.
-    fn finding(&self, name: &str) -> Option<(f64, String)> {
-        let mut both = self.others;
-        both += self.before;
-        Symptom::ALL.into_iter().zip(self.outage).find_map(|(symptom, outage)| {
-            let margin = symptom.margin();
-            let [staged, before, others, both] = [self.staged, self.before, self.others, both].map(|counts| symptom.share(counts));
-            let is_worse = staged.evidence(both, margin) >= CERTAIN
-                && [before, others].iter().all(|side| side.all < MIN_REQUESTS || staged.evidence(*side, margin) >= CONFIRMING)
-                && staged.is_clearly_above(outage, margin);
-            is_worse.then(|| {
-                let [with, before, others] = [staged, before, others].map(|share| format!("{:.0} of {:.0}", share.bad, share.all));
-                (staged.bad, format!("{with} requests for {name} {}, compared with {others} at other agents and \
-                     {before} before the rollout", symptom.in_words()))
-            })
-        })
     }
 }
 
@@ -173,7 +159,11 @@ impl Evidence {
     pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w AgentReport>) {
         (self.agents, self.vanished) = Default::default();
         for service in self.services.values_mut() {
-            (service.staged, service.before, service.others) = Default::default();
+            *service = ServiceEvidence {
+                outage: service.outage,
+                failover_outage: service.failover_outage,
+                ..ServiceEvidence::default()
+            };
         }
         let mut groups = BTreeMap::<(&str, Option<&str>), Windows>::new();
         for witness in witnesses {
@@ -183,22 +173,28 @@ impl Evidence {
                 self.refusal.clone_from(&witness.refusal);
             }
             for (name, windows) in &witness.services {
+                if witness.was_tester {
+                    self.services.entry(name.clone()).or_default().testers += windows.stage;
+                }
                 let group = groups
                     .entry((name, (!witness.has_file).then_some(&witness.pop)))
                     .or_default();
-                group.before += windows.before;
-                group.stage += windows.stage;
-                group.recent += windows.recent;
+                *group += *windows;
             }
         }
         for ((name, pop_of_others), windows) in groups {
             let service = self.services.entry(name.to_owned()).or_default();
             if pop_of_others.is_some() {
                 service.others += windows.stage;
+                service.others_before += windows.before;
+                service.others_recent += windows.recent;
+                service.clients += windows.clients.weighted(0.0);
                 service.note_outage(&windows);
             } else {
                 service.staged = windows.stage;
                 service.before = windows.before;
+                service.just_before = windows.just_before;
+                service.clients += windows.clients;
             }
         }
     }
@@ -223,64 +219,5 @@ impl Evidence {
             .filter(|(name, service)| is_meant(name, service));
         meant.for_each(|(_, service)| sum.merge(service));
         sum
-    }
-
-    /// Describes the current reason to roll back the new fleet file, if there is one.
-    fn finding(&self) -> Option<String> {
-        if !self.refusal.is_empty() {
-            return Some(self.refusal.clone());
-        }
-        let [others, staged] = [0, 1].map(|side| Share {
-            bad: self.vanished[side].into(),
-            all: self.agents[side].into(),
-        });
-        if staged.is_clearly_above(others.rate(), 0.5) {
-            return Some(format!(
-                "{} of {} agents with the new configuration disconnected and did not return, \
-                 compared with {} of {} without it",
-                staged.bad, staged.all, others.bad, others.all
-            ));
-        }
-        let found = Vec::from_iter(
-            self.services
-                .iter()
-                .filter_map(|(name, service)| service.finding(name)),
-        );
-        let more = match found.len() {
-            0 | 1 => String::new(),
-            count => format!("; {count} services are affected"),
-        };
-        let worst = found.into_iter().max_by(|a, b| a.0.total_cmp(&b.0));
-        // Also check all services together, because many low-traffic services can reveal a problem
-        // that none shows alone.
-        let worst = worst.or_else(|| {
-            self.sum(|_, service| !service.has_outage())
-                .finding("all services")
-        });
-        worst.map(|(_, sentence)| sentence + &more)
-    }
-}
-
-/// Decides whether one rollout stage must be rolled back.
-#[derive(Debug, Clone, Default)]
-pub struct StageEvaluator {
-    suspects_since: Option<Timestamp>,
-}
-
-impl StageEvaluator {
-    /// Returns the reason to roll back the new fleet file, once a problem has persisted long
-    /// enough.
-    pub fn verdict(&mut self, evidence: &Evidence, now: Timestamp) -> Option<String> {
-        let finding = evidence.finding();
-        self.suspects_since = finding.as_ref().map(|_| self.suspects_since.unwrap_or(now));
-        finding.filter(|_| {
-            self.suspects_since
-                .is_some_and(|since| now.since(since) >= STANDS_FOR)
-        })
-    }
-
-    /// Returns whether a problem has been detected that leads to a rollback if it persists.
-    pub fn suspects(&self) -> bool {
-        self.suspects_since.is_some()
     }
 }

@@ -3,6 +3,7 @@
 
 use std::{array, ops::AddAssign, time::Duration};
 
+use super::{CLIENT_GROUPS, ClientGroups, ClientTotals};
 use crate::{
     Timestamp,
     comparison::{sane, slow_from},
@@ -17,6 +18,11 @@ pub const LATENCY_BUCKETS: usize = 42;
 /// constant of an exponential decay.
 const BEFORE: f64 = 60.0;
 const RECENT: f64 = 2.0;
+
+/// A baseline with fewer requests than `SMALL_BASELINE` decays with the time constant
+/// `QUIET_BEFORE`, so that a service with little traffic still has a baseline to compare with.
+const SMALL_BASELINE: f64 = 30.0;
+const QUIET_BEFORE: f64 = 3600.0;
 
 /// The number of responses needed to establish a baseline latency. Until then, no request counts as
 /// slow.
@@ -72,6 +78,16 @@ pub struct Totals {
     pub answers: [u64; 5],
     /// A latency histogram of the requests that were served.
     pub latencies: [u64; LATENCY_BUCKETS],
+    /// The number of responses that counted as served and then ended with an error, such as a gRPC
+    /// status in the trailers. The index is the [`ResponseClass`] of that error.
+    pub late_errors: [u64; 5],
+    /// The number of requests that were served only after a failed attempt.
+    pub retried: u64,
+    /// The number of requests that were sent straight to a region other than the preferred one, and
+    /// were served there.
+    pub moved: u64,
+    /// The counts for each group of clients.
+    pub clients: [ClientTotals; CLIENT_GROUPS],
 }
 
 impl Default for Totals {
@@ -80,6 +96,10 @@ impl Default for Totals {
             started: 0,
             answers: [0; _],
             latencies: [0; _],
+            late_errors: [0; _],
+            retried: 0,
+            moved: 0,
+            clients: Default::default(),
         }
     }
 }
@@ -93,6 +113,17 @@ impl Totals {
             started: combine(self.started, other.started),
             answers: array::from_fn(|at| combine(self.answers[at], other.answers[at])),
             latencies: array::from_fn(|at| combine(self.latencies[at], other.latencies[at])),
+            late_errors: array::from_fn(|at| combine(self.late_errors[at], other.late_errors[at])),
+            retried: combine(self.retried, other.retried),
+            moved: combine(self.moved, other.moved),
+            clients: array::from_fn(|group| {
+                let (own, other) = (self.clients[group], other.clients[group]);
+                ClientTotals {
+                    started: combine(own.started, other.started),
+                    served_well: combine(own.served_well, other.served_well),
+                    client_errors: combine(own.client_errors, other.client_errors),
+                }
+            }),
         }
     }
 }
@@ -116,10 +147,15 @@ pub struct Counts {
     /// The number of slow requests. A request is slow once it has taken at least three times the
     /// baseline latency at its agent, even if it is still pending.
     pub slow: f64,
+    /// The number of requests that were served only after a failed attempt, such as a refused
+    /// connection.
+    pub retried: f64,
+    /// The number of requests that failover sent straight to another region, which served them.
+    pub moved: f64,
 }
 
 impl Counts {
-    /// Returns the counts as an array, in field order.
+    /// Returns the first six counts as an array, in field order.
     pub fn figures(self) -> [f64; 6] {
         [
             self.requests,
@@ -141,13 +177,37 @@ impl Counts {
             refused,
             unrouted,
             slow,
+            ..Self::default()
         }
     }
 
+    /// Returns these counts with the given numbers of retried and moved requests.
+    #[must_use]
+    pub fn with_failover(self, retried: f64, moved: f64) -> Self {
+        Self {
+            retried: sane(retried),
+            moved: sane(moved),
+            ..self
+        }
+    }
+
+    /// Returns these counts plus `weight` times the `other` counts. No count falls below zero.
+    pub(super) fn plus(self, weight: f64, other: Self) -> Self {
+        let (own, added) = (self.figures(), other.figures());
+        Self::of(array::from_fn(|at| own[at] + weight * added[at])).with_failover(
+            self.retried + weight * other.retried,
+            self.moved + weight * other.moved,
+        )
+    }
+
     fn fade(&mut self, kept: f64, new: Self) {
-        let old = self.figures();
-        let new = new.figures();
-        *self = Self::of(array::from_fn(|at| kept * old[at] + new[at]));
+        *self = new.plus(kept, *self);
+    }
+
+    /// Updates counts that cover the last two seconds, but never decay below one request.
+    fn keep_recent(&mut self, seconds: f64, new: Self) {
+        let kept = (-seconds / RECENT).exp().max(1.0 / self.requests.max(1.0));
+        self.fade(kept, new);
     }
 }
 
@@ -167,6 +227,34 @@ pub struct Windows {
     pub stage: Counts,
     /// The counts for about the last two seconds of the stage.
     pub recent: Counts,
+    /// The counts for the last few requests of the `before` period.
+    pub just_before: Counts,
+    /// The counts for each group of clients.
+    pub clients: ClientGroups,
+}
+
+impl Windows {
+    /// Extends the stage with the counts of a `later` period, and keeps the original baseline.
+    pub fn extend(&mut self, later: &Self) {
+        self.stage += later.stage;
+        if later.recent.requests > 0.0 {
+            self.recent = later.recent;
+        }
+        self.clients += ClientGroups {
+            before: Default::default(),
+            ..later.clients
+        };
+    }
+}
+
+impl AddAssign for Windows {
+    fn add_assign(&mut self, other: Self) {
+        self.before += other.before;
+        self.stage += other.stage;
+        self.recent += other.recent;
+        self.just_before += other.just_before;
+        self.clients += other.clients;
+    }
 }
 
 /// Turns one service's cumulative request totals into counts for the three periods that a rollout
@@ -177,6 +265,8 @@ pub struct ResponseTracker {
     /// The decaying request counts from outside any rollout. When a rollout stage begins, they
     /// become its baseline (`windows.before`).
     history: Counts,
+    recent_history: Counts,
+    client_history: [f64; CLIENT_GROUPS],
     usual: Vec<f64>,
     read: Totals,
     read_at: Timestamp,
@@ -195,6 +285,9 @@ impl ResponseTracker {
     /// the fleet file being rolled out may have affected these requests, in which case they are
     /// left out of the baseline.
     pub fn observe(&mut self, totals: &Totals, is_staged: bool, now: Timestamp) {
+        self.windows
+            .clients
+            .observe(&self.read.clients, &totals.clients);
         let new = totals.with(
             &std::mem::replace(&mut self.read, *totals),
             u64::saturating_sub,
@@ -202,11 +295,7 @@ impl ResponseTracker {
         let passed = now
             .since(std::mem::replace(&mut self.read_at, now))
             .as_secs_f64();
-        let slow_from = if self.usual.iter().sum::<f64>() >= KNOWN_FROM {
-            slow_from(quantile(&self.usual, 0.5))
-        } else {
-            Duration::MAX
-        };
+        let slow_from = self.slow_from().unwrap_or(Duration::MAX);
         let slow = (0..LATENCY_BUCKETS)
             .filter(|at| bucket_start(*at) >= slow_from)
             .map(|at| new.latencies[at])
@@ -215,29 +304,46 @@ impl ResponseTracker {
         let counts = Counts::of(
             [
                 new.answers.iter().sum(),
-                client_errors,
-                failed,
+                client_errors + new.late_errors[ResponseClass::ClientError as usize],
+                failed + new.late_errors[ResponseClass::Failed as usize],
                 refused,
                 unrouted,
                 slow,
             ]
             .map(|count: u64| count as f64),
-        );
+        )
+        .with_failover(new.retried as f64, new.moved as f64);
         let (started, at) = self.mark;
         if now.since(at) >= slow_from {
             self.overdue = started.saturating_sub(totals.answers.iter().sum()) as f64;
             self.mark = (totals.started, now);
         }
         self.windows.stage += counts;
-        self.windows.recent.fade((-passed / RECENT).exp(), counts);
+        self.windows.recent.keep_recent(passed, counts);
         if !is_staged {
-            let kept = (-passed / BEFORE).exp();
+            let period = if self.history.requests < SMALL_BASELINE {
+                QUIET_BEFORE
+            } else {
+                BEFORE
+            };
+            let kept = (-passed / period).exp();
+            self.recent_history.keep_recent(passed, counts);
+            for (requests, new) in self.client_history.iter_mut().zip(new.clients) {
+                *requests = kept * *requests + new.started as f64;
+            }
             self.history.fade(kept, counts);
             self.usual.resize(LATENCY_BUCKETS, 0.0);
             for (usual, new) in self.usual.iter_mut().zip(new.latencies) {
                 *usual = kept * *usual + new as f64;
             }
         }
+    }
+
+    /// Returns the latency from which a request counts as slow, or `None` if the baseline latency
+    /// is not known yet. The value is the start of a histogram bucket.
+    pub fn slow_from(&self) -> Option<Duration> {
+        (self.usual.iter().sum::<f64>() >= KNOWN_FROM)
+            .then(|| bucket_start(bucket_of(slow_from(quantile(&self.usual, 0.5)))))
     }
 
     /// Records that the agent's cumulative request totals have been reset to 0, so that the next
@@ -250,6 +356,11 @@ impl ResponseTracker {
     pub fn begin_stage(&mut self) {
         self.windows = Windows {
             before: self.history,
+            just_before: self.recent_history,
+            clients: ClientGroups {
+                before: self.client_history,
+                ..ClientGroups::default()
+            },
             ..Windows::default()
         };
         self.overdue_before = self.overdue;

@@ -9,6 +9,7 @@ mod file;
 mod impact;
 mod removed_services;
 pub(crate) mod required_features;
+pub(crate) mod undo;
 mod warnings;
 
 use fleet_config::{ConfigErrors, files::File};

@@ -1,26 +1,33 @@
 //! Staged rollouts of a new fleet file, in which a few agents try the file before all agents get
 //! it.
 //!
-//! The configuration in the store does not change until the last stage has passed. A file that is
-//! rolled back was therefore never active, and no restarted or older process can bring it back.
+//! The configuration in the store does not change while only some agents have the file, so no
+//! restarted or older process can bring back a file that was rolled back in those stages. The file
+//! is then committed, and watched at all agents. A rollback at that point is a new revision.
 //!
 //! A rollout and its fleet file are stored as two records in the journal that all replicas share,
 //! so any replica can continue the rollout.
 //!
-//! * `stage` decides which agents get the new file, and collects their reports.
+//! * `plan` applies a rollout's change on top of other owners' changes.
+//! * `scope` determines how each affected service is evaluated.
+//! * `stage` decides which agents get which file.
+//! * `reports` collects the agents' reports.
 //! * `drive` rolls the file back or advances to the next stage.
-//! * `scope` determines which requests can show the effect of a change.
+//! * `watch` evaluates a change after it has been committed.
 //! * `describe` describes rollouts for operators.
 
 mod describe;
 mod drive;
+mod plan;
+mod reports;
 mod scope;
 mod stage;
+mod watch;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::shed::ShedKey;
-use fleet_config::model;
+use fleet_config::reach::Reach;
 use prost::Message;
 use rampmeter_api::{
     convert::{duration, timestamp},
@@ -28,6 +35,7 @@ use rampmeter_api::{
 };
 use tokio::sync::MutexGuard;
 
+use self::plan::Plan;
 use super::{
     DecisionContext,
     config_changes::{ApplyError, ChangeError, Revision},
@@ -44,14 +52,18 @@ use crate::{
 };
 
 pub(crate) use self::{
-    describe::{lately_taken_back, problems, shown},
+    describe::{lately_taken_back, problems, running, shown},
     drive::run,
     stage::Rollouts,
+    watch::{abort_watched, accept_watched},
 };
 
 /// The maximum length of a text field in a rollout record, in bytes. Records must stay small
 /// because agents keep a backup of all of them.
 const LONGEST: usize = 400;
+
+/// The maximum number of rollouts that run side by side.
+const MAX_RUNNING: usize = 8;
 
 /// Returns the rollouts that match `is_meant`, oldest first.
 fn all(journal: &Journal, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
@@ -67,15 +79,16 @@ fn all(journal: &Journal, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Ro
     all
 }
 
-/// Returns the rollouts that are running or paused, oldest first. There is more than one only if
-/// several were started concurrently, and then only the oldest is carried out.
-pub(crate) fn open(ctx: &dyn StateContext) -> Vec<v1::Rollout> {
-    all(ctx.journal(), v1::Rollout::is_open)
+/// Returns the records of the rollouts that are in a stage or are still watched, oldest first.
+pub(crate) fn unfinished(ctx: &dyn StateContext) -> Vec<v1::Rollout> {
+    all(ctx.journal(), |one| one.is_open() || one.is_watched())
 }
 
-/// Returns the most recent rollout whose input files have the given digest.
+/// Returns the most recent rollout whose input files have the given digest, as API clients see it.
 pub(crate) fn of_input(ctx: &dyn StateContext, digest: &str) -> Option<v1::Rollout> {
-    all(ctx.journal(), |one| one.input_digest == digest).pop()
+    all(ctx.journal(), |one| one.input_digest == digest)
+        .pop()
+        .map(describe::for_clients)
 }
 
 /// Returns whether a rollout has owners (teams) and all of them are in `owners`. Only then may a
@@ -84,23 +97,63 @@ pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bo
     !rollout.owners.is_empty() && rollout.owners.iter().all(|owner| owners.contains(owner))
 }
 
-/// Fails if a rollout is in progress that does not belong to the teams in `owners`. Any new
-/// configuration revision would end that rollout, and one team must not end another team's rollout.
+/// Fails if committing `next` would end a rollout that does not belong to the teams in `owners`.
 /// On success, returns a lock guard; this replica starts no rollout until the guard is dropped.
 pub(crate) async fn exclude_others<'p>(
     ctx: &'p dyn DecisionContext,
     owners: &BTreeSet<String>,
+    next: &Revision,
 ) -> Result<MutexGuard<'p, ()>, ChangeError> {
     let turn = ctx.rollouts().turn.lock().await;
     while journal::exchange(ctx).await? {}
-    match open(ctx).into_iter().find(|one| !belongs_to(one, owners)) {
-        Some(other) => Err(ChangeError::Forbidden(vec![format!(
-            "this change would end rollout {}, which is not limited to your team's services: \
-             wait for the rollout to finish, or ask an admin",
-            other.id
-        )])),
-        None => Ok(turn),
+    for other in all(ctx.journal(), |one| {
+        one.is_open() && !belongs_to(one, owners)
+    }) {
+        if Plan::on_top_of(ctx.journal(), &other, &next.file, &next.text)
+            .await
+            .is_err()
+        {
+            return Err(ChangeError::Forbidden(vec![format!(
+                "this change would end rollout {}, which is not limited to your team's services: \
+                 wait for the rollout to finish, or ask an admin",
+                other.id
+            )]));
+        }
     }
+    Ok(turn)
+}
+
+/// Returns the ID of a running rollout that must finish before the rollout of `next` can start.
+async fn blocker(
+    ctx: &dyn DecisionContext,
+    live: &ActiveConfig,
+    next: &Revision,
+) -> Option<String> {
+    let running = running(ctx);
+    let oldest = running.first()?;
+    let older_replicas = ctx
+        .shared_resources()
+        .of_others(|usage| (!usage.stage.is_empty() && usage.rollouts.is_empty()).then_some(()));
+    if running.len() >= MAX_RUNNING || !older_replicas.is_empty() {
+        return Some(oldest.id.clone());
+    }
+    ctx.rollouts().follow(ctx).await;
+    let (old, new) = (live.file.clone(), next.file.clone());
+    let reach = config::off_runtime(live.yaml.len(), move || Reach::of(&old, &new)).await;
+    let mut combined = next.text.clone();
+    for other in running {
+        let plan = ctx.rollouts().plan(&other.id).ok();
+        let Some(plan) = plan.filter(|plan| !plan.scope.overlaps(&reach)) else {
+            return Some(other.id);
+        };
+        if other.watch.is_none() {
+            match plan.add_to(combined).await {
+                Some(text) => combined = text,
+                None => return Some(other.id),
+            }
+        }
+    }
+    None
 }
 
 /// Starts a staged rollout of a new fleet file, or returns the rollout that is already in progress
@@ -111,6 +164,7 @@ pub(crate) async fn begin(
     live: &ActiveConfig,
     next: Revision,
     teams: Option<BTreeSet<String>>,
+    allow_rejections: bool,
     warnings: &[String],
 ) -> Result<v1::Rollout, ChangeError> {
     let _turn = ctx.rollouts().turn.lock().await;
@@ -119,14 +173,20 @@ pub(crate) async fn begin(
     let now = ctx.clock().now();
     let tried = of_input(ctx, &next.input_digest)
         .filter(|last| next.is_on_disk() && !last.is_open() && last.state() != RolloutState::Done);
-    match (open(ctx).into_iter().next(), tried) {
-        (_, Some(ended)) => return Ok(ended),
-        (Some(other), _) if other.digest != digest => return Err(ChangeError::Busy(other.id)),
-        (Some(same), _) => {
-            keep_file(ctx, &same, &next);
-            return Ok(describe::with_summary(ctx, same));
-        }
-        (None, None) => {}
+    if let Some(ended) = tried {
+        return Ok(ended);
+    }
+    let is_same = |one: &v1::Rollout| {
+        one.is_open()
+            && (one.digest == digest || one.input_digest == next.input_digest)
+            && (one.allow_rejections || !allow_rejections)
+    };
+    if let Some(same) = all(ctx.journal(), is_same).pop() {
+        keep_file(ctx, &same, live, &next);
+        return Ok(describe::with_summary(ctx, same));
+    }
+    if let Some(other) = blocker(ctx, live, &next).await {
+        return Err(ChangeError::Busy(other));
     }
     // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
     // file on their disks start the same rollout.
@@ -137,6 +197,7 @@ pub(crate) async fn begin(
     rollout.id = format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff);
     rollout.base_digest = config::digest(&live.yaml);
     rollout.digest = digest;
+    rollout.allow_rejections = allow_rejections;
     rollout.input_digest = next.input_digest.clone();
     rollout.actor = next.caller.actor.clone();
     rollout.source = next.source.clone();
@@ -144,7 +205,7 @@ pub(crate) async fn begin(
     rollout.owners.extend(teams.into_iter().flatten());
     rollout
         .notes
-        .extend(scope::unstaged(ctx.peers(), &live.file, &next.file));
+        .extend(stage::note_on_other_agents(ctx.peers()));
     rollout.stage_time = Some(duration(next.file.rollout.unwrap_or_default().stage_time));
     [
         rollout.start_time,
@@ -152,7 +213,7 @@ pub(crate) async fn begin(
         rollout.update_time,
     ] = [Some(timestamp(now)); 3];
     rollout.set_state(RolloutState::Running);
-    keep_file(ctx, &rollout, &next);
+    keep_file(ctx, &rollout, live, &next);
     let warned = if warnings.is_empty() {
         String::new()
     } else {
@@ -172,12 +233,13 @@ pub(crate) async fn begin(
     Ok(describe::with_summary(ctx, rollout))
 }
 
-fn keep_file(ctx: &dyn StateContext, rollout: &v1::Rollout, next: &Revision) {
+fn keep_file(ctx: &dyn StateContext, rollout: &v1::Rollout, live: &ActiveConfig, next: &Revision) {
     let mut file = v1::StagedFile::default();
     let caller = next.caller.clone();
     file.rollout = rollout.id.clone();
     file.time_ms = ctx.clock().now().as_millis();
     file.yaml = next.text.clone();
+    file.base_yaml = live.yaml.clone();
     if !next.is_on_disk() {
         (
             file.reason,
@@ -197,61 +259,43 @@ fn keep_file(ctx: &dyn StateContext, rollout: &v1::Rollout, next: &Revision) {
     }
 }
 
-/// Returns a rollout's fleet file as a configuration revision, or `None` if this replica does not
-/// have the file or cannot parse it.
-async fn revision_of(journal: &Journal, rollout: &v1::Rollout) -> Option<Revision> {
-    let v1::StagedFile {
-        yaml,
-        reason,
-        address,
-        is_verified,
-        broke_glass,
-        ..
-    } = journal.lock().staged_files.get(&rollout.id)?.clone();
-    let (file, text) = config::off_runtime(yaml.len(), move || {
-        (model::Fleet::parse_lenient(&yaml, ""), yaml)
-    })
-    .await;
-    let v1::Rollout {
-        input_digest,
-        changes,
-        source,
-        actor,
-        ..
-    } = rollout.clone();
-    Some(Revision {
-        file: Arc::new(file.ok()?),
-        text,
-        input_digest,
-        changes,
-        source,
-        caller: Caller {
-            actor,
-            reason,
-            address,
-            broke_glass,
-            is_verified,
-        },
-    })
+/// Edits the record that holds a rollout's fleet file, and queues the record for the store.
+fn update_file(ctx: &dyn StateContext, id: &str, edit: impl FnOnce(&mut v1::StagedFile)) {
+    let files = &mut ctx.journal().lock().staged_files;
+    if let Some(mut file) = files.get(id).cloned() {
+        edit(&mut file);
+        file.time_ms = ctx.clock().now().as_millis().max(file.time_ms + 1);
+        files.put(file);
+    }
 }
 
-/// Completes a rollout by making its fleet file the active configuration. The calling code must
-/// hold [`Rollouts::turn`].
+/// Makes a rollout's fleet file the active configuration. If the results of its `last_stage` are
+/// given, the change is watched afterwards. The calling code must hold [`Rollouts::turn`].
 pub(crate) async fn finish(
     ctx: &dyn DecisionContext,
     mut rollout: v1::Rollout,
+    last_stage: Option<v1::StageRegister>,
     why: String,
     caller: Option<&Caller>,
 ) -> Result<v1::Rollout, ApplyError> {
     let live = ctx.config().ok_or(ApplyError::NothingLive)?;
-    let next = revision_of(ctx.journal(), &rollout)
-        .await
-        .filter(|_| config::digest(&live.yaml) == rollout.base_digest);
-    let next = next.ok_or(ApplyError::Conflict {
+    let plan = Plan::of(ctx.journal(), &rollout, &live).await;
+    let plan = plan.map_err(|_| ApplyError::Conflict {
         current: live.revision,
         expected: rollout.revision.saturating_sub(1),
     })?;
-    rollout.revision = next.commit(ctx, Some(&live), &[]).await?;
+    if last_stage.is_some() {
+        // Store what the watch needs before the commit, so that another replica can take over.
+        update_file(ctx, &rollout.id, |file| {
+            file.base_yaml.clone_from(&live.yaml);
+            file.yaml.clone_from(&plan.next.text);
+            file.last_stage = last_stage;
+        });
+        journal::exchange(ctx).await?;
+        rollout.watch = Some(watch::begin(ctx, plan.scope.settings()));
+    }
+    rollout.digest = config::digest(&plan.next.text);
+    rollout.revision = plan.next.commit(ctx, Some(&live), &[]).await?;
     Ok(set_state(ctx, rollout, RolloutState::Done, why, caller).await)
 }
 
@@ -259,7 +303,8 @@ pub(crate) async fn finish(
 /// the rollout started.
 pub(crate) async fn abort_file(ctx: &dyn DecisionContext, digest: &str) {
     let _turn = ctx.rollouts().turn.lock().await;
-    if let Some(rollout) = of_input(ctx, digest).filter(|one| one.is_open() && one.actor.is_empty())
+    if let Some(rollout) = of_input(ctx, digest)
+        .filter(|one| one.is_open() && one.watch.is_none() && one.actor.is_empty())
     {
         set_state(
             ctx,
@@ -310,11 +355,11 @@ async fn store(
 ) {
     ctx.journal().lock().rollouts.merge(rollout.clone());
     journal::announce(ctx);
-    ctx.rollouts().follow(ctx);
+    ctx.rollouts().follow(ctx).await;
     // Write the rollout record to the store. An error can be ignored, because the record stays in
     // memory until a later exchange with the store succeeds.
     let _ = journal::exchange(ctx).await;
-    let kind = match rollout.state() {
+    let kind = match describe::for_clients(rollout.clone()).state() {
         RolloutState::TakenBack => v1::EventKind::ConfigRefused,
         RolloutState::Aborted | RolloutState::Superseded => v1::EventKind::CandidateDropped,
         _ => v1::EventKind::CandidateSet,
@@ -333,6 +378,26 @@ mod tests {
     use breaker_core::Timestamp;
 
     use super::*;
+
+    #[test]
+    fn a_rollback_after_the_commit_survives_a_merge_with_any_earlier_copy() {
+        use v1::WatchState::{Background, Ended, FinalStage, RolledBack};
+        let copy = |state: Option<v1::WatchState>| {
+            let mut rollout = v1::Rollout::default();
+            rollout.set_state(Done);
+            if let Some(state) = state {
+                rollout.watch.get_or_insert_default().set_state(state);
+            }
+            rollout
+        };
+        for earlier in [None, Some(FinalStage), Some(Background), Some(Ended)] {
+            for both in [[earlier, Some(RolledBack)], [Some(RolledBack), earlier]] {
+                let [mut own, theirs] = both.map(copy);
+                own.merge_copy(theirs);
+                assert_eq!(describe::for_clients(own).state(), TakenBack);
+            }
+        }
+    }
 
     #[test]
     fn copies_merge_in_any_order_and_lose_neither_a_pause_nor_an_end() {

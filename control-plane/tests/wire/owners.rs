@@ -130,6 +130,26 @@ impl Site {
             .expect("signed")
     }
 
+    /// Makes a call, checks its HTTP status and returns its response.
+    async fn expect(
+        &self,
+        status: u16,
+        replica: usize,
+        who: (Role, &str),
+        name: &str,
+        body: &Value,
+    ) -> Value {
+        let (actual, answer) = self.call(replica, who, name, body).await;
+        assert_eq!(actual, status, "{name} by {who:?}: {answer}");
+        answer
+    }
+
+    async fn active_file(&self, replica: usize) -> String {
+        self.expect(200, replica, TOKENS[6], "GetConfig", &json!({}))
+            .await["yaml"]
+            .to_string()
+    }
+
     async fn call(
         &self,
         replica: usize,
@@ -241,16 +261,90 @@ async fn a_team_ends_its_own_rollout_but_not_that_of_another() {
         assert_eq!(status, 200, "{call}: {answer}");
     }
     let urgent = change(&PAY.replace("1%", "3%"), false);
+    for (replica, call, body) in [(0, "ChangeConfig", &urgent), (1, "RevertConfig", &reason)] {
+        site.expect(200, replica, pay, call, body).await;
+    }
+    site.expect(403, 1, pay, "AbortRollout", &reason).await;
+    site.expect(200, 1, shop, "PromoteRollout", &reason).await;
+    let active = site.active_file(1).await;
+    assert!(
+        active.contains("2%") && !active.contains("hush"),
+        "{active}"
+    );
+
+    // A team's urgent change replaces its own rollout.
+    site.expect(200, 0, shop, "ChangeConfig", &change(SHOP, true))
+        .await;
+    site.expect(
+        200,
+        0,
+        shop,
+        "ChangeConfig",
+        &change(&SHOP.replace("hush", "newer"), false),
+    )
+    .await;
+    soon("the rollout is superseded", async || {
+        let listed = site.expect(200, 0, shop, "ListRollouts", &json!({})).await;
+        (listed["rollouts"][0]["state"] == "ROLLOUT_STATE_SUPERSEDED").then_some(())
+    })
+    .await;
+
+    let defaults = change(&platform_with("defaults: {gzip: true}"), true);
+    site.expect(200, 0, TOKENS[6], "ChangeConfig", &defaults)
+        .await;
+    site.expect(200, 0, TOKENS[6], "PauseRollout", &reason)
+        .await;
     for replica in [0, 1] {
         for (call, body) in [("ChangeConfig", &urgent), ("RevertConfig", &reason)] {
-            let (status, answer) = site.call(replica, pay, call, body).await;
-            assert_eq!(status, 403, "{call}: {answer}");
+            let answer = site.expect(403, replica, pay, call, body).await;
             assert!(answer.to_string().contains("would end rollout"), "{answer}");
         }
     }
-    let own = change(&SHOP.replace("hush", "newer"), false);
-    let (status, answer) = site.call(0, shop, "ChangeConfig", &own).await;
-    assert_eq!(status, 200, "{answer}");
+}
+
+/// Returns the platform's file with one more section.
+fn platform_with(section: &str) -> String {
+    format!(
+        "{}\n{section}",
+        PLATFORM.replace("pay: {}", "pay: {}, shop: {}")
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_team_that_must_use_stages_can_still_revert_its_own_last_change() {
+    let site = Site::start(&["one"]).await;
+    let [pay, shop] = ["pay", "shop"].map(|owner| (Role::Admin, owner));
+    let change = |text: &str, staged: bool| json!({"files": [{"text": text}], "staged": staged});
+    let reason = json!({"reason": "x"});
+    for (who, text) in [
+        (pay, PAY.replace("1%", "2%")),
+        (shop, SHOP.replace("hush", "later")),
+        (
+            TOKENS[6],
+            platform_with("defaults: {gzip: true}\nrollout: {required: true}"),
+        ),
+    ] {
+        site.expect(200, 0, who, "ChangeConfig", &change(&text, false))
+            .await;
+    }
+    site.expect(200, 0, shop, "ChangeConfig", &change(SHOP, true))
+        .await;
+    for (who, call, body) in [
+        (pay, "ChangeConfig", &change(PAY, false)),
+        (shop, "PromoteRollout", &reason),
+    ] {
+        let answer = site.expect(403, 0, who, call, body).await;
+        assert!(answer.to_string().contains("rollout.required"), "{answer}");
+    }
+    site.expect(200, 0, (Role::Operator, "pay"), "RevertConfig", &reason)
+        .await;
+    let active = site.active_file(0).await;
+    assert!(
+        ["1%", "later", "gzip"]
+            .iter()
+            .all(|kept| active.contains(kept)),
+        "{active}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

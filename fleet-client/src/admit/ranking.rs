@@ -74,6 +74,15 @@ impl Ranking {
         }
     }
 
+    /// Returns a hash that identifies the request's client by its quota key, or else by its shed
+    /// key or its address.
+    #[inline]
+    pub fn client(&self, headers: &HeaderMap, address: impl FnOnce() -> ShedKey) -> ShedKey {
+        hashed(self.caller.as_ref(), headers)
+            .or_else(|| hashed(self.shed_key.as_ref().filter(|_| !self.by_address), headers))
+            .unwrap_or_else(address)
+    }
+
     fn of_headers(&self, headers: &HeaderMap, idempotent: bool) -> RequestInfo {
         RequestInfo {
             priority: self.priority(headers),

@@ -17,7 +17,7 @@ const LINGERS: Duration = Duration::from_secs(3);
 
 /// The maximum number of services in one report on a rollout's progress. The limit keeps the report
 /// below 256 KiB. The busiest services are included.
-const MOST_SERVICES: usize = 1200;
+const MOST_SERVICES: usize = 700;
 
 #[derive(Debug, Default)]
 pub(super) struct Stage {
@@ -139,7 +139,7 @@ impl Control {
     /// control plane: per route, and also per service during a rollout.
     pub(super) fn watch_traffic(&mut self, now: Timestamp) {
         let has_part = !self.stage.told.rollout.is_empty();
-        let interval = if has_part {
+        let interval = if has_part && !self.stage.told.is_background {
             rollout::EVERY
         } else {
             traffic::EVERY

@@ -74,6 +74,15 @@ impl Traffic {
                 .or_default()
                 .observe(&totals, is_staged, now);
         }
+        for (number, (_, service)) in self.routes.iter().enumerate() {
+            if let Some(latency) = self
+                .trackers
+                .get(service)
+                .and_then(|tracker| tracker.slow_from())
+            {
+                self.answers.set_slow_from(number, latency);
+            }
+        }
         self.read_at = now;
     }
 

@@ -38,7 +38,7 @@ fn claims(route: &Route, number: usize) -> impl Iterator<Item = Claim<'_>> {
 }
 
 /// Returns whether one request may match both routes, ignoring their header conditions.
-pub(super) fn overlap_without_headers(one: &Route, other: &Route) -> bool {
+pub(crate) fn overlap_without_headers(one: &Route, other: &Route) -> bool {
     claims(one, 0).any(|one| claims(other, 0).any(|other| one.overlaps_without_headers(&other)))
 }
 

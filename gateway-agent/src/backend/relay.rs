@@ -13,9 +13,12 @@ use std::{
     task::{Context, Poll},
 };
 
-use breaker_core::outcome::FailureKind;
+use breaker_core::{OutcomeClass, outcome::FailureKind, rollout::ResponseClass};
 use bytes::Bytes;
-use fleet_client::{admit::departure, classify};
+use fleet_client::{
+    admit::{counts::responses::ServedResponse, departure},
+    classify,
+};
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
@@ -173,6 +176,8 @@ pub(crate) struct Relay {
     patience: Patience,
     expiry: Option<Expiry>,
     leaving: Leaving,
+    /// The entry in the per-route statistics, which is corrected if the response ends badly.
+    counted: Option<ServedResponse>,
     grpc: bool,
     status: StatusCode,
 }
@@ -196,8 +201,20 @@ impl Relay {
             patience,
             expiry: None,
             leaving: Leaving::Never,
+            counted: None,
             grpc,
             status,
+        }
+    }
+
+    /// Arranges for an error in the body or the trailers to be counted in the per-route statistics.
+    pub(crate) fn report_errors_to(&mut self, counted: ServedResponse) {
+        self.counted = Some(counted);
+    }
+
+    fn count_error(&mut self, class: ResponseClass) {
+        if let Some(counted) = self.counted.take() {
+            counted.fail(class);
         }
     }
 
@@ -267,6 +284,7 @@ impl Relay {
 
     /// Handles an expired body timeout: records the outcome and returns the error for the client.
     fn run_out(&mut self) -> Broken {
+        self.count_error(ResponseClass::Failed);
         let too_long = self.patience.watchdog.is_spent();
         if self.patience.sized && !too_long {
             self.fail(FailureKind::Timeout);
@@ -357,7 +375,15 @@ impl Relay {
             self.note_end();
         }
         if let Some(exchange) = self.exchange.take() {
-            exchange.complete(classify::at_end(self.grpc, self.status, trailers));
+            let verdict = classify::at_end(self.grpc, self.status, trailers);
+            exchange.complete(verdict);
+            if verdict.class != OutcomeClass::Success {
+                self.count_error(ResponseClass::Failed);
+            } else if trailers
+                .is_some_and(|trailers| classify::is_error(self.grpc, self.status, trailers))
+            {
+                self.count_error(ResponseClass::ClientError);
+            }
         }
     }
 
@@ -369,6 +395,7 @@ impl Relay {
     }
 
     fn fail(&mut self, kind: FailureKind) {
+        self.count_error(ResponseClass::Failed);
         if let Some(exchange) = self.exchange.take() {
             exchange.broke(kind);
         }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use breaker_core::Version;
 use fleet_client::{
-    admit::{permit::Permit, rejection::RejectionReason},
+    admit::{counts::responses::Delivery, permit::Permit, rejection::RejectionReason},
     clock, load_report,
 };
 use fleet_config::{Scheme, Timeouts};
@@ -91,6 +91,7 @@ pub(crate) async fn forward(
         answer.extensions_mut().insert(*pins);
     }
     let mut answer = if attempt.again.is_some() {
+        trip.delivery.set(Delivery::Retried);
         // Retries are rare, so their future is boxed to keep the common path's future small.
         let attempts = Attempts::new(trip, upstream, pool);
         Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
@@ -132,6 +133,10 @@ fn begin<'a>(
         && let Some(from) = trip.table.upstream(moved.backend)
     {
         record.moved(&from.name, moved.reason);
+    }
+    let preferred = trip.service().regions.first();
+    if preferred.is_some_and(|backend| backend.index != permit.backend()) {
+        trip.delivery.set(Delivery::Moved);
     }
     let upstream = trip.table.upstream(permit.backend());
     let upstream = upstream.ok_or(AgentError::Internal)?;

@@ -45,6 +45,15 @@ pub(crate) enum Body {
 }
 
 impl Body {
+    /// Returns the backend's stream, if this body passes that stream on unchanged.
+    pub(super) fn relay(&self) -> Option<&relay::SharedRelay> {
+        match self {
+            Self::Relay(relay) => Some(relay),
+            Self::CallEnd(call) => call.body.relay(),
+            _ => None,
+        }
+    }
+
     /// Takes the upgraded backend connection out of the body, if the backend has switched
     /// protocols.
     pub(crate) fn take_tunnel(&mut self) -> Option<Box<Tunnel>> {

@@ -1,8 +1,8 @@
 //! The context that is passed to every step of a request once it has been routed.
 
-use std::{pin::Pin, rc::Rc};
+use std::{cell::Cell, pin::Pin, rc::Rc};
 
-use fleet_client::admit::service::Service;
+use fleet_client::admit::{counts::responses::Delivery, service::Service};
 use fleet_config::HostLimits;
 
 use crate::{
@@ -23,6 +23,8 @@ pub(crate) struct Context {
     /// The destination that the route would normally use. Set only if a traffic split has sent the
     /// request to a different service.
     pub(crate) split_from: Option<Rc<Destination>>,
+    /// Whether the request needed a retry or another region, which rollouts count.
+    pub(crate) delivery: Cell<Delivery>,
 }
 
 impl Context {

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use breaker_core::{OutcomeClass, rollout::ResponseClass};
 use fleet_client::{
     admit::{
-        counts::responses::{Counted, ResponseCounters},
+        counts::responses::{Counted, Delivery, ResponseCounters},
+        ranking::Ranking,
         snapshot::Snapshot,
     },
     classify,
@@ -26,6 +27,8 @@ pub(crate) struct Counting {
     /// A router for the active fleet file. It is set only while a rollout makes this agent route
     /// requests with a different, staged file.
     in_force: Option<Router<usize>>,
+    /// The rules that identify a client, for each route of the active fleet file.
+    rankings: Vec<Ranking>,
 }
 
 impl Counting {
@@ -34,7 +37,16 @@ impl Counting {
         let in_force = snapshot
             .is_staged()
             .then(|| Router::of(answers.fleet(), |entry| Some(entry.number)));
-        Self { answers, in_force }
+        let rankings = answers
+            .fleet()
+            .routes()
+            .map(|entry| Ranking::of(None, entry.service))
+            .collect();
+        Self {
+            answers,
+            in_force,
+            rankings,
+        }
     }
 
     /// Starts tracking a request for the per-route outcome statistics. `route` is the number of the
@@ -62,7 +74,10 @@ impl Counting {
                 .route(&request, &paths::merged(&target.path))
                 .copied();
         }
-        self.answers.begin(core, route, || {
+        let address = || client.address_key(&parts.headers);
+        let ranking = route.and_then(|number| self.rankings.get(number));
+        let key = ranking.map_or_else(address, |ranking| ranking.client(&parts.headers, address));
+        self.answers.begin_for_client(core, route, key.bits(), || {
             target().map(|target| {
                 [
                     target.host.to_string(),
@@ -74,10 +89,30 @@ impl Counting {
     }
 }
 
+/// Counts a response that is not a rejection by admission control. If its body is still to come
+/// from the backend, an error in the body or the trailers is counted later.
+#[inline]
+pub(super) fn count(
+    counted: Counted<'_>,
+    response: &BoxedResponse,
+    grpc: bool,
+    delivery: Delivery,
+) {
+    match answer_of(response, grpc) {
+        ResponseClass::Served => {
+            let served = counted.served(delivery);
+            if let Some(relay) = response.body().relay() {
+                relay.borrow_mut().report_errors_to(served);
+            }
+        }
+        class => counted.end(class),
+    }
+}
+
 /// Classifies a response for the per-route statistics as served, failed or a client error. Not for
 /// responses with which the agent itself rejects a request.
 #[inline]
-pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> ResponseClass {
+fn answer_of(response: &BoxedResponse, grpc: bool) -> ResponseClass {
     let status = response.status();
     let fields = response.headers();
     if status.as_u16() < 400 && !(grpc && fields.get(GRPC_STATUS).is_some_and(|code| code != "0")) {

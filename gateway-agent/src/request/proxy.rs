@@ -20,7 +20,7 @@ use crate::{
         cached,
         client_request::{Client, ClientRequest},
         context::Context,
-        counting::answer_of,
+        counting,
         deadline::{Deadline, bound_pushback},
         destination::Destination,
         filter::{Notes, Stop},
@@ -133,6 +133,7 @@ async fn handle(
         client,
         destination,
         split_from: None,
+        delivery: Default::default(),
     };
 
     let mut notes = Notes::default();
@@ -158,7 +159,7 @@ async fn handle(
         Err(rejection) => respond_to_rejection(&context, &rejection, grpc, deadline, record),
     };
 
-    count_response(counted, &response, source, grpc);
+    count_response(&context, counted, &response, source, grpc);
     filter_response(&context, &mut response, source, notes, record).await;
     if checked == Ok(true) {
         upgrade::close_after(&mut response);
@@ -278,16 +279,19 @@ fn respond_to_rejection(
 /// Adds the request's outcome to the per-route statistics.
 #[inline]
 fn count_response(
+    context: &Context,
     counted: Option<Counted<'_>>,
     response: &BoxedResponse,
     source: Source,
     grpc: bool,
 ) {
     if let Some(counted) = counted {
-        counted.end(match source {
-            Source::Admission => ResponseClass::Refused,
-            Source::Backend | Source::Agent => answer_of(response, grpc),
-        });
+        match source {
+            Source::Admission => counted.end(ResponseClass::Refused),
+            Source::Backend | Source::Agent => {
+                counting::count(counted, response, grpc, context.delivery.get());
+            }
+        }
     }
 }
 

@@ -90,12 +90,16 @@ pub(crate) enum Added {
     /// Show or control the staged rollout of a configuration change
     #[command(display_order = 10)]
     Rollout {
+        /// ID of the rollout, if several are running
+        #[arg(long, global = true, env = "RAMPMETER_CTL_ROLLOUT_ID")]
+        id: Option<String>,
         #[command(subcommand)]
         action: Option<Rollout>,
     },
     /// Restore the previous configuration immediately
     ///
-    /// Requires the operator role.
+    /// Requires the operator role. A token that is limited to a team undoes only that team's last
+    /// change.
     #[command(
         display_order = 10,
         after_help = "Example:\n  rampctl revert --reason 'INC-42: began with revision 7'"
@@ -120,6 +124,7 @@ pub(crate) struct AddedFlags {
     /// Whether to roll out a configuration change in stages. If `None`, the fleet file decides.
     pub(crate) staged: Option<bool>,
     pub(crate) no_wait: bool,
+    pub(crate) allow_rejections: bool,
     pub(crate) owners: Vec<String>,
     pub(crate) dry_run: bool,
     pub(crate) only_movable: bool,
@@ -177,7 +182,9 @@ impl AddedFlags {
             apply.args([
             flag("staged", "RAMPMETER_CTL_STAGED", "Roll out the change in stages, even if the file has no `rollout` section"),
             flag("skip-stages", "RAMPMETER_CTL_SKIP_STAGES", "Apply the change to all agents at once, even if the file has a `rollout` \
-                 section. This cancels any running rollout"),
+                 section. This cancels any running rollout of the same owner"),
+            flag("allow-rejections", "RAMPMETER_CTL_ALLOW_REJECTIONS", "Declare that the change is meant to reject requests, as a new quota or access \
+                 rule is. Rejections and 4xx responses then cause no rollback"),
             flag("no-wait", "RAMPMETER_CTL_NO_WAIT", "Return as soon as the rollout has started, instead of waiting for it to finish"),
             strict("Treat warnings as errors: apply nothing, and exit with code 6"),
         ])
@@ -215,6 +222,7 @@ impl AddedFlags {
             staged: is_set("skip-stages")
                 .then_some(false)
                 .or(is_set("staged").then_some(true)),
+            allow_rejections: is_set("allow-rejections"),
             no_wait: is_set("no-wait"),
             owners: matches
                 .try_get_many("owner")
@@ -236,16 +244,15 @@ impl AddedFlags {
 pub(crate) enum Rollout {
     /// List the last 100 rollouts
     List,
-    /// Wait for the latest rollout to finish; exit with code 6 unless its configuration became
-    /// active
+    /// Wait for the running rollouts to finish; exit with code 6 unless their changes became active
     Wait,
     /// Pause the rollout at its current stage; it is still rolled back if it harms clients
     Pause(Why),
     /// Resume a paused rollout
     Resume(Why),
-    /// Skip the remaining stages, and activate the new configuration on all agents
+    /// Skip the remaining stages, activate the new configuration on all agents, and stop watching it
     Promote(Why),
-    /// Cancel the rollout, and return its agents to the active configuration
+    /// Cancel the rollout, and return its agents to the old configuration
     #[command(after_help = "Example:\n  rampctl rollout abort --reason 'wrong totals'")]
     Abort(Why),
 }

@@ -45,6 +45,7 @@ pub(super) async fn run(
     let mut request = signed(client, apply.break_glass, apply.by);
     request.expected_revision = apply.expected_revision;
     request.staged = flags.staged;
+    request.allow_rejections = flags.allow_rejections;
     request.revision = match apply.revision {
         Some(0) => read_config(client, 0).await?.revision,
         revision => revision.unwrap_or_default(),
@@ -169,7 +170,11 @@ impl Job<'_> {
             if !is_busy || self.flags.no_wait {
                 return Err(self.failure(&status, is_dry_run));
             }
-            let waited = tokio::time::timeout_at(until, rollout::wait_for_others(client, io)).await;
+            let waited = tokio::time::timeout_at(
+                until,
+                rollout::wait_for_other(client, io, status.message()),
+            )
+            .await;
             waited.map_err(|_| client.failure(&status))??;
         }
     }
@@ -243,9 +248,10 @@ impl Job<'_> {
         io.answer(self.output, answer, |answer, _| match &answer.rollout {
             _ if answer.applied => format!("applied: revision {revision} is active\n"),
             Some(open) if open.is_open() => format!(
-                "rollout {} has started: run `rampctl rollout wait` to follow it\n",
+                "rollout {0} has started: run `rampctl rollout wait --id {0}` to follow it\n",
                 open.id
             ),
+            Some(ended) if ended.watch.is_some() => "applied, and then undone\n".to_owned(),
             Some(_) => "not applied\n".to_owned(),
             None if answer.changes.is_empty() => {
                 format!("no changes: revision {revision} remains active\n")

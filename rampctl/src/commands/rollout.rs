@@ -23,24 +23,35 @@ pub(super) async fn run(
     client: &Client,
     output: Output,
     io: &mut Io<'_>,
+    id: Option<String>,
     action: Option<cli::Rollout>,
 ) -> Result<(), Failure> {
     let asked = |why: Why| {
         let mut request = ControlRolloutRequest::default();
+        request.id = id.clone().unwrap_or_default();
         request.reason = why.reason;
         request.actor = client.actor(why.actor);
         client.request(request)
     };
-    let latest = async || {
-        let all = list(client).await?.rollouts;
-        all.iter().find(|one| one.is_open()).or(all.first()).cloned().ok_or_else(|| Failure::NotFound("there have been no rollouts: to start one, run `rampctl apply --staged` or add a \
-             `rollout` section to the fleet file".to_owned()))
-    };
     let rollout = match action {
-        None => latest().await?,
+        None => {
+            let (newest, others) = select(client, id.as_deref()).await?;
+            for other in others {
+                writeln!(io.notes, "also running: {}", escape(&other.summary))?;
+            }
+            newest
+        }
         Some(cli::Rollout::List) => return io.answer(output, &list(client).await?, rollouts::list),
         Some(cli::Rollout::Wait) => {
-            let mut ended = follow(&mut client.clone(), io, latest().await?).await?;
+            let (newest, others) = select(client, id.as_deref()).await?;
+            let mut client = client.clone();
+            let mut ended = follow(&mut client, io, newest).await?;
+            for other in others {
+                let other = follow(&mut client, io, other).await?;
+                if other.state() != RolloutState::Done {
+                    ended = other;
+                }
+            }
             io.answer(output, &ended, rollouts::one)?;
             ended.notes.clear();
             return outcome(io, &ended);
@@ -59,6 +70,24 @@ pub(super) async fn run(
         }
     };
     io.answer(output, &rollout, rollouts::one)
+}
+
+/// Returns the rollout with the given ID. Without an ID, returns the newest running rollout and the
+/// other running ones, or else the last finished one.
+async fn select(client: &Client, id: Option<&str>) -> Result<(Rollout, Vec<Rollout>), Failure> {
+    let mut all = list(client).await?.rollouts;
+    all.retain(|one| id.is_none_or(|id| one.id == id));
+    all.sort_by_key(|one| !one.is_open());
+    let mut all = all.into_iter();
+    let first = all.next().ok_or_else(|| {
+        Failure::NotFound(match id {
+            Some(id) => format!("there is no rollout {id:?}: `rampctl rollout list` shows the IDs"),
+            None => "there have been no rollouts: to start one, run `rampctl apply --staged` or \
+                     add a `rollout` section to the fleet file"
+                .to_owned(),
+        })
+    })?;
+    Ok((first, all.filter(Rollout::is_open).collect()))
 }
 
 async fn list(client: &Client) -> Result<ListRolloutsResponse, Failure> {
@@ -103,12 +132,17 @@ pub(super) async fn follow(
     Ok(rollout)
 }
 
-pub(super) async fn wait_for_others(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+/// Waits for the running rollout that the control plane's error `message` names.
+pub(super) async fn wait_for_other(
+    client: &Client,
+    io: &mut Io<'_>,
+    message: &str,
+) -> Result<(), Failure> {
     if let Some(other) = list(client)
         .await?
         .rollouts
         .into_iter()
-        .find(Rollout::is_open)
+        .find(|one| one.is_open() && message.contains(&one.id))
     {
         writeln!(
             io.notes,

@@ -51,16 +51,22 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     }
     rollout.notes.iter().for_each(|note| fact("note", note));
     let mut sides = Table::new(&[
-        "AGENTS", "REQUESTS", "FAILED", "REJECTED", "NO ROUTE", "4XX", "SLOW",
+        "AGENTS", "REQUESTS", "FAILED", "REJECTED", "NO ROUTE", "4XX", "SLOW", "FAILOVER",
     ]);
-    for (name, counts) in [("new config", rollout.staged), ("others", rollout.others)] {
+    let old = if rollout.watch.is_some() {
+        "before"
+    } else {
+        "others"
+    };
+    for (name, counts) in [("new config", rollout.staged), (old, rollout.others)] {
         let of = counts.unwrap_or_default();
-        let [failed, refused, unrouted, errors, slow] = [
+        let [failed, refused, unrouted, errors, slow, failover] = [
             of.failed,
             of.refused,
             of.unrouted,
             of.client_errors,
             of.slow,
+            of.retried + of.moved,
         ]
         .map(|count| words::percent((count / of.requests.max(1.0)).into()));
         sides.row(
@@ -72,6 +78,7 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
                 unrouted,
                 errors,
                 slow,
+                failover,
             ]
             .map(Word::from),
         );

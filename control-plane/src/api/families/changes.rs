@@ -7,11 +7,11 @@ use program::metrics::{Families, Labels};
 use crate::{decisions::rollouts, plane::Plane, reporting::unrouted, state::StateContext};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
-    let open = rollouts::open(plane);
+    let open = rollouts::running(plane);
     all.gauge(
         "rampmeter_control_rollout_stage",
-        "Current stage of the running or paused rollout, or 0 if no rollout has reached any \
-         agents.",
+        "Current stage of the oldest running or paused rollout, or 0 if no rollout has reached \
+         any agents.",
     )
     .set(open.first().map_or(0, |one| u64::from(one.stage)));
     let taken_back = rollouts::lately_taken_back(plane)

@@ -14,11 +14,14 @@ use super::operator::{
 };
 use crate::{
     auth::{OnlyOwners, OwnerRoles},
-    decisions::config_changes::{Change, ChangeError},
+    decisions::config_changes::{ApplyError, Change, ChangeError, undo},
     grpc_errors,
     plane::Plane,
     reporting::unrouted,
-    state::{StateContext, config},
+    state::{
+        StateContext,
+        config::{self, ActiveConfig},
+    },
 };
 
 /// The maximum number of forbidden changes that the error message lists when a client lacks
@@ -29,10 +32,18 @@ pub(super) struct Configs(pub(super) Arc<Plane>);
 
 type Answer = Result<Response<v1::ChangeConfigResponse>, Status>;
 
+/// What a call does with the change that it describes.
+enum Action {
+    Apply,
+    Check,
+    /// Applies this file, which is the active configuration without a team's last change.
+    RevertTeam(File),
+}
+
 #[tonic::async_trait]
 impl ConfigService for Configs {
     async fn change_config(&self, request: Request<v1::ChangeConfigRequest>) -> Answer {
-        self.change(request, false).await
+        self.change(request, Action::Apply).await
     }
 
     async fn check_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
@@ -44,7 +55,7 @@ impl ConfigService for Configs {
                 .extensions_mut()
                 .insert(OnlyOwners(roles.into_keys().collect()));
         }
-        self.change(request, true).await
+        self.change(request, Action::Check).await
     }
 
     async fn revert_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
@@ -52,7 +63,14 @@ impl ConfigService for Configs {
         config::refresh(plane.as_ref())
             .await
             .map_err(|error| grpc_errors::of_store(&error))?;
-        let current = plane.config().ok_or_else(grpc_errors::no_config)?.revision;
+        let live = plane.config().ok_or_else(grpc_errors::no_config)?;
+        let current = live.revision;
+        if request.get_ref().revision == 0 {
+            match fields::origin(&request).only {
+                Some(only) => return self.revert_team(request, &live, &only).await,
+                None => check_not_a_rollback(&live, current)?,
+            }
+        }
         let is_admin = is_admin(plane, &request);
         let asked = request.get_mut();
         let previous = current - 1;
@@ -74,7 +92,7 @@ impl ConfigService for Configs {
                 "there is no revision before revision 1",
             ));
         }
-        self.change(request, false).await
+        self.change(request, Action::Apply).await
     }
 
     async fn list_owners(
@@ -97,22 +115,80 @@ impl ConfigService for Configs {
     }
 }
 
+/// Fails if the revision to revert is itself a rollback. An operator who reacts to the same harm as
+/// the control plane, but a moment later, would otherwise bring the harmful change back.
+fn check_not_a_rollback(live: &ActiveConfig, revision: u64) -> Result<(), Status> {
+    undo::rolled_back_by(live, revision).map_or(Ok(()), |rollout| {
+        Err(grpc_errors::precondition(
+            "ALREADY_ROLLED_BACK",
+            format!(
+                "the last change, rollout {rollout}, was already rolled back by revision \
+                 {revision}: to try that change again, use `rampctl apply`"
+            ),
+        ))
+    })
+}
+
 impl Configs {
-    async fn change(&self, request: Request<v1::ChangeConfigRequest>, is_dry_run: bool) -> Answer {
+    /// Undoes the last change of the teams in `only`, and keeps all other changes.
+    async fn revert_team(
+        &self,
+        mut request: Request<v1::ChangeConfigRequest>,
+        live: &Arc<ActiveConfig>,
+        only: &OnlyOwners,
+    ) -> Answer {
+        let asked = request.get_mut();
+        if !asked.files.is_empty() {
+            return Err(grpc_errors::invalid("files", "a revert takes no files"));
+        }
+        if ![0, live.revision].contains(&asked.expected_revision) {
+            return Err(apply_status(ApplyError::Conflict {
+                current: live.revision,
+                expected: asked.expected_revision,
+            }));
+        }
+        asked.expected_revision = live.revision;
+        let undo::LastChange { revision, undone } =
+            undo::last_change_of(self.0.as_ref(), live, &only.0)
+                .await
+                .map_err(|error| grpc_errors::of_store(&error))?
+                .ok_or_else(|| {
+                    only.refusal("none of the stored revisions changes only your team's services")
+                })?;
+        check_not_a_rollback(live, revision)?;
+        let Some(undone) = undone.filter(|undone| undone.conflicts.is_empty()) else {
+            return Err(only.refusal(format_args!(
+                "your team's last change is revision {revision}, but a later revision changed the \
+                 same services or depends on them: apply a corrected file instead"
+            )));
+        };
+        let file = File::new(format!("the revert of revision {revision}"), undone.text);
+        self.change(request, Action::RevertTeam(file)).await
+    }
+
+    async fn change(&self, request: Request<v1::ChangeConfigRequest>, action: Action) -> Answer {
         let plane = &self.0;
         let from = fields::origin(&request);
         let mut asked = request.into_inner();
         let only = from.only.clone();
         let mut caller = fields::caller_with_any_reason(&asked.actor, &asked.reason, from)?;
         caller.broke_glass = asked.break_glass;
+        let is_dry_run = matches!(action, Action::Check);
+        let is_team_revert = matches!(action, Action::RevertTeam(_));
+        let is_earlier = is_team_revert || asked.revision > 0;
         let change = Change {
-            files: self.files(&mut asked).await?,
-            is_earlier: asked.revision > 0,
+            files: match action {
+                Action::RevertTeam(file) => vec![file],
+                Action::Apply | Action::Check => self.files(&mut asked).await?,
+            },
+            is_earlier,
+            is_team_revert,
+            allow_rejections: asked.allow_rejections,
             source: format!("{} at {}", caller.actor, caller.address),
             caller: caller.clone(),
             expected: asked.expected_revision,
             is_dry_run,
-            staged: asked.staged.or((asked.revision > 0).then_some(false)),
+            staged: asked.staged.or(is_earlier.then_some(false)),
             only: only.as_ref().map(|only| only.0.clone()),
         };
         let changed = change

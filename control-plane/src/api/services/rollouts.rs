@@ -8,10 +8,11 @@ use tonic::{Request, Response, Status};
 
 use super::operator::{configs::apply_status, fields};
 use crate::{
+    auth::OnlyOwners,
     decisions::{DecisionContext, rollouts},
     grpc_errors,
     plane::Plane,
-    state::journal,
+    state::{StateContext, journal},
 };
 
 pub(super) struct Rollouts(pub(super) Arc<Plane>);
@@ -52,6 +53,35 @@ impl RolloutService for Rollouts {
 }
 
 impl Rollouts {
+    /// Returns the stored rollout that a call refers to. Without an ID, that is the only running
+    /// rollout that the client may control.
+    fn find(&self, id: &str, only: Option<&OnlyOwners>) -> Result<v1::Rollout, Status> {
+        let running = rollouts::running(self.0.as_ref());
+        let (mut own, foreign): (Vec<_>, Vec<_>) = rollouts::unfinished(self.0.as_ref())
+            .into_iter()
+            .filter(|one| {
+                one.id == id || (id.is_empty() && running.iter().any(|other| other.id == one.id))
+            })
+            .partition(|one| only.is_none_or(|only| rollouts::belongs_to(one, &only.0)));
+        if own.len() > 1 {
+            let ids = Vec::from_iter(own.into_iter().map(|one| one.id)).join(", ");
+            return Err(grpc_errors::precondition(
+                "SEVERAL_ROLLOUTS",
+                format!("several rollouts are running ({ids}): choose one with --id"),
+            ));
+        }
+        own.pop().ok_or_else(|| match only.zip(foreign.first()) {
+            Some((only, other)) => only.refusal(format_args!(
+                "rollout {} also affects other services",
+                other.id
+            )),
+            None => grpc_errors::precondition(
+                "NO_ROLLOUT",
+                "no such rollout is running: `rampctl rollout list` shows the finished ones",
+            ),
+        })
+    }
+
     async fn control(&self, call: &str, request: ControlRequest, state: RolloutState) -> Answer {
         let plane = &self.0;
         let from = fields::origin(&request);
@@ -62,33 +92,42 @@ impl Rollouts {
         // Fetch the latest rollout state from the store. Continue even if the store is unreachable,
         // because this replica's own agents can still apply the operator's change.
         let is_shared = journal::catch_up(plane.as_ref()).await;
-        let rollout = rollouts::open(plane.as_ref())
-            .into_iter()
-            .next()
-            .filter(|open| asked.id.is_empty() || asked.id == open.id);
-        let rollout = rollout.ok_or_else(|| {
-            grpc_errors::precondition(
-                "NO_ROLLOUT",
-                "no such rollout is running: `rampctl rollout list` shows the finished ones",
-            )
-        })?;
-        if let Some(only) = only.filter(|only| !rollouts::belongs_to(&rollout, &only.0)) {
-            return Err(only.refusal(format_args!(
-                "rollout {} also affects other services",
-                rollout.id
-            )));
+        let rollout = self.find(&asked.id, only.as_ref())?;
+        let requires_stages = plane
+            .config()
+            .and_then(|live| live.file.rollout)
+            .is_some_and(|settings| settings.required);
+        if let Some(only) = only
+            && requires_stages
+            && state == RolloutState::Done
+            && rollout.is_open()
+        {
+            return Err(only.refusal(
+                "the fleet file sets rollout.required, so a team cannot skip the stages",
+            ));
         }
         let why = format!("by {} ({})", caller.actor, caller.reason);
-        let mut rollout = match state {
-            RolloutState::Done => rollouts::finish(
-                plane.as_ref(),
-                rollout,
-                format!("promoted {why}"),
-                Some(&caller),
-            )
-            .await
-            .map_err(apply_status)?,
-            state => rollouts::set_state(plane.as_ref(), rollout, state, why, Some(&caller)).await,
+        let promoted = format!("promoted {why}");
+        let ctx = plane.as_ref();
+        let mut rollout = match (state, rollout.is_watched()) {
+            (RolloutState::Done, false) => {
+                rollouts::finish(ctx, rollout, None, promoted, Some(&caller))
+                    .await
+                    .map_err(apply_status)?
+            }
+            (state, false) => rollouts::set_state(ctx, rollout, state, why, Some(&caller)).await,
+            (RolloutState::Done, true) => {
+                rollouts::accept_watched(ctx, rollout, promoted, &caller).await
+            }
+            (RolloutState::Aborted, true) => rollouts::abort_watched(ctx, rollout, why, &caller)
+                .await
+                .map_err(apply_status)?,
+            (_, true) => {
+                return Err(grpc_errors::precondition(
+                    "ROLLOUT_COMMITTED",
+                    "all agents already have the change: promote or abort the rollout instead",
+                ));
+            }
         };
         fields::audit(call, &rollout.id, &caller);
         rollout.notes.extend((!is_shared).then(|| {

@@ -42,6 +42,10 @@ pub(crate) struct Change {
     pub(crate) is_dry_run: bool,
     /// Whether to roll the change out in stages, or `None` to follow the file's `rollout` setting.
     pub(crate) staged: Option<bool>,
+    /// Whether the change is meant to reject requests, so that rejections do not roll it back.
+    pub(crate) allow_rejections: bool,
+    /// Whether a team is undoing its last change, which needs no stages even if they are required.
+    pub(crate) is_team_revert: bool,
     /// The owners (teams) whose services the client may change, or `None` if the client may change
     /// anything.
     pub(crate) only: Option<BTreeSet<String>>,
@@ -161,6 +165,7 @@ impl Change {
             }
             .into());
         }
+        self.check_required_stages(live.as_deref(), &next.file)?;
         required_features::check(ctx, live.as_ref(), &next.file)?;
         let mut changed = Changed {
             applied: Applied {
@@ -205,12 +210,21 @@ impl Change {
         };
         match live.as_ref().filter(is_staged) {
             Some(live) => {
-                changed.rollout =
-                    Some(rollouts::begin(ctx, live, next, files.teams(), &applied.warnings).await?);
+                changed.rollout = Some(
+                    rollouts::begin(
+                        ctx,
+                        live,
+                        next,
+                        files.teams().or_else(|| self.only.clone()),
+                        self.allow_rejections,
+                        &applied.warnings,
+                    )
+                    .await?,
+                );
             }
             None => {
                 let _turn = match &self.only {
-                    Some(owners) => Some(rollouts::exclude_others(ctx, owners).await?),
+                    Some(owners) => Some(rollouts::exclude_others(ctx, owners, &next).await?),
                     None => None,
                 };
                 applied.revision = next.commit(ctx, live.as_ref(), &applied.warnings).await?;
@@ -218,6 +232,27 @@ impl Change {
             }
         }
         Ok(changed)
+    }
+
+    /// Rejects a team's attempt to skip the stages if the active configuration requires them.
+    fn check_required_stages(
+        &self,
+        live: Option<&ActiveConfig>,
+        next: &model::Fleet,
+    ) -> Result<(), ChangeError> {
+        let skips = self.only.is_some() && self.staged == Some(false) && !self.is_team_revert;
+        let needs_stages = |live: &ActiveConfig| {
+            live.file.rollout.is_some_and(|rollout| rollout.required)
+                && concerns_callers(&live.file, next)
+        };
+        if skips && live.is_some_and(needs_stages) {
+            return Err(ChangeError::Forbidden(vec![
+                "the fleet file sets rollout.required, so a team cannot skip the stages: apply the \
+                 change with --staged, undo your last change with `rampctl revert`, or ask an admin"
+                    .to_owned(),
+            ]));
+        }
+        Ok(())
     }
 
     fn assemble(

@@ -273,7 +273,7 @@ impl WatchedFile {
             return;
         }
         self.waits_for
-            .take_if(|id| rollouts::open(ctx).iter().all(|open| open.id != *id));
+            .take_if(|id| rollouts::running(ctx).iter().all(|open| open.id != *id));
         if self.waits_for.is_some() {
             return;
         }

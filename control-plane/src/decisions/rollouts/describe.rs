@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use rampmeter_api::v1::{Rollout, RolloutState};
+use rampmeter_api::v1::{Rollout, RolloutState, WatchState};
 
 use crate::{
     decisions::DecisionContext,
-    state::{
-        StateContext,
-        journal::{Record, time},
-    },
+    state::journal::{Record, records::date_and_time, time},
 };
 
 /// How long a rollout that was rolled back is shown to operators as a problem. It disappears
@@ -24,7 +21,61 @@ pub(super) fn stages(rollout: &Rollout) -> u32 {
     1 + u32::from(!rollout.pop.is_empty())
 }
 
-pub(super) fn sentence(rollout: &Rollout) -> String {
+/// The number of the stage in which all agents have the change.
+const FINAL_STAGE: u32 = 3;
+
+pub(super) fn stage_of(rollout: &Rollout) -> u32 {
+    if rollout.watch.is_some() {
+        FINAL_STAGE
+    } else {
+        rollout.stage
+    }
+}
+
+pub(super) fn is_in_background(rollout: &Rollout) -> bool {
+    rollout
+        .watch
+        .as_ref()
+        .is_some_and(|watch| watch.state() == WatchState::Background)
+}
+
+/// Converts a stored rollout into the form that API clients see.
+///
+/// A stored rollout stays `DONE` from its commit on, because older replicas prefer that state to
+/// all others when they merge records. Later progress is stored only in `watch`. Clients get that
+/// progress in the original fields too, so that older clients also wait for the final stage.
+pub(super) fn for_clients(mut rollout: Rollout) -> Rollout {
+    let Some(watch) = rollout.watch.clone() else {
+        return rollout;
+    };
+    rollout.set_state(match watch.state() {
+        WatchState::FinalStage => RolloutState::Running,
+        WatchState::Aborted => RolloutState::Aborted,
+        WatchState::RolledBack => RolloutState::TakenBack,
+        _ => RolloutState::Done,
+    });
+    rollout.stage = FINAL_STAGE;
+    rollout.stage_start_time = rollout.update_time;
+    rollout.update_time = watch.update_time;
+    rollout.reason = watch.reason;
+    rollout.staged = watch.after;
+    rollout.others = watch.before;
+    if rollout.state() == RolloutState::Done {
+        rollout.notes.extend(watch.notes);
+    }
+    if is_in_background(&rollout) {
+        rollout.notes.push(format!(
+            "the change is watched until it is verified, or until {} UTC, and is rolled back if it \
+             harms clients",
+            date_and_time(time(watch.end_time))
+        ));
+    }
+    rollout
+}
+
+/// Describes a stored rollout in one sentence.
+pub(super) fn sentence(stored: &Rollout) -> String {
+    let rollout = &for_clients(stored.clone());
     let Rollout {
         id,
         reason,
@@ -40,11 +91,18 @@ pub(super) fn sentence(rollout: &Rollout) -> String {
             stages(rollout),
             rollout.agents.join(", ")
         ),
-        _ => format!("in stage 2 of 2 (POP {pop})"),
+        2 => format!("in stage 2 of 2 (POP {pop})"),
+        _ => format!("after it reached all agents as revision {revision}"),
     };
     let what = match rollout.state() {
         RolloutState::Running if *stage == 0 => {
             "is choosing the agents for its first stage".to_owned()
+        }
+        RolloutState::Running if *stage == FINAL_STAGE => {
+            format!("has reached all agents as revision {revision}, and is being watched")
+        }
+        RolloutState::Done if is_in_background(rollout) => {
+            format!("is active as revision {revision}, and is still watched: {reason}")
         }
         RolloutState::Running => format!("is {place}"),
         RolloutState::Paused => format!("is paused {place} {reason}"),
@@ -58,6 +116,10 @@ pub(super) fn sentence(rollout: &Rollout) -> String {
 
 pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> Rollout {
     rollout.summary = sentence(&rollout);
+    if rollout.is_open() || rollout.is_watched() {
+        ctx.rollouts().add_counts(&mut rollout);
+    }
+    let mut rollout = for_clients(rollout);
     let stage_time = rollout
         .stage_time
         .and_then(|time| Duration::try_from(time).ok())
@@ -67,13 +129,10 @@ pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> R
         && ctx.clock().now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
     {
         rollout.summary += if *ctx.store_up().borrow() {
-            ", and has had too little traffic to continue"
+            "; more requests are needed for a clear result"
         } else {
             ", and is waiting for the store to become available"
         };
-    }
-    if rollout.is_open() {
-        ctx.rollouts().add_counts(&mut rollout);
     }
     rollout
 }
@@ -87,25 +146,34 @@ pub(crate) fn shown(ctx: &dyn DecisionContext) -> Vec<Rollout> {
         .collect()
 }
 
-pub(crate) fn lately_taken_back(ctx: &dyn StateContext) -> Vec<Rollout> {
+/// Returns the rollouts that are running or paused in any stage, oldest first, as clients see them.
+pub(crate) fn running(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+    let running = super::unfinished(ctx)
+        .into_iter()
+        .filter(|one| !is_in_background(one));
+    running.map(|one| with_summary(ctx, one)).collect()
+}
+
+pub(crate) fn lately_taken_back(ctx: &dyn DecisionContext) -> Vec<Rollout> {
     let recent = super::all(ctx.journal(), |one| {
-        ctx.clock().now().since(one.time()) < LATELY
+        let updated = one
+            .watch
+            .as_ref()
+            .map_or(one.time(), |watch| time(watch.update_time));
+        ctx.clock().now().since(updated) < LATELY
     });
-    let found = recent.iter().enumerate().filter(|(at, one)| {
+    let recent = Vec::from_iter(recent.into_iter().map(|one| with_summary(ctx, one)));
+    let found = recent.iter().filter(|one| {
         one.state() == RolloutState::TakenBack
-            && recent[at + 1..]
+            && !recent
                 .iter()
-                .all(|later| later.owners != one.owners)
+                .any(|later| later.owners == one.owners && time(later.start_time) >= one.time())
     });
-    found.map(|(_, one)| one.clone()).collect()
+    found.cloned().collect()
 }
 
 /// Returns the rollouts that an operator should know about: those in progress and those recently
 /// rolled back.
 pub(crate) fn problems(ctx: &dyn DecisionContext) -> Vec<Rollout> {
-    super::open(ctx)
-        .into_iter()
-        .chain(lately_taken_back(ctx))
-        .map(|one| with_summary(ctx, one))
-        .collect()
+    [running(ctx), lately_taken_back(ctx)].concat()
 }

@@ -1,12 +1,19 @@
-//! Drives a rollout: rolls it back or advances it to the next stage.
+//! Drives each rollout: rolls it back or advances it to the next stage.
 //!
 //! Every replica collects and evaluates the agents' reports, but only the replica whose name sorts
 //! first acts on them. While the store is unreachable, each replica may roll back based on its own
 //! agents' reports, and no replica advances to the next stage.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use breaker_core::rollout::{Candidate, EVERY, Evidence, StageEvaluator, Stages};
+use breaker_core::{
+    PopId,
+    rollout::{Candidate, EVERY, Evidence, Finding, Reference, StageEvaluator, Stages, UNAFFECTED},
+};
 use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
@@ -15,12 +22,18 @@ use rampmeter_api::{
 use tokio::time::Instant;
 
 use super::{
-    describe, finish, open, revision_of, scope::Scope, set_state, stage::takes_part, store,
+    all, describe, finish,
+    plan::{NoPlan, Plan},
+    scope::Scope,
+    set_state,
+    stage::{is_tested_by, takes_part},
+    store, unfinished,
+    watch::{self, Watch},
 };
 use crate::{
     decisions::DecisionContext,
     state::{
-        config::{self, ActiveConfig},
+        config::ActiveConfig,
         journal::{self, Journal, Record, time},
         shutdown::pause,
     },
@@ -38,59 +51,67 @@ const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 /// considered lost.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// The maximum time that a rollout's last stage waits to see enough requests, as a multiple of the
-/// configured stage duration.
-const MOST_STAGE_TIMES: u32 = 5;
+/// The maximum duration of a stage that waits for more requests, as a multiple of the configured
+/// stage duration.
+pub(super) const MOST_STAGE_TIMES: u32 = 5;
 
+/// The number of requests that the last stage waits for if a service with traffic loses a route.
+const FEW_REQUESTS: f64 = 3.0;
+
+/// This replica's evaluation of one rollout.
 struct Driver {
     ctx: Arc<dyn DecisionContext>,
+    /// The time at which this replica started.
     started: Instant,
-    /// The services affected by the current rollout, or `None` until its fleet file has been read.
-    scope: Option<Scope>,
-    /// The ID and stage number of the rollout that this replica is evaluating. `since` is the time
-    /// at which this replica first saw that stage.
-    watched: (String, u32),
+    /// The stage under evaluation, and the time at which this replica first saw that stage.
+    stage: u32,
     since: Instant,
-    judge: StageEvaluator,
+    evaluator: StageEvaluator,
+    watch: Watch,
+}
+
+/// The reports of all replicas' agents for one stage.
+struct Results {
+    evidence: Evidence,
+    candidates: Vec<Candidate>,
+    /// Whether this replica's name sorts first among those that evaluate the rollout.
+    is_leader: bool,
 }
 
 /// Advances or rolls back rollouts until the process exits.
 pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let mut decisions = ctx.journal().decisions_changed.subscribe();
-    let now = Instant::now();
-    let mut driver = Driver {
-        ctx: ctx.clone(),
-        started: now,
-        scope: None,
-        watched: Default::default(),
-        since: now,
-        judge: StageEvaluator::default(),
-    };
+    let mut configs = ctx.active_config().subscribe();
+    let started = Instant::now();
+    let mut drivers = BTreeMap::<String, Driver>::new();
     loop {
         tokio::select! {
             goes_on = pause(ctx.as_ref(), EVERY) => if !goes_on { return },
             _ = decisions.changed() => {}
+            _ = configs.changed() => {}
         }
         let _turn = ctx.rollouts().turn.lock().await;
-        let is_shared = !open(ctx.as_ref()).is_empty() && journal::catch_up(ctx.as_ref()).await;
-        ctx.rollouts().follow(ctx.as_ref());
+        let is_shared =
+            !unfinished(ctx.as_ref()).is_empty() && journal::catch_up(ctx.as_ref()).await;
+        ctx.rollouts().follow(ctx.as_ref()).await;
         remove_files(ctx.journal());
-        let mut open = open(ctx.as_ref()).into_iter();
-        let Some((first, live)) = open.next().zip(ctx.config()) else {
-            driver.scope = None;
-            continue;
-        };
-        for later in open.filter(|_| is_shared) {
-            set_state(
-                ctx.as_ref(),
-                later,
-                RolloutState::Superseded,
-                format!("by rollout {}", first.id),
-                None,
-            )
-            .await;
+        let rollouts = unfinished(ctx.as_ref());
+        drivers.retain(|id, _| rollouts.iter().any(|one| one.id == *id));
+        for rollout in rollouts {
+            let driver = drivers.entry(rollout.id.clone()).or_insert_with(|| Driver {
+                ctx: ctx.clone(),
+                started,
+                stage: 0,
+                since: Instant::now(),
+                evaluator: StageEvaluator::default(),
+                watch: Watch::default(),
+            });
+            // An earlier rollout's turn may have fetched a newer copy of this record.
+            let is_current = ctx.journal().lock().rollouts.get(&rollout.id) == Some(&rollout);
+            if let Some(live) = ctx.config().filter(|_| is_current) {
+                driver.turn(rollout, &live, is_shared).await;
+            }
         }
-        driver.turn(first, &live, is_shared).await;
     }
 }
 
@@ -101,105 +122,200 @@ fn remove_files(journal: &Journal) {
         tables
             .rollouts
             .get(&file.rollout)
-            .is_some_and(|of| !of.is_open())
+            .is_some_and(|of| !of.is_open() && !of.is_watched())
     });
     for key in Vec::from_iter(ended.map(Record::key)) {
         tables.staged_files.remove(&key);
     }
 }
 
+/// Combines this replica's reports for a rollout with those of the other replicas.
+fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Option<Results> {
+    let own = ctx.rollouts().gather(ctx, rollout)?;
+    ctx.shared_resources().hurry();
+    let others = ctx.shared_resources().of_others(|usage| {
+        let encoded = usage.rollouts.iter().chain([&usage.stage]);
+        encoded
+            .flat_map(|bytes| v1::StageRegister::decode(&bytes[..]))
+            .find(|theirs| theirs.rollout == rollout.id)
+    });
+    let is_leader = others.iter().all(|(replica, _)| *replica > *ctx.name());
+    let mut evidence = Evidence::default();
+    let mut candidates = Vec::new();
+    let mut counts_failover = true;
+    let registers = others.into_iter().map(|(_, theirs)| theirs).chain([own]);
+    for mut register in registers.filter(|of| of.stage == describe::stage_of(rollout)) {
+        counts_failover &= register.counts_failover;
+        candidates.extend(register.candidates.drain(..).map(Candidate::from));
+        evidence.merge(register.into());
+    }
+    evidence
+        .services
+        .retain(|name, _| name == UNAFFECTED || scope.affects(name));
+    for (name, service) in &mut evidence.services {
+        service.criteria.allows_rejections = rollout.allow_rejections;
+        service.criteria.ignores_failover =
+            !counts_failover || scope.changes_preferred_region(name);
+    }
+    Some(Results {
+        evidence,
+        candidates,
+        is_leader,
+    })
+}
+
+/// Sets how each service is evaluated in a stage before the commit.
+fn set_criteria(
+    ctx: &dyn DecisionContext,
+    rollout: &v1::Rollout,
+    scope: &Scope,
+    evidence: &mut Evidence,
+) {
+    let mut pops = <[BTreeSet<PopId>; 2]>::default();
+    for (_, agent) in ctx.peers().agents() {
+        if takes_part(&agent.version) {
+            pops[usize::from(is_tested_by(rollout, &agent.agent, &agent.pop))].insert(agent.pop);
+        }
+    }
+    for (name, service) in &mut evidence.services {
+        if service.others.requests == 0.0 || !scope.has_control_group(name, &pops) {
+            service.criteria.reference = Reference::OtherRegions;
+        }
+        service.criteria.is_last_chance =
+            rollout.stage == describe::stages(rollout) && scope.may_lose_requests(name);
+    }
+}
+
+/// Returns the ID of an older rollout that overlaps this one. Two such rollouts exist only if
+/// different replicas started them at the same time.
+fn older_rival(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Option<String> {
+    let ids = all(ctx.journal(), v1::Rollout::is_open)
+        .into_iter()
+        .map(|one| one.id);
+    ids.take_while(|id| *id != rollout.id).find(|id| {
+        ctx.rollouts()
+            .plan(id)
+            .is_ok_and(|plan| plan.scope.overlaps(&scope.reach))
+    })
+}
+
 impl Driver {
-    async fn turn(&mut self, rollout: v1::Rollout, live: &ActiveConfig, is_shared: bool) {
+    async fn turn(&mut self, rollout: v1::Rollout, live: &Arc<ActiveConfig>, is_shared: bool) {
         let ctx = &*self.ctx.clone();
-        self.scope.take_if(|_| self.watched.0 != rollout.id);
-        if self.watched != (rollout.id.clone(), rollout.stage) {
-            self.watched = (rollout.id.clone(), rollout.stage);
+        if self.stage != describe::stage_of(&rollout) {
+            self.stage = describe::stage_of(&rollout);
             self.since = Instant::now();
-            self.judge = StageEvaluator::default();
+            self.evaluator.begin_stage();
         }
-        if self.scope.is_none() && config::digest(&live.yaml) == rollout.base_digest {
-            self.scope = revision_of(ctx.journal(), &rollout)
-                .await
-                .map(|next| Scope::new(live.file.clone(), next.file));
-        }
-        let gathered = self
-            .scope
-            .as_ref()
-            .and_then(|scope| Some((scope, ctx.rollouts().gather(ctx, &rollout, scope)?)));
-        let Some((scope, own)) = gathered else {
-            return self.end_if_outdated(rollout, live, is_shared).await;
+        let plan = match ctx.rollouts().plan(&rollout.id) {
+            Ok(plan) => plan,
+            Err(why) if is_shared => return self.end_without_plan(rollout, live, why).await,
+            Err(_) => return,
         };
-        ctx.shared_resources().hurry();
-        let others = ctx.shared_resources().of_others(|usage| {
-            v1::StageRegister::decode(&*usage.stage)
-                .ok()
-                .filter(|theirs| theirs.rollout == rollout.id)
-        });
-        let acts = !is_shared || others.iter().all(|(replica, _)| *replica > *ctx.name());
-        let mut evidence = Evidence::default();
-        let mut candidates = Vec::new();
-        for mut register in others
-            .into_iter()
-            .map(|(_, theirs)| theirs)
-            .chain([own])
-            .filter(|of| of.stage == rollout.stage)
-        {
-            candidates.extend(register.candidates.drain(..).map(Candidate::from));
-            evidence.merge(register.into());
+        let Some(results) = collect(ctx, &rollout, &plan.scope) else {
+            return;
+        };
+        if rollout.is_open() {
+            return self
+                .evaluate_stage(rollout, &plan, results, is_shared)
+                .await;
         }
-        ctx.rollouts().show(evidence.sum(|_, _| true));
-        for (_, removed) in evidence
-            .services
-            .iter_mut()
-            .filter(|(name, _)| scope.is_removed(name))
-        {
-            removed.staged.unrouted = 0.0;
-        }
-        let verdict = self.judge.verdict(&evidence, ctx.clock().now());
-        let has_heard = self.since.elapsed()
-            >= REPORTED_WITHIN * (1 + u32::from(ctx.peers().has_others(ctx.name())));
-        if let Some(why) = verdict.filter(|_| acts) {
-            set_state(ctx, rollout, RolloutState::TakenBack, why, None).await;
-        } else if acts
-            && is_shared
-            && has_heard
-            && !self.judge.suspects()
-            && rollout.state() == RolloutState::Running
-        {
-            match rollout.stage {
-                0 => self.choose(rollout, candidates).await,
-                _ => self.go_on(rollout, scope, &evidence).await,
+        let evidence = self
+            .watch
+            .prepare(ctx, &rollout, &plan, live, results.evidence);
+        let verdict = self.evaluator.verdict(&evidence, ctx.clock().now());
+        if results.is_leader && is_shared && self.since.elapsed() >= self.report_delay() {
+            match verdict.or_else(|| watch::unrecorded_rollback(&rollout, live)) {
+                Some(why) => watch::roll_back(ctx, rollout, why).await,
+                None => watch::advance(ctx, rollout, &plan, &evidence, &self.evaluator).await,
             }
         }
     }
 
-    /// Ends a rollout that cannot continue for one of these reasons: its fleet file is already
-    /// active, a different file has been applied, or its fleet file has been lost.
-    async fn end_if_outdated(&self, rollout: v1::Rollout, live: &ActiveConfig, is_shared: bool) {
+    fn report_delay(&self) -> Duration {
+        REPORTED_WITHIN * (1 + u32::from(self.ctx.peers().has_others(self.ctx.name())))
+    }
+
+    async fn evaluate_stage(
+        &mut self,
+        rollout: v1::Rollout,
+        plan: &Plan,
+        results: Results,
+        is_shared: bool,
+    ) {
+        let ctx = &*self.ctx.clone();
+        let Results {
+            mut evidence,
+            candidates,
+            is_leader,
+        } = results;
+        set_criteria(ctx, &rollout, &plan.scope, &mut evidence);
+        let sum = evidence.sum(|name, _| name != UNAFFECTED);
+        ctx.rollouts().show(&rollout, sum.staged, sum.others);
+        let verdict = self.evaluator.verdict(&evidence, ctx.clock().now());
+        // Rollouts advance one at a time, so that an agent's rejection of a combined file can be
+        // traced to the change that was added last.
+        if !evidence.refusal.is_empty() {
+            ctx.rollouts().expect_change();
+        }
+        let has_heard =
+            self.since.elapsed().min(ctx.rollouts().unchanged_for()) >= self.report_delay();
+        if let Some(rival) = older_rival(ctx, &rollout, &plan.scope).filter(|_| is_shared) {
+            set_state(
+                ctx,
+                rollout,
+                RolloutState::Superseded,
+                format!("by rollout {rival}"),
+                None,
+            )
+            .await;
+        } else if let Some(why) = verdict.filter(|_| is_leader || !is_shared) {
+            set_state(ctx, rollout, RolloutState::TakenBack, why, None).await;
+        } else if is_leader
+            && is_shared
+            && has_heard
+            && !self.evaluator.suspects()
+            && rollout.state() == RolloutState::Running
+        {
+            match rollout.stage {
+                0 => self.choose(rollout, candidates).await,
+                _ => self.go_on(rollout, plan, &evidence).await,
+            }
+        }
+    }
+
+    /// Ends a rollout that cannot continue.
+    async fn end_without_plan(&self, mut rollout: v1::Rollout, live: &ActiveConfig, why: NoPlan) {
         let ctx = &*self.ctx;
-        let digest = config::digest(&live.yaml);
-        let (state, why) = match () {
-            () if !is_shared => return,
+        let (state, why) = match why {
+            NoPlan::Missing if self.since.elapsed() <= ARRIVES_WITHIN => return,
+            _ if rollout.is_watched() => return watch::give_up(ctx, rollout).await,
             // The rollout's fleet file has just become active. Wait, so that the replica that
             // applied the file can mark the rollout as done. This replica steps in only after the
             // wait, in case that replica has died.
-            () if digest == rollout.digest
-                && ctx.clock().now().since(live.applied) < 2 * REPORTED_WITHIN =>
-            {
+            NoPlan::Applied if ctx.clock().now().since(live.applied) < 2 * REPORTED_WITHIN => {
                 return;
             }
-            () if digest == rollout.digest => {
+            NoPlan::Applied => {
+                let has_passed = ctx
+                    .journal()
+                    .lock()
+                    .staged_files
+                    .get(&rollout.id)
+                    .is_some_and(|file| file.last_stage.is_some());
+                rollout.watch =
+                    has_passed.then(|| watch::begin(ctx, live.file.rollout.unwrap_or_default()));
+                rollout.revision = live.revision;
                 (RolloutState::Done, "its fleet file was applied".to_owned())
             }
-            () if digest != rollout.base_digest && live.revision >= rollout.revision => (
+            NoPlan::Conflict => (
                 RolloutState::Superseded,
                 format!("by revision {}", live.revision),
             ),
-            () if self.since.elapsed() > ARRIVES_WITHIN => (
+            NoPlan::Missing => (
                 RolloutState::Superseded,
                 "by a restart that lost the rollout's fleet file".to_owned(),
             ),
-            () => return,
         };
         set_state(ctx, rollout, state, why, None).await;
     }
@@ -221,7 +337,7 @@ impl Driver {
                     .push("not verified: no connected agent supports staged rollouts".to_owned());
                 // Complete the rollout without stages. An error can be ignored, because the next
                 // iteration of the rollout loop tries again.
-                let _ = finish(ctx, rollout, "no stages were run".to_owned(), None).await;
+                let _ = finish(ctx, rollout, None, "no stages were run".to_owned(), None).await;
             }
             return;
         }
@@ -236,33 +352,29 @@ impl Driver {
         self.next_stage(rollout).await;
     }
 
-    async fn go_on(&self, mut rollout: v1::Rollout, scope: &Scope, evidence: &Evidence) {
+    async fn go_on(&self, mut rollout: v1::Rollout, plan: &Plan, evidence: &Evidence) {
         let ctx = &*self.ctx;
-        let settings = scope.settings();
-        let requests = scope.requests(evidence);
+        let needs_requests = evidence.services.iter().any(|(name, service)| {
+            let has_untested_routes = plan.scope.reach.changed.contains(name.as_str())
+                && service.staged.requests < FEW_REQUESTS
+                && service.others.requests > 0.0;
+            service.criteria.is_last_chance
+                && (has_untested_routes || self.evaluator.finding(name) == Finding::Suspicious)
+        });
+        let stage_times = if needs_requests { MOST_STAGE_TIMES } else { 1 };
         let lasted = ctx.clock().now().since(time(rollout.stage_start_time));
-        if lasted < settings.stage_time {
+        if lasted < stage_times * plan.scope.settings().stage_time {
             return;
         }
         if rollout.stage < describe::stages(&rollout) {
-            self.next_stage(rollout).await;
-        } else if requests >= settings.min_requests.into() {
-            rollout.notes.extend(scope.unproven(evidence));
-            let _ = finish(
-                ctx,
-                rollout,
-                format!("{requests:.0} requests in its last stage showed no regression"),
-                None,
-            )
-            .await;
-        } else if self.since.elapsed() >= MOST_STAGE_TIMES * settings.stage_time {
-            let why = format!(
-                "too little traffic to evaluate the change ({requests:.0} of {} required \
-                 requests): lower rollout.min_requests, or apply the file with --skip-stages",
-                settings.min_requests
-            );
-            set_state(ctx, rollout, RolloutState::TakenBack, why, None).await;
+            return self.next_stage(rollout).await;
         }
+        rollout.notes.extend(plan.scope.note_on_new_services());
+        let needs_watch = plan.scope.watchable(&plan.next.file).next().is_some();
+        let last_stage = needs_watch.then(|| evidence.into());
+        let why = "its stages showed no regression".to_owned();
+        // An error can be ignored, because the next iteration of the rollout loop tries again.
+        let _ = finish(ctx, rollout, last_stage, why, None).await;
     }
 
     async fn next_stage(&self, mut rollout: v1::Rollout) {

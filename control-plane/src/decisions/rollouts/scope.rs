@@ -1,157 +1,245 @@
-//! Determines which services' requests can show the effect of a rollout's change, and which parts
-//! of the change cannot be tested in stages.
+//! Determines which services a rollout evaluates, and what the change can do to each of them. This
+//! module does no I/O.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use breaker_core::rollout::{AgentReport, Evidence};
-use fleet_config::model::{Fleet, Rollout, Service};
+use breaker_core::{
+    BackendName, PopId,
+    rollout::{AgentReport, Limits},
+};
+use fleet_config::{
+    model::{Fleet, Rollout, Route, Service},
+    reach::Reach,
+};
 use rampmeter_api::v1;
 
-use super::stage::takes_part;
-use crate::state::{config::in_words, peers::Peers};
+use crate::state::config::in_words;
+
+/// The time within which a new quota or capacity shows its effect.
+const LIMITS_APPLY_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct Scope {
-    live: Arc<Fleet>,
-    next: Arc<Fleet>,
-    /// The services whose requests can show the effect of the rollout. A service in the new fleet
-    /// file is included if its own configuration changes, or if its routes lead to a service whose
-    /// configuration changes. If the set is empty, the requests of all services are used to
-    /// evaluate the rollout.
-    changed: BTreeSet<String>,
-    /// The services in `changed` whose change affects every POP rather than only one region.
-    everywhere: BTreeSet<String>,
+    old: Arc<Fleet>,
+    new: Arc<Fleet>,
+    pub(super) reach: Reach,
+}
+
+/// The changes to a service's settings that only the control plane applies, and that therefore take
+/// effect only when the fleet file is committed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct LimitChanges {
+    pub(super) lowers_quota: bool,
+    pub(super) lowers_capacity: bool,
+    pub(super) lowers_concurrency: bool,
+    pub(super) changes_breaker: bool,
+    pub(super) changes_health_check: bool,
+}
+
+impl LimitChanges {
+    pub(super) fn effects(self) -> Limits {
+        let mut limits = Limits::default();
+        limits.delay = self.lowers_concurrency;
+        limits.reroute = limits.delay
+            || self.lowers_capacity
+            || self.changes_breaker
+            || self.changes_health_check;
+        limits.reject = limits.reroute || self.lowers_quota;
+        limits
+    }
+}
+
+/// Returns whether a limit is new or has become lower.
+fn is_lower<T: PartialOrd>(old: Option<T>, new: Option<T>) -> bool {
+    new.is_some() && (old.is_none() || new < old)
+}
+
+/// Returns whether any of a service's backends has a configured capacity.
+pub(super) fn has_capacity(service: &Service) -> bool {
+    service.backends.values().any(|backend| {
+        backend
+            .capacity_rps
+            .or(backend.capacity_rps_per_endpoint)
+            .is_some()
+    })
+}
+
+/// Returns the backend that a POP prefers for a service.
+fn preferred<'f>(fleet: &'f Fleet, pop: &str, service: &str) -> Option<&'f BackendName> {
+    fleet
+        .region_order(pop, service)
+        .next()
+        .map(|backend| &backend.name)
 }
 
 impl Scope {
-    pub(super) fn new(live: Arc<Fleet>, next: Arc<Fleet>) -> Self {
-        let all = live.changed_services(&next);
-        let routes = live.routes().filter(|entry| {
-            next.services.contains_key(entry.name)
-                && entry.services().any(|name| all.contains(name))
-        });
-        let changed = BTreeSet::from_iter(routes.map(|entry| entry.name.to_string()));
-        let is_everywhere = |name: &&String| {
-            let mut old = live.service(name).clone();
-            let new = next.service(name);
-            std::mem::replace(&mut old.backends, new.backends.clone()) == new.backends
-                || old != *new
-        };
+    pub(super) fn new(old: Arc<Fleet>, new: Arc<Fleet>) -> Self {
         Self {
-            everywhere: changed.iter().filter(is_everywhere).cloned().collect(),
-            changed,
-            live,
-            next,
+            reach: Reach::of(&old, &new),
+            old,
+            new,
         }
     }
 
     pub(super) fn settings(&self) -> Rollout {
-        self.next.rollout.unwrap_or_default()
+        self.new.rollout.unwrap_or_default()
     }
 
-    /// Returns whether the new fleet file removes the service. Requests for a removed service are
-    /// expected to find no route, so they do not count against the rollout.
-    pub(super) fn is_removed(&self, service: &str) -> bool {
-        !self.next.services.contains_key(service)
+    fn versions(&self, service: &str) -> [&Service; 2] {
+        [self.old.service(service), self.new.service(service)]
     }
 
-    pub(super) fn candidate(&self, name: &str, witness: &AgentReport) -> v1::StageCandidate {
+    pub(super) fn affects(&self, service: &str) -> bool {
+        self.reach.affected.contains(service)
+    }
+
+    /// Returns whether this change and another must be rolled out one after the other. If both
+    /// could affect the same service, harm to that service could not be traced to one of them.
+    pub(super) fn overlaps(&self, other: &Reach) -> bool {
+        self.reach.shares_owner(other) || !self.reach.affected.is_disjoint(&other.affected)
+    }
+
+    /// Returns the services that can be watched while `live` is active. A service that somebody has
+    /// changed again no longer shows the effect of this change.
+    pub(super) fn watchable<'a>(&'a self, live: &'a Fleet) -> impl Iterator<Item = &'a str> {
+        let has_same_pops = self
+            .new
+            .pops
+            .iter()
+            .all(|(name, pop)| live.pops.get(name) == Some(pop));
+        let is_current = move |name: &&str| {
+            let Some(service) = self.new.services.get(*name) else {
+                return false;
+            };
+            let mut targets = service.routes.iter().flat_map(|route| &route.split);
+            has_same_pops
+                && live.services.get(*name) == Some(service)
+                && targets
+                    .all(|(target, _)| live.services.get(target) == self.new.services.get(target))
+        };
+        self.reach
+            .changed
+            .iter()
+            .map(|name| name.as_str())
+            .filter(is_current)
+    }
+
+    /// Returns whether a service can lose requests to other routes. Only the stages can measure the
+    /// effect, because agents count requests by the routes of the active fleet file.
+    pub(super) fn may_lose_requests(&self, service: &str) -> bool {
+        let [old, new] = self
+            .versions(service)
+            .map(|service| BTreeSet::from_iter(service.routes.iter().map(Route::key)));
+        !self.reach.changed.contains(service) || !old.is_subset(&new)
+    }
+
+    /// Returns whether some POP prefers another region for the service than it did before.
+    pub(super) fn changes_preferred_region(&self, service: &str) -> bool {
+        self.old.pops.keys().any(|pop| {
+            preferred(&self.old, pop.as_str(), service)
+                != preferred(&self.new, pop.as_str(), service)
+        })
+    }
+
+    pub(super) fn changes_backends(&self, service: &str) -> bool {
+        let [old, new] = self.versions(service);
+        old.backends != new.backends
+    }
+
+    /// Returns whether every backend that the `staged` POPs prefer is also preferred by one of the
+    /// `other` POPs, which would then see the same outage.
+    pub(super) fn has_control_group(
+        &self,
+        service: &str,
+        [other, staged]: &[BTreeSet<PopId>; 2],
+    ) -> bool {
+        let backends = |pops: &BTreeSet<PopId>| {
+            BTreeSet::from_iter(
+                pops.iter()
+                    .map(|pop| preferred(&self.old, pop.as_str(), service)),
+            )
+        };
+        backends(staged).is_subset(&backends(other))
+    }
+
+    pub(super) fn limit_changes(&self, service: &str) -> LimitChanges {
+        let [old, new] = self.versions(service);
+        let mut breaker = old.breaker.clone();
+        // The trial timeout is derived from the service's timeouts.
+        breaker.trial_timeout = new.breaker.trial_timeout;
+        let has_smaller_backend = old.backends.iter().any(|(region, old)| {
+            new.backends.get(region).is_none_or(|new| {
+                is_lower(old.capacity_rps, new.capacity_rps)
+                    || is_lower(old.capacity_rps_per_endpoint, new.capacity_rps_per_endpoint)
+                    || new.endpoints.len() < old.endpoints.len()
+            })
+        });
+        LimitChanges {
+            lowers_quota: new.quota.as_ref().is_some_and(|new| {
+                old.quota.as_ref().is_none_or(|old| {
+                    new.rate < old.rate || new.burst < old.burst || new.key != old.key
+                })
+            }),
+            lowers_capacity: has_capacity(new)
+                && (has_smaller_backend || old.failover != new.failover),
+            lowers_concurrency: is_lower(old.fleet_concurrency, new.fleet_concurrency)
+                || old.load_report != new.load_report
+                || old.limits != new.limits
+                || old.tuning != new.tuning,
+            changes_breaker: breaker != new.breaker || old.failure_statuses != new.failure_statuses,
+            changes_health_check: new.health_check.is_some()
+                && (old.health_check != new.health_check || old.host_header != new.host_header),
+        }
+    }
+
+    /// Returns how long after the commit the service's changed limits may first show their effect.
+    pub(super) fn delay_of_limits(&self, service: &str) -> Duration {
+        let changes = self.limit_changes(service);
+        match &self.new.service(service).health_check {
+            _ if changes == LimitChanges::default() => Duration::ZERO,
+            Some(check) if changes.changes_health_check => {
+                LIMITS_APPLY_WITHIN + check.interval * (check.fall + 1)
+            }
+            _ => LIMITS_APPLY_WITHIN,
+        }
+    }
+
+    pub(super) fn candidate(&self, name: &str, report: &AgentReport) -> v1::StageCandidate {
         let mut agent = v1::StageCandidate::default();
         agent.name = name.to_owned();
-        agent.pop = witness.pop.clone();
-        for (service, windows) in &witness.services {
-            let [old, new] = [&self.live, &self.next].map(|fleet| {
-                fleet
-                    .region_order(witness.pop.as_str(), service.as_str())
-                    .next()
-            });
+        agent.pop = report.pop.clone();
+        for (service, windows) in &report.services {
             agent.requests += windows.before.requests;
-            agent.affected += f64::from(old != new || self.everywhere.contains(service))
-                * windows.before.requests;
+            agent.affected +=
+                f64::from(self.changes_at(&report.pop, service)) * windows.before.requests;
         }
         agent
     }
 
-    /// Returns the number of requests that have been served with the changed configuration.
-    pub(super) fn requests(&self, evidence: &Evidence) -> f64 {
-        evidence
-            .sum(|name, _| self.changed.is_empty() || self.changed.contains(name))
-            .staged
-            .requests
+    /// Returns whether a POP's requests for a service exercise the change. If the change edits
+    /// backends or region orders, only the POPs whose preferred backend differs test all of it.
+    fn changes_at(&self, pop: &str, service: &str) -> bool {
+        let [old, new] =
+            [&self.old, &self.new].map(|fleet| fleet.region_order(pop, service).next());
+        let is_regional = self.changes_backends(service) || self.changes_preferred_region(service);
+        self.reach.changed.contains(service) && (old != new || !is_regional)
     }
 
-    /// Returns notes for operators that name the services for which the rollout's last stage could
-    /// not verify the new configuration, and say why.
-    pub(super) fn unproven(&self, evidence: &Evidence) -> impl Iterator<Item = String> {
-        let of = |name: &String| evidence.services.get(name).copied().unwrap_or_default();
-        let least = self.settings().min_requests.max(1);
-        let quiet = Vec::from_iter(
-            self.changed
-                .iter()
-                .filter(|name| of(name).staged.requests < least.into())
-                .cloned(),
-        );
-        let troubled = Vec::from_iter(
-            self.changed
-                .iter()
-                .filter(|name| of(name).has_outage())
-                .cloned(),
-        );
-        let new = Vec::from_iter(
-            self.next
-                .services
-                .keys()
-                .filter(|name| !self.live.services.contains_key(*name))
-                .map(ToString::to_string),
-        );
-        let all = [
-            ("too little traffic", quiet),
-            ("agents outside the rollout also saw an outage", troubled),
-            ("new service with no baseline to compare", new),
-        ];
-        all.into_iter()
-            .filter(|(_, names)| !names.is_empty())
-            .map(|(why, names)| format!("not verified ({why}): {}", in_words(&names)))
+    /// Returns a note for operators about the new services, which cannot be evaluated.
+    pub(super) fn note_on_new_services(&self) -> Option<String> {
+        let names = self
+            .new
+            .services
+            .keys()
+            .filter(|name| !self.old.services.contains_key(*name));
+        not_verified(
+            "new service with no baseline to compare",
+            &Vec::from_iter(names.map(ToString::to_string)),
+        )
     }
 }
 
-/// Returns notes for operators about the parts of a configuration change that cannot be tested in
-/// stages, and so take effect only when the rollout completes.
-pub(super) fn unstaged(peers: &Peers, live: &Fleet, next: &Fleet) -> Vec<String> {
-    let of_fleet = |service: &Service| {
-        let capacities = Vec::from_iter(
-            service
-                .backends
-                .values()
-                .map(|of| (of.capacity_rps, of.capacity_rps_per_endpoint)),
-        );
-        let mut breaker = service.breaker.clone();
-        breaker.trial_timeout = Default::default();
-        (
-            capacities,
-            breaker,
-            service.quota.clone(),
-            service.fleet_concurrency,
-            service.failover,
-            service.health_check.clone(),
-        )
-    };
-    let names = live.services.iter().filter(|(name, old)| {
-        next.services
-            .get(*name)
-            .is_some_and(|new| of_fleet(old) != of_fleet(new))
-    });
-    let names = Vec::from_iter(names.map(|(name, _)| name.to_string()));
-    let others = peers
-        .agents()
-        .iter()
-        .filter(|(_, agent)| !takes_part(&agent.version))
-        .count();
-    let notes = [
-        (!names.is_empty()).then(|| format!("changes to breakers, capacities, quotas and health checks take effect only when the \
-             rollout completes: {}", in_words(&names))),
-        (others > 0).then(|| format!("{others} agents (older versions, tower layers, Envoys or HAProxys) get the new file \
-             only when the rollout completes")),
-    ];
-    notes.into_iter().flatten().collect()
+/// Returns a note that says why the change is not verified for some services, if there are any.
+pub(super) fn not_verified(why: &str, services: &[String]) -> Option<String> {
+    (!services.is_empty()).then(|| format!("not verified ({why}): {}", in_words(services)))
 }

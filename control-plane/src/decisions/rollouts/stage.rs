@@ -1,64 +1,68 @@
-//! Tracks this replica's agents in the current rollout stage: which of them run the new fleet file,
-//! which report for comparison, and what they report. Each report is complete in itself, so reports
-//! are kept only in memory.
+//! Tells this replica's agents their part in the current rollouts: which fleet file to test, and
+//! whether to report. An agent that takes part in several rollouts gets one file with all of their
+//! changes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    rollout::{AgentReport, Evidence, ServiceEvidence},
-    text::escape,
+    AgentId, PopId,
+    rollout::{Counts, UNAFFECTED},
 };
 use fleet_config::{Kind, features};
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::v1::{self, RolloutState};
-use tokio::sync::watch;
-
-use super::{LONGEST, scope::Scope};
-use crate::{
-    grpc_errors::shorten,
-    state::{
-        StateContext,
-        config::{self, ActiveConfig},
-        sessions::Session,
-    },
+use rampmeter_api::{
+    store::UsageRegister,
+    v1::{self, RolloutState},
 };
+use tokio::{sync::watch, time::Instant};
+
+use super::{
+    describe::{is_in_background, stage_of},
+    plan::{NoPlan, Plan},
+    reports::Reports,
+};
+use crate::state::{StateContext, config::ActiveConfig, peers::Peers, sessions::Session};
 
 /// The approximate size of the control group at each replica: the agents that stay on the active
 /// fleet file and report their results for comparison with the new one.
 const COMPARED: usize = 200;
 
-/// The time that an agent has to reconnect after its stream breaks during a rollout. After this
-/// time, the agent counts as having vanished, which is evidence against the rollout.
-const RETURNS_WITHIN: Duration = Duration::from_secs(4);
-
-/// One replica's in-memory state for the current rollout.
+/// One replica's in-memory state for the current rollouts.
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
     /// The lock that must be held while changing a rollout.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// Wakes the tasks that serve the agents' streams when the current rollout stage changes.
+    /// Wakes the tasks that serve the agents' streams when an agent's part may have changed.
     pub(crate) changed: watch::Sender<()>,
-    stage: Mutex<Option<Stage>>,
+    state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
+struct State {
+    /// The hash of the active fleet file on which the stages are based.
+    base: u64,
+    /// A number that changes with the stages. Agents repeat it in their reports.
+    generation: u32,
+    changed_at: Option<Instant>,
+    /// The current stage of each rollout, oldest first.
+    stages: Vec<Stage>,
+    /// The rollouts that cannot run, by ID.
+    stalled: BTreeMap<String, NoPlan>,
+    /// The fleet files that combine the changes of several rollouts, by their IDs. The value is
+    /// `None` until [`Rollouts::follow`] has built the file.
+    combined: BTreeMap<Vec<String>, Option<String>>,
+}
+
+#[derive(Debug)]
 struct Stage {
     rollout: v1::Rollout,
-    /// The hash of the active fleet file that the rollout is based on.
-    base: u64,
-    yaml: String,
-    /// The agents that report their results in this rollout stage, keyed by session number. Each
-    /// value holds the agent's session (`None` once the agent has shut down cleanly) and what the
-    /// agent has reported.
-    witnesses: BTreeMap<u64, (Option<Arc<Session>>, AgentReport)>,
-    own: Evidence,
-    /// The combined reports of this replica's agents for the rollout stage, encoded for sharing
-    /// with other replicas.
+    plan: Arc<Plan>,
+    reports: Reports,
+    /// The totals of `reports`, encoded for sharing with other replicas.
     register: Vec<u8>,
-    /// The request outcomes in this rollout stage, summed over the agents of all replicas, for
-    /// display to operators.
-    shown: ServiceEvidence,
+    /// The request outcomes with the new and the old file at all replicas, for display.
+    shown: [Counts; 2],
 }
 
 /// Returns whether an agent of this version can take part in a staged rollout.
@@ -67,67 +71,215 @@ pub(super) fn takes_part(version: &str) -> bool {
         && !features::lacks(features::level_of(version), features::ROLLOUT)
 }
 
+/// Returns whether an agent belongs to a rollout's stages before the commit.
+pub(super) fn is_tested_by(rollout: &v1::Rollout, agent: &AgentId, pop: &PopId) -> bool {
+    rollout.agents.iter().any(|name| name == agent.as_str())
+        || (rollout.stage > 1 && rollout.pop == pop.as_str())
+}
+
+/// Returns a note for operators about the agents that cannot take part in stages, if there are any.
+pub(super) fn note_on_other_agents(peers: &Peers) -> Option<String> {
+    let others = peers
+        .agents()
+        .iter()
+        .filter(|(_, agent)| !takes_part(&agent.version))
+        .count();
+    (others > 0).then(|| {
+        format!(
+            "{others} agents (older versions, tower layers, Envoys or HAProxys) get the new file \
+             only in the final stage, and their requests are not evaluated"
+        )
+    })
+}
+
 impl Stage {
-    fn is(&self, rollout: &str, stage: u32) -> bool {
-        (&*self.rollout.id, self.rollout.stage) == (rollout, stage)
+    fn is(&self, rollout: &v1::Rollout) -> bool {
+        let own = &self.rollout;
+        (&own.id, stage_of(own), &own.agents, &own.pop)
+            == (
+                &rollout.id,
+                stage_of(rollout),
+                &rollout.agents,
+                &rollout.pop,
+            )
+    }
+
+    fn is_tested_by(&self, session: &Session) -> bool {
+        self.rollout.is_open() && is_tested_by(&self.rollout, &session.who.agent, &session.who.pop)
+    }
+}
+
+impl State {
+    fn stage(&mut self, rollout: &v1::Rollout) -> Option<&mut Stage> {
+        self.stages.iter_mut().find(|stage| stage.is(rollout))
+    }
+
+    /// Returns the stage whose plan is still valid for `rollout`. The last stage before a commit
+    /// stays in effect until the new revision has reached this replica.
+    fn reusable(
+        &self,
+        rollout: &v1::Rollout,
+        live: &ActiveConfig,
+    ) -> Option<(v1::Rollout, Arc<Plan>)> {
+        let stage = self
+            .stages
+            .iter()
+            .find(|stage| stage.rollout.id == rollout.id)?;
+        let is_current = stage.rollout.is_open() && self.base == live.yaml_hash;
+        if is_current && rollout.state() == RolloutState::Done && live.revision < rollout.revision {
+            return Some((stage.rollout.clone(), stage.plan.clone()));
+        }
+        ((is_current && rollout.is_open()) || (stage.rollout.is_watched() && rollout.is_watched()))
+            .then(|| (rollout.clone(), stage.plan.clone()))
+    }
+
+    /// Replaces the stages, and keeps the reports of those that continue. Returns whether the
+    /// agents must be told.
+    fn replace(&mut self, base: u64, planned: Vec<(v1::Rollout, Arc<Plan>)>) -> bool {
+        let mut earlier = std::mem::take(&mut self.stages);
+        let mut has_changed =
+            std::mem::replace(&mut self.base, base) != base && !planned.is_empty();
+        for (rollout, plan) in planned {
+            let same = earlier.extract_if(.., |stage| stage.is(&rollout)).next();
+            has_changed |= same
+                .as_ref()
+                .is_none_or(|stage| is_in_background(&stage.rollout) != is_in_background(&rollout));
+            self.stages.push(match same {
+                Some(stage) => Stage {
+                    rollout,
+                    plan,
+                    ..stage
+                },
+                None => Stage {
+                    rollout,
+                    plan,
+                    reports: Reports::default(),
+                    register: Vec::new(),
+                    shown: Default::default(),
+                },
+            });
+        }
+        has_changed |= !earlier.is_empty();
+        if has_changed {
+            self.generation = self.generation.wrapping_add(1);
+            self.changed_at = Some(Instant::now());
+            self.combined.clear();
+        }
+        has_changed
+    }
+
+    /// Returns the fleet file with the changes of the given rollouts, or `None` if the file still
+    /// has to be built.
+    fn file_for(&mut self, ids: Vec<String>) -> Option<String> {
+        match &ids[..] {
+            [id] => self.plan(id).map(|plan| plan.next.text.clone()),
+            _ => self.combined.entry(ids).or_default().clone(),
+        }
+    }
+
+    fn plan(&self, id: &str) -> Option<Arc<Plan>> {
+        let stage = self.stages.iter().find(|stage| stage.rollout.id == id);
+        stage.map(|stage| stage.plan.clone())
     }
 }
 
 impl Rollouts {
+    /// Returns whether some agents may be running a fleet file that is not the active one.
     pub(crate) fn has_stage(&self) -> bool {
-        self.stage.lock().is_some()
+        self.state
+            .lock()
+            .stages
+            .iter()
+            .any(|stage| stage.rollout.is_open())
     }
 
-    /// Updates this replica's current rollout stage from the shared rollout records, and notifies
-    /// the agents' streams of any change. The stage of a completed rollout stays in effect until
-    /// the new configuration revision has reached this replica.
-    pub(super) fn follow(&self, ctx: &dyn StateContext) {
-        let (mut stage, Some(live)) = (self.stage.lock(), ctx.config()) else {
-            return;
-        };
-        let is_arriving = |one: &v1::Rollout| {
-            one.state() == RolloutState::Done
-                && stage
-                    .as_ref()
-                    .is_some_and(|own| own.rollout.id == one.id && own.base == live.yaml_hash)
-                && live.revision < one.revision
-        };
-        let rollout = super::all(ctx.journal(), |one| one.is_open() || is_arriving(one))
-            .into_iter()
-            .next();
-        let is_same = |(own, new): (&Stage, &v1::Rollout)| {
-            own.is(&new.id, new.stage)
-                && own.base == live.yaml_hash
-                && (&own.rollout.agents, &own.rollout.pop) == (&new.agents, &new.pop)
-        };
-        if stage.as_ref().zip(rollout.as_ref()).is_some_and(is_same) {
-            return;
+    /// Returns a rollout's plan as of the last call to [`Self::follow`].
+    pub(super) fn plan(&self, id: &str) -> Result<Arc<Plan>, NoPlan> {
+        let state = self.state.lock();
+        match state.stalled.get(id) {
+            Some(why) => Err(*why),
+            None => state.plan(id).ok_or(NoPlan::Missing),
         }
-        let next = rollout
-            .filter(|new| new.base_digest == config::digest(&live.yaml))
-            .and_then(|rollout| {
-                let yaml = ctx
-                    .journal()
-                    .lock()
-                    .staged_files
-                    .get(&rollout.id)?
-                    .yaml
-                    .clone();
-                Some(Stage {
-                    rollout,
-                    base: live.yaml_hash,
-                    yaml,
-                    ..Stage::default()
-                })
-            });
-        if std::mem::replace(&mut *stage, next).is_some() || stage.is_some() {
+    }
+
+    /// Records that the agents' parts are about to change, which keeps rollouts from advancing.
+    pub(super) fn expect_change(&self) {
+        self.state.lock().changed_at = Some(Instant::now());
+    }
+
+    /// Returns the time since the agents' parts last changed.
+    pub(super) fn unchanged_for(&self) -> Duration {
+        self.state
+            .lock()
+            .changed_at
+            .map(|at| at.elapsed())
+            .unwrap_or_default()
+    }
+
+    /// Updates this replica's stages from the shared rollout records, and notifies the agents'
+    /// streams of any change. The calling code must hold [`Self::turn`].
+    pub(super) async fn follow(&self, ctx: &dyn StateContext) {
+        let Some(live) = ctx.config() else { return };
+        let mut planned = Vec::new();
+        let mut stalled = BTreeMap::new();
+        let is_unfinished = |one: &v1::Rollout| one.is_open() || one.is_watched();
+        for rollout in super::all(ctx.journal(), |one| {
+            is_unfinished(one) || live.revision < one.revision
+        }) {
+            let reusable = self.state.lock().reusable(&rollout, &live);
+            if reusable.is_some() || !is_unfinished(&rollout) {
+                planned.extend(reusable);
+                continue;
+            }
+            match Plan::of(ctx.journal(), &rollout, &live).await {
+                Ok(plan) => planned.push((rollout, Arc::new(plan))),
+                Err(why) => {
+                    stalled.insert(rollout.id, why);
+                }
+            }
+        }
+        self.state.lock().stalled = stalled;
+        if self.state.lock().replace(live.yaml_hash, planned) {
+            self.changed.send_replace(());
+        }
+        self.build_combined_files().await;
+    }
+
+    /// Builds the combined fleet files that agents are waiting for. If a rollout's change does not
+    /// fit with those of older rollouts, that rollout is marked as conflicting.
+    async fn build_combined_files(&self) {
+        let wanted = Vec::from_iter(
+            self.state
+                .lock()
+                .combined
+                .iter()
+                .filter(|(_, file)| file.is_none())
+                .map(|(ids, _)| ids.clone()),
+        );
+        for ids in wanted {
+            let mut file = None;
+            for id in &ids {
+                let Ok(plan) = self.plan(id) else { return };
+                file = match file {
+                    None => Some(plan.next.text.clone()),
+                    Some(text) => plan.add_to(text).await,
+                };
+                if file.is_none() {
+                    self.state
+                        .lock()
+                        .stalled
+                        .insert(id.clone(), NoPlan::Conflict);
+                    return;
+                }
+            }
+            self.state.lock().combined.insert(ids, file);
             self.changed.send_replace(());
         }
     }
 
-    /// Returns the message that tells an agent its part in the current rollout stage, or `None` if
-    /// that part has not changed. `base` is the hash of the agent's fleet file, and `told` is the
-    /// last such message sent to the agent.
+    /// Returns the message that tells an agent its part in the current rollouts, or `None` if that
+    /// part has not changed. `base` is the hash of the agent's fleet file, and `told` is the last
+    /// such message sent to the agent.
     pub(crate) fn news(
         &self,
         ctx: &dyn StateContext,
@@ -135,156 +287,146 @@ impl Rollouts {
         base: u64,
         told: &mut v1::Stage,
     ) -> Option<v1::Stage> {
-        let mut stage = self.stage.lock();
+        let mut state = self.state.lock();
         let mut part = v1::Stage::default();
-        let who = &session.who;
-        let mut yaml = String::new();
-        if let Some(stage) = stage
-            .as_mut()
-            .filter(|stage| stage.base == base && takes_part(&who.version))
+        let tested = state
+            .stages
+            .iter()
+            .filter(|stage| stage.is_tested_by(session));
+        let tested = Vec::from_iter(tested.map(|stage| stage.rollout.id.clone()));
+        let is_sampled = || {
+            session
+                .number
+                .is_multiple_of(ctx.sessions().count().div_ceil(COMPARED) as u64)
+        };
+        if let Some(first) = state.stages.first()
+            && state.base == base
+            && takes_part(&session.who.version)
+            && (!tested.is_empty() || is_sampled())
         {
-            let rollout = &stage.rollout;
-            let has_file = rollout.agents.iter().any(|name| name == who.agent.as_str())
-                || (rollout.stage > 1 && rollout.pop == who.pop.as_str());
-            if has_file
-                || session
-                    .number
-                    .is_multiple_of(ctx.sessions().count().div_ceil(COMPARED) as u64)
-            {
-                part.rollout = rollout.id.clone();
-                part.stage = rollout.stage;
-                part.has_file = has_file;
-                // Isolate an agent that tests the new fleet file: it stops reporting the affected
-                // backends' outcomes, so that a bad file cannot open breakers for other agents. A
-                // fleet's only agent is not isolated, because there are no other agents to protect
-                // or to report in its place.
-                part.is_isolated = has_file
-                    && ctx
-                        .peers()
-                        .coverage(ctx.clock().now())
-                        .0
-                        .max(ctx.sessions().count() as u32)
-                        > 1;
-                let (_, witness) = stage
-                    .witnesses
-                    .entry(session.number)
-                    .or_insert_with(|| (Some(session.clone()), AgentReport::default()));
-                witness.pop = who.pop.to_string();
-                witness.has_file = has_file;
-            }
-            if has_file && !(told.has_file && told.rollout == rollout.id) {
-                yaml.clone_from(&stage.yaml);
-            }
-        }
-        let is_new = std::mem::replace(told, part.clone()) != part;
-        part.yaml = yaml;
-        is_new.then_some(part)
-    }
-
-    /// Records one agent's report on its request outcomes in the current rollout stage.
-    pub(crate) fn record(&self, live: &ActiveConfig, session: &Session, report: &v1::StageReport) {
-        let mut stage = self.stage.lock();
-        let stage = stage
-            .as_mut()
-            .filter(|stage| stage.is(&report.rollout, report.stage));
-        if let Some((_, witness)) = stage.and_then(|stage| stage.witnesses.get_mut(&session.number))
-        {
-            let known = report
-                .services
+            part.has_file = !tested.is_empty();
+            part.rollout = if part.has_file {
+                tested.join(",")
+            } else {
+                first.rollout.id.clone()
+            };
+            part.stage = state.generation;
+            part.is_background = state
+                .stages
                 .iter()
-                .filter(|of| live.file.services.contains_key(of.service.as_str()));
-            witness.services = known.map(|of| (of.service.clone(), of.windows())).collect();
-            if !report.refusal.is_empty() {
-                witness.refusal = format!(
-                    "agent {} rejected the file: {}",
-                    session.who.agent,
-                    escape(&shorten(&report.refusal, LONGEST))
-                );
-            }
+                .all(|stage| is_in_background(&stage.rollout));
+            // Isolate an agent that tests a new fleet file: it stops reporting the affected
+            // backends' outcomes, so that a bad file cannot open breakers for other agents. A
+            // fleet's only agent is not isolated, because there are no other agents to protect
+            // or to report in its place.
+            part.is_isolated = part.has_file
+                && ctx
+                    .peers()
+                    .coverage(ctx.clock().now())
+                    .0
+                    .max(ctx.sessions().count() as u32)
+                    > 1;
+        }
+        if *told == part {
+            return None;
+        }
+        let needs_file = part.has_file && !(told.has_file && told.rollout == part.rollout);
+        let yaml = if needs_file {
+            state.file_for(tested)?
+        } else {
+            String::new()
+        };
+        for stage in state.stages.iter_mut().filter(|_| !part.rollout.is_empty()) {
+            stage.reports.enrol(session, &stage.rollout);
+        }
+        told.clone_from(&part);
+        part.yaml = yaml;
+        Some(part)
+    }
+
+    /// Records one agent's report on its request outcomes, for every current rollout.
+    pub(crate) fn record(&self, live: &ActiveConfig, session: &Session, report: &v1::StageReport) {
+        let mut state = self.state.lock();
+        if report.stage != state.generation {
+            return;
+        }
+        let plans = |is_wanted: &dyn Fn(&Stage) -> bool| {
+            Vec::from_iter(
+                state
+                    .stages
+                    .iter()
+                    .filter(|stage| is_wanted(stage))
+                    .map(|stage| stage.plan.clone()),
+            )
+        };
+        let tested = plans(&|stage| stage.is_tested_by(session));
+        let running = plans(&|stage| !is_in_background(&stage.rollout));
+        for Stage {
+            plan: own, reports, ..
+        } in &mut state.stages
+        {
+            let others_affect = |plans: &[Arc<Plan>], service: &str| {
+                plans
+                    .iter()
+                    .any(|plan| !Arc::ptr_eq(plan, own) && plan.scope.affects(service))
+            };
+            reports.record(session, report, |service| {
+                if own.scope.affects(service) {
+                    (!others_affect(&tested, service)).then_some(service)
+                } else {
+                    (live.file.services.contains_key(service) && !others_affect(&running, service))
+                        .then_some(UNAFFECTED)
+                }
+            });
         }
     }
 
-    /// Records that an agent shut down cleanly, so that its absence does not count against the
+    /// Records that an agent shut down cleanly, so that its absence does not count against any
     /// rollout.
     pub(crate) fn note_goodbye(&self, session: &Session) {
-        if let Some((own, _)) = self
-            .stage
-            .lock()
-            .as_mut()
-            .and_then(|stage| stage.witnesses.get_mut(&session.number))
-        {
-            *own = None;
+        for stage in &mut self.state.lock().stages {
+            stage.reports.note_goodbye(session);
         }
     }
 
-    /// Sums the reports of this replica's agents for the current rollout stage, and returns the
-    /// totals as a message to share with other replicas.
+    /// Sums the reports of this replica's agents for a rollout's current stage.
     pub(super) fn gather(
         &self,
         ctx: &dyn StateContext,
         rollout: &v1::Rollout,
-        scope: &Scope,
     ) -> Option<v1::StageRegister> {
-        let mut stage = self.stage.lock();
-        let now = ctx.clock().now();
-        let stage = stage
-            .as_mut()
-            .filter(|stage| stage.is(&rollout.id, rollout.stage))?;
-        let mut connected = None;
-        let mut candidates = Vec::new();
-        for (session, witness) in stage.witnesses.values_mut() {
-            let Some(session) = session else { continue };
-            // Treat a disconnected agent as vanished only while the store is reachable. Without the
-            // store, this replica cannot tell whether the agent has merely moved to another
-            // replica.
-            witness.has_vanished = session.is_gone()
-                && now.since(session.heard()) > RETURNS_WITHIN
-                && *ctx.store_up().borrow()
-                && connected
-                    .get_or_insert_with(|| ctx.peers().agents())
-                    .iter()
-                    .all(|(_, agent)| agent.instance != session.who.instance);
-            if rollout.stage == 0 && !session.is_gone() {
-                candidates.push(scope.candidate(session.who.agent.as_str(), witness));
-            }
-        }
-        stage
-            .own
-            .update(stage.witnesses.values().map(|(_, witness)| witness));
-        let mut register = v1::StageRegister::from(&stage.own);
-        register.rollout = rollout.id.clone();
-        register.stage = rollout.stage;
-        register.candidates = candidates;
+        let mut state = self.state.lock();
+        let stage = state.stage(rollout)?;
+        let register = stage.reports.sum(ctx, rollout, &stage.plan.scope);
         stage.register = register.encode_to_vec();
         Some(register)
     }
 
-    /// Returns the encoded totals of the agents' reports for the current rollout stage, as last
-    /// computed by `gather` for sharing with other replicas. Returns an empty vector if there is no
-    /// rollout.
-    pub(crate) fn register(&self) -> Vec<u8> {
-        self.stage
-            .lock()
-            .as_ref()
-            .map(|stage| stage.register.clone())
-            .unwrap_or_default()
+    /// Adds the totals that `gather` last computed to this replica's message for other replicas.
+    pub(crate) fn share(&self, usage: &mut UsageRegister) {
+        let state = self.state.lock();
+        usage
+            .rollouts
+            .extend(state.stages.iter().map(|stage| stage.register.clone()));
+        if let Some(oldest) = state.stages.iter().find(|stage| stage.rollout.is_open()) {
+            usage.stage.clone_from(&oldest.register);
+        }
     }
 
-    pub(super) fn show(&self, sum: ServiceEvidence) {
-        if let Some(stage) = &mut *self.stage.lock() {
-            stage.shown = sum;
+    /// Keeps the request outcomes with the `new` and the `old` file for display.
+    pub(super) fn show(&self, rollout: &v1::Rollout, new: Counts, old: Counts) {
+        if let Some(stage) = self.state.lock().stage(rollout) {
+            stage.shown = [new, old];
         }
     }
 
     pub(super) fn add_counts(&self, rollout: &mut v1::Rollout) {
-        if let Some(stage) = self
-            .stage
-            .lock()
-            .as_ref()
-            .filter(|stage| stage.is(&rollout.id, rollout.stage))
-        {
-            rollout.staged = Some(stage.shown.staged.into());
-            rollout.others = Some(stage.shown.others.into());
+        if let Some(stage) = self.state.lock().stage(rollout) {
+            let counts = stage.shown.map(|counts| Some(counts.into()));
+            match &mut rollout.watch {
+                Some(watch) => [watch.after, watch.before] = counts,
+                None => [rollout.staged, rollout.others] = counts,
+            }
         }
     }
 }

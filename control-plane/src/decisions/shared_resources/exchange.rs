@@ -124,7 +124,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
         now,
     };
     let mut own = UsageRegister::default();
-    own.stage = ctx.rollouts().register();
+    ctx.rollouts().share(&mut own);
     own.split_changes = splits::urgent_changes(ctx);
     let splits = configured.splits.iter().filter_map(|name| {
         let record = splits::get(ctx.journal(), name);

@@ -58,12 +58,16 @@ impl Record for v1::Rollout {
 
     /// Merges another replica's copy of this rollout record into this one. If either copy shows the
     /// rollout as finished, that copy wins. If neither does, the result has the higher of the two
-    /// stages, and the state that was set most recently.
+    /// stages, and the state that was set most recently. Of two committed copies, the one whose
+    /// watch has advanced further wins.
     fn merge_copy(&mut self, mut other: Self) {
         let end = |of: &Self| if of.is_open() { 0 } else { of.state };
         let rank = |of: &Self| {
             (
                 end(of),
+                of.watch
+                    .as_ref()
+                    .map(|watch| (watch.state, time(watch.update_time))),
                 of.stage,
                 time(of.stage_start_time),
                 of.encode_to_vec(),
@@ -83,7 +87,7 @@ impl Record for v1::Rollout {
 impl Record for v1::StagedFile {
     const KIND: &'static str = "staged-file";
     const IS_DECISION: bool = false;
-    const MOST: usize = 8;
+    const MOST: usize = 48;
     const KEPT_FOR: Duration = Duration::from_hours(30 * 24);
 
     fn key(&self) -> String {

@@ -4,12 +4,12 @@
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
-use breaker_core::rollout::{LATENCY_BUCKETS, ResponseClass, Totals, bucket_of};
+use breaker_core::rollout::{CLIENT_GROUPS, LATENCY_BUCKETS, ResponseClass, Totals, bucket_of};
 use fleet_config::model::Fleet;
 use parking_lot::Mutex;
 use rampmeter_api::v1::RequestSample;
@@ -26,7 +26,7 @@ pub struct ResponseCounters {
     cores: usize,
     /// One set of counters per route and core, ordered by route and then by core. Requests that
     /// match no route come first. Each set is allocated on its first request.
-    counts: Box<[OnceLock<Box<Counts>>]>,
+    counts: Box<[OnceLock<Arc<Counts>>]>,
 }
 
 #[derive(Debug)]
@@ -34,10 +34,36 @@ pub(crate) struct Counts {
     started: AtomicU64,
     answers: [AtomicU64; 5],
     latencies: [AtomicU64; LATENCY_BUCKETS],
+    late_errors: [AtomicU64; 5],
+    retried: AtomicU64,
+    moved: AtomicU64,
+    clients: [ClientCounts; CLIENT_GROUPS],
+    /// The first latency bucket whose requests count as slow.
+    slow_bucket: AtomicUsize,
     has_sample: AtomicBool,
     /// A recent request that serves as an example of this route's traffic. Requests store it with
     /// `try_lock`, so they never block on the mutex.
     sample: Mutex<Option<RequestSample>>,
+}
+
+#[derive(Debug, Default)]
+struct ClientCounts {
+    started: AtomicU64,
+    served_well: AtomicU64,
+    client_errors: AtomicU64,
+}
+
+/// How a request reached the backend that served it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Delivery {
+    /// The first attempt went to the preferred region.
+    #[default]
+    Direct,
+    /// The first attempt went to another region.
+    Moved,
+    /// The first attempt failed.
+    Retried,
 }
 
 fn add_one(count: &AtomicU64) {
@@ -62,7 +88,7 @@ impl ResponseCounters {
     }
 
     #[inline]
-    fn of(&self, route: Option<usize>) -> &[OnceLock<Box<Counts>>] {
+    fn of(&self, route: Option<usize>) -> &[OnceLock<Arc<Counts>>] {
         let first = route.map_or(0, |number| self.cores * (number + 1));
         &self.counts[first..first + self.cores]
     }
@@ -76,16 +102,36 @@ impl ResponseCounters {
         route: Option<usize>,
         describe: impl FnOnce() -> Option<[String; 3]>,
     ) -> Option<Counted<'_>> {
+        self.begin_for_client(core, route, 0, describe)
+    }
+
+    /// Counts the start of a request like [`Self::begin`]. `client` is a hash that identifies the
+    /// request's client.
+    #[inline]
+    pub fn begin_for_client(
+        &self,
+        core: usize,
+        route: Option<usize>,
+        client: u64,
+        describe: impl FnOnce() -> Option<[String; 3]>,
+    ) -> Option<Counted<'_>> {
         let counts = self.of(route).get(core)?.get_or_init(|| {
-            Box::new(Counts {
+            Arc::new(Counts {
                 started: AtomicU64::new(0),
                 answers: Default::default(),
                 latencies: [const { AtomicU64::new(0) }; _],
+                late_errors: Default::default(),
+                retried: AtomicU64::new(0),
+                moved: AtomicU64::new(0),
+                clients: Default::default(),
+                slow_bucket: AtomicUsize::new(LATENCY_BUCKETS),
                 has_sample: AtomicBool::new(false),
                 sample: Mutex::default(),
             })
         });
+        let group = (client % CLIENT_GROUPS as u64) as u8;
         add_one(&counts.started);
+        add_one(&counts.clients[usize::from(group)].started);
         if !counts.has_sample.load(Relaxed)
             && let Some(mut sample) = counts.sample.try_lock()
         {
@@ -94,6 +140,7 @@ impl ResponseCounters {
         }
         Some(Counted {
             counts,
+            group,
             started: clock::instant(),
             answer: ResponseClass::Failed,
         })
@@ -111,9 +158,27 @@ impl ResponseCounters {
                 totals.started = counts.started.load(Relaxed);
                 totals.answers = counts.answers.each_ref().map(|count| count.load(Relaxed));
                 totals.latencies = counts.latencies.each_ref().map(|count| count.load(Relaxed));
+                totals.late_errors = counts
+                    .late_errors
+                    .each_ref()
+                    .map(|count| count.load(Relaxed));
+                totals.retried = counts.retried.load(Relaxed);
+                totals.moved = counts.moved.load(Relaxed);
+                for (total, group) in totals.clients.iter_mut().zip(&counts.clients) {
+                    total.started = group.started.load(Relaxed);
+                    total.served_well = group.served_well.load(Relaxed);
+                    total.client_errors = group.client_errors.load(Relaxed);
+                }
                 totals
             });
         each.reduce(|sum, one| sum.with(&one, u64::wrapping_add))
+    }
+
+    /// Sets the latency from which the route's requests count as slow.
+    pub(crate) fn set_slow_from(&self, route: usize, latency: Duration) {
+        for counts in self.of(Some(route)).iter().filter_map(OnceLock::get) {
+            counts.slow_bucket.store(bucket_of(latency), Relaxed);
+        }
     }
 
     /// Removes and returns the route's sample request, an example of the route's traffic. The next
@@ -134,7 +199,8 @@ impl ResponseCounters {
 /// without a call to `end`, the client has disconnected and the request counts as failed.
 #[derive(Debug)]
 pub struct Counted<'a> {
-    counts: &'a Counts,
+    counts: &'a Arc<Counts>,
+    group: u8,
     started: Instant,
     answer: ResponseClass,
 }
@@ -143,9 +209,64 @@ impl Counted<'_> {
     /// Records the request's outcome once the response headers are ready.
     #[inline]
     pub fn end(mut self, answer: ResponseClass) {
+        self.record(answer, Delivery::Direct);
+    }
+
+    /// Records that the response headers show success. The returned value can report an error in
+    /// the rest of the response.
+    #[inline]
+    pub fn served(mut self, delivery: Delivery) -> ServedResponse {
+        ServedResponse {
+            was_served_well: self.record(ResponseClass::Served, delivery),
+            counts: self.counts.clone(),
+            group: self.group,
+        }
+    }
+
+    /// Returns whether the request was served promptly and directly.
+    #[inline]
+    fn record(&mut self, answer: ResponseClass, delivery: Delivery) -> bool {
         self.answer = answer;
-        if answer == ResponseClass::Served {
-            add_one(&self.counts.latencies[bucket_of(clock::elapsed(self.started))]);
+        let group = &self.counts.clients[usize::from(self.group)];
+        if answer == ResponseClass::ClientError {
+            add_one(&group.client_errors);
+        }
+        if answer != ResponseClass::Served {
+            return false;
+        }
+        let bucket = bucket_of(clock::elapsed(self.started));
+        add_one(&self.counts.latencies[bucket]);
+        let is_prompt = bucket < self.counts.slow_bucket.load(Relaxed);
+        match delivery {
+            Delivery::Direct if is_prompt => add_one(&group.served_well),
+            Delivery::Direct => {}
+            Delivery::Moved => add_one(&self.counts.moved),
+            Delivery::Retried => add_one(&self.counts.retried),
+        }
+        is_prompt && delivery == Delivery::Direct
+    }
+}
+
+/// A response that was counted as served, but whose body or trailers can still bring an error. The
+/// value must stay on the core that counted the request.
+#[derive(Debug)]
+pub struct ServedResponse {
+    counts: Arc<Counts>,
+    group: u8,
+    was_served_well: bool,
+}
+
+impl ServedResponse {
+    /// Records that the response ended with an error of the given class.
+    #[cold]
+    pub fn fail(self, class: ResponseClass) {
+        add_one(&self.counts.late_errors[class as usize]);
+        let group = &self.counts.clients[usize::from(self.group)];
+        group
+            .served_well
+            .fetch_sub(self.was_served_well.into(), Relaxed);
+        if class == ResponseClass::ClientError {
+            add_one(&group.client_errors);
         }
     }
 }

@@ -260,7 +260,7 @@ async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_nobody_calls() {
+async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_but_not_if_nobody_calls() {
     let mut site = Site::start(1, 2, None).await;
     let (code, said) = site
         .apply(
@@ -289,9 +289,40 @@ async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_nobody_calls() 
         .apply(&site.with("services.flags.gzip", true.into()), "")
         .await;
     assert!(
-        code == 6 && said.contains("too little traffic to evaluate the change (0 of 20"),
+        code == 0
+            && said.contains("not verified (too little traffic): flags")
+            && said.contains("is watched until"),
         "{said}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_replica_rolls_back_a_committed_capacity_and_keeps_the_other_owners_change() {
+    let redis = RedisServer::start(&[]);
+    let mut site = Site::start(1, 2, Some(&redis)).await;
+    site.file["rollout"]["stage_time"] = "3s".into();
+    for name in ["pay", "flags"] {
+        site.file["services"][name]["owner"] = name.into();
+    }
+    assert_eq!(site.apply(&site.file.to_string(), "").await.0, 0);
+    for (path, value) in [
+        ("services.flags.request_id", json!(true)),
+        ("services.pay.backends.r.capacity_rps", json!(1)),
+    ] {
+        let name = path.split('.').nth(1).unwrap();
+        let file: Value = site.with(path, value).parse().unwrap();
+        let team_file = json!({"owner": name, "services": {name: file["services"][name]}});
+        let (code, said) = site.apply(&team_file.to_string(), " --no-wait").await;
+        assert_eq!(code, 0, "{said}");
+    }
+    site.until_says("config --history", "capacity_rps").await;
+    site.fleet.control_planes.reverse();
+    site.fleet.control_planes[1].process.kill();
+    site.until_says("status", "was rolled back after it reached all agents")
+        .await;
+    site.until_says("config", "request_id").await;
+    let (_, active) = site.rampctl("config").await;
+    assert!(!active.contains("capacity_rps"), "{active}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

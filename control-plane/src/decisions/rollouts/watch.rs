@@ -1,0 +1,356 @@
+//! Evaluates a change after it has become the active configuration, and undoes it if it harms
+//! clients.
+//!
+//! The earlier stages cannot test fleet-wide limits, and may see too few requests for a quiet
+//! service. Every change is therefore watched for one more stage at all agents. Services that are
+//! still not verified then are watched in the background, which delays nobody.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use breaker_core::{
+    breaker::StateName,
+    rollout::{Evidence, Finding, Limits, Reference, StageEvaluator, UNAFFECTED},
+};
+use fleet_config::model::{self, Service};
+use rampmeter_api::{
+    convert::timestamp,
+    v1::{self, WatchState},
+};
+
+use super::{
+    LONGEST, all,
+    describe::{self, is_in_background},
+    drive::MOST_STAGE_TIMES,
+    plan::Plan,
+    scope::{LimitChanges, has_capacity, not_verified},
+    store, update_file,
+};
+use crate::{
+    decisions::{
+        DecisionContext,
+        config_changes::{ApplyError, undo},
+        health_checks,
+    },
+    grpc_errors::shorten,
+    state::{
+        StateContext,
+        config::ActiveConfig,
+        events::Caller,
+        journal::{Record, time},
+    },
+};
+
+/// The maximum number of changes that are watched in the background. Beyond this number, the watch
+/// of the oldest change ends.
+const MAX_WATCHED: usize = 32;
+
+/// The name that the configuration history shows as the author of an automatic rollback.
+const ACTOR: &str = "rampmeter";
+
+/// What this replica remembers while it watches one change.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    /// The services that have lost a backend during the watch. Their rejections stay in the counts
+    /// after the backend has recovered.
+    disrupted: BTreeSet<String>,
+}
+
+/// Returns the record of a watch that begins now.
+pub(super) fn begin(ctx: &dyn StateContext, settings: model::Rollout) -> v1::RolloutWatch {
+    let now = ctx.clock().now();
+    let mut watch = v1::RolloutWatch::default();
+    watch.set_state(WatchState::FinalStage);
+    watch.update_time = Some(timestamp(now));
+    watch.end_time = Some(timestamp(
+        now + settings.watch_time.max(settings.stage_time),
+    ));
+    watch
+}
+
+/// Returns the services that are no longer watched: first those that are verified, then those that
+/// had an outage.
+fn settled(ctx: &dyn StateContext, id: &str) -> [Vec<String>; 2] {
+    let tables = ctx.journal().lock();
+    let file = tables.staged_files.get(id);
+    file.map(|file| [file.verified.clone(), file.in_outage.clone()])
+        .unwrap_or_default()
+}
+
+impl Watch {
+    /// Returns the evidence for the services that are still watched, with their baselines from
+    /// before the commit.
+    pub(super) fn prepare(
+        &mut self,
+        ctx: &dyn DecisionContext,
+        rollout: &v1::Rollout,
+        plan: &Plan,
+        live: &ActiveConfig,
+        mut reported: Evidence,
+    ) -> Evidence {
+        let scope = &plan.scope;
+        let min_requests = f64::from(scope.settings().min_requests.max(1));
+        let settled = BTreeSet::from_iter(settled(ctx, &rollout.id).concat());
+        let mut evidence = Evidence::default();
+        for name in scope
+            .watchable(&live.file)
+            .filter(|name| !settled.contains(*name))
+        {
+            let last_stage = plan
+                .last_stage
+                .services
+                .get(name)
+                .copied()
+                .unwrap_or_default();
+            let mut service = reported.services.remove(name).unwrap_or_default();
+            service.use_baseline(&last_stage.into_baseline(min_requests));
+            let changes = scope.limit_changes(name);
+            if is_disrupted(ctx, name, live.file.service(name), changes) {
+                self.disrupted.insert(name.to_owned());
+            }
+            let criteria = &mut service.criteria;
+            criteria.reference = Reference::Past;
+            criteria.is_last_chance = true;
+            criteria.allows_rejections = rollout.allow_rejections;
+            // New endpoints that could serve one POP may still be too small for the whole fleet.
+            criteria.is_verified =
+                last_stage.staged.requests >= min_requests && !scope.changes_backends(name);
+            criteria.limits = if self.disrupted.contains(name) {
+                Limits::default()
+            } else {
+                changes.effects()
+            };
+            criteria.fails_health_checks =
+                changes.changes_health_check && fails_health_checks(ctx, &live.file, name);
+            evidence.services.insert(name.to_owned(), service);
+        }
+        let sum = evidence.sum(|_, _| true);
+        ctx.rollouts().show(rollout, sum.staged, sum.before);
+        evidence
+            .services
+            .extend(reported.services.remove_entry(UNAFFECTED));
+        evidence
+    }
+}
+
+/// Returns whether a service has lost backends for a reason other than the change, so that its
+/// requests could be rejected or moved under the old limits too.
+fn is_disrupted(
+    ctx: &dyn DecisionContext,
+    name: &str,
+    service: &Service,
+    changes: LimitChanges,
+) -> bool {
+    let steering = ctx.snapshots().services.get(name);
+    let mut lost = service.backends.iter().map(|(region, backend)| {
+        let is_drained = steering
+            .as_ref()
+            .is_some_and(|seen| seen.steering.drains.contains_key(region));
+        is_drained
+            || ctx.snapshots().get(&backend.name).is_some_and(|seen| {
+                let is_down = seen.is_down()
+                    || seen
+                        .breaker
+                        .pops
+                        .values()
+                        .any(|pop| pop.state() != StateName::Closed);
+                seen.breaker.over.is_some()
+                    || (is_down && !changes.changes_breaker && !changes.changes_health_check)
+            })
+    });
+    if changes.effects().reroute || has_capacity(service) {
+        lost.any(|is_lost| is_lost)
+    } else {
+        lost.all(|is_lost| is_lost)
+    }
+}
+
+fn fails_health_checks(ctx: &dyn DecisionContext, fleet: &model::Fleet, service: &str) -> bool {
+    let backends = &fleet.service(service).backends;
+    !backends.is_empty()
+        && backends.values().all(|backend| {
+            ctx.snapshots().get(&backend.name).is_some_and(|seen| {
+                let unhealthy = health_checks::unhealthy(fleet, &backend.name, &seen.figures);
+                health_checks::is_hopeless(fleet, &backend.name, &unhealthy, None)
+            })
+        })
+}
+
+/// Stops watching the services that have had enough requests, at most once per stage time. Ends the
+/// watch when no service is left or its time is up.
+pub(super) async fn advance(
+    ctx: &dyn DecisionContext,
+    mut rollout: v1::Rollout,
+    plan: &Plan,
+    evidence: &Evidence,
+    evaluator: &StageEvaluator,
+) {
+    let settings = plan.scope.settings();
+    let now = ctx.clock().now();
+    let lasted = now.since(rollout.time());
+    let background = all(ctx.journal(), is_in_background);
+    let is_displaced = background.len() > MAX_WATCHED && background[0].id == rollout.id;
+    let Some(watch) = &mut rollout.watch else {
+        return;
+    };
+    let [mut verified, mut in_outage] = settled(ctx, &rollout.id);
+    let services = evidence
+        .services
+        .iter()
+        .filter(|(name, _)| *name != UNAFFECTED);
+    if services.clone().next().is_none() {
+        let why = "a later revision changed the same services".to_owned();
+        record(ctx, rollout, WatchState::Ended, why, None).await;
+        return;
+    }
+    let is_over = is_displaced || now >= time(watch.end_time);
+    let is_suspicious = services
+        .clone()
+        .any(|(name, _)| evaluator.finding(name) == Finding::Suspicious);
+    let is_extended = is_suspicious && lasted < MOST_STAGE_TIMES * settings.stage_time;
+    let is_due = now.since(time(watch.update_time)) >= settings.stage_time && !is_extended;
+    if evaluator.suspects() || !(is_due || is_over) {
+        return;
+    }
+    let (mut quiet, mut undecided) = (Vec::new(), Vec::new());
+    for (name, service) in services {
+        let list = match evaluator.finding(name) {
+            _ if lasted < plan.scope.delay_of_limits(name) => &mut undecided,
+            Finding::Outage => &mut in_outage,
+            _ if service.staged.requests < settings.min_requests.into() => &mut quiet,
+            Finding::Healthy => &mut verified,
+            _ => &mut undecided,
+        };
+        list.push(name.clone());
+    }
+    let pending = (quiet.len() + undecided.len()) as u32;
+    if !is_over && watch.state() == WatchState::Background && pending == watch.pending_services {
+        return;
+    }
+    watch.pending_services = pending;
+    let notes = [
+        not_verified("too little traffic", &quiet),
+        not_verified("no clear result yet", &undecided),
+        not_verified("an outage hid the effect of the change", &in_outage),
+    ];
+    watch.notes = notes.into_iter().flatten().collect();
+    let state = if is_over || pending == 0 {
+        WatchState::Ended
+    } else {
+        update_file(ctx, &rollout.id, |file| {
+            file.verified = verified;
+            file.in_outage = in_outage;
+        });
+        WatchState::Background
+    };
+    record(
+        ctx,
+        rollout,
+        state,
+        "no regression was found".to_owned(),
+        None,
+    )
+    .await;
+}
+
+/// Returns the reason for a rollback that a replica committed just before it failed.
+pub(super) fn unrecorded_rollback(rollout: &v1::Rollout, live: &ActiveConfig) -> Option<String> {
+    let source = undo::source_of_rollback(&rollout.id);
+    let change = live.changes.iter().find(|change| change.source == source);
+    change.map(|change| change.reason.clone())
+}
+
+/// Undoes a harmful change.
+pub(super) async fn roll_back(ctx: &dyn DecisionContext, mut rollout: v1::Rollout, why: String) {
+    let caller = Caller {
+        actor: ACTOR.to_owned(),
+        reason: shorten(&why, LONGEST),
+        ..Caller::default()
+    };
+    match undo_change(ctx, &rollout, caller).await {
+        Ok(()) => {
+            record(ctx, rollout, WatchState::RolledBack, why, None).await;
+        }
+        // The next iteration of the rollout loop tries again.
+        Err(ApplyError::Store(_) | ApplyError::Conflict { .. }) => {}
+        Err(error) => {
+            let why =
+                format!("the change is harmful, but could not be rolled back ({error}): {why}");
+            rollout.watch.get_or_insert_default().notes = vec![shorten(&why, LONGEST)];
+            record(ctx, rollout, WatchState::Ended, why, None).await;
+        }
+    }
+}
+
+/// Undoes a watched change at an operator's request. The calling code must hold the rollouts' lock.
+pub(crate) async fn abort_watched(
+    ctx: &dyn DecisionContext,
+    rollout: v1::Rollout,
+    why: String,
+    caller: &Caller,
+) -> Result<v1::Rollout, ApplyError> {
+    undo_change(ctx, &rollout, caller.clone()).await?;
+    Ok(record(ctx, rollout, WatchState::Aborted, why, Some(caller)).await)
+}
+
+/// Stops watching a change at an operator's request. The calling code must hold the rollouts' lock.
+pub(crate) async fn accept_watched(
+    ctx: &dyn DecisionContext,
+    rollout: v1::Rollout,
+    why: String,
+    caller: &Caller,
+) -> v1::Rollout {
+    record(ctx, rollout, WatchState::Ended, why, Some(caller)).await
+}
+
+/// Ends a watch whose fleet files were lost together with the store's data.
+pub(super) async fn give_up(ctx: &dyn DecisionContext, mut rollout: v1::Rollout) {
+    let why = "the previous configuration was lost, so the change is no longer watched".to_owned();
+    rollout
+        .watch
+        .get_or_insert_default()
+        .notes
+        .push(why.clone());
+    record(ctx, rollout, WatchState::Ended, why, None).await;
+}
+
+async fn undo_change(
+    ctx: &dyn DecisionContext,
+    rollout: &v1::Rollout,
+    caller: Caller,
+) -> Result<(), ApplyError> {
+    let live = ctx.config().ok_or(ApplyError::NothingLive)?;
+    if unrecorded_rollback(rollout, &live).is_some() {
+        return Ok(());
+    }
+    let plan = Plan::of(ctx.journal(), rollout, &live).await;
+    let plan = plan.map_err(|_| ApplyError::Conflict {
+        current: live.revision,
+        expected: rollout.revision,
+    })?;
+    undo::roll_back(
+        ctx,
+        &live,
+        [plan.base_yaml, plan.next.text],
+        &rollout.id,
+        caller,
+    )
+    .await
+}
+
+/// Changes the state of a watch, stores the rollout and records an event.
+async fn record(
+    ctx: &dyn DecisionContext,
+    mut rollout: v1::Rollout,
+    state: WatchState,
+    why: String,
+    caller: Option<&Caller>,
+) -> v1::Rollout {
+    ctx.rollouts().add_counts(&mut rollout);
+    let watch = rollout.watch.get_or_insert_default();
+    watch.set_state(state);
+    watch.reason = shorten(&why, LONGEST);
+    let after_last_update = time(watch.update_time) + Duration::from_millis(1);
+    watch.update_time = Some(timestamp(ctx.clock().now().max(after_last_update)));
+    store(ctx, &rollout, describe::sentence(&rollout), caller).await;
+    describe::with_summary(ctx, rollout)
+}
