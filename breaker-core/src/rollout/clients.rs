@@ -10,7 +10,7 @@ pub const CLIENT_GROUPS: usize = 16;
 
 /// A group that sent this share of a service's requests before the change is never left out. Such a
 /// service has a single client, or its clients arrive through a proxy that hides their addresses.
-const DOMINANT_SHARE: f64 = 0.9;
+pub(super) const DOMINANT_SHARE: f64 = 0.9;
 
 /// The cumulative request counts of one group of clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

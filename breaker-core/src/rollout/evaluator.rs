@@ -188,9 +188,11 @@ impl StageEvaluator {
             let history = self.services.entry(name.clone()).or_default();
             history.record(service, elapsed);
             history.findings = Symptom::ALL.map(|symptom| comparison.finding(symptom, history));
+            // Slowness is named last, because failover to a distant region causes it too.
             let symptom = Symptom::ALL
                 .into_iter()
-                .find(|symptom| history.findings[*symptom as usize] == Finding::Harmful);
+                .filter(|symptom| history.findings[*symptom as usize] == Finding::Harmful)
+                .min_by_key(|symptom| *symptom == Symptom::Slow);
             harmed.extend(match symptom {
                 Some(symptom) => Some(comparison.describe(symptom, name)),
                 None => history.wrong_health_check(service, name),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClientGroups, Counts, Criteria, Windows, symptoms::Symptom};
+use super::{ClientGroups, Counts, Criteria, Windows, clients::DOMINANT_SHARE, symptoms::Symptom};
 use crate::comparison::CONFIRMING;
 
 /// The name under which the services that a change cannot affect are counted together. Their
@@ -12,6 +12,9 @@ pub const UNAFFECTED: &str = "(other services)";
 
 /// The minimum number of requests from which a rollout draws any conclusion.
 pub(super) const MIN_REQUESTS: f64 = 3.0;
+
+/// The number of served requests that are assumed for a service without a baseline.
+const ASSUMED_REQUESTS: f64 = 10.0;
 
 /// One agent's latest report during a rollout stage.
 #[derive(Debug, Clone, Default)]
@@ -107,6 +110,19 @@ impl ServiceEvidence {
         self.staged += baseline.staged;
         self.clients.before = Default::default();
         self.clients += baseline.clients;
+    }
+
+    /// Assumes that the service worked before the change, if it had too few requests to tell and
+    /// none of them failed.
+    pub fn assume_healthy_baseline(&mut self) {
+        if self.before.requests >= MIN_REQUESTS || Symptom::Errors.share(self.before).bad >= 0.5 {
+            return;
+        }
+        self.before.requests = ASSUMED_REQUESTS;
+        // The usual clients are unknown too, so a client with nearly all requests stands for them.
+        if self.clients.worst(false) >= DOMINANT_SHARE * self.staged.requests {
+            self.clients.before = self.clients.problems;
+        }
     }
 
     fn merge(&mut self, other: &Self) {

@@ -141,7 +141,24 @@ impl Scope {
         })
     }
 
-    pub(super) fn changes_backends(&self, service: &str) -> bool {
+    /// Returns whether the service's requests go to other servers, or reach them in another way.
+    pub(super) fn changes_destination(&self, service: &str) -> bool {
+        let [old, new] = self.versions(service).map(|service| {
+            let backends = service.backends.values().map(|of| {
+                (
+                    &of.endpoints,
+                    &of.srv,
+                    &of.kubernetes,
+                    &of.path,
+                    service.host_header_of(of),
+                )
+            });
+            (Vec::from_iter(backends), &service.protocol, &service.tls)
+        });
+        old != new
+    }
+
+    fn changes_backends(&self, service: &str) -> bool {
         let [old, new] = self.versions(service);
         old.backends != new.backends
     }

@@ -103,6 +103,9 @@ impl Watch {
                 .unwrap_or_default();
             let mut service = reported.services.remove(name).unwrap_or_default();
             service.use_baseline(&last_stage.into_baseline(min_requests));
+            if scope.changes_destination(name) {
+                service.assume_healthy_baseline();
+            }
             let changes = scope.limit_changes(name);
             if is_disrupted(ctx, name, live.file.service(name), changes) {
                 self.disrupted.insert(name.to_owned());
@@ -113,7 +116,7 @@ impl Watch {
             criteria.allows_rejections = rollout.allow_rejections;
             // New endpoints that could serve one POP may still be too small for the whole fleet.
             criteria.is_verified =
-                last_stage.staged.requests >= min_requests && !scope.changes_backends(name);
+                last_stage.staged.requests >= min_requests && !scope.changes_destination(name);
             criteria.limits = if self.disrupted.contains(name) {
                 Limits::default()
             } else {

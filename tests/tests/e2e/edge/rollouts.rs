@@ -260,7 +260,7 @@ async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_but_not_if_nobody_calls() {
+async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_its_first_requests_fail_later() {
     let mut site = Site::start(1, 2, None).await;
     let (code, said) = site
         .apply(
@@ -286,7 +286,13 @@ async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_but_not_if_nobody_
     .await;
     site.file["rollout"]["stage_time"] = "3s".into();
     let (code, said) = site
-        .apply(&site.with("services.flags.gzip", true.into()), "")
+        .apply(
+            &site.with(
+                "services.flags.backends.r.endpoints",
+                json!(["http://127.0.0.1:1"]),
+            ),
+            "",
+        )
         .await;
     assert!(
         code == 0
@@ -294,6 +300,11 @@ async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_but_not_if_nobody_
             && said.contains("is watched until"),
         "{said}"
     );
+    let _load = site.fleet.load("flags", 20.0).start();
+    site.until_says("rollout", "was rolled back after it reached all agents")
+        .await;
+    let (code, said) = site.rampctl("revert").await;
+    assert!(code == 5 && said.contains("already rolled back"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
