@@ -284,12 +284,12 @@ pub(crate) async fn finish(
         current: live.revision,
         expected: rollout.revision.saturating_sub(1),
     })?;
-    if last_stage.is_some() {
+    if let Some(last_stage) = last_stage {
         // Store what the watch needs before the commit, so that another replica can take over.
         update_file(ctx, &rollout.id, |file| {
             file.base_yaml.clone_from(&live.yaml);
             file.yaml.clone_from(&plan.next.text);
-            file.last_stage = last_stage;
+            file.last_stage = Some(last_stage.encode_to_vec());
         });
         journal::exchange(ctx).await?;
         rollout.watch = Some(watch::begin(ctx, plan.scope.settings()));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use breaker_core::rollout::Evidence;
 use fleet_config::{model::Fleet, reach::Reach, three_way};
+use prost::Message;
 use rampmeter_api::v1;
 
 use super::scope::Scope;
@@ -82,10 +83,12 @@ impl Plan {
 
     fn new(base: Arc<Fleet>, file: v1::StagedFile, rollout: v1::Rollout) -> Result<Self, NoPlan> {
         let next = parse(&file.yaml)?;
+        let last_stage =
+            v1::StageRegister::decode(file.last_stage()).map_err(|_| NoPlan::Missing)?;
         Ok(Self {
             base_yaml: file.base_yaml,
             scope: Scope::new(base, next.clone()),
-            last_stage: file.last_stage.unwrap_or_default().into(),
+            last_stage: last_stage.into(),
             next: Revision {
                 file: next,
                 text: file.yaml,
