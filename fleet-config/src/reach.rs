@@ -9,6 +9,7 @@ use breaker_core::ids::ServiceName;
 use crate::{
     model::{Fleet, Route, Service},
     owners::takeover::overlap_without_headers,
+    ties::contradict,
 };
 
 /// The maximum number of pairs of routes that are checked for overlap. A larger change is assumed
@@ -58,10 +59,10 @@ impl Reach {
                 || (is_reordered && new.route_order.contains(entry.name))
                 || claims.targets.contains(entry.name)
                 || !claims.servers.is_disjoint(&servers(entry.service))
-                || claims
-                    .routes
-                    .iter()
-                    .any(|route| overlap_without_headers(route, entry.route))
+                || claims.routes.iter().any(|(route, restricts)| {
+                    overlap_without_headers(route, entry.route)
+                        && (*restricts || !contradict(&route.headers, &entry.route.headers))
+                })
         });
         Self {
             affected: affected.map(|entry| entry.name.clone()).collect(),
@@ -94,7 +95,8 @@ impl Reach {
 /// What the edited services begin to use or to restrict, and other services may use too.
 #[derive(Default)]
 struct Claims<'f> {
-    routes: Vec<&'f Route>,
+    /// Each route, and whether its access rules change. Those rules apply whatever a request's headers are.
+    routes: Vec<(&'f Route, bool)>,
     servers: BTreeSet<String>,
     /// The targets of splits and mirrors.
     targets: BTreeSet<&'f ServiceName>,
@@ -119,7 +121,8 @@ impl<'f> Claims<'f> {
                 after
                     .routes
                     .iter()
-                    .filter(|route| restricts || !keys.contains(&route.key())),
+                    .filter(|route| restricts || !keys.contains(&route.key()))
+                    .map(|route| (route, restricts)),
             );
             let known = servers(before);
             claims.servers.extend(
@@ -165,6 +168,24 @@ services:
     owner: money
     routes: [{path_prefix: /pay}]
     backends: {r: {endpoints: ['http://pay']}, s: {endpoints: ['http://standby']}}";
+
+    #[test]
+    fn a_new_service_does_not_affect_those_that_another_header_value_selects() {
+        let fleet = |names: &[&str]| {
+            let mut text = "pops: {p: {region_order: [r]}}\nservices:".to_owned();
+            text.extend(names.iter().map(|name| {
+                format!(
+                    "
+  {name}:
+    routes: [{{path_prefix: /, headers: {{x-service: {name}}}}}]
+    backends: {{r: {{endpoints: ['http://{name}']}}}}"
+                )
+            }));
+            Fleet::parse_lenient(&text, "").unwrap()
+        };
+        let reach = Reach::of(&fleet(&["cart"]), &fleet(&["cart", "pay"]));
+        assert_eq!(reach.affected, BTreeSet::new());
+    }
 
     #[test]
     fn a_change_affects_only_the_services_that_it_can_reach() {

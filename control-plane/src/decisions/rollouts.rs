@@ -52,7 +52,7 @@ use crate::{
 };
 
 pub(crate) use self::{
-    describe::{lately_taken_back, problems, running, shown},
+    describe::{lately_taken_back, problems, running, shown, watched},
     drive::run,
     stage::Rollouts,
     watch::{abort_watched, accept_watched},

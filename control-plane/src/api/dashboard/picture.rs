@@ -152,7 +152,10 @@ impl DashboardState {
         compare(
             "rollouts",
             "Rollout",
-            named(rollouts::problems(plane), |one| one.id.clone()),
+            named(
+                [rollouts::problems(plane), rollouts::watched(plane)].concat(),
+                |one| one.id.clone(),
+            ),
         );
         compare(
             "splits",

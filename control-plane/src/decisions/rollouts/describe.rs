@@ -154,6 +154,12 @@ pub(crate) fn running(ctx: &dyn DecisionContext) -> Vec<Rollout> {
     running.map(|one| with_summary(ctx, one)).collect()
 }
 
+/// Returns the finished rollouts whose changes are still watched, as clients see them.
+pub(crate) fn watched(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+    let watched = super::all(ctx.journal(), is_in_background).into_iter();
+    watched.map(|one| with_summary(ctx, one)).collect()
+}
+
 pub(crate) fn lately_taken_back(ctx: &dyn DecisionContext) -> Vec<Rollout> {
     let recent = super::all(ctx.journal(), |one| {
         let updated = one
