@@ -48,6 +48,7 @@ const READERS: [&str; 4] = [
     "ShadowService",
 ];
 const CALLS: &str = r#"
++++++++ GetServiceSettings {"service": "shop"}
 +++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListRevocations GetCaller {}
 ++-++++ CheckConfig {"files": [PAY]}
 -----++ ChangeConfig {"files": [CHANGED]}

@@ -187,7 +187,8 @@ mod tests {
             sentences(&views),
             " 3 agents at iad1 and fra1 move 40 requests/s away from pay/east and reject 1.0 \
              requests/s: the local breaker is open. 1 agent at fra1 rejects 2.0 requests/s for \
-             pay/east: limits.max_concurrency, fleet_concurrency or max_connections is reached."
+             pay/east: limits.max_concurrency, fleet_concurrency, endpoint_concurrency or \
+             max_connections is reached."
         );
     }
 
