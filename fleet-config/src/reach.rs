@@ -52,7 +52,13 @@ impl Reach {
         let changed = BTreeSet::from_iter(changed.map(|entry| entry.name.clone()));
         let claims = Claims::of(old, new, &edited);
         let is_too_large = claims.routes.len() * remaining.len() > MAX_ROUTE_PAIRS;
-        let is_reordered = old.route_order != new.route_order;
+        // Adding or removing a service does not reorder the others.
+        let [before, after] = [(old, new), (new, old)].map(|(own, other)| {
+            own.route_order
+                .iter()
+                .filter(move |name| other.services.contains_key(*name))
+        });
+        let is_reordered = before.ne(after);
         let affected = remaining.iter().filter(|entry| {
             changed.contains(entry.name)
                 || is_too_large
