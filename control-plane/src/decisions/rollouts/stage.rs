@@ -317,8 +317,8 @@ impl Rollouts {
                 .all(|stage| is_in_background(&stage.rollout));
             // Isolate an agent that tests a new fleet file: it stops reporting the affected
             // backends' outcomes, so that a bad file cannot open breakers for other agents. A
-            // fleet's only agent is not isolated, because there are no other agents to protect
-            // or to report in its place.
+            // fleet's only agent is not isolated, because no other agent needs protection, and the
+            // breakers would get no reports at all.
             part.is_isolated = part.has_file
                 && ctx
                     .peers()
