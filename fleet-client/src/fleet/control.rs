@@ -2,17 +2,17 @@
 //! into admission rules and reports. Requests never take its lock. All code here is synchronous,
 //! and is called from `drive.rs` and `stream.rs`.
 
+mod reporting;
+mod tick;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use breaker_core::{BackendName, Steering, Timestamp, ids::ServiceName};
 use fleet_config::Kind;
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
@@ -21,17 +21,17 @@ use rampmeter_api::{
 use tokio::sync::Notify;
 
 use crate::{
-    admit::{backend::BackendIndex, gate::CoreGate, snapshot::Snapshot},
+    admit::{gate::CoreGate, snapshot::Snapshot},
     clock::{Clock, unix_ms},
     config::configuration::ConfigSource,
     extension::{Attachment, Extension, ExtensionSlot},
     fleet::{
         apply::Decisions,
-        backend_state::{BackendState, Context},
+        backend_state::BackendState,
         backup::ReceivedBackup,
         discovery::Discovery,
         endpoint_drains::EndpointDrains,
-        link::{Connected, Due, Link, LinkStatus, Sources},
+        link::{Connected, Link, LinkStatus},
         local::Identity,
         report::Pace,
         service_state::ServiceState,
@@ -46,24 +46,6 @@ use crate::{
 /// How long the agent trusts a decision after the control plane last confirmed it. The control
 /// plane's `Welcome` message can set a different duration.
 pub const VALID_FOR: Duration = Duration::from_secs(30);
-
-/// The number of times per second that the background task runs. Each run also checks a few idle
-/// backends, because their state can change without any request or message, for example when a
-/// decision expires.
-const TURNS: usize = 50;
-
-/// The maximum number of idle backends that one run of the background task checks for state
-/// changes, such as an expired decision.
-const PATROLLED: usize = 40;
-
-/// If two runs of the background task are further apart than this, the agent assumes that its
-/// process or machine was suspended and that requests have piled up.
-const STOOD_STILL: Duration = Duration::from_millis(500);
-
-/// The maximum number of trial request results that are buffered while the agent is disconnected
-/// from the control plane. Dropping older results is harmless, because the leases that permitted
-/// those trials have expired: a backend has only one or two leases at a time.
-const MAX_RESULTS: usize = 256;
 
 /// The state of one agent's background task, which exchanges decisions and reports with the control
 /// plane.
@@ -335,232 +317,6 @@ impl Control {
         ) = Default::default();
         self.status.last_error = why.or(self.status.last_error.take());
         self.connect_probes(false, self.clock.now());
-    }
-
-    /// Handles the control plane's request for an immediate report on the given backends.
-    pub fn report_now(&mut self, ask: &v1::ReportNow, now: Timestamp) {
-        for name in &ask.backends {
-            if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
-                backend_state.drain(now);
-                backend_state.pending.asked(now);
-                self.awake.insert(backend_state.backend.name.clone());
-            }
-        }
-        self.flush(now);
-    }
-
-    /// Runs one background tick: collects the counters, advances local breakers, recomputes
-    /// admission rules and sends the reports that are due.
-    pub fn turn(&mut self, now: Timestamp) {
-        self.hour.store(unix_hour(), Relaxed);
-        let last_turn = std::mem::replace(&mut self.last_turn, now);
-        if now.since(last_turn) > STOOD_STILL {
-            self.stood_still = Some((now, last_turn));
-        }
-        self.expire_endpoint_drains(now);
-        self.wake_up();
-        for name in std::mem::take(&mut self.awake) {
-            let Some(backend_state) = self.backends.get_mut(&name) else {
-                continue;
-            };
-            if backend_state.drain(now) || !backend_state.is_quiet() {
-                self.refresh(&name, now);
-            } else if backend_state.is_awake(now) {
-                self.awake.insert(name);
-            }
-        }
-        for name in std::mem::take(&mut self.awake_services) {
-            let valid_for = self.valid_for(name.as_str());
-            let Some(service_state) = self.services.get_mut(&name) else {
-                continue;
-            };
-            service_state.drain(now, self.stood_still);
-            let held = self.steerings.get(name.as_str());
-            let outdated = service_state.is_outdated(held, valid_for, now);
-            if service_state.is_awake() {
-                self.awake_services.insert(name.clone());
-            }
-            if outdated {
-                self.steer(&name, now);
-            }
-        }
-        self.flush(now);
-        self.report_usage(now);
-        self.watch_splits(now);
-        self.watch_traffic(now);
-    }
-
-    /// Marks the backends that the background task must evaluate in this run: those that have had
-    /// requests since the last run, plus a few idle ones in rotation.
-    fn wake_up(&mut self) {
-        let table = self.table.load();
-        let all = table.numbers();
-        let some = all.div_ceil(TURNS).min(PATROLLED);
-        let patrol = (0..some).map(|offset| (self.patrol + offset) % all);
-        for at in table.dirty_set.take().chain(patrol) {
-            let name = &table.backend(BackendIndex(at as u32)).name;
-            let service = self.services.get_key_value(name.service());
-            self.awake_services
-                .extend(service.map(|(name, _)| name.clone()));
-            self.awake.insert(name.clone());
-        }
-        self.patrol = (self.patrol + some) % all.max(1);
-    }
-
-    pub(crate) fn refresh_all(&mut self, now: Timestamp) {
-        let names: Vec<BackendName> = self.backends.keys().cloned().collect();
-        for name in names {
-            self.refresh(&name, now);
-        }
-        let names: Vec<ServiceName> = self.services.keys().cloned().collect();
-        for name in names {
-            self.steer(&name, now);
-        }
-    }
-
-    pub(super) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
-        let valid_for = self.valid_for(name.as_str());
-        self.update_fleet_shares(name);
-        let contingency = self.contingency_plan(name, now);
-        if let Some(service_state) = self.services.get_mut(name) {
-            service_state.contingency = contingency;
-            let held = self.steerings.get(name.as_str());
-            service_state.refresh(held, valid_for, &self.identity.pop, now);
-        }
-    }
-
-    pub(super) fn refresh(&mut self, name: &BackendName, now: Timestamp) {
-        let steering = self.steerings.get(name.service());
-        let alone = self.is_alone(name, steering.map(|held| &held.decision), now);
-        let by_drain = alone && !self.is_alone(name, None, now);
-        let alone = alone || !self.fits_elsewhere(name, now);
-        self.note_refusing(name, alone, now);
-        let valid_for = self.valid_for(name.service());
-        let stay = self.stay_elsewhere(name);
-        let obeys_fleet = self.apply_contingency_limit(name, now)
-            || (self.usage.grants_limits
-                && !self.is_silent()
-                && !self.stage.isolates(name.service()));
-        let Some(backend_state) = self.backends.get_mut(name) else {
-            return;
-        };
-        backend_state.limit_settings.obeys_fleet = obeys_fleet;
-        backend_state.expect(stay);
-        if by_drain {
-            backend_state.local.left_alone_by_drain(now);
-        }
-        let context = Context {
-            identity: &self.identity,
-            held: self.decisions.get(name.as_str()),
-            valid_for,
-            alone,
-            now,
-        };
-        let ended = backend_state.refresh(&context);
-        if backend_state.is_awake(now) {
-            self.awake.insert(name.clone());
-        }
-        for (lease, outcome) in ended {
-            self.result(name.as_str(), &lease.id, outcome, lease.was_slow());
-        }
-    }
-
-    pub(super) fn result(
-        &mut self,
-        backend: &str,
-        lease_id: &str,
-        outcome: TrialOutcome,
-        slow: bool,
-    ) {
-        tracing::debug!(backend, lease_id, ?outcome, slow, "trial request finished");
-        if self.results.len() == MAX_RESULTS {
-            self.results.pop_front();
-        }
-        self.results.push_back(v1::TrialResult {
-            backend: backend.to_owned(),
-            lease_id: lease_id.to_owned(),
-            outcome: v1::TrialOutcome::from(outcome).into(),
-            slow,
-        });
-    }
-
-    /// Sends buffered trial results and due reports to the control plane, until the outgoing
-    /// message queue is full.
-    fn flush(&mut self, now: Timestamp) {
-        let Some(link) = &mut self.link else {
-            return;
-        };
-        while let Some(result) = self.results.front() {
-            if !link.trial_result(result) {
-                return;
-            }
-            self.results.pop_front();
-        }
-        let backends = &mut self.backends;
-        let services = &mut self.services;
-        let awake = || self.awake.iter().filter_map(|name| backends.get(name));
-        let awake_services = || {
-            self.awake_services
-                .iter()
-                .filter_map(|name| services.get(name))
-        };
-        let urgent = awake().any(|backend_state| backend_state.pending.is_urgent())
-            || awake_services().any(|service_state| service_state.is_urgent());
-        let urgent = urgent && self.pace.allow(now);
-        let hot = link.hot;
-        // Backends and services without problems all report at the same moment, so that their
-        // reports fit into one message.
-        let calm = if link.steady_schedule.due_at() <= now {
-            Duration::ZERO
-        } else {
-            Duration::MAX
-        };
-        let calm_of = |backend_state: &BackendState| {
-            let service = services.get(backend_state.backend.name.service());
-            // Report more often during a failover, because a region that takes over another's
-            // traffic may fill up at any moment.
-            let fails_over = |service_state: &ServiceState| {
-                let mut regions = service_state.service.regions.iter();
-                regions.any(|region| region.shared.stance.load().is_shut())
-            };
-            if service
-                .is_some_and(|service_state| service_state.rehearses() || fails_over(service_state))
-            {
-                hot
-            } else {
-                calm
-            }
-        };
-        let due = awake().filter(|backend_state| {
-            (urgent && backend_state.pending.is_urgent())
-                || backend_state.is_due(now, calm_of(backend_state), hot)
-        });
-        let due = due.map(|backend_state| Due::Backend(backend_state.backend.name.clone()));
-        let due_services = awake_services().filter(|service_state| {
-            (urgent && service_state.is_urgent()) || service_state.is_due(now, calm, hot)
-        });
-        let due_services =
-            due_services.map(|service_state| Due::Service(service_state.service.name.clone()));
-        let due: Vec<_> = due.chain(due_services).collect();
-        if !due.is_empty() {
-            link.steady_schedule.told(now, link.calm);
-        }
-        let mut sources = Sources {
-            backends,
-            services,
-            stage: &self.stage,
-        };
-        let reported = link.report(due, &mut sources, now);
-        for sent in [reported, link.probes(&mut self.probing, &self.stage, now)] {
-            self.status.report_bytes += sent.bytes;
-            self.status.reports += sent.reports;
-        }
-    }
-
-    /// Returns whether this agent has sent the control plane a report within the last `span`.
-    pub(crate) fn reported_within(&self, span: Duration, now: Timestamp) -> bool {
-        let link = self.link.as_ref();
-        link.is_some_and(|link| now.since(link.told) < span)
     }
 }
 
