@@ -5,7 +5,7 @@
 //! service. Every change is therefore watched for one more stage at all agents. Services that are
 //! still not verified then are watched in the background, which delays nobody.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use breaker_core::{
     breaker::StateName,
@@ -40,8 +40,8 @@ use crate::{
     },
 };
 
-/// The maximum number of changes that are watched in the background. Beyond this number, the watch
-/// of the oldest change ends.
+/// The maximum number of changes that are watched in the background. Beyond this number,
+/// [`displaced`] chooses a watch to end.
 const MAX_WATCHED: usize = 32;
 
 /// The name that the configuration history shows as the author of an automatic rollback.
@@ -178,6 +178,22 @@ fn fails_health_checks(ctx: &dyn DecisionContext, fleet: &model::Fleet, service:
         })
 }
 
+/// Returns the watch that must end if `watched`, which is sorted oldest first, is too long. The owner
+/// with the most watches loses its oldest, so that a busy team cannot end a quiet team's watch.
+fn displaced(watched: &[v1::Rollout]) -> Option<&v1::Rollout> {
+    if watched.len() <= MAX_WATCHED {
+        return None;
+    }
+    watched.iter().min_by_key(|one| {
+        Reverse(
+            watched
+                .iter()
+                .filter(|other| other.owners == one.owners)
+                .count(),
+        )
+    })
+}
+
 /// Stops watching the services that have had enough requests, at most once per stage time. Ends the
 /// watch when no service is left or its time is up.
 pub(super) async fn advance(
@@ -191,7 +207,7 @@ pub(super) async fn advance(
     let now = ctx.clock().now();
     let lasted = now.since(rollout.time());
     let background = all(ctx.journal(), is_in_background);
-    let is_displaced = background.len() > MAX_WATCHED && background[0].id == rollout.id;
+    let is_displaced = displaced(&background).is_some_and(|one| one.id == rollout.id);
     let Some(watch) = &mut rollout.watch else {
         return;
     };
@@ -356,4 +372,23 @@ async fn record(
     watch.update_time = Some(timestamp(ctx.clock().now().max(after_last_update)));
     store(ctx, &rollout, describe::sentence(&rollout), caller).await;
     describe::with_summary(ctx, rollout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_team_with_too_many_watched_changes_displaces_its_own_oldest() {
+        let watched = Vec::from_iter((0..=MAX_WATCHED).map(|at| {
+            let mut rollout = v1::Rollout::default();
+            rollout
+                .owners
+                .push(if at < 2 { "quiet" } else { "busy" }.to_owned());
+            rollout.id = at.to_string();
+            rollout
+        }));
+        assert_eq!(displaced(&watched[..MAX_WATCHED]), None);
+        assert_eq!(displaced(&watched), Some(&watched[2]));
+    }
 }
