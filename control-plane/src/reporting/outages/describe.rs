@@ -249,11 +249,16 @@ fn row(folded: &v1::FoldedEvent) -> Option<String> {
 }
 
 /// Escapes operator-supplied text for Markdown, so that it cannot end a table cell or be rendered
-/// as HTML or a link.
+/// as HTML, a link or formatting. An underscore inside a word, as in `FORCED_OPEN`, has no meaning
+/// in Markdown and stays as it is.
 pub(super) fn plain(text: &str) -> String {
+    let text = breaker_core::text::escape(text);
     let mut escaped = String::new();
-    for character in breaker_core::text::escape(text).chars() {
-        if "\\|<>[]*".contains(character) {
+    for (at, character) in text.char_indices() {
+        let joins_words = character == '_'
+            && text[..at].ends_with(char::is_alphanumeric)
+            && text[at + 1..].starts_with(char::is_alphanumeric);
+        if "\\|<>[]*_~&`".contains(character) && !joins_words {
             escaped.push('\\');
         }
         escaped.push(character);

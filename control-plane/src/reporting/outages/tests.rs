@@ -200,3 +200,11 @@ fn markdown_has_the_facts_and_keeps_a_reason_in_its_cell() {
         assert!(text.lines().any(|found| found == line), "{line} in {text}");
     }
 }
+
+#[test]
+fn a_reason_is_not_rendered_as_markdown_formatting() {
+    assert_eq!(
+        describe::plain("__init__ ~~old~~ &lt; `x` FORCED_OPEN é_"),
+        r"\_\_init\_\_ \~\~old\~\~ \&lt; \`x\` FORCED_OPEN é\_"
+    );
+}
