@@ -31,6 +31,10 @@ pub const DECISIONS: &str = "decisions";
 /// with the decisions, and does not exist until a split has been rolled back.
 pub const ROLLBACKS: &str = "rollbacks";
 
+/// The name of the file that lists the drained endpoints. It is written together with the
+/// decisions, and does not exist until an endpoint has been drained.
+const ENDPOINT_DRAINS: &str = "endpoint-drains";
+
 /// The name of the state file that holds the backup which the control plane stores at this agent. A
 /// changed backup is written together with the decisions file.
 pub(super) const BACKUP: &str = "backup";
@@ -48,6 +52,9 @@ pub fn restore(control: &mut Control, dir: &StateDir) {
     }
     if let Some(Saved { message, .. }) = dir.load(ROLLBACKS) {
         control.splits.take_rollbacks(message);
+    }
+    if let Some(saved) = dir.load(ENDPOINT_DRAINS) {
+        control.restore_drained_endpoints(saved, unix_ms(), now);
     }
     if let Some(Saved { message, .. }) = dir.load(BACKUP) {
         control.backup.whole = message;
@@ -114,6 +121,7 @@ struct Changed {
     /// saving.
     decisions: Option<Vec<u8>>,
     rollbacks: Option<v1::RolledBackSplits>,
+    endpoint_drains: Option<v1::DrainedEndpoints>,
     /// The control plane's backup as an encoded [`v1::Backup`], or `None` if it does not need
     /// saving.
     backup: Option<Vec<u8>>,
@@ -141,6 +149,10 @@ fn take(control: &mut Control) -> Changed {
         rollbacks: unsaved
             .decisions
             .then(|| control.splits.of_fleet.clone())
+            .flatten(),
+        endpoint_drains: unsaved
+            .decisions
+            .then(|| control.drained_endpoints(control.clock.now()))
             .flatten(),
     }
 }
@@ -190,10 +202,12 @@ impl Changed {
                 .rollbacks
                 .as_ref()
                 .map_or(Ok(()), |list| dir.save(ROLLBACKS, list));
+            let drains = self.endpoint_drains.as_ref();
+            let drains = drains.map_or(Ok(()), |list| dir.save(ENDPOINT_DRAINS, list));
             let decisions = dir.save_encoded(DECISIONS, decisions);
             let backup = self.backup.as_ref();
             let backup = backup.map_or(Ok(()), |backup| dir.save_encoded(BACKUP, backup));
-            decisions.and(rollbacks).and(backup)
+            decisions.and(rollbacks).and(drains).and(backup)
         });
         let [name, config, decisions] =
             [name, config, decisions].map(|written| written.and_then(Result::err));

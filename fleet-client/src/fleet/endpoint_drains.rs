@@ -1,15 +1,18 @@
 //! Tracks the endpoints that operators have drained. Each drain expires on time, even while the
 //! control plane is unreachable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use breaker_core::{BackendName, Timestamp};
 use rampmeter_api::{
-    convert::{decision::MAX_AHEAD, duration_up_to},
+    convert::{decision::MAX_AHEAD, duration, duration_up_to},
     v1,
 };
 
-use crate::fleet::control::Control;
+use crate::{config::state_dir::Saved, fleet::control::Control};
 
 /// The endpoints that operators have drained (taken out of service), by backend, each with the time
 /// at which its drain expires.
@@ -17,12 +20,33 @@ use crate::fleet::control::Control;
 pub(super) struct EndpointDrains {
     ends: BTreeMap<BackendName, BTreeMap<String, Timestamp>>,
     first_end: Option<Timestamp>,
+    /// Whether an endpoint has been drained since the agent started. The saved list must then be
+    /// replaced even if the current list is empty.
+    is_used: bool,
 }
 
 impl Control {
     /// Replaces this agent's list of endpoints that operators have drained (taken out of service)
     /// with the list from the control plane.
     pub(crate) fn take_drained_endpoints(&mut self, list: v1::DrainedEndpoints, now: Timestamp) {
+        self.set_endpoint_drains(list, now);
+        self.unsaved.decisions |= self.endpoint_drains.is_used;
+    }
+
+    /// Restores the list from the state directory. The time for which the agent was stopped counts
+    /// towards each drain's expiry.
+    pub(crate) fn restore_drained_endpoints(
+        &mut self,
+        saved: Saved<v1::DrainedEndpoints>,
+        unix_ms: u64,
+        now: Timestamp,
+    ) {
+        let age = Duration::from_millis(unix_ms.saturating_sub(saved.unix_ms));
+        self.set_endpoint_drains(saved.message, now - age.min(MAX_AHEAD));
+        self.expire_endpoint_drains(now);
+    }
+
+    fn set_endpoint_drains(&mut self, list: v1::DrainedEndpoints, now: Timestamp) {
         let ends = &mut self.endpoint_drains.ends;
         ends.values_mut().for_each(BTreeMap::clear);
         for drain in list.endpoints {
@@ -39,7 +63,23 @@ impl Control {
                 ),
             }
         }
+        self.endpoint_drains.is_used |= !ends.is_empty();
         self.apply_endpoint_drains(now);
+    }
+
+    /// Returns the list for the state directory, or `None` if no endpoint has been drained.
+    pub(crate) fn drained_endpoints(&self, now: Timestamp) -> Option<v1::DrainedEndpoints> {
+        let mut list = v1::DrainedEndpoints::default();
+        for (backend, endpoints) in &self.endpoint_drains.ends {
+            for (endpoint, end) in endpoints {
+                let mut drain = v1::DrainedEndpoint::default();
+                drain.backend = backend.to_string();
+                drain.endpoint.clone_from(endpoint);
+                drain.expires_in = Some(duration(now.until(*end)));
+                list.endpoints.push(drain);
+            }
+        }
+        self.endpoint_drains.is_used.then_some(list)
     }
 
     pub(super) fn expire_endpoint_drains(&mut self, now: Timestamp) {
@@ -61,7 +101,7 @@ impl Control {
             }
             !endpoints.is_empty()
         });
-        let first_end = ends.values().flat_map(BTreeMap::values).min().copied();
-        self.endpoint_drains = EndpointDrains { ends, first_end };
+        self.endpoint_drains.first_end = ends.values().flat_map(BTreeMap::values).min().copied();
+        self.endpoint_drains.ends = ends;
     }
 }

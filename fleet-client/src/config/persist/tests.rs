@@ -38,3 +38,49 @@ fn unwritten_changes_are_written_once_there_is_room() {
     assert_eq!(dir.kept_name(), Some(identity().agent));
     assert_eq!(take(&mut control).unsaved(), Unsaved::default());
 }
+
+#[test]
+fn an_endpoint_drain_survives_a_restart_until_it_expires_or_is_lifted() {
+    let root = tempfile::tempdir().expect("a directory for the test");
+    let dir = StateDir::open(root.path()).expect("it is writable");
+    let save_and_restart = |mut before: Control| {
+        assert!(take(&mut before).write(&dir).1.is_none());
+        let mut after = Control::new(identity(), 1);
+        restore(&mut after, &dir);
+        after
+    };
+    let drained = |control: &Control| {
+        let list = control.drained_endpoints(control.clock.now());
+        Vec::from_iter(
+            list.unwrap_or_default()
+                .endpoints
+                .into_iter()
+                .map(|drain| drain.endpoint),
+        )
+    };
+    let mut drain = v1::DrainedEndpoint::default();
+    drain.backend = "pay/us-east".to_owned();
+    drain.endpoint = "http://127.0.0.1:1".to_owned();
+    drain.expires_in = Some(rampmeter_api::convert::duration(Duration::from_hours(1)));
+    let mut list = v1::DrainedEndpoints::default();
+    list.endpoints.push(drain);
+    let mut control = Control::new(identity(), 1);
+    control.take_drained_endpoints(list, control.clock.now());
+
+    let mut control = save_and_restart(control);
+    assert_eq!(drained(&control), ["http://127.0.0.1:1"]);
+
+    for (minutes_stopped, remaining) in [(50, 1), (61, 0), (100_000, 0)] {
+        let mut later = Control::new(identity(), 1);
+        let saved = dir.load(ENDPOINT_DRAINS).expect("written");
+        later.restore_drained_endpoints(
+            saved,
+            unix_ms() + minutes_stopped * 60_000,
+            later.clock.now(),
+        );
+        assert_eq!(drained(&later).len(), remaining, "{minutes_stopped} min");
+    }
+
+    control.take_drained_endpoints(v1::DrainedEndpoints::default(), control.clock.now());
+    assert!(drained(&save_and_restart(control)).is_empty());
+}
