@@ -5,6 +5,7 @@ mod capacity;
 mod controller;
 mod describe;
 mod detection;
+mod flapping;
 mod model;
 mod partial;
 mod parts;

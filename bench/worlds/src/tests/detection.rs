@@ -1,5 +1,5 @@
-//! Tests how quickly the breaker of a failed backend opens, and that a brief burst of 503s does not
-//! open it.
+//! Tests how quickly the breaker of a failed backend opens, and that rare failures and a brief burst
+//! of 503s do not open it.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use super::{parse, score};
 use crate::{
     gateways::Side::{Plain, Rampmeter},
     log::Log,
-    model::Stage,
+    model::{Stage, callers::Answer},
     score::Score,
     world::World,
 };
@@ -57,6 +57,40 @@ fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out
         let after = opened.map(|line| line.at - 3.0);
         assert!(after.is_some_and(|after| after < 0.125), "{after:?}");
     }
+}
+
+#[test]
+fn a_backend_that_resets_connections_fails_a_handful_of_requests() {
+    let world = "dead status=0 agents=20 pops=4 rate=200 endpoints=1 far=0 control=0.004 \
+                 requests=fixed scale=0.05 warm=2.5 end=3.5";
+    let mut failed = [1, 2, 3, 4, 5].map(|seed| {
+        let mut world = parse(world).unwrap();
+        world.seed = seed;
+        world.yaml = "breaker: {open_duration: 30s}".into();
+        let run = Rampmeter.simulate(&Arc::new(Stage::new(world)), None);
+        let answers = run.unwrap().outcomes.into_iter().map(|one| one.answer);
+        answers
+            .filter(|answer| !answer.is_good() && *answer != Answer::Refused)
+            .count()
+    });
+    failed.sort_unstable();
+    assert!(
+        failed[0] > 0 && failed[2] <= 15 && failed[4] <= 25,
+        "{failed:?}"
+    );
+}
+
+/// Unlike the simulation in `breaker-core`, this one includes the agents' local breakers and the
+/// concurrency limit.
+#[test]
+fn one_per_cent_of_failures_causes_no_rejection_in_a_minute() {
+    let world = "errors share=0.01 lasts=inf agents=8 pops=4 rate=100 endpoints=1 requests=fixed \
+                 scale=0.05 warm=2 end=62";
+    let score = score(Rampmeter, world);
+    assert!(
+        score.refused == 0.0 && (98.0..100.0).contains(&score.good),
+        "{score:?}"
+    );
 }
 
 #[test]
