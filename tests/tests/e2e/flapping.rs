@@ -1,83 +1,108 @@
 //! Tests that a backend which repeatedly fails and recovers does not make the fleet flap with it.
+//! The number of failed requests depends on the machine, so it is only printed here. The simulation
+//! in `breaker-core/tests/rules/flapping.rs` checks that number.
 
 use std::time::{Duration, Instant};
 
-use e2e::{Fleet, FleetFile, eventually, settled};
-use rampmeter_api::v1::{BreakerState, EventKind};
-use rampmeter_demo::backend::{Behaviour, ScriptedBackend};
+use e2e::{Api, Fleet, FleetFile, eventually, settled};
+use rampmeter_api::v1::{BreakerState, EventKind, Scope};
+use rampmeter_demo::{
+    backend::{Behaviour, ScriptedBackend},
+    load::Tally,
+};
+
+use crate::steady::ignoring_latency;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The first open period, in seconds. Jitter changes each period by up to a fifth.
+const FIRST_PERIOD: f64 = 2.0;
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_flapping_backend_is_left_alone_for_longer_the_second_time() {
+    flap(2, 100.0, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
 async fn a_flapping_backend_is_left_alone_for_longer_each_time() {
+    flap(3, 200.0, 30).await;
+}
+
+/// Alternates between one second of failing and one second of health, for at least `least_cycles`
+/// cycles and until the open period has grown.
+async fn flap(pops: usize, rate: f64, least_cycles: u32) {
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");
-    let file = FleetFile::new(3, &["us-east"])
+    let file = FleetFile::new(pops, &["us-east"])
         .service("pay", &[("us-east", backend.address())])
-        .breaker("open_duration", "2s");
-    let fleet = Fleet::start(&file, 2).await.expect("a fleet");
-    let traffic = fleet.load("pay", 200.0).start();
-    eventually("calm", 20 * SECOND, || async {
-        settled(backend.receipts().count() >= 1000)
+        .breaker("open_duration", format!("{FIRST_PERIOD}s"));
+    let fleet = Fleet::start(&ignoring_latency(file), 2)
+        .await
+        .expect("a fleet");
+    let api = fleet.control_planes[0].api().await.expect("a replica");
+    let traffic = fleet.load("pay", rate).start();
+    eventually("calm", 30 * SECOND, || async {
+        settled(backend.receipts().count() as f64 >= 2.5 * rate)
     })
     .await;
-    // Alternate between one second of failing and one second of health, for a minute.
-    let start = Instant::now();
-    for half in 0..60_u32 {
-        backend.behave(match half % 2 {
-            0 => Behaviour::status(500),
-            _ => Behaviour::ok(),
-        });
-        eventually("the next turn", 5 * SECOND, || async {
-            settled(start.elapsed() >= (half + 1) * SECOND)
-        })
-        .await;
-    }
-    let sent = backend.receipts().since(start);
-    let failed = sent.iter().filter(|r| r.affected).count();
-    drop(traffic);
-    let wanted = 60.0 * 200.0;
-    println!(
-        "{failed} of {wanted} requests met it down ({} were sent)",
-        sent.len()
-    );
-    assert!(
-        failed as f64 <= 0.05 * wanted,
-        "{failed} requests failed in a minute"
-    );
 
-    let api = fleet.control_planes[0].api().await.expect("a replica");
-    let events = api.events("pay/us-east").await.expect("events");
-    let time = |event: &rampmeter_api::v1::Event| {
-        let at = event.event_time.expect("a time");
-        at.seconds as f64 + f64::from(at.nanos) / 1e9
+    let start = Instant::now();
+    let cycle = async || {
+        for behaviour in [Behaviour::status(500), Behaviour::ok()] {
+            backend.behave(behaviour);
+            tokio::time::sleep(SECOND).await;
+        }
     };
-    let openings: Vec<_> = events
-        .iter()
-        .filter(|e| e.kind() == EventKind::Transition && e.to_state() == BreakerState::Open)
-        .collect();
-    println!("{} openings", openings.len());
-    assert!(!openings.is_empty());
-    // Each open period has exactly one transition to OPEN, and the periods grow longer.
-    let periods: Vec<f64> = openings
-        .iter()
-        .filter_map(|e| {
-            let next = e.next_time?;
-            Some(next.seconds as f64 + f64::from(next.nanos) / 1e9 - time(e))
-        })
-        .collect();
+    for _ in 1..least_cycles {
+        cycle().await;
+    }
+    let openings = eventually("the open period grows", 60 * SECOND, async || {
+        cycle().await;
+        let openings = openings(&api).await;
+        let has_grown = openings.iter().any(|one| one.period > 1.5 * FIRST_PERIOD);
+        has_grown.then_some(openings)
+    })
+    .await;
+
+    let tally = Tally::of(&traffic.since(start));
+    println!(
+        "{} of {} requests reached the backend while it was failing",
+        tally.failed,
+        tally.total()
+    );
+    let periods = Vec::from_iter(openings.iter().map(|one| one.period));
     println!("open periods: {periods:.1?} s");
-    for (at, pair) in openings.windows(2).enumerate() {
-        let gap = time(pair[1]) - time(pair[0]);
+    assert!(tally.refused > 0, "no request was rejected: {tally:?}");
+    assert!(periods[0] < 1.5 * FIRST_PERIOD, "{periods:?}");
+    // Each open period has exactly one transition to OPEN.
+    for pair in openings.windows(2) {
+        let gap = pair[1].at - pair[0].at;
         assert!(
-            gap >= periods[at] * 0.95,
+            gap >= pair[0].period * 0.95,
             "opened again {gap} s after opening for {} s",
-            periods[at]
+            pair[0].period
         );
     }
-    assert!(
-        periods.last() > periods.first() || openings.len() == 1,
-        "the periods do not grow: {periods:?}"
-    );
+}
+
+/// The time at which the fleet's breaker opened and the length of its open period, in seconds.
+struct Opening {
+    at: f64,
+    period: f64,
+}
+
+async fn openings(api: &Api) -> Vec<Opening> {
+    let seconds = |at: prost_types::Timestamp| at.seconds as f64 + f64::from(at.nanos) / 1e9;
+    let events = api.events("pay/us-east").await.expect("events");
+    events
+        .iter()
+        .filter(|event| event.kind() == EventKind::Transition && event.scope() == Scope::Fleet)
+        .filter(|event| event.to_state() == BreakerState::Open)
+        .map(|event| {
+            let at = seconds(event.event_time.expect("a time"));
+            let period = seconds(event.next_time.expect("the end of the period")) - at;
+            Opening { at, period }
+        })
+        .collect()
 }
