@@ -7,8 +7,10 @@ use e2e::{Fleet, FleetFile, eventually, settled};
 use rampmeter_api::v1::{BreakerState, Event, EventKind};
 use rampmeter_demo::{
     backend::{Behaviour, ScriptedBackend},
-    load::{Load, Pacing},
+    load::{Load, Pacing, Record},
 };
+
+use crate::steady::ignoring_latency;
 
 const PAY: &str = "pay/us-east";
 const RATE: f64 = 500.0;
@@ -16,6 +18,7 @@ const RAMP: Duration = Duration::from_secs(8);
 /// The share of requests admitted at the start of every ramp.
 const FLOOR: f64 = 0.1;
 const SECOND: Duration = Duration::from_secs(1);
+const SOON: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
@@ -26,7 +29,9 @@ async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
         .service("pay", &[("us-east", backend.address())])
         .breaker("open_duration", "1s")
         .breaker("ramp_duration", format!("{}s", RAMP.as_secs()));
-    let fleet = Fleet::start(&file, 5).await.expect("a fleet");
+    let fleet = Fleet::start(&ignoring_latency(file), 2)
+        .await
+        .expect("a fleet");
     let traffic = Load {
         pacing: Pacing::Even,
         ..fleet.load("pay", RATE)
@@ -34,12 +39,12 @@ async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
     .start();
     let api = fleet.control_planes[0].api().await.expect("a replica");
     let reaches = async |state| {
-        eventually("the next state", Duration::from_secs(20), || async {
+        eventually("the next state", SOON, || async {
             settled(api.breaker(PAY).await.ok()? == state)
         })
         .await;
     };
-    eventually("calm traffic", Duration::from_secs(20), || async {
+    eventually("calm traffic", SOON, || async {
         settled(backend.receipts().count() >= 1000)
     })
     .await;
@@ -55,35 +60,36 @@ async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
     })
     .await;
     let records = traffic.stop().await;
-    let wanted = |start: Instant, end: Instant| {
-        records
-            .iter()
-            .filter(|r| r.at >= start && r.at < end)
-            .count() as f64
+    let sent = |start: Instant, length: Duration| {
+        let span = start..start + length;
+        Vec::from_iter(records.iter().filter(|record| span.contains(&record.at)))
     };
+    let served = |sent: &[&Record]| sent.iter().filter(|record| record.is_served()).count() as f64;
+    let allowed = |at: Instant| admission(at.saturating_duration_since(closed).as_secs_f64());
+    // An agent admits a request at some time between the request's start and its end. The upper
+    // bounds use the end and the lower bound uses the start, so that all hold on a slow machine.
     for tenth in 0..(RAMP.as_secs() + 1) * 10 {
-        let since = tenth as f64 / 10.0;
-        let start = closed + Duration::from_secs_f64(since);
-        let wanted = wanted(start, start + SECOND).max(RATE);
-        let seen = backend.receipts().between(start, start + SECOND);
-        let most = wanted * admission(since + 1.0) * 1.2;
+        let since = Duration::from_millis(tenth * 100);
+        let start = closed + since;
+        let sent = sent(start, SECOND);
+        let ends = sent.iter().map(|record| record.at + record.latency);
+        let end = ends.fold(start + SECOND, Instant::max);
+        let most = (sent.len() as f64).max(RATE) * allowed(end) * 1.2;
+        let seen = served(&sent);
         assert!(
-            seen as f64 <= most,
-            "{since} s after closing the backend saw {seen} requests in a second, {most:.0} allowed"
+            seen <= most,
+            "{since:?} after closing the backend served {seen} requests in a second, {most:.0} allowed"
         );
     }
     // Over the whole ramp, the backend must not get much less than the ramp allows.
-    let offered: f64 = (0..RAMP.as_secs() * 10)
-        .map(|tenth| {
-            let start = closed + Duration::from_millis(tenth * 100);
-            wanted(start, start + SECOND / 10) * admission(tenth as f64 / 10.0)
-        })
-        .sum();
-    let seen = backend.receipts().between(closed, closed + RAMP) as f64;
-    println!("{seen} requests over the ramp, {offered:.0} offered");
+    let ramp = sent(closed, RAMP);
+    let least: f64 = ramp.iter().map(|r| allowed(r.at)).sum();
+    let most: f64 = ramp.iter().map(|r| allowed(r.at + r.latency)).sum();
+    let seen = served(&ramp);
+    println!("{seen} requests over the ramp, {least:.0} to {most:.0} allowed");
     assert!(
-        (0.8..1.2).contains(&(seen / offered)),
-        "{seen} of {offered:.0} over the ramp"
+        (0.8 * least..1.2 * most).contains(&seen),
+        "{seen} requests over the ramp, {least:.0} to {most:.0} allowed"
     );
     let failed = records
         .iter()

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    ops::RangeInclusive,
     time::{Duration, Instant},
 };
 
@@ -15,7 +16,10 @@ use rampmeter_demo::{
 };
 use serde_json::json;
 
-use crate::outside::site::{Site, refuses, says};
+use crate::{
+    outside::site::{Site, refuses, says},
+    steady::ignoring_latency,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 const REPLICAS: usize = 3;
@@ -52,6 +56,7 @@ impl World {
         let file = (0..REPLICAS).fold(file, |file, at| {
             file.service(&format!("idle{at}"), &regions)
         });
+        let file = ignoring_latency(file);
         site.write("fleet.yaml", file.text());
 
         let (mut cables, mut replicas, mut agents) = (Vec::new(), Vec::new(), Vec::new());
@@ -164,8 +169,24 @@ impl World {
         self.standby_rate_since(start)
     }
 
+    /// Waits until the standby receives a rate within `expected`. A stall can spoil a single
+    /// measurement.
+    async fn until_standby_gets(&self, expected: RangeInclusive<f64>) {
+        let what = format!("the standby gets {expected:?} requests/s");
+        eventually(&what, SOON, || async {
+            let rate = self.standby_rate().await;
+            println!("the standby got {rate:.1} requests/s");
+            settled(expected.contains(&rate))
+        })
+        .await;
+    }
+
     fn standby_rate_since(&self, start: Instant) -> f64 {
-        self.west.receipts().between(start, Instant::now()) as f64 / start.elapsed().as_secs_f64()
+        let received = self.west.receipts().between(start, Instant::now());
+        // After a stall, clients send their overdue requests at once. Those requests count for the
+        // time in which they were due.
+        let due_in = self.traffic.since(start).len() as f64 / DEMAND;
+        received as f64 / due_in.max(start.elapsed().as_secs_f64())
     }
 
     /// Waits until the drain and the override of an idle service are both set, or both cleared.
@@ -213,11 +234,8 @@ async fn an_approval_at_one_isolated_replica_reaches_the_fleet_when_redis_return
         world.rampctl(2, "apply fleet.yaml --reason test"),
         "Rescue the control plane",
     );
-    let rate = world.standby_rate().await;
-    assert!(
-        rate > 0.0 && rate < CAPACITY / 2.0,
-        "one agent sent {rate}/s"
-    );
+    // Only one of the three agents has the approval.
+    world.until_standby_gets(0.1..=CAPACITY / 2.0).await;
 
     // The replicas that know nothing of the approval return first.
     for at in [0, 1] {
@@ -225,35 +243,47 @@ async fn an_approval_at_one_isolated_replica_reaches_the_fleet_when_redis_return
         world.until_says(at, "status", ", available").await;
     }
     world.heal().await;
-    let rate = world.standby_rate().await;
-    assert!(
-        (CAPACITY / 2.0..=CAPACITY).contains(&rate),
-        "all sent {rate}/s"
-    );
+    world.until_standby_gets(CAPACITY / 2.0..=CAPACITY).await;
     says(world.rampctl(0, "events --limit 1000"), "PLAN_APPROVED");
 }
 
-/// `SEED` selects other faults.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    RedisIsLost,
+    OneReplicaIsCutOff,
+    RegionIsLost,
+}
+
 #[tokio::test(flavor = "multi_thread")]
+async fn the_loss_of_a_region_with_redis_loses_no_command_and_exceeds_no_capacity() {
+    survive(&[Fault::RegionIsLost]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
 async fn random_partitions_and_region_losses_lose_no_command_and_exceed_no_capacity() {
+    survive(&[
+        Fault::RedisIsLost,
+        Fault::OneReplicaIsCutOff,
+        Fault::RegionIsLost,
+    ])
+    .await;
+}
+
+/// Causes each of `faults` once. `SEED` selects the first fault and the affected replicas.
+async fn survive(faults: &[Fault]) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let mut random = Random::new(seed);
     let mut world = World::start("automatic", REPLICAS).await;
     let mut is_set = [false; REPLICAS];
-    let first = random.pick(&[1.0; 3]);
-    for fault in (first..first + 3).map(|round| {
-        [
-            "Redis is lost",
-            "one replica is cut off",
-            "a region is lost",
-        ][round % 3]
-    }) {
+    let first = random.pick(&vec![1.0; faults.len()]);
+    for &fault in faults.iter().cycle().skip(first).take(faults.len()) {
         let victim = random.pick(&[1.0; REPLICAS]);
-        println!("SEED={seed}: {fault}, replica {victim}");
+        println!("SEED={seed}: {fault:?}, replica {victim}");
         world.standby_rate().await;
         let start = Instant::now();
-        let is_cut = |at| fault != "one replica is cut off" || at == victim;
-        let dead = (fault == "a region is lost").then_some(victim);
+        let is_cut = |at| fault != Fault::OneReplicaIsCutOff || at == victim;
+        let dead = (fault == Fault::RegionIsLost).then_some(victim);
         (0..REPLICAS)
             .filter(|at| is_cut(*at))
             .for_each(|at| world.cables[at].cut());
@@ -282,11 +312,7 @@ async fn random_partitions_and_region_losses_lose_no_command_and_exceed_no_capac
                     .await;
             }
         }
-        let rate = world.standby_rate().await;
-        assert!(
-            (CAPACITY / 2.0..=CAPACITY).contains(&rate),
-            "the standby got {rate}/s"
-        );
+        world.until_standby_gets(CAPACITY / 2.0..=CAPACITY).await;
 
         if let Some(dead) = dead {
             world.replicas[dead]

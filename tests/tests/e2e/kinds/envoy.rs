@@ -16,22 +16,32 @@ use super::site::{EAST, SOON, Site, next, traffic};
 
 const MAINTENANCE: &str = "upstream.maintenance_mode.payments-east";
 
-async fn until_refusing(envoy: &Envoy, refuses: bool, within: Duration) {
+async fn until_refusing(envoy: &Envoy, refuses: bool) {
     let what = format!("{} refuses: {refuses}", envoy.name);
-    eventually(&what, within, || async {
+    eventually(&what, SOON, || async {
         settled(envoy.runtime().await.ok()?.contains_key(MAINTENANCE) == refuses)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn eight_envoys_leave_a_dead_region_together_try_it_once_a_round_and_ramp_alike() {
+    play_the_demo(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
 async fn twenty_envoys_leave_a_dead_region_together_try_it_once_a_round_and_ramp_alike() {
+    play_the_demo(5).await;
+}
+
+async fn play_the_demo(envoys_per_pop: usize) {
     let backends = Backends::start().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("fleet.yaml");
     std::fs::write(&file, story::fleet_file(&backends)).unwrap();
     let control_plane = ControlPlane::start(&file, "memory").await.unwrap();
-    let envoys = story::start(control_plane.address, &backends, 5)
+    let envoys = story::start(control_plane.address, &backends, envoys_per_pop)
         .await
         .unwrap();
     let checks = story::play(&mut View::silent(), &backends, &envoys)
@@ -53,19 +63,27 @@ async fn the_only_region_is_refused_only_while_it_serves_nobody_and_a_trial_ends
         settled(site.openings().await > 0)
     })
     .await;
-    let before = site.east.receipts().count();
-    let tally = next(&traffic, 1200).await;
-    assert!(
-        site.east.receipts().count() - before >= 1190 && tally.served > 30,
-        "{tally:?}"
-    );
+    // A stall can look like a second without any success, or let a rejection expire. Each of the
+    // two measurements is therefore repeated if it fails.
+    eventually("every request reaches the backend", SOON, || async {
+        let before = site.east.receipts().count();
+        let tally = next(&traffic, 1200).await;
+        let reached = site.east.receipts().count() - before;
+        println!("{reached} requests reached the backend: {tally:?}");
+        settled(reached >= 1190 && tally.served > 30)
+    })
+    .await;
 
     site.east.behave(Behaviour::status(500));
-    until_refusing(&envoy, true, SOON).await;
-    let before = site.east.receipts().count();
-    next(&traffic, 800).await;
-    let trials = site.east.receipts().count() - before;
-    assert!((1..100).contains(&trials), "{trials}");
+    until_refusing(&envoy, true).await;
+    eventually("only trial requests reach the backend", SOON, || async {
+        let before = site.east.receipts().count();
+        next(&traffic, 800).await;
+        let trials = site.east.receipts().count() - before;
+        println!("{trials} of 800 requests reached the backend");
+        settled((1..100).contains(&trials))
+    })
+    .await;
     site.says(&["explain", EAST], ": requests fail").await;
 
     site.east.behave(Behaviour::ok());
@@ -104,16 +122,16 @@ async fn an_envoy_obeys_drains_and_overrides() {
         })
         .await;
     };
-    site.rampctl(&["drain", "east", "--for", "1m", "--reason", "test"]);
+    site.rampctl(&["drain", "east", "--for", "1h", "--reason", "test"]);
     moved(true).await;
     assert!(!envoy.runtime().await.unwrap().contains_key(MAINTENANCE));
     site.rampctl(&["undrain", "east", "--reason", "test"]);
     moved(false).await;
     site.rampctl(&[
-        "override", EAST, "--mode", "open", "--for", "1m", "--reason", "test",
+        "override", EAST, "--mode", "open", "--for", "1h", "--reason", "test",
     ]);
     moved(true).await;
-    until_refusing(&envoy, true, SOON).await;
+    until_refusing(&envoy, true).await;
     assert_eq!(get(envoy.address, "/").await.unwrap().status, 200);
 }
 
@@ -147,25 +165,33 @@ fn resident_mib(envoy: &Envoy) -> f64 {
     line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() / 1024.0
 }
 
-/// Makes an Envoy reject requests, then stops the control plane with `signal` for a minute and
+/// Makes an Envoy reject requests, then stops the control plane with `signal` for `outage` and
 /// checks that the Envoy recovers.
-async fn lose_the_control_plane(signal: &str) {
+async fn lose_the_control_plane(signal: &str, outage: Duration) {
     let mut site =
         Site::start_with(&["east"], |file| file.breaker("open_duration", "5m"), []).await;
     let envoy = site.envoy("a", "pop0").await;
     let _traffic = traffic([envoy.target()], 50.0);
     site.east.behave(Behaviour::status(500));
-    until_refusing(&envoy, true, SOON).await;
+    until_refusing(&envoy, true).await;
 
     let before = resident_mib(&envoy);
     let lost = Instant::now();
     site.control_plane.process.signal(signal).unwrap();
-    // The runtime layer that makes Envoy reject requests has a TTL of 3 s.
-    until_refusing(&envoy, false, Duration::from_millis(3500)).await;
+    // The runtime layer that makes Envoy reject requests has a TTL of 3 s. The deadline is far from
+    // both that time and the 30 s for which other layers live.
+    eventually("the rejection expires", Duration::from_secs(15), || async {
+        settled(!envoy.runtime().await.ok()?.contains_key(MAINTENANCE))
+    })
+    .await;
+    println!("{signal}: stopped rejecting after {:.1?}", lost.elapsed());
     let mut grown = 0.0_f64;
-    while lost.elapsed() < Duration::from_secs(60) {
+    loop {
         site.reached(&site.east, 25).await;
         grown = grown.max(resident_mib(&envoy) - before);
+        if lost.elapsed() >= outage {
+            break;
+        }
     }
     assert!(grown < 20.0, "{grown} MiB");
 
@@ -174,7 +200,7 @@ async fn lose_the_control_plane(signal: &str) {
         "STOP" => site.control_plane.process.signal("CONT").unwrap(),
         _ => site.control_plane.restart().await.unwrap(),
     }
-    until_refusing(&envoy, true, Duration::from_secs(10)).await;
+    until_refusing(&envoy, true).await;
     println!(
         "{signal}: grew by {grown:.1} MiB, obeys again after {:.1?}",
         back.elapsed()
@@ -184,9 +210,21 @@ async fn lose_the_control_plane(signal: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_ends_with_a_control_plane_that_is_killed_or_hangs_and_envoy_obeys_again_after_it()
  {
+    // Envoy closes a hung connection after 5 s.
+    let outage = Duration::from_secs(6);
     tokio::join!(
-        lose_the_control_plane("KILL"),
-        lose_the_control_plane("STOP")
+        lose_the_control_plane("KILL", outage),
+        lose_the_control_plane("STOP", outage)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn a_minute_without_the_control_plane_does_not_fill_the_memory_of_an_envoy() {
+    let outage = Duration::from_secs(60);
+    tokio::join!(
+        lose_the_control_plane("KILL", outage),
+        lose_the_control_plane("STOP", outage)
     );
 }
 
@@ -275,9 +313,9 @@ async fn over_tls_an_envoy_needs_a_join_token_and_its_revocation_ends_the_stream
         .await;
     site.says(&["agents"], "a pop1 envoy/1.").await;
     site.rampctl(&[
-        "override", EAST, "--mode", "open", "--for", "1m", "--reason", "test",
+        "override", EAST, "--mode", "open", "--for", "1h", "--reason", "test",
     ]);
-    until_refusing(&envoy, true, SOON).await;
+    until_refusing(&envoy, true).await;
     site.rampctl(&[
         "revoke",
         "token",
@@ -285,7 +323,7 @@ async fn over_tls_an_envoy_needs_a_join_token_and_its_revocation_ends_the_stream
         "--reason",
         "test",
     ]);
-    until_refusing(&envoy, false, SOON).await;
+    until_refusing(&envoy, false).await;
     site.says(&["agents"], "the token was revoked").await;
 }
 

@@ -15,7 +15,9 @@ use rampmeter_demo::{
 };
 use tempfile::TempDir;
 
-pub(crate) const SOON: Duration = Duration::from_secs(20);
+use crate::steady::ignoring_latency;
+
+pub(crate) const SOON: Duration = Duration::from_secs(30);
 pub(crate) const EAST: &str = "payments/east";
 
 pub(crate) struct Site {
@@ -44,7 +46,7 @@ impl Site {
         let file = FleetFile::new(2, regions).service("payments", &backends[..regions.len()]);
         let path = dir.path().join("fleet.yaml");
         let pki = dir.path().join("pki");
-        change(file).write(&path).unwrap();
+        change(ignoring_latency(file)).write(&path).unwrap();
         let flags = flags.map(|flag| {
             if flag == "PKI" {
                 pki.as_os_str()
