@@ -1,12 +1,12 @@
 //! Regression tests for HTTP/1.1 vulnerabilities found in other proxies, each named after its
 //! advisory.
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Duration;
 
 use super::{
     super::{
         GET, OK,
-        rig::{Rig, Scripted, Wire},
+        rig::{Rig, Scripted, Wire, fleet},
     },
     recorder::Recorder,
 };
@@ -30,23 +30,23 @@ async fn nothing_more(upstream: &mut Wire) {
 #[tokio::test]
 async fn an_upgrade_passed_through_before_101_cve_2026_2833() {
     let backend = Scripted::start().await;
-    let rig = Rig::in_front_of(backend.address, "");
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], ""));
     let mut client = rig.client().await;
     client.write(&[UPGRADE, SMUGGLED].concat()).await;
     let mut upstream = backend.accept().await;
     let head = upstream.head().await;
     assert!(head.starts_with("get /ws "), "{head}");
-    nothing_more(&mut upstream).await;
+    rig.while_time_passes(nothing_more(&mut upstream)).await;
     upstream.write(OK).await;
     // The backend declined the upgrade, so the following bytes are handled as an ordinary request.
     assert!(client.head().await.starts_with("http/1.1 200"));
     client.until("ok").await;
-    let answered = Instant::now();
-    let head = upstream.head().await;
+    let answered = rig.clock().elapsed();
+    let head = rig.while_time_passes(upstream.head()).await;
     assert!(head.starts_with("get /smuggled "), "{head}");
     // The second request is forwarded immediately, without waiting for the connection's next
     // timeout check.
-    assert!(answered.elapsed() < Duration::from_secs(5));
+    assert!(rig.clock().elapsed() - answered < Duration::from_secs(5));
     assert!(head.contains("x-forwarded-for: 127.0.0.1"), "{head}");
     upstream.write(OK).await;
     client.until("ok").await;
@@ -117,9 +117,13 @@ async fn an_upgrade_with_content_length_cve_2026_58055() {
         body.len()
     );
     client.write(&request).await;
-    let answer = if let Ok(mut upstream) =
-        tokio::time::timeout(Duration::from_secs(1), backend.accept()).await
-    {
+    let mut first_byte = [0];
+    let forwarded = tokio::select! {
+        biased;
+        upstream = backend.accept() => Some(upstream),
+        _ = client.0.peek(&mut first_byte) => None,
+    };
+    let answer = if let Some(mut upstream) = forwarded {
         let head = upstream.head().await;
         let length = format!("content-length: {}", body.len());
         assert!(head.contains(&length), "{head}");

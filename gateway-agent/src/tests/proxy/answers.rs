@@ -128,12 +128,13 @@ async fn a_connection_that_takes_too_long_is_a_gateway_timeout() {
 #[tokio::test]
 async fn a_backend_that_does_not_answer_in_time_is_a_gateway_timeout() {
     let backend = Scripted::start().await;
-    let rig = Rig::in_front_of(backend.address, "timeouts: {response_headers: 50ms}");
+    let settings = "timeouts: {response_headers: 50ms}";
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], settings));
     let mut client = rig.client().await;
     client.write(GET).await;
     let mut upstream = backend.accept().await;
     upstream.head().await;
-    let head = client.head().await;
+    let head = rig.while_time_passes(client.head()).await;
     assert!(
         head.starts_with("http/1.1 504 gateway timeout\r\n"),
         "{head}"

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::{
     GET, OK,
-    rig::{Rig, Scripted, Wire, within},
+    rig::{Rig, Scripted, Wire, fleet, within},
 };
 
 pub(super) fn limit(rig: &Rig, region: &str, places: u32) {
@@ -142,15 +142,13 @@ async fn the_files_times_end_the_wait() {
         "breaker: {latency_target: 50ms}",
         "limits: {queue_timeout: 50ms}",
     ] {
-        let (rig, _script, _first, _upstream) = full(settings).await;
-        let started = std::time::Instant::now();
-        assert!(
-            sent(&rig, GET)
-                .await
-                .head()
-                .await
-                .contains("reason=throttle")
-        );
-        assert!(started.elapsed() < Duration::from_secs(5), "{settings}");
+        let script = Scripted::start().await;
+        let rig = Rig::with_held_clock(&fleet(&[("r", script.address)], settings));
+        limit(&rig, "r", 1);
+        let _first = in_flight(&rig, &script).await;
+        let mut second = sent(&rig, GET).await;
+        let head = rig.while_time_passes(second.head()).await;
+        assert!(head.contains("reason=throttle"), "{head}");
+        assert!(rig.clock().elapsed() < Duration::from_secs(5), "{settings}");
     }
 }

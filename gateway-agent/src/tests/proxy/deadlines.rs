@@ -9,19 +9,29 @@ use hyper::{body::Incoming, client::conn::http2::SendRequest};
 
 use super::{
     http2::{Sent, backend, client, full, grpc},
-    rig::{Rig, within},
+    rig::{Rig, fleet, within},
 };
+use crate::core::Edge;
 
 /// Starts an agent whose backend waits for the milliseconds in the request's `x-takes` header, then
-/// responds with the gRPC status in `x-status`.
+/// responds with the gRPC status in `x-status`. The backend waits on the agent's held clock, so the
+/// speed of the machine does not change the baseline latency.
 async fn start() -> (Rig, SendRequest<Sent>) {
-    let address = backend(async |request: Request<Incoming>| {
-        let takes = request.headers()["x-takes"].to_str().expect("text");
-        tokio::time::sleep(Duration::from_millis(takes.parse().expect("a number"))).await;
-        let response = Response::builder().header("grpc-status", &request.headers()["x-status"]);
-        response.body(full("")).expect("a response")
-    });
-    let rig = Rig::in_front_of(address.await, "");
+    let rig = Rig::held(&Edge::default());
+    let clock = rig.clock();
+    let address = backend(move |request: Request<Incoming>| {
+        let clock = clock.clone();
+        async move {
+            let takes = request.headers()["x-takes"].to_str().expect("text");
+            let takes = Duration::from_millis(takes.parse().expect("a number"));
+            clock.sleep(takes).await;
+            let status = &request.headers()["x-status"];
+            let response = Response::builder().header("grpc-status", status);
+            response.body(full("")).expect("a response")
+        }
+    })
+    .await;
+    rig.configure(&fleet(&[("r", address)], ""));
     let client = client(rig.address).await;
     (rig, client)
 }
@@ -38,8 +48,9 @@ fn request(takes: u64, deadline: u64, status: u16) -> Request<Sent> {
 }
 
 /// Makes a call and returns its gRPC status. `takes` and `deadline` are in milliseconds.
-async fn call(client: &mut SendRequest<Sent>, takes: u64, deadline: u64) -> String {
-    let response = within(client.send_request(request(takes, deadline, 0))).await;
+async fn call(rig: &Rig, client: &mut SendRequest<Sent>, takes: u64, deadline: u64) -> String {
+    let response = within(client.send_request(request(takes, deadline, 0)));
+    let response = rig.while_time_passes(response).await;
     let status = response.expect("an answer").headers()["grpc-status"].clone();
     status.to_str().expect("text").to_owned()
 }
@@ -47,11 +58,11 @@ async fn call(client: &mut SendRequest<Sent>, takes: u64, deadline: u64) -> Stri
 #[tokio::test]
 async fn a_deadline_below_the_usual_latency_is_no_evidence_and_one_above_it_is() {
     let (rig, mut client) = start().await;
-    assert_eq!(call(&mut client, 100, FOR_EVER).await, "0");
-    assert_eq!(call(&mut client, FOR_EVER, 20).await, "4");
+    assert_eq!(call(&rig, &mut client, 100, FOR_EVER).await, "0");
+    assert_eq!(call(&rig, &mut client, FOR_EVER, 20).await, "4");
     let counts = || [Tally::ClientGone, Tally::Timeout].map(|tally| rig.count("r", tally));
     assert_eq!(counts(), [1, 0]);
-    assert_eq!(call(&mut client, FOR_EVER, 700).await, "4");
+    assert_eq!(call(&rig, &mut client, FOR_EVER, 700).await, "4");
     assert_eq!(counts(), [1, 1]);
 }
 
@@ -59,7 +70,7 @@ async fn a_deadline_below_the_usual_latency_is_no_evidence_and_one_above_it_is()
 async fn without_a_usual_latency_a_deadline_counts_from_a_second_on() {
     let (rig, mut client) = start().await;
     for (deadline, timeouts) in [(20, 0), (1200, 1)] {
-        assert_eq!(call(&mut client, FOR_EVER, deadline).await, "4");
+        assert_eq!(call(&rig, &mut client, FOR_EVER, deadline).await, "4");
         assert_eq!(rig.count("r", Tally::Timeout), timeouts, "{deadline}");
     }
 }
@@ -67,8 +78,9 @@ async fn without_a_usual_latency_a_deadline_counts_from_a_second_on() {
 #[tokio::test]
 async fn a_backend_that_gives_up_at_a_short_deadline_has_not_failed() {
     let (rig, mut client) = start().await;
-    assert_eq!(call(&mut client, 500, FOR_EVER).await, "0");
-    let answer = within(client.send_request(request(160, 200, 4))).await;
+    assert_eq!(call(&rig, &mut client, 500, FOR_EVER).await, "0");
+    let answer = within(client.send_request(request(160, 200, 4)));
+    let answer = rig.while_time_passes(answer).await;
     assert_eq!(answer.expect("an answer").headers()["grpc-status"], "4");
     rig.counted("r", Tally::ClientGone, 1).await;
     assert_eq!(rig.count("r", Tally::Grpc), 0);
@@ -77,20 +89,22 @@ async fn a_backend_that_gives_up_at_a_short_deadline_has_not_failed() {
 #[tokio::test]
 async fn a_caller_that_cancels_at_its_deadline_shows_a_hang_as_our_timer_would() {
     let (rig, mut client) = start().await;
-    assert_eq!(call(&mut client, 0, FOR_EVER).await, "0");
+    assert_eq!(call(&rig, &mut client, 10, FOR_EVER).await, "0");
     let hanging = client.send_request(request(FOR_EVER, 800, 0));
     rig.in_flight(1).await;
-    let _ = tokio::time::timeout(Duration::from_millis(700), hanging).await;
-    rig.counted("r", Tally::Timeout, 1).await;
+    rig.advance(Duration::from_millis(700)).await;
+    drop(hanging);
+    rig.while_time_passes(rig.counted("r", Tally::Timeout, 1))
+        .await;
 }
 
 #[tokio::test]
 async fn a_call_whose_deadline_is_too_short_leaves_the_trial_to_another() {
     let (rig, mut client) = start().await;
-    assert_eq!(call(&mut client, 100, FOR_EVER).await, "0");
+    assert_eq!(call(&rig, &mut client, 100, FOR_EVER).await, "0");
     let lease = rig.grant_trial("r");
-    assert_eq!(call(&mut client, 0, 50).await, "14");
+    assert_eq!(call(&rig, &mut client, 0, 50).await, "14");
     assert!(lease.is_free());
-    assert_eq!(call(&mut client, 0, FOR_EVER).await, "0");
+    assert_eq!(call(&rig, &mut client, 0, FOR_EVER).await, "0");
     assert!(!lease.is_free());
 }

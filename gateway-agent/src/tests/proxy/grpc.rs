@@ -1,10 +1,6 @@
 //! Tests of gRPC retries, deadlines and cancellation.
 
-use std::{
-    convert::Infallible,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use fleet_client::admit::counts::recorder::Tally;
@@ -22,7 +18,7 @@ use tokio::{
 use super::{
     hostile::raw_h2::{DATA, END_HEADERS, HEADERS, RawH2, frame, literals},
     http2::{Sent, backend, client, full, grpc, with_trailers},
-    rig::{Rig, Scripted, within},
+    rig::{Rig, Scripted, fleet, within},
 };
 
 #[tokio::test]
@@ -41,7 +37,7 @@ async fn a_caller_s_deadline_bounds_the_call_and_is_passed_on_less_what_went_by(
     })
     .await;
     let limits = "limits: {max_concurrency: 1, max_queue: 9, queue_timeout: 10s}";
-    let rig = Rig::in_front_of(address, limits);
+    let rig = Rig::with_held_clock(&fleet(&[("r", address)], limits));
     let mut client = client(rig.address).await;
     let call = |path: &str, timeout: &'static str| {
         let request = Request::post(format!("http://grpc.example/pkg.Service/{path}"));
@@ -52,9 +48,12 @@ async fn a_caller_s_deadline_bounds_the_call_and_is_passed_on_less_what_went_by(
     let hung = client.send_request(call("Hang", "200m"));
     rig.in_flight(1).await;
     let waits = client.send_request(call("Call", "5S"));
-    let response = within(hung).await.expect("an answer");
+    rig.queued(1).await;
+    let response = rig.while_time_passes(within(hung)).await;
+    let response = response.expect("an answer");
     assert_eq!(response.headers()["grpc-status"], "4");
-    let response = within(waits).await.expect("an answer");
+    let response = rig.while_time_passes(within(waits)).await;
+    let response = response.expect("an answer");
     let left = response.headers()["x-left"].to_str().expect("text");
     let micros: u64 = left
         .strip_suffix('u')
@@ -145,10 +144,10 @@ async fn a_call_that_may_have_been_done_is_not_made_again() {
     rig.settled(Tally::Reset).await;
 }
 
-/// Returns a streaming call with a deadline of 300 ms.
-fn endless(body: Sent) -> Request<Sent> {
+/// Returns a streaming call whose `grpc-timeout` header is `timeout`.
+fn endless(body: Sent, timeout: &'static str) -> Request<Sent> {
     let mut request = grpc(body);
-    let timeout = HeaderValue::from_static("300m");
+    let timeout = HeaderValue::from_static(timeout);
     request.headers_mut().insert("grpc-timeout", timeout);
     request
 }
@@ -192,22 +191,24 @@ async fn a_stream_is_cut_at_its_caller_s_deadline_whether_it_hangs_or_flows() {
             }
         })
         .await;
-        let rig = Rig::in_front_of(address, "");
+        let rig = Rig::with_held_clock(&fleet(&[("r", address)], ""));
         let mut client = client(rig.address).await;
         let (_upload, body) = messages();
-        let started = Instant::now();
-        let response = within(client.send_request(endless(body))).await;
+        let response = within(client.send_request(endless(body, "300m")));
+        let response = rig.while_time_passes(response).await;
         let body = response.expect("an answer").into_body();
-        let body = within(body.collect()).await.expect("it ends well");
-        assert!(started.elapsed() >= Duration::from_millis(300));
+        let body = rig.while_time_passes(within(body.collect())).await;
+        let body = body.expect("it ends well");
+        assert!(rig.clock().elapsed() >= Duration::from_millis(300));
         let trailers = body.trailers().expect("trailers");
         assert_eq!(trailers["grpc-status"], "4", "{trailers:?}");
         assert_eq!(trailers["x-rampmeter"], "reason=deadline");
         for _ in 0..2 {
-            let (what, broken) = within(ended.recv()).await.expect("both end");
+            let end = rig.while_time_passes(within(ended.recv())).await;
+            let (what, broken) = end.expect("both end");
             assert!(broken, "{what} ended as if all were well");
         }
-        rig.settled(Tally::ClientGone).await;
+        rig.while_time_passes(rig.settled(Tally::ClientGone)).await;
     }
 }
 
@@ -266,7 +267,7 @@ async fn a_stream_that_ends_before_its_caller_s_deadline_is_not_touched() {
     .await;
     let rig = Rig::in_front_of(address, "");
     let mut client = client(rig.address).await;
-    let response = within(client.send_request(endless(full("?")))).await;
+    let response = within(client.send_request(endless(full("?"), "1H"))).await;
     let body = response.expect("an answer").into_body();
     let body = within(body.collect()).await.expect("it ends well");
     assert_eq!(body.trailers().expect("trailers")["grpc-status"], "0");

@@ -164,9 +164,8 @@ async fn a_slow_client_is_not_held_against_the_backend() {
 async fn a_client_that_reads_slowly_costs_the_backend_nothing() {
     let backend = Scripted::start().await;
     let timeouts = "timeouts: {response_headers: 1s, total: 1s}";
-    let rig = Rig::in_front_of(backend.address, timeouts);
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], timeouts));
     // The body is larger than all buffers in between, so sending it has to wait for the client.
-    // Build it before the timeout starts.
     let body = "x".repeat(16 << 20);
     let response = format!(
         "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
@@ -183,7 +182,8 @@ async fn a_client_that_reads_slowly_costs_the_backend_nothing() {
     assert!(slow.head().await.starts_with("http/1.1 200"));
     let mut later = rig.client().await;
     later.write(GET).await;
-    assert!(later.head().await.starts_with("http/1.1 504"));
+    let head = rig.while_time_passes(later.head()).await;
+    assert!(head.starts_with("http/1.1 504"), "{head}");
     let mut seen = vec![0; body.len()];
     slow.fill(&mut seen).await;
     assert!(seen == body.as_bytes());

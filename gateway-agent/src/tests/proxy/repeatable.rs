@@ -193,7 +193,7 @@ async fn a_conflict_with_an_attempt_that_may_still_run_is_a_gateway_timeout() {
         let settings = format!(
             "routes: [{{path_prefix: /, repeatable: true}}]\n    retry: {{}}\n    timeouts: {{per_try: {per_try}, total: 60s}}"
         );
-        let rig = Rig::start(&fleet(
+        let rig = Rig::with_held_clock(&fleet(
             &[("near", near.address), ("far", far.address)],
             &settings,
         ));
@@ -215,11 +215,11 @@ async fn a_conflict_with_an_attempt_that_may_still_run_is_a_gateway_timeout() {
             }
         }
         if first_attempt != "409 Conflict" {
-            let mut second = far.accept().await;
+            let mut second = rig.while_time_passes(far.accept()).await;
             second.until("hi").await;
             second.write(CONFLICT).await;
         }
-        let head = client.head().await;
+        let head = rig.while_time_passes(client.head()).await;
         assert!(
             head.starts_with(&format!("http/1.1 {expected}")),
             "{header} {first_attempt}: {head}"

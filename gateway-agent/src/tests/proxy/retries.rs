@@ -24,7 +24,7 @@ use tokio::{
 
 use super::{
     GET, OK,
-    rig::{Rig, Scripted, fleet, within},
+    rig::{Rig, Scripted, fleet},
 };
 
 const RETRY: &str = "retry: {}";
@@ -424,13 +424,12 @@ async fn all_attempts_together_take_no_longer_than_the_total() {
     let backend = Scripted::start().await;
     let settings =
         "retry: {max_retries: 10, base_backoff: 1ms}\n    timeouts: {per_try: 60ms, total: 150ms}";
-    let rig = Rig::in_front_of(backend.address, settings);
-    let started = std::time::Instant::now();
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], settings));
     let mut client = rig.client().await;
     client.write(GET).await;
-    let head = within(client.head()).await;
+    let head = rig.while_time_passes(client.head()).await;
     assert!(head.starts_with("http/1.1 504"), "{head}");
-    assert!(started.elapsed() < Duration::from_secs(2));
+    assert!(rig.clock().elapsed() < Duration::from_secs(2));
     let retries = rig.count("r", Tally::Retry);
     assert!((1..=3).contains(&retries), "{retries}");
 }

@@ -3,7 +3,10 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -55,20 +58,45 @@ pub(super) fn local() -> SocketAddr {
 /// The amount by which a paused test clock advances in one step.
 const TICK: Duration = Duration::from_millis(5);
 
-/// Pauses this runtime's clock, and advances it by one [`TICK`] each time `tick` is notified.
-fn hold_clock(tick: Arc<Notify>) {
-    tokio::time::pause();
-    // Keep a blocking task running, because tokio otherwise advances a paused clock to the next
-    // timer.
-    let (running, ended) = oneshot::channel::<()>();
-    tokio::task::spawn_blocking(|| ended.blocking_recv());
-    tokio::spawn(async move {
-        let _running = running;
-        loop {
-            tick.notified().await;
-            tokio::time::advance(TICK).await;
+/// A handle to an agent's paused clock, which advances only in [`Rig::while_time_passes`].
+#[derive(Default)]
+pub(super) struct HeldClock {
+    /// The signal that advances the clock by one [`TICK`].
+    tick: Notify,
+    /// The number of steps by which the clock has advanced.
+    ticks: AtomicU32,
+}
+
+impl HeldClock {
+    /// Pauses this runtime's clock, and advances it each time `tick` is notified.
+    fn hold(self: Arc<Self>) {
+        tokio::time::pause();
+        // Keep a blocking task running, because tokio otherwise advances a paused clock to the next
+        // timer.
+        let (running, ended) = oneshot::channel::<()>();
+        tokio::task::spawn_blocking(|| ended.blocking_recv());
+        tokio::spawn(async move {
+            let _running = running;
+            loop {
+                self.tick.notified().await;
+                self.ticks.fetch_add(1, Relaxed);
+                tokio::time::advance(TICK).await;
+            }
+        });
+    }
+
+    /// Returns how far the clock has advanced since the agent started.
+    pub(super) fn elapsed(&self) -> Duration {
+        TICK * self.ticks.load(Relaxed)
+    }
+
+    /// Waits until the clock has advanced by `time`. This method does not advance the clock itself.
+    pub(super) async fn sleep(&self, time: Duration) {
+        let until = self.elapsed() + time;
+        while self.elapsed() < until {
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
-    });
+    }
 }
 
 /// A running agent data plane with one core.
@@ -81,8 +109,8 @@ pub(super) struct Rig {
     pub(super) telemetry: Telemetry,
     /// The backend started by [`Self::with_request`], stored so that it keeps listening.
     backend: Option<Scripted>,
-    /// The signal that advances the agent's clock, if the clock is paused.
-    tick: Option<Arc<Notify>>,
+    /// The agent's clock, if the clock is paused.
+    clock: Option<Arc<HeldClock>>,
 }
 
 impl Rig {
@@ -105,24 +133,40 @@ impl Rig {
     /// Starts an agent whose clock advances only in [`Self::while_time_passes`], so that a test
     /// does not race against short timeouts.
     pub(super) fn with_held_clock(fleet: &str) -> Self {
-        let rig = Self::launch(&[local()], &Edge::default(), Some(Arc::default()));
+        let rig = Self::held(&Edge::default());
         rig.configure(fleet);
         rig
     }
 
+    /// Starts an agent like [`Self::with_held_clock`], but without a fleet file.
+    pub(super) fn held(edge: &Edge) -> Self {
+        Self::launch(&[local()], edge, Some(Arc::default()))
+    }
+
+    /// Returns the agent's paused clock.
+    pub(super) fn clock(&self) -> Arc<HeldClock> {
+        self.clock.clone().expect("its clock is held")
+    }
+
+    /// Advances the agent's paused clock by `time`.
+    pub(super) async fn advance(&self, time: Duration) {
+        let clock = self.clock();
+        self.while_time_passes(within(clock.sleep(time))).await;
+    }
+
     /// Advances the agent's paused clock until `work` completes.
     pub(super) async fn while_time_passes<T>(&self, work: impl Future<Output = T>) -> T {
-        let tick = self.tick.as_ref().expect("its clock is held");
+        let clock = self.clock();
         let mut work = std::pin::pin!(work);
         loop {
             match tokio::time::timeout(TICK, &mut work).await {
                 Ok(done) => return done,
-                Err(_) => tick.notify_one(),
+                Err(_) => clock.tick.notify_one(),
             }
         }
     }
 
-    fn launch(listeners: &[SocketAddr], edge: &Edge, tick: Option<Arc<Notify>>) -> Self {
+    fn launch(listeners: &[SocketAddr], edge: &Edge, clock: Option<Arc<HeldClock>>) -> Self {
         let pop = PopId::new("p").expect("a name");
         let control = Control::new(
             Identity {
@@ -143,8 +187,8 @@ impl Rig {
             telemetry: telemetry.clone(),
             ..edge.clone()
         };
-        let held = tick.clone();
-        let prepare = move || held.into_iter().for_each(hold_clock);
+        let held = clock.clone();
+        let prepare = move || held.into_iter().for_each(HeldClock::hold);
         let server = Server::start_with(listeners, vec![gate], &edge, &draining, prepare);
         let server = server.expect("a thread");
         Self {
@@ -155,7 +199,7 @@ impl Rig {
             server,
             telemetry,
             backend: None,
-            tick,
+            clock,
         }
     }
 

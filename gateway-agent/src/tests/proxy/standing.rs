@@ -49,6 +49,7 @@ async fn ask_until_there_is_room(rig: &Rig, backend: &Scripted) {
                     refused += 1;
                 }
             }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
     .await;
@@ -209,12 +210,12 @@ async fn with_a_queue_they_go_only_when_somebody_has_waited_in_vain() {
     let limits = "limits: {max_concurrency: 1, max_queue: 1, queue_timeout: 8s}";
     let rig = Rig::in_front_of(backend.address, limits);
     let (_slow, _upstream) = begin_upload(&rig, &backend).await;
+    let started = Instant::now();
     let mut client = rig.client().await;
     client.write(GET).await;
     rig.queued(1).await;
     let refused = rig.ask(SHORT).await;
     assert!(refused.contains("reason=limit"), "{refused}");
-    let started = Instant::now();
     let mut upstream = backend.accept().await;
     assert!(
         started.elapsed() > Duration::from_secs(7),

@@ -12,7 +12,7 @@ use super::{
         DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, RawH2, frame, request,
     },
     http2,
-    rig::{Rig, Scripted, fleet, local, within},
+    rig::{Rig, Scripted, fleet, within},
 };
 use crate::{config::host::Host, core::Edge};
 
@@ -44,7 +44,7 @@ async fn an_upload_that_goes_on_after_its_answer_is_no_new_request() {
         host: Arc::new(ArcSwap::from_pointee(host)),
         ..Edge::default()
     };
-    let rig = Rig::on(&[local()], &edge);
+    let rig = Rig::held(&edge);
     rig.configure(&fleet(&[("r", backend.address)], ""));
     let mut client = rig.client().await;
     client.write(&post()).await;
@@ -54,7 +54,7 @@ async fn an_upload_that_goes_on_after_its_answer_is_no_new_request() {
     client.until("ok").await;
     let parts = 20;
     for _ in 0..parts {
-        tokio::time::sleep(SOON / 5).await;
+        rig.advance(SOON / 5).await;
         client.write(DECOY).await;
         assert_eq!(upstream.until("\r\n\r\n").await, DECOY);
     }
@@ -62,7 +62,7 @@ async fn an_upload_that_goes_on_after_its_answer_is_no_new_request() {
     client.write_bytes(&vec![b'x'; rest]).await;
     upstream.take(rest).await;
     client.write(GET).await;
-    let mut next = backend.accept().await;
+    let mut next = rig.while_time_passes(backend.accept()).await;
     next.head().await;
     next.write(OK).await;
     client.until("ok").await;

@@ -75,8 +75,11 @@ async fn a_retry_that_waits_for_the_only_instance_is_no_failure_yet() {
 #[tokio::test]
 async fn a_wait_in_vain_is_one_failure() {
     let (_socket, address) = restarting();
-    let rig = Rig::in_front_of(address, "timeouts: {wait_for_endpoint: 400ms}");
-    assert!(post(&rig).await.head().await.starts_with("http/1.1 502"));
+    let settings = "timeouts: {wait_for_endpoint: 400ms}";
+    let rig = Rig::with_held_clock(&fleet(&[("r", address)], settings));
+    let mut client = rig.while_time_passes(post(&rig)).await;
+    let head = rig.while_time_passes(client.head()).await;
+    assert!(head.starts_with("http/1.1 502"), "{head}");
     rig.settled(Tally::Connect).await;
 }
 
