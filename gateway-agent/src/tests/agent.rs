@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long anything may take before a test gives up.
-const PATIENCE: Duration = Duration::from_secs(15);
+const PATIENCE: Duration = test_support::SOON;
 
 pub(super) fn local() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
@@ -330,25 +330,39 @@ async fn without_any_configuration_an_agent_is_alive_but_not_ready() {
     agent.stop().await;
 }
 
-#[tokio::test]
-async fn readiness_fails_before_an_agent_stops_to_serve() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let path = dir.path().join("host.yaml");
-    fs::write(&path, "limits: {drain_delay: 1s}\n").expect("written");
+/// Starts an unconfigured agent that keeps serving for `delay` after it is told to stop.
+fn with_drain_delay(dir: &Path, delay: &str) -> Agent {
+    let path = dir.join("host.yaml");
+    fs::write(&path, format!("limits: {{drain_delay: {delay}}}\n")).expect("written");
     let host = HostFile::open(Some(path)).expect("a good file");
     let source = Source::ControlPlane(vec![
         ControlPlane::new("http://127.0.0.1:1").expect("a URL"),
     ]);
-    let agent = start_on(&[local()], host, "p", source, None).expect("it starts");
+    start_on(&[local()], host, "p", source, None).expect("it starts")
+}
+
+#[tokio::test]
+async fn readiness_fails_before_an_agent_stops_to_serve() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let agent = with_drain_delay(dir.path(), "10m");
     let admin = agent.admin;
     let address = agent.listeners[0];
-    let started = tokio::time::Instant::now();
     let ended = tokio::spawn(async move { agent.stop().await });
-    while get(admin, "GET", "/readyz").await.1 != "draining\n" {
-        assert!(started.elapsed() < PATIENCE, "it says so");
-    }
+    test_support::soon("the agent says that it drains", async || {
+        (get(admin, "GET", "/readyz").await.1 == "draining\n").then_some(())
+    })
+    .await;
     assert_eq!(get(address, "GET", "/").await.0, 503, "it still serves");
-    ended.await.expect("it stops");
+    ended.abort();
+}
+
+#[tokio::test]
+async fn an_agent_stops_to_serve_after_its_drain_delay() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let agent = with_drain_delay(dir.path(), "1s");
+    let address = agent.listeners[0];
+    let started = tokio::time::Instant::now();
+    test_support::within("the agent stops", agent.stop()).await;
     assert!(started.elapsed() >= Duration::from_secs(1));
     TcpStream::connect(address).await.expect_err("it is gone");
 }

@@ -12,7 +12,7 @@ use crate::{
     tests::{agent::get, control::fleet},
 };
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const PATIENCE: Duration = test_support::SOON;
 
 fn start(dir: &Path) -> Agent {
     let path = dir.join("fleet.yaml");

@@ -1,12 +1,13 @@
 //! Tests with HTTP/2 frame floods and HPACK bombs. In each test, the agent closes the attacker's
 //! connection within [`raw_h2::PATIENCE`] and keeps serving other connections.
 
+use fleet_config::HostConfig;
 use tokio::time::Instant;
 
 use super::{
     super::{
         GET,
-        rig::{Rig, Wire, within},
+        rig::{Rig, Wire, fleet, within},
     },
     raw_h2::{
         self, CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PATIENCE, PING, PRIORITY,
@@ -25,7 +26,10 @@ const NO_WINDOW: (u16, u32) = (4, 0);
 /// the meantime.
 async fn survives(settings: &[(u16, u32)], attack: impl FnMut(&mut RawH2) -> Vec<u8>) {
     let backend = Recorder::start().await;
-    let rig = Rig::in_front_of(backend.address, "");
+    // The default header timeout is shorter than `PATIENCE`, and must not be what ends the attack.
+    let host = HostConfig::parse("limits: {header_read_timeout: 1m}", "host");
+    let rig = Rig::with_host(host.expect("it is valid"));
+    rig.configure(&fleet(&[("r", backend.address)], ""));
     let attacker = RawH2::connect(rig.address, settings).await;
     let mut client = rig.client().await;
     let mut served = 0;

@@ -281,7 +281,7 @@ async fn slow_clients_are_gone_when_their_time_is_over() {
     };
     let rig = Rig::on(&[([127, 0, 0, 1], 0).into()], &edge);
     rig.configure(&fleet(&[("r", backend.address)], ""));
-    let post = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\n";
+    let post = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 99\r\n\r\n";
     for (start, drip) in [
         ("", ""),
         ("GET / HTTP/1.1\r\n", "x: y\r\n"),
@@ -315,7 +315,9 @@ async fn slow_clients_are_gone_when_their_time_is_over() {
         };
         within(dripping).await;
         let waited = started.elapsed();
-        let allowed = LIMIT..LIMIT + Duration::from_secs(1);
+        // Any other timeout that could close the connection is at least as long as the default
+        // header timeout.
+        let allowed = LIMIT..HostLimits::DEFAULT.header_read_timeout;
         assert!(allowed.contains(&waited), "{start:?}: {waited:?}");
     }
 }

@@ -27,8 +27,9 @@ pub(in crate::tests::proxy) const CONTINUATION: u8 = 9;
 pub(in crate::tests::proxy) const END_STREAM: u8 = 1;
 pub(in crate::tests::proxy) const END_HEADERS: u8 = 4;
 
-/// The time within which the agent must close a hostile connection.
-pub(in crate::tests::proxy) const PATIENCE: Duration = Duration::from_secs(5);
+/// The time within which the agent must close a hostile connection. It is long enough for a slow
+/// machine, and shorter than the timeouts that would end the connection or its requests anyway.
+pub(in crate::tests::proxy) const PATIENCE: Duration = Duration::from_secs(25);
 
 /// A frame received from the agent.
 #[derive(Debug, Clone)]

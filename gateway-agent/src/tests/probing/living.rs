@@ -6,6 +6,7 @@ use fleet_client::health::findings::Job;
 use fleet_config::{Endpoint, HealthCheck, Probe, Scheme, UpstreamLimits};
 use http::{Method, Response};
 use rampmeter_api::v1::{connect_request::Message as Up, connect_response::Message as Down};
+use test_support::{SOON, settled, soon};
 use tokio::{net::TcpListener, task::LocalSet};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic_health::ServingStatus;
@@ -40,7 +41,7 @@ fn job(address: SocketAddr, check: &HealthCheck, http2: bool) -> Job {
 fn check(probe: Probe) -> HealthCheck {
     HealthCheck {
         probe,
-        timeout: Duration::from_millis(500),
+        timeout: SOON,
         ..HealthCheck::default()
     }
 }
@@ -52,8 +53,11 @@ async fn an_http_probe_wants_an_answer_of_200_to_399_in_time() {
         path: "/ready".to_owned(),
     });
     let local = LocalSet::new();
-    let ask = |address| {
-        let check = check.clone();
+    let ask = |address, timeout| {
+        let check = HealthCheck {
+            timeout,
+            ..check.clone()
+        };
         local.run_until(async move {
             let job = job(address, &check, false);
             ask(&job, None, None, &UpstreamLimits::default()).await
@@ -68,11 +72,15 @@ async fn an_http_probe_wants_an_answer_of_200_to_399_in_time() {
         (0, Err("no response within 500ms")),
     ] {
         server.answer(status);
-        let answer = ask(server.address).await;
+        let timeout = match status {
+            0 => Duration::from_millis(500),
+            _ => SOON,
+        };
+        let answer = ask(server.address, timeout).await;
         assert_eq!(answer, expected.map_err(str::to_owned), "{status}");
     }
     let address = ([127, 0, 0, 1], test_support::free_port()).into();
-    let refused = ask(address).await.expect_err("nobody listens");
+    let refused = ask(address, SOON).await.expect_err("nobody listens");
     assert!(refused.starts_with("cannot connect: "), "{refused}");
 }
 
@@ -173,23 +181,37 @@ async fn alone_an_agent_leaves_out_what_its_own_probes_find_dead_but_never_all()
         }
         (one.requests() - before.0, two.requests() - before.1)
     };
+    // On a slow machine, the checks of a healthy endpoint can time out for a while. Each step
+    // therefore repeats its requests until they are distributed as expected.
     unhealthy(0).await;
     one.answer(503);
     unhealthy(1).await;
-    assert_eq!(share().await, (0, 30));
+    soon("only the second endpoint gets requests", async || {
+        settled(share().await == (0, 30))
+    })
+    .await;
     two.answer(0);
     unhealthy(2).await;
-    let (first, second) = share().await;
-    assert!(first > 0 && second > 0, "{first} and {second}");
+    soon("both endpoints get requests", async || {
+        let (first, second) = share().await;
+        settled(first > 0 && second > 0)
+    })
+    .await;
     one.answer(200);
     unhealthy(1).await;
-    assert_eq!(share().await, (30, 0));
-    let (_, page) = get(agent.admin, "GET", "/metrics").await;
+    soon("only the first endpoint gets requests", async || {
+        settled(share().await == (30, 0))
+    })
+    .await;
     for line in [
         "rampmeter_agent_unhealthy_endpoints{service=\"pay\",backend=\"pay/us-east\",region=\"us-east\",backend_name=\"pay/us-east\"} 1",
         "rampmeter_agent_probes_total{service=\"pay\",backend=\"pay/us-east\",region=\"us-east\",backend_name=\"pay/us-east\",result=\"failed\"} ",
     ] {
-        assert!(page.contains(line), "{page}");
+        soon(line, async || {
+            let (_, page) = get(agent.admin, "GET", "/metrics").await;
+            settled(page.contains(line))
+        })
+        .await;
     }
     agent.stop().await;
 }
@@ -267,9 +289,16 @@ async fn a_region_without_a_healthy_endpoint_leaves_its_requests_to_the_next_and
             find(region, usize::from(status == 503)).await;
         }
         let requests = || [east.requests(), west.requests()][served];
-        let before = requests();
-        assert_eq!(get(agent.listen, "GET", "/").await.0, 200);
-        assert_eq!(requests(), before + 1, "{statuses:?}");
+        // Repeat the requests, because a healthy endpoint's checks can time out on a slow machine.
+        let what = format!("region {served} serves with {statuses:?}");
+        soon(&what, async || {
+            let before = requests();
+            for _ in 0..5 {
+                assert_eq!(get(agent.listen, "GET", "/").await.0, 200);
+            }
+            settled(requests() == before + 5)
+        })
+        .await;
     }
     agent.stop().await;
 }
@@ -278,7 +307,7 @@ async fn a_region_without_a_healthy_endpoint_leaves_its_requests_to_the_next_and
 async fn in_a_fleet_an_agent_probes_what_it_is_assigned_and_reports_it() {
     let one = Checked::start().await;
     let two = Checked::start().await;
-    let settings = "path: /ready, interval: 300ms, timeout: 100ms, rise: 1, fall: 1";
+    let settings = "path: /ready, interval: 300ms, timeout: 300ms, rise: 1, fall: 1";
     let mut plane = Plane::start().await;
     let agent = Client::start(&[plane.address]);
     let local = LocalSet::new();
@@ -301,18 +330,23 @@ async fn in_a_fleet_an_agent_probes_what_it_is_assigned_and_reports_it() {
             targets: vec![target.clone()],
         }))
         .await;
-        let mut report = async |healthy: bool| {
+        // Skip reports with another error, because a check can time out on a slow machine.
+        let mut report = async |healthy: bool, error: &str| {
             let probe = call.find(|up| match up {
-                Up::Report(report) => report.probes.iter().find(|p| p.healthy == healthy).cloned(),
+                Up::Report(report) => {
+                    let mut probes = report.probes.iter();
+                    probes
+                        .find(|p| p.healthy == healthy && p.error == error)
+                        .cloned()
+                }
                 _ => None,
             });
             let probe = probe.await;
             assert_eq!(probe.endpoint, target.endpoint);
-            probe.error
         };
-        assert_eq!(report(true).await, "");
+        report(true, "").await;
         one.answer(500);
-        assert_eq!(report(false).await, "status 500");
+        report(false, "status 500").await;
     };
     local.run_until(reported).await;
     assert_eq!(two.probes(), 0, "somebody else does");

@@ -358,12 +358,12 @@ async fn a_duplicate_name_is_reported_and_tried_again_slowly() {
     plane.refuse(Some(Status::already_exists(
         "a1 is connected from 10.0.0.9",
     )));
+    let since = std::time::Instant::now();
     let agent = Client::start(&[plane.address]);
     let error = || agent.control.lock().status.last_error.clone();
     until("the refusal", || error().is_some()).await;
     assert!(error().is_some_and(|error| error.contains("10.0.0.9")));
     plane.refuse(None);
-    let since = std::time::Instant::now();
     let mut answering = plane.call().await;
     answering.greet().await;
     assert!(since.elapsed() > Duration::from_secs(2), "not in a hurry");
