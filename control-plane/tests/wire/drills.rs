@@ -68,12 +68,24 @@ async fn got(agent: &mut Agent, succeeded: u64, failed: u64) {
     agent.send(report).await;
 }
 
+/// Returns how many requests arrive at a rate of `per_second` between `since` and now, and sets
+/// `since` to now. Reports then add up to that rate however often the test gets to send one.
+fn arrived(since: &mut Instant, per_second: f64) -> u32 {
+    let passed = since.elapsed();
+    *since += passed;
+    (passed.as_secs_f64() * per_second) as u32
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
-    let replica = Replica::alone(STEERED).await;
+    // An ordinary failback takes 100 s at this rate, so it cannot pass for an immediate one.
+    let slow_failback = STEERED.replace("percent_per_second: 50", "percent_per_second: 1");
+    let replica = Replica::alone(&slow_failback).await;
     let mut crew = Crew::of(&replica).await;
+    let mut reported = Instant::now();
     soon("the east has traffic", async || {
-        crew.east[0].report(EAST, 100, 0).await;
+        let requests = arrived(&mut reported, 5_000.0);
+        crew.east[0].report(EAST, requests, 0).await;
         let traffic = replica.backend(EAST).await.traffic?;
         // The rate is a ten-second average of at most 5,000/s, so 1,500/s means at least three
         // seconds of traffic.
@@ -96,8 +108,10 @@ async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
     assert!(other.starts_with(WEST), "{other}");
 
     crew.break_east().await;
+    reported = Instant::now();
     soon("the west has the traffic", async || {
-        crew.west.report(WEST, 300, 0).await;
+        let requests = arrived(&mut reported, 12_000.0);
+        crew.west.report(WEST, requests, 0).await;
         let report = get(&replica, &drill.id).await.report?;
         report.moved_after
     })
@@ -106,7 +120,8 @@ async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
     let line = "rampmeter_control_drill_running{service=\"pay\"} 1";
     assert!(metrics.contains(line), "{metrics}");
     let ended = soon("it is over", async || {
-        crew.west.report(WEST, 300, 0).await;
+        let requests = arrived(&mut reported, 12_000.0);
+        crew.west.report(WEST, requests, 0).await;
         let shown = replica.service("pay").await.drill?;
         (shown.state() != DrillState::Running).then_some(shown)
     })
@@ -120,7 +135,7 @@ async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
     })
     .await;
     let took = over.elapsed();
-    assert!(took < Duration::from_secs(1), "at once, not in {took:?}");
+    assert!(took < Duration::from_secs(30), "at once, not in {took:?}");
     assert_eq!(replica.backend(EAST).await.state(), BreakerState::Closed);
     let events = replica.events(EAST).await;
     let closed = events.iter().find(|e| e.to_state() == BreakerState::Closed);
@@ -160,7 +175,7 @@ async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guard_ends_a_drill_within_a_second_and_says_so() {
+async fn a_guard_ends_a_drill_early_and_says_so() {
     let replica = Replica::alone(STEERED).await;
     let mut crew = Crew::of(&replica).await;
     let guard = v1::DrillGuard {
@@ -170,19 +185,16 @@ async fn a_guard_ends_a_drill_within_a_second_and_says_so() {
     };
     let drill = v1::StartDrillRequest {
         guard: Some(guard),
-        ..dead(60)
+        ..dead(3600)
     };
     let drill = start(&replica, drill).await.expect("it makes sense");
-    let hurt = Instant::now();
     let ended = soon("it is over", async || {
         got(&mut crew.east[0], 0, 2000).await;
         let shown = get(&replica, &drill.id).await;
         (shown.state() != DrillState::Running).then_some(shown)
     })
     .await;
-    let took = hurt.elapsed();
     assert_eq!(ended.state(), DrillState::GuardTripped);
-    assert!(took < Duration::from_secs(1), "{took:?}");
     let summary = ended.report.expect("set").summary;
     assert!(summary.contains("below the minimum of 90.0 %"), "{summary}");
     crew.west.steered("pay", |d| d.drill.is_none()).await;

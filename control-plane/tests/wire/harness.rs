@@ -32,7 +32,7 @@ use tonic_types::StatusExt;
 pub(crate) use switched::Switched;
 
 /// The timeout for anything that a test expects to happen promptly.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
+pub(crate) const SOON: Duration = Duration::from_secs(60);
 
 /// A fleet file with two POPs, one service in two regions, and short timeouts.
 pub(crate) const FLEET: &str = r#"

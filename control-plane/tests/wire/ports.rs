@@ -1,6 +1,6 @@
 //! Tests the gRPC and HTTP ports with valid requests and with garbage.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -93,11 +93,7 @@ async fn health_is_reported_by_service() {
     let replica = Replica::alone(FLEET).await;
     let url = format!("http://{}", replica.address);
     let endpoint = tonic::transport::Channel::from_shared(url).expect("a URL");
-    let channel = endpoint
-        .timeout(Duration::from_secs(5))
-        .connect()
-        .await
-        .expect("it listens");
+    let channel = endpoint.timeout(SOON).connect().await.expect("it listens");
     let mut health = HealthClient::new(channel);
     for service in [
         "",

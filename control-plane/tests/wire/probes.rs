@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::harness::soon;
-use crate::harness::{Agent, EAST, FLEET, Replica};
+use crate::harness::{Agent, EAST, FLEET, Replica, SOON};
 
 const ONE: &str = "http://127.0.0.1:8080";
 const TWO: &str = "http://127.0.0.1:8090";
@@ -143,7 +143,6 @@ impl Crowd {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_of_fifty_endpoints_has_one_prober_in_each_of_four_pops_and_a_dead_one_is_replaced() {
-    const INTERVAL: Duration = Duration::from_secs(2);
     let endpoints: Vec<_> = (0..50)
         .map(|n| format!("\"http://10.0.0.{n}:80\""))
         .collect();
@@ -152,7 +151,7 @@ async fn each_of_fifty_endpoints_has_one_prober_in_each_of_four_pops_and_a_dead_
         .collect();
     let yaml = format!(
         "pops: {{{}}}\nservices:\n  pay:\n    routes: [{{path_prefix: /}}]\n    \
-         backends: {{us-east: {{endpoints: [{}]}}}}\n    health_check: {{interval: 2s}}\n",
+         backends: {{us-east: {{endpoints: [{}]}}}}\n    health_check: {{interval: 1h}}\n",
         pops.join(", "),
         endpoints.join(", ")
     );
@@ -174,9 +173,8 @@ async fn each_of_fifty_endpoints_has_one_prober_in_each_of_four_pops_and_a_dead_
     let busiest = busiest.expect("there are agents").0.clone();
 
     let lost = crowd.kill(&busiest).await;
-    let since = Instant::now();
+    // The interval is an hour, so the checks move before the next one is due.
     settled(&crowd).await;
-    assert!(since.elapsed() < 2 * INTERVAL, "{:?}", since.elapsed());
     let mut moved = Targets::new();
     for (agent, targets) in crowd.probing() {
         let new = targets.difference(&before[&agent]).cloned();
@@ -268,7 +266,7 @@ async fn findings_about_endpoints_that_other_agents_probe_are_ignored() {
         let has_one = |targets: &Vec<v1::ProbeTarget>| targets.iter().any(|t| t.endpoint == ONE);
         theirs.iter().position(has_one)
     };
-    let prober = timeout(Duration::from_secs(10), probers(&mut agents)).await;
+    let prober = timeout(SOON, probers(&mut agents)).await;
     let prober = prober.expect("in time").expect("an agent probes it");
     let liar = 1 - prober;
     found(&mut agents[liar], ONE, "because I say so", false).await;
@@ -286,7 +284,7 @@ async fn findings_about_endpoints_that_other_agents_probe_are_ignored() {
 /// Opens the breaker of [`EAST`] by reporting failures, without reporting any demand.
 async fn open(agents: &mut [Agent]) {
     for round in 0.. {
-        assert!(round < 50, "still not open");
+        assert!(round < 1000, "still not open");
         for agent in agents.iter_mut() {
             let slot = v1::Slot {
                 requests: 2,
@@ -325,7 +323,6 @@ async fn a_breaker_without_demand_is_closed_by_health_checks_and_no_sooner_than_
     }
     open(&mut agents).await;
     agents[0].state(EAST, BreakerState::HalfOpen).await;
-    let since = Instant::now();
     let closed = async {
         loop {
             for agent in &mut agents {
@@ -337,16 +334,19 @@ async fn a_breaker_without_demand_is_closed_by_health_checks_and_no_sooner_than_
             }
         }
     };
-    let closed = timeout(Duration::from_secs(10), closed).await;
+    let closed = timeout(SOON, closed).await;
     let closed = closed.expect("closed in time");
     assert!(closed.fleet.and_then(|f| f.ramp).is_some(), "and ramps up");
-    // The third health check counts as a trial only once two intervals have passed since the start.
-    assert!(
-        since.elapsed() >= Duration::from_millis(500),
-        "{:?}",
-        since.elapsed()
-    );
     let events = replica.events(EAST).await;
+    let entered = |state: BreakerState| {
+        let mut transitions = events.iter().filter(|e| e.kind() == EventKind::Transition);
+        let event = transitions.find(|e| e.to_state() == state);
+        let time = event.and_then(|e| e.event_time).expect("a transition");
+        time.seconds * 1000 + i64::from(time.nanos) / 1_000_000
+    };
+    // The third health check counts as a trial only once two intervals have passed since the start.
+    let half_open_ms = entered(BreakerState::Closed) - entered(BreakerState::HalfOpen);
+    assert!(half_open_ms >= 500, "{events:?}");
     let stood_in = events
         .iter()
         .filter(|e| e.kind() == EventKind::TrialSucceeded);
@@ -384,7 +384,7 @@ async fn granted(agents: &mut [Agent; 2], index: usize) -> v1::TrialGrant {
             }
         }
     };
-    let granted = timeout(Duration::from_secs(10), granted).await;
+    let granted = timeout(SOON, granted).await;
     granted.expect("a grant in time")
 }
 

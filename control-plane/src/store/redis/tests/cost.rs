@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use breaker_core::{BackendName, ids::ServiceName};
 use bytes::Bytes;
 
-use super::{RedisServer, join};
+use super::{RedisServer, Settings, Timeouts, join};
 use crate::store::{
-    About, EventQuery, EventsKept, ReplicaId, Store, StoreTls, SyncRequest,
+    About, EventQuery, EventsKept, ReplicaId, Store, SyncRequest,
     redis::{Group, RedisStore},
     testing::{Sample, backend, sync, view},
 };
@@ -81,9 +81,12 @@ async fn a_page_from_one_busy_group_takes_few_round_trips() {
         each: 480,
         ..EventsKept::default()
     };
-    let tls = StoreTls::default();
+    let settings = Settings {
+        timeouts: Timeouts::LONG,
+        ..Settings::default()
+    };
     let replica = ReplicaId::new("a");
-    let store = RedisStore::open_keeping(kept, &server.url(), &tls, replica).await;
+    let store = RedisStore::open_as(settings, kept, &server.url(), replica).await;
     let store = store.expect("a store");
     let events = (0..480).map(|n| Bytes::from(format!("{n}"))).collect();
     let appended = store

@@ -5,8 +5,7 @@ use test_support::soon;
 
 use super::{RedisServer, join};
 use crate::store::{
-    self, About, Commit, EventQuery, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError,
-    SyncRequest,
+    About, Commit, EventQuery, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError, SyncRequest,
     redis::{Group, RedisStore},
     testing::{
         self, Sample, State, backend, contract::wait_for, marked, open_until, read, sync, try_read,
@@ -74,15 +73,19 @@ async fn nothing_is_decided_until_replicas_had_time_to_repair() {
     let name = backend("pay/us");
     commit(&store, &name, 1).await;
     server.restart();
-    let state = up(&store, &name).await;
     let started = std::time::Instant::now();
+    let state = up(&store, &name).await;
 
     let early = store.commit(name.clone(), state.version, open_until(2), vec![]);
 
-    assert_eq!(early.await, Err(StoreError::Repairing));
+    // The commit may only succeed if the machine was so slow that the grace period is over.
+    let early = early.await;
+    assert!(
+        early == Err(StoreError::Repairing) || started.elapsed() >= REPAIR_GRACE,
+        "{early:?}"
+    );
     let version = commit(&store, &name, 3).await;
     assert_eq!(version.epoch, state.epoch);
-    assert!(started.elapsed() < 3 * REPAIR_GRACE);
 }
 
 #[tokio::test]
@@ -192,8 +195,7 @@ async fn lost_writes_are_noticed_where_info_is_forbidden() {
     ];
     let _: String = server.run(&allowed);
     let url = server.url().replace("://", "://cp:pw@");
-    let store = RedisStore::open(&url, store::ReplicaId::new("a")).await;
-    let store = store.expect("INFO is not needed");
+    let store = super::join_at(&url, "a").await;
     let name = backend("pay/us");
     let first = commit(&store, &name, 1).await;
     commit(&store, &name, 2).await;

@@ -5,35 +5,33 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use test_support::soon;
+use test_support::{soon, within};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    time::Instant,
 };
 
-use super::{RedisServer, history::pair};
+use super::{RedisServer, Settings, Timeouts, history::pair};
 use crate::store::{
-    About, EventQuery, Hint, ReplicaId, Store, StoreError,
+    About, CALL_LIMIT, EventQuery, EventsKept, Hint, ReplicaId, Store, StoreError,
     redis::RedisStore,
     testing::{backend, contract::wait_for, open_until, try_read},
 };
 
-/// The time within which a call must fail: [`crate::store::CALL_LIMIT`] plus a margin for a busy
-/// machine.
-const IN_TIME: Duration = Duration::from_millis(400);
-
+/// Opens a store with the timeouts of production. Tests that do not need a call to time out use
+/// [`super::join`].
 async fn join(server: &RedisServer, replica: &str) -> Arc<RedisStore> {
     let opened = RedisStore::open(&server.url(), ReplicaId::new(replica)).await;
     opened.expect("a Redis")
 }
 
+/// Asserts that a call fails instead of waiting for the server to come back.
 async fn fails_in_time(store: &RedisStore) -> StoreError {
-    let start = Instant::now();
-    let error = try_read(store, &backend("pay/us")).await;
-    assert!(start.elapsed() < IN_TIME, "took {:?}", start.elapsed());
+    let error = within("the call ends", try_read(store, &backend("pay/us"))).await;
     error.expect_err("the store is away")
 }
 
@@ -71,9 +69,7 @@ async fn a_server_that_was_killed_and_started_again_is_found_again() {
 async fn a_server_that_is_not_there_at_the_start_is_waited_for() {
     let mut server = RedisServer::start(&[]);
     server.kill();
-    let start = Instant::now();
-    let store = join(&server, "a").await;
-    assert!(start.elapsed() < Duration::from_secs(1));
+    let store = within("the store opens without its server", join(&server, "a")).await;
     fails_in_time(&store).await;
     server.restart();
     comes_back(&store).await;
@@ -87,8 +83,11 @@ async fn a_replica_that_hides_its_role_is_not_taken_for_a_master() {
     let url = format!("redis://cp:pw@127.0.0.1:{}/0", replica.port());
     let opened = RedisStore::open(&url, ReplicaId::new("a")).await;
     let store = opened.expect("it is waited for");
-    let said = fails_in_time(&store).await.to_string();
-    assert!(said.contains("read-only replica"), "{said}");
+    soon("the error names a read-only replica", async || {
+        let said = fails_in_time(&store).await.to_string();
+        said.contains("read-only replica").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -108,8 +107,21 @@ async fn a_frozen_server_delays_no_call_and_is_used_again_when_it_thaws() {
 #[tokio::test]
 async fn every_call_ends_in_time_while_the_server_is_frozen() {
     let server = RedisServer::start(&[]);
-    let store = join(&server, "a").await;
+    let settings = Settings {
+        timeouts: Timeouts {
+            call: Some(CALL_LIMIT),
+            ..Timeouts::LONG
+        },
+        ..Settings::default()
+    };
+    let url = server.url();
+    let store =
+        RedisStore::open_as(settings, EventsKept::default(), &url, ReplicaId::new("a")).await;
+    let store = store.expect("a Redis");
+    comes_back(&store).await;
     server.freeze();
+    // The paused clock jumps from timer to timer, so it measures only the timeouts.
+    tokio::time::pause();
     let start = Instant::now();
     let commit = store.commit(backend("pay/us"), None, open_until(1), vec![]);
     let (a, b, c, d, e) = tokio::join!(
@@ -119,7 +131,11 @@ async fn every_call_ends_in_time_while_the_server_is_frozen() {
         store.append(About::Fleet, vec![]),
         store.events(Default::default()),
     );
-    assert!(start.elapsed() < IN_TIME, "took {:?}", start.elapsed());
+    let took = start.elapsed();
+    assert!(
+        took < CALL_LIMIT + Duration::from_millis(100),
+        "took {took:?}"
+    );
     assert!(a.is_err() && b.is_err() && c.is_err() && d.is_err() && e.is_err());
     server.thaw();
 }
@@ -127,7 +143,7 @@ async fn every_call_ends_in_time_while_the_server_is_frozen() {
 #[tokio::test]
 async fn late_answers_now_and_then_do_not_cost_the_connection() {
     let server = RedisServer::start(&[]);
-    let store = join(&server, "a").await;
+    let store = super::join(&server, "a").await;
     let connections = |server: &RedisServer| {
         let info: String = server.run(&["INFO", "stats"]);
         let line = info
@@ -140,7 +156,11 @@ async fn late_answers_now_and_then_do_not_cost_the_connection() {
     let before = connections(&server);
     for _ in 0..2 {
         server.freeze();
-        fails_in_time(&store).await;
+        // The paused clock jumps to the long timeout, which no other call in this test reaches.
+        tokio::time::pause();
+        let late = try_read(&*store, &backend("pay/us")).await;
+        tokio::time::resume();
+        assert!(late.is_err());
         server.thaw();
         let _: String = server.run(&["PING"]);
         comes_back(&store).await;
@@ -216,7 +236,8 @@ async fn the_fleets_events_are_listed_though_that_takes_longer_than_one_call_may
     let store = store.expect("a Redis");
     comes_back(&store).await;
     let about = About::Backend(backend("pay/us"));
-    store.append(about, vec!["e".into()]).await.unwrap();
+    let direct = super::join(&server, "b").await;
+    direct.append(about, vec!["e".into()]).await.unwrap();
     let query = EventQuery {
         limit: 10,
         ..EventQuery::default()
@@ -247,7 +268,7 @@ async fn a_master_that_was_demoted_is_left() {
 #[tokio::test]
 async fn scripts_that_were_flushed_are_sent_again() {
     let server = RedisServer::start(&[]);
-    let store = join(&server, "a").await;
+    let store = super::join(&server, "a").await;
     let _: String = server.run(&["SCRIPT", "FLUSH"]);
     try_read(&*store, &backend("pay/us"))
         .await
@@ -257,8 +278,8 @@ async fn scripts_that_were_flushed_are_sent_again() {
 #[tokio::test]
 async fn connections_that_were_cut_are_rebuilt_and_hints_go_on() {
     let server = RedisServer::start(&[]);
-    let a = join(&server, "a").await;
-    let b = join(&server, "b").await;
+    let a = super::join(&server, "a").await;
+    let b = super::join(&server, "b").await;
     let mut hints = b.hints();
     let _: u32 = server.run(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     wait_for(&mut hints, &Hint::Everything).await;

@@ -65,13 +65,17 @@ async fn a_failover_is_followed_and_no_decision_is_lost() {
 async fn an_unknown_master_is_named() {
     let watched = Watched::start();
     let url = watched.sentinels.url().replace("/main/", "/other/");
-    match RedisStore::open(&url, ReplicaId::new("a")).await {
-        Err(OpenError::Wrong { reason, .. }) => {
+    // Opening succeeds if the sentinel responds too late, because the store then keeps trying.
+    let error = soon("opening fails", async || {
+        RedisStore::open(&url, ReplicaId::new("a")).await.err()
+    });
+    match error.await {
+        OpenError::Wrong { reason, .. } => {
             assert!(
                 reason.contains("does not monitor a master named \"other\""),
                 "{reason}"
             );
         }
-        other => panic!("{:?}", other.err()),
+        other => panic!("{other:?}"),
     }
 }

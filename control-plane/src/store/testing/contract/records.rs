@@ -185,13 +185,20 @@ pub(in crate::store) async fn views_of_a_silent_replica_age_out<S: Sample>(place
     let written = sync(&*a, ask(Some(S::view(1)))).await.now;
     assert_eq!(read(&*b, &name).await.others.len(), 1);
 
+    // The upper bound applies to the last reply that has the view, because the next may come late.
+    let mut last_seen = written;
     let gone = soon("the view ages out", async || {
         let reply = sync(&*b, ask(None)).await;
         let now = reply.now;
-        S::found(reply)[0].others.is_empty().then_some(now)
+        let is_gone = S::found(reply)[0].others.is_empty();
+        if !is_gone {
+            last_seen = now;
+        }
+        is_gone.then_some(now)
     });
     let age = gone.await.since(written);
     assert!(age >= Duration::from_secs(3), "kept for {age:?} only");
+    let age = last_seen.since(written);
     assert!(age < Duration::from_secs(5), "kept for {age:?}");
 }
 
