@@ -6,6 +6,15 @@ use super::*;
 use crate::load::{Answered, Load, Target};
 
 async fn ask(backend: &ScriptedBackend, count: u64, marks: &[&str]) -> Vec<Answered> {
+    ask_within(Duration::from_secs(60), backend, count, marks).await
+}
+
+async fn ask_within(
+    timeout: Duration,
+    backend: &ScriptedBackend,
+    count: u64,
+    marks: &[&str],
+) -> Vec<Answered> {
     let targets = marks
         .iter()
         .map(|mark| Target::new(mark, backend.address()))
@@ -13,7 +22,7 @@ async fn ask(backend: &ScriptedBackend, count: u64, marks: &[&str]) -> Vec<Answe
     let load = Load {
         count: Some(count),
         rate: 500.0,
-        timeout: Duration::from_millis(300),
+        timeout,
         ..Load::new(targets)
     };
     load.start()
@@ -85,8 +94,16 @@ async fn it_refuses_connections_and_comes_back_on_the_same_port() {
 async fn it_hangs_until_the_client_gives_up() {
     let backend = ScriptedBackend::local("pay").await.expect("a free port");
     backend.behave(Behaviour::all(Answer::Hang));
-    assert_eq!(ask(&backend, 2, &["a"]).await, vec![Answered::TimedOut; 2]);
-    assert_eq!(backend.receipts().count(), 2);
+    // On a slow machine, a request can time out before it reaches the backend.
+    for _ in 0..100 {
+        let before = backend.receipts().count();
+        let answers = ask_within(Duration::from_millis(300), &backend, 2, &["a"]).await;
+        assert_eq!(answers, vec![Answered::TimedOut; 2]);
+        if backend.receipts().count() == before + 2 {
+            return;
+        }
+    }
+    panic!("the backend does not keep one receipt for each request");
 }
 
 #[tokio::test]

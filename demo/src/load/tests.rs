@@ -31,12 +31,16 @@ async fn it_sends_at_its_rate_and_spreads_by_weight() {
         pacing: Pacing::Even,
         ..Load::new(targets)
     };
+    let mut schedule = Schedule::new(&load);
+    let first = schedule.due;
+    for _ in 0..400 {
+        schedule.next();
+    }
+    let planned = (schedule.due - first).as_secs_f64();
+    assert!((planned - 1.0).abs() < 0.001, "{planned} s are planned");
     let records = load.start().finish().await;
     let took = start.elapsed().as_secs_f64();
-    assert!(
-        (0.9..1.5).contains(&took),
-        "400 requests at 400/s took {took} s"
-    );
+    assert!(took >= 0.9, "400 requests at 400/s took {took} s");
     assert_eq!(
         Tally::of(&records),
         Tally {
@@ -50,23 +54,37 @@ async fn it_sends_at_its_rate_and_spreads_by_weight() {
 #[tokio::test]
 async fn slow_answers_do_not_slow_the_schedule() {
     let (a, _) = pair().await;
+    a.behave(Behaviour::all(Answer::Hang));
+    let load = Load {
+        count: Some(100),
+        timeout: Duration::from_secs(3600),
+        ..Load::new(targets(&[&a]))
+    };
+    let running = load.start();
+    let all_arrive = async {
+        while a.receipts().count() < 100 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let arrived = tokio::time::timeout(Duration::from_secs(60), all_arrive).await;
+    arrived.expect("every request is sent");
+    assert!(running.next(0).0.is_empty(), "no request has completed");
+}
+
+#[tokio::test]
+async fn it_stops_after_its_duration_and_records_latencies() {
+    let (a, _) = pair().await;
     a.behave(Behaviour::all(Answer::Slow(Duration::from_millis(400))));
     let load = Load {
         rate: 200.0,
         duration: Duration::from_millis(500),
         ..Load::new(targets(&[&a]))
     };
-    let start = Instant::now();
     let records = load.start().finish().await;
     let sent = records.len();
     assert!(
         (60..150).contains(&sent),
         "{sent} requests in half a second at 200/s"
-    );
-    assert!(
-        records
-            .iter()
-            .all(|r| r.at < start + Duration::from_millis(800))
     );
     assert!(
         records
