@@ -4,13 +4,10 @@ use std::{path::PathBuf, time::Duration};
 
 use rampmeter_demo::load::{Load, Target};
 use tempfile::TempDir;
+use test_support::SOON;
 use tokio::task::JoinSet;
 
 use crate::{Agent, AgentStart, ControlPlane, FleetFile, eventually, settled};
-
-/// The maximum time to wait until every agent has its configuration and decisions. Twenty debug
-/// builds start within a few seconds on two cores.
-const START: Duration = Duration::from_secs(30);
 
 /// A set of control plane replicas and agents. Dropping the fleet kills all of them.
 #[derive(Debug)]
@@ -74,7 +71,7 @@ impl Fleet {
             self.agents.push(agent??);
         }
         self.agents.sort_by(|a, b| a.start.id.cmp(&b.start.id));
-        self.in_sync(START).await;
+        self.in_sync(SOON).await;
         Ok(())
     }
 

@@ -84,6 +84,14 @@ impl FleetFile {
         self.default_of(section, key, value.into())
     }
 
+    /// Keeps latency from opening a breaker or causing rejections. A stalled machine looks like a
+    /// slow backend, which would disturb a test that is about something else.
+    #[must_use]
+    pub fn tolerating_stalls(self) -> Self {
+        self.breaker("slow_call_factor", 0)
+            .setting("limits", "queue_timeout", "60s")
+    }
+
     fn default_of(mut self, group: &str, key: &str, value: Value) -> Self {
         let group = self.defaults.entry(group).or_insert_with(|| json!({}));
         group[key] = value;

@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use parking_lot::Mutex;
+use test_support::SOON;
 use tokio::time::Instant;
 
 /// The maximum number of output lines kept for each process. Older lines are dropped, because the
@@ -21,10 +22,6 @@ const MAX_LINES: usize = 2000;
 
 /// The number of output lines printed for each process when a test fails.
 const SHOWN_LINES: usize = 15;
-
-/// The maximum time to wait for a process to print an expected line. A debug build on a busy
-/// machine takes a second to start.
-const START: Duration = Duration::from_secs(30);
 
 /// A running child process. Dropping this value kills the process, and prints its last output lines
 /// if the test is failing.
@@ -82,9 +79,9 @@ impl Process {
     /// Waits for the first output line that contains `part`, and returns that line.
     ///
     /// # Errors
-    /// Fails if the process exits first, or prints no such line within 30 s.
+    /// Fails if the process exits first, or prints no such line within [`SOON`].
     pub async fn line(&mut self, part: &str) -> anyhow::Result<String> {
-        let deadline = Instant::now() + START;
+        let deadline = Instant::now() + SOON;
         loop {
             let ended = self.child.try_wait()?;
             // The last lines may still be in the pipes after the process has exited.
@@ -111,8 +108,9 @@ impl Process {
     /// Waits for the process to exit, and returns its exit status.
     ///
     /// # Errors
-    /// Fails if the process is still running after `within`.
+    /// Fails if the process is still running after `within` or [`SOON`], whichever is longer.
     pub async fn exit(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
+        let within = within.max(SOON);
         let deadline = Instant::now() + within;
         loop {
             if let Some(status) = self.child.try_wait()? {

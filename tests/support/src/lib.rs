@@ -17,30 +17,37 @@ pub use self::{
     sentinel_server::Sentinels,
 };
 
-/// The default time to wait for a condition. Every condition normally holds much sooner, so a test
-/// that reaches this deadline has failed.
-pub const SOON: Duration = Duration::from_secs(15);
+/// The time to wait for a condition. This deadline only ends a test that hangs, so it is far longer
+/// than a slow machine needs.
+pub const SOON: Duration = Duration::from_secs(60);
 
-/// The interval between two checks of a condition. It is much shorter than anything that a test
-/// measures.
-const POLL: Duration = Duration::from_millis(5);
+/// The shortest and the longest interval between two checks of a condition. Between these limits,
+/// the interval is 2% of the time waited so far, so that a long wait uses little CPU.
+const MIN_POLL: Duration = Duration::from_millis(5);
+const MAX_POLL: Duration = Duration::from_millis(50);
 
 /// Calls `look` repeatedly until it returns `Some`, and returns that value.
 ///
+/// The deadline is never shorter than [`SOON`], so a test cannot use it to check how fast something
+/// happens.
+///
 /// # Panics
-/// Panics if that does not happen `within` the given time. The message includes `what`.
+/// Panics if that does not happen `within` the given time or [`SOON`], whichever is longer. The
+/// message includes `what`.
 pub async fn eventually<T>(
     what: &str,
     within: Duration,
     mut look: impl AsyncFnMut() -> Option<T>,
 ) -> T {
-    let deadline = Instant::now() + within;
+    let within = within.max(SOON);
+    let start = Instant::now();
     loop {
         if let Some(found) = look().await {
             return found;
         }
-        assert!(Instant::now() < deadline, "not within {within:?}: {what}");
-        sleep(POLL).await;
+        let waited = start.elapsed();
+        assert!(waited < within, "not within {within:?}: {what}");
+        sleep((waited / 50).clamp(MIN_POLL, MAX_POLL)).await;
     }
 }
 

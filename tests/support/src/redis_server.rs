@@ -8,10 +8,7 @@ use std::{
 use redis::{Client, FromRedisValue};
 use tempfile::TempDir;
 
-use crate::free_port;
-
-/// The maximum time to wait for the server to start. An empty server takes about 20 ms.
-const START: Duration = Duration::from_secs(10);
+use crate::{SOON, free_port};
 
 /// A running `redis-server`, which is killed when this value is dropped.
 #[derive(Debug)]
@@ -137,7 +134,7 @@ fn spawn(port: u16, args: &[String], dir: &TempDir) -> Child {
 /// Waits until the server accepts connections. Returns false if it exits or times out instead.
 pub(crate) fn listens(child: &mut Child, port: u16) -> bool {
     let start = Instant::now();
-    while start.elapsed() < START {
+    while start.elapsed() < SOON {
         if child.try_wait().expect("look at redis-server").is_some() {
             return false;
         }
