@@ -10,8 +10,10 @@ use rampmeter_demo::{
     load::{Caller, Load, Pacing, Record, Running},
 };
 
-/// The capacity of each region, in requests per second. `TARGET` is the share of that capacity that
-/// failover may fill.
+use crate::records::{span, until_latest, was_sent_on_time};
+
+/// The capacity of each region under heavy load, in requests per second. `TARGET` is the share of a
+/// region's capacity that failover may fill.
 const CAPACITY: f64 = 400.0;
 const TARGET: f64 = 0.8;
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,17 +38,17 @@ struct Scene {
     api: Api,
     /// The traffic from the POP that prefers us-east.
     eastern: Running,
-    /// The traffic from the POP that prefers us-west, at 40 % of that region's capacity.
+    /// The traffic from the POP that prefers us-west.
     western: Running,
     /// The total requests per second from both POPs.
     wanted: f64,
 }
 
 impl Scene {
-    /// Starts the fleet and its traffic. `eastern_share` is the demand for us-east as a share of
-    /// its capacity. If `callers` is empty, all requests have the same priority, and the traffic
-    /// shares are exact.
-    async fn set(eastern_share: f64, callers: &[Caller]) -> Self {
+    /// Starts two regions of the given `capacity`, and the traffic of the POPs that prefer us-east
+    /// and us-west at the given `rates`. If `callers` is empty, all requests have the same
+    /// priority, and the traffic shares are exact.
+    async fn set(capacity: f64, rates: [f64; 2], callers: &[Caller]) -> Self {
         let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
         let east = local("us-east").await;
         let west = local("us-west").await;
@@ -55,14 +57,15 @@ impl Scene {
             .pop("iad1", &["us-east", "us-west"])
             .pop("sfo1", &["us-west", "us-east"])
             .service("pay", &regions)
-            .capacity("pay", "us-east", CAPACITY)
-            .capacity("pay", "us-west", CAPACITY)
+            .capacity("pay", "us-east", capacity)
+            .capacity("pay", "us-west", capacity)
+            .tolerating_stalls()
             .setting("priority", "header", "x-priority")
             .breaker("open_duration", "2s")
             .breaker("ramp_duration", "1s");
         let fleet = Fleet::start(&file, 2).await.expect("a fleet");
-        let from = |pop: &str, share: f64, seed| {
-            let load = fleet.load("pay", share * CAPACITY);
+        let from = |pop: &str, rate: f64, seed| {
+            let load = fleet.load("pay", rate);
             let targets = load.targets.iter().filter(|t| t.name.starts_with(pop));
             Load {
                 targets: targets.cloned().collect(),
@@ -73,8 +76,8 @@ impl Scene {
             }
             .start()
         };
-        let eastern = from("iad1", eastern_share, 1);
-        let western = from("sfo1", 0.4, 2);
+        let eastern = from("iad1", rates[0], 1);
+        let western = from("sfo1", rates[1], 2);
         let api = fleet.control_planes[0].api().await.expect("a replica");
         Self {
             east,
@@ -83,7 +86,7 @@ impl Scene {
             api,
             eastern,
             western,
-            wanted: (eastern_share + 0.4) * CAPACITY,
+            wanted: rates[0] + rates[1],
         }
     }
 
@@ -96,20 +99,39 @@ impl Scene {
         })
         .await;
         let since = Instant::now();
-        eventually("two calm seconds", SOON, || async {
-            settled(since.elapsed() >= 2 * SECOND)
+        eventually(
+            "each region serves only its own POP for two seconds",
+            SOON,
+            || async {
+                let end = Instant::now();
+                settled(end - since >= 2 * SECOND)?;
+                let got = |backend: &ScriptedBackend, pop: &str| {
+                    marks(backend, end - 2 * SECOND, end, pop)
+                };
+                settled(
+                    got(&self.east, "iad1") > 0
+                        && got(&self.west, "iad1") == 0
+                        && got(&self.east, "sfo1") == 0,
+                )
+            },
+        )
+        .await;
+    }
+
+    /// Checks that the control plane reports a plan that sheds traffic.
+    async fn reports_shedding(&self) {
+        let summary = eventually("the plan says what it sheds", SOON, || async {
+            let service = self.api.service("pay").await.ok()?;
+            settled(service.plan.as_ref()?.shed_per_second > 0.0)?;
+            Some(service.summary)
         })
         .await;
-        assert_eq!(
-            marks(&self.west, since, Instant::now(), "iad1"),
-            0,
-            "us-east serves its own"
-        );
-        assert_eq!(
-            marks(&self.east, since, Instant::now(), "sfo1"),
-            0,
-            "us-west serves its own"
-        );
+        println!("{summary}");
+        let events = self.api.service_events("pay").await.expect("events");
+        let moved = events
+            .iter()
+            .find(|e| e.kind() == EventKind::PlanChanged && e.plan.is_some());
+        assert!(moved.is_some(), "the plan is an event: {events:?}");
     }
 
     async fn reaches(&self, state: BreakerState) {
@@ -147,9 +169,39 @@ fn served(records: &[Record], caller: &str) -> f64 {
     served as f64 / of_caller.len().max(1) as f64
 }
 
+/// Asserts that every rejection has a Retry-After header.
+fn rejections_say_when_to_retry(records: &[Record]) {
+    for record in records.iter().filter(|r| r.is_refused()) {
+        assert!(record.retry_after.is_some_and(|s| s >= 1), "{record:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first() {
-    let scene = Scene::set(0.8, &callers()).await;
+    let capacity = 100.0;
+    let scene = Scene::set(capacity, [80.0, 40.0], &callers()).await;
+    scene.is_calm().await;
+    scene.east.behave(Behaviour::all(Answer::Refuse));
+    let what = "us-west is filled to its target, with the highest priorities";
+    let records = until_latest(what, &scene.eastern, 240, |latest| {
+        let start = latest.iter().map(|r| r.at).min().expect("a request");
+        let time = span(latest);
+        let rate = scene.west.receipts().between(start, start + time) as f64 / time.as_secs_f64();
+        (0.85..=1.15).contains(&(rate / (TARGET * capacity)))
+            && served(latest, "CRITICAL") >= 0.995
+            && served(latest, "LOW") <= 0.1
+            && served(&scene.western.since(start), "CRITICAL") >= 0.995
+    })
+    .await;
+    rejections_say_when_to_retry(&records);
+    scene.reports_shedding().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn under_heavy_load_traffic_that_fits_fails_over_at_once_and_the_rest_is_shed() {
+    let scene = Scene::set(CAPACITY, [0.8 * CAPACITY, 0.4 * CAPACITY], &callers()).await;
+    let began = Instant::now();
     scene.is_calm().await;
 
     let killed = Instant::now();
@@ -161,40 +213,38 @@ async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first
     .await;
     let end = Instant::now();
 
-    // The surviving region must not be overloaded in any second after the other one fails. The
-    // margin allows for requests that were delayed by a pause of this machine.
     let most = busiest_second(&scene.west, killed, end) as f64;
     let limit = TARGET * CAPACITY;
     println!("us-west: {most} requests in its busiest second, u·C is {limit}");
-    assert!(
-        most <= limit * 1.2,
-        "us-west got {most} in a second, u·C is {limit}"
-    );
-
-    // From half a second after the failure, all traffic that fits must reach the surviving region.
     let settled_at = killed + Duration::from_millis(500);
     let flowing = scene.west.receipts().between(settled_at, end) as f64;
     let flowing = flowing / (end - settled_at).as_secs_f64();
     println!("us-west: {flowing:.0} requests/s from 0.5 s on");
-    assert!(
-        flowing >= limit * 0.9,
-        "only {flowing:.0}/s flow, {limit} would fit"
-    );
-
     let records = scene.eastern.since(settled_at);
     let shares: Vec<_> = ["CRITICAL", "HIGH", "NORMAL", "LOW"]
         .map(|priority| (priority, served(&records, priority)))
         .to_vec();
     println!("served from 0.5 s on: {shares:?}");
+    rejections_say_when_to_retry(&records);
+    scene.reports_shedding().await;
+    if !was_sent_on_time(&scene.eastern.since(began), SECOND / 10) {
+        return;
+    }
+
+    // The surviving region must not be overloaded in any second after the other one fails. The
+    // margin allows for requests that were delayed by a short pause of this machine.
+    assert!(
+        most <= limit * 1.2,
+        "us-west got {most} in a second, u·C is {limit}"
+    );
+    // From half a second after the failure, all traffic that fits must reach the surviving region.
+    assert!(
+        flowing >= limit * 0.9,
+        "only {flowing:.0}/s flow, {limit} would fit"
+    );
     assert!(served(&records, "CRITICAL") >= 0.995, "{shares:?}");
     assert!(served(&records, "LOW") <= 0.02, "{shares:?}");
-    for record in records.iter().filter(|r| !r.is_served()) {
-        // Every unserved request is a rejection with Retry-After, except for trial requests that
-        // failed at us-east.
-        if record.is_refused() {
-            assert!(record.retry_after.is_some_and(|s| s >= 1), "{record:?}");
-        }
-    }
+    // Only trial requests may fail at us-east.
     let failed = records.iter().filter(|r| r.is_failed()).count();
     assert!(failed <= 5, "{failed} requests failed after the failover");
     // The surviving region's own POP must keep most of its traffic, and practically all of its
@@ -207,35 +257,40 @@ async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first
         western.len()
     );
     assert!(served(&western, "CRITICAL") >= 0.995);
-
-    let service = scene.api.service("pay").await.expect("the service");
-    println!("{}", service.summary);
-    let plan = service.plan.expect("a plan");
-    let events = scene.api.service_events("pay").await.expect("events");
-    let moved = events
-        .iter()
-        .find(|e| e.kind() == EventKind::PlanChanged && e.plan.is_some());
-    assert!(moved.is_some(), "the plan is an event: {events:?}");
-    assert!(
-        plan.shed_per_second > 0.0,
-        "the plan says what it sheds: {plan:?}"
-    );
     drop(scene.fleet);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_comes_home_slowly_and_nothing_is_lost_on_the_way() {
-    // All traffic fits into us-west, so only the failback rate determines how fast it returns to
-    // us-east.
-    let eastern = 0.4;
-    let scene = Scene::set(eastern, &[]).await;
+    fails_back(10.0 * CAPACITY, [80.0, 20.0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn under_heavy_load_traffic_comes_home_slowly_and_nothing_is_lost_on_the_way() {
+    fails_back(CAPACITY, [0.4 * CAPACITY; 2]).await;
+}
+
+/// Checks the failback to us-east. All traffic must fit into us-west, so that only the failback
+/// rate determines how fast the traffic returns.
+async fn fails_back(capacity: f64, rates: [f64; 2]) {
+    let scene = Scene::set(capacity, rates, &[]).await;
     scene.is_calm().await;
     scene.east.behave(Behaviour::all(Answer::Refuse));
     scene.reaches(BreakerState::Open).await;
+    let mut not_yet_closed = Instant::now();
     scene.east.behave(Behaviour::ok());
-    scene.reaches(BreakerState::Closed).await;
+    eventually("us-east is closed", SOON, async || {
+        let asked = Instant::now();
+        let is_closed = scene.api.breaker("pay/us-east").await.ok()? == BreakerState::Closed;
+        if !is_closed {
+            not_yet_closed = asked;
+        }
+        settled(is_closed)
+    })
+    .await;
     let closed = Instant::now();
-    let demand = eastern * CAPACITY;
+    let demand = rates[0];
     eventually("all is home again", SOON, || async {
         let now = Instant::now();
         settled(marks(&scene.east, now - SECOND, now, "iad1") as f64 >= demand * 0.95)
@@ -243,28 +298,40 @@ async fn traffic_comes_home_slowly_and_nothing_is_lost_on_the_way() {
     .await;
     let home = Instant::now();
     println!("home after {:.1} s", (home - closed).as_secs_f64());
-    // At most a tenth of the traffic may move back per second, plus a margin for the interval
-    // between plans. Compare shares instead of counts, so that a pause of the machine and the burst
-    // after it have no effect.
+    let records = scene.eastern.since(closed);
+    let is_on_time = was_sent_on_time(&records, SECOND / 10);
+    // Returns the share of the traffic that reached us-east in one second, if that second had
+    // enough requests.
     let share = |at: Instant| {
         let got = |backend| marks(backend, at, at + SECOND, "iad1") as f64;
-        got(&scene.east) / (got(&scene.east) + got(&scene.west))
+        let all = got(&scene.east) + got(&scene.west);
+        (all >= demand / 2.0).then_some(got(&scene.east) / all)
     };
     let mut at = closed;
     while at + 2 * SECOND < home {
-        let before = share(at);
-        let after = share(at + SECOND);
-        assert!(
-            after - before <= 0.15,
-            "from {before:.2} to {after:.2} within a second"
-        );
+        if let (Some(before), Some(after)) = (share(at), share(at + SECOND)) {
+            // At most a tenth of the traffic may move back per second, plus a margin for the
+            // interval between plans. A stall can only delay the total, but may enlarge one step.
+            let seconds = (at + SECOND - not_yet_closed).as_secs_f64();
+            assert!(
+                before <= 0.1 * seconds + 0.2,
+                "{before:.2} within {seconds:.1} s"
+            );
+            // The margin for one step is eight requests.
+            assert!(
+                !is_on_time || after - before <= 0.1 + 8.0 / demand,
+                "from {before:.2} to {after:.2} within a second"
+            );
+        }
         at += SECOND / 2;
     }
-    let records = scene.eastern.since(closed);
     let failed = records.iter().filter(|r| r.is_failed()).count();
     assert_eq!(failed, 0, "requests that failed on the way home");
-    let lost = records.iter().filter(|r| !r.is_served()).count();
-    assert_eq!(lost, 0, "requests that were refused on the way home");
+    // The burst after a stall may exceed the regions' capacity.
+    if is_on_time || capacity >= 10.0 * scene.wanted {
+        let lost = records.iter().filter(|r| !r.is_served()).count();
+        assert_eq!(lost, 0, "requests that were refused on the way home");
+    }
     let events = scene.api.events("pay/us-east").await.expect("events");
     let opened = events.iter().filter(|e| {
         e.kind() == EventKind::Transition

@@ -23,6 +23,7 @@ mod outside;
 mod probing;
 mod programs;
 mod quota;
+mod records;
 mod recovery;
 mod regions;
 mod released;

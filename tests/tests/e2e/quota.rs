@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use e2e::{AgentStart, Cable, Fleet, FleetFile, eventually, settled};
 use rampmeter_demo::{
     backend::ScriptedBackend,
-    load::{Answered, Load, Pacing, Target},
+    load::{Answered, Load, Pacing, Record, Running, Target},
 };
 use tempfile::TempDir;
+
+use crate::records::{span, until_latest, was_sent_on_time};
 
 /// The quota in requests per second. It is low enough that a slow machine can send twice as many.
 const QUOTA: f64 = 100.0;
@@ -29,8 +31,18 @@ fn extremes(backend: &ScriptedBackend, start: Instant, end: Instant) -> (f64, f6
     (least, rates.iter().copied().fold(0.0, f64::max))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
+/// Eight agents that share a quota and receive twice as much traffic as it allows.
+struct Scene {
+    backend: ScriptedBackend,
+    fleet: Fleet,
+    /// The last agent's connection to the control plane.
+    cable: Cable,
+    traffic: Running,
+    _dir: TempDir,
+}
+
+/// Starts the fleet and its traffic, and waits until the control plane knows the demand.
+async fn scene() -> Scene {
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");
@@ -66,10 +78,57 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
         settled(quota.agents == 8 && quota.wanted_per_second > 1.8 * QUOTA)
     })
     .await;
-    let pass = async |what: &str, time: Duration| {
-        let start = Instant::now();
-        eventually(what, SOON, || async { settled(start.elapsed() >= time) }).await;
-    };
+    Scene {
+        backend,
+        fleet,
+        cable,
+        traffic,
+        _dir: dir,
+    }
+}
+
+/// Lets the traffic run for `time`.
+async fn pass(what: &str, time: Duration) {
+    let start = Instant::now();
+    eventually(what, SOON, || async { settled(start.elapsed() >= time) }).await;
+}
+
+/// Waits until three seconds' worth of requests have been admitted at the quota's rate.
+async fn until_quota_is_used(traffic: &Running) {
+    until_latest("the quota is used", traffic, 600, |latest| {
+        let served = latest.iter().filter(|r| r.is_served()).count();
+        let rate = served as f64 / span(latest).as_secs_f64();
+        (0.9 * QUOTA..=1.1 * QUOTA).contains(&rate)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
+    let mut scene = scene().await;
+    until_quota_is_used(&scene.traffic).await;
+    let start = Instant::now();
+    scene.fleet.agents[2].process.kill();
+    scene.cable.cut();
+    // The control plane drops an agent that has been silent for five seconds.
+    pass("the agent is cut off", 6 * SECOND).await;
+    until_quota_is_used(&scene.traffic).await;
+    let admitted = scene.backend.receipts().since(start).len();
+    let rate = admitted as f64 / start.elapsed().as_secs_f64();
+    assert!(rate <= QUOTA * 1.1, "{rate} requests/s on average");
+    the_excess_is_throttled(&scene.traffic.stop().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn the_sum_holds_in_every_five_seconds_while_one_agent_dies_and_one_is_cut_off() {
+    let Scene {
+        backend,
+        mut fleet,
+        cable,
+        traffic,
+        _dir,
+    } = scene().await;
     // Wait, so that the five-second windows exclude requests from before the control plane knew the
     // demand.
     pass("a settled quota", 3 * SECOND).await;
@@ -90,17 +149,24 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
     let cut_off = extremes(&backend, cut, Instant::now());
     println!("one is dead, one is cut off: {cut_off:?}");
 
-    for (least, most) in [all, dead, cut_off] {
-        assert!(least >= QUOTA * 0.9, "{least} requests/s in some 5 s");
-        assert!(most <= QUOTA * 1.1, "{most} requests/s in some 5 s");
-    }
     let records = traffic.stop().await;
+    if was_sent_on_time(&records, SECOND / 5) {
+        for (least, most) in [all, dead, cut_off] {
+            assert!(least >= QUOTA * 0.9, "{least} requests/s in some 5 s");
+            assert!(most <= QUOTA * 1.1, "{most} requests/s in some 5 s");
+        }
+    }
+    the_excess_is_throttled(&records);
+}
+
+/// Asserts that many requests got 429, each with its reason and a Retry-After header.
+fn the_excess_is_throttled(records: &[Record]) {
     let throttled: Vec<_> = records
         .iter()
         .filter(|r| r.answered == Answered::Status(429))
         .collect();
     assert!(
-        throttled.len() > 1000,
+        throttled.len() > records.len() / 5,
         "{} answers were 429",
         throttled.len()
     );

@@ -10,7 +10,8 @@ use super::{
     gateway::{Echo, Gateway},
 };
 
-const SITES: u64 = 32;
+const FEW_SITES: u64 = 8;
+const MANY_SITES: u64 = 32;
 const REQUESTS: usize = 50;
 
 const JWT: &str =
@@ -184,12 +185,12 @@ impl Site {
     }
 }
 
-async fn start() -> (Gateway, Issuer, Vec<Site>) {
+async fn start(count: u64) -> (Gateway, Issuer, Vec<Site>) {
     let first: u64 =
         std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().expect("a seed"));
     let issuer = Issuer::new();
     let auth = Echo::start("auth").await;
-    let sites = Vec::from_iter((first..first + SITES).map(|seed| Site::draw(seed, &auth)));
+    let sites = Vec::from_iter((first..first + count).map(|seed| Site::draw(seed, &auth)));
     let both = |site: &Site| {
         [
             (site.name.clone(), site.keys.clone()),
@@ -248,7 +249,17 @@ fn is_admin(path: &str) -> bool {
 
 #[tokio::test]
 async fn no_guarded_path_is_reached_without_its_check() {
-    let (gateway, issuer, sites) = start().await;
+    check_guarded_paths(FEW_SITES).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn no_guarded_path_of_many_sites_is_reached_without_its_check() {
+    check_guarded_paths(MANY_SITES).await;
+}
+
+async fn check_guarded_paths(count: u64) {
+    let (gateway, issuer, sites) = start(count).await;
     let [ana, bob] = USERS;
     for mut site in sites {
         let guarded = format!(
@@ -290,7 +301,23 @@ async fn no_guarded_path_is_reached_without_its_check() {
 
 #[tokio::test]
 async fn no_user_gets_an_answer_that_is_meant_for_another() {
-    let (gateway, issuer, sites) = start().await;
+    let shared = check_answers(FEW_SITES).await;
+    assert!(shared > 0, "no public answer was shared");
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn no_user_of_many_sites_gets_an_answer_that_is_meant_for_another() {
+    let shared = check_answers(MANY_SITES).await;
+    assert!(
+        shared > MANY_SITES,
+        "only {shared} public answers were shared"
+    );
+}
+
+/// Checks the responses of `count` sites, and returns how many public ones users shared.
+async fn check_answers(count: u64) -> u64 {
+    let (gateway, issuer, sites) = start(count).await;
     let marks = [
         "no-transform",
         "max-age=600",
@@ -353,5 +380,5 @@ async fn no_user_gets_an_answer_that_is_meant_for_another() {
             }
         }
     }
-    assert!(shared > SITES, "only {shared} public answers were shared");
+    shared
 }

@@ -106,10 +106,21 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn four_gateways_take_back_a_wrong_route_that_hurts_only_one() {
+    takes_back_wrong_files(2, 2, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
 async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
+    takes_back_wrong_files(4, 5, 4).await;
+}
+
+/// Applies the first `count` of four faulty fleet files, and checks that each is rolled back.
+async fn takes_back_wrong_files(pops: usize, agents_per_pop: usize, count: usize) {
     let redis = RedisServer::start(&[]);
-    let site = Site::start(4, 5, Some(&redis)).await;
-    for (path, value, warning, why) in [
+    let site = Site::start(pops, agents_per_pop, Some(&redis)).await;
+    let mistakes = [
         (
             "services.flags.routes",
             json!([{"hosts": ["127.0.0.1"], "path_prefix": "/"}]),
@@ -134,7 +145,8 @@ async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
             "",
             "for pay failed",
         ),
-    ] {
+    ];
+    for (path, value, warning, why) in mistakes.into_iter().take(count) {
         let began = Instant::now();
         let (code, said) = site.apply(&site.with(path, value), "").await;
         assert!(
@@ -168,7 +180,7 @@ async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
     );
     let metrics = e2e::get(site.fleet.control_planes[0].http, "/metrics")
         .await
-        .unwrap();
+        .expect("a page");
     assert!(
         metrics
             .body

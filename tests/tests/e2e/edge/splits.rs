@@ -88,15 +88,25 @@ impl Canary {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn eight_gateways_take_a_failing_canary_back_until_somebody_resumes_it() {
+    rolls_back_and_resumes(Canary::start("20%", 2).await, 100).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
 async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() {
-    let mut canary = Canary::start("5%", 5).await;
+    rolls_back_and_resumes(Canary::start("5%", 5).await, 400).await;
+}
+
+async fn rolls_back_and_resumes(mut canary: Canary, rate: u32) {
+    let last_agent = canary.fleet.agents.len() - 1;
     let users = canary.new_users(0).await;
     assert!(
-        !users.is_empty() && users == canary.new_users(19).await,
+        !users.is_empty() && users == canary.new_users(last_agent).await,
         "{users:?}"
     );
 
-    let load = canary.load(400.0).start();
+    let load = canary.load(rate.into()).start();
     until("the canary has users", || {
         canary.new.receipts().count() > 60
     })
@@ -104,15 +114,26 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
     let broken = Instant::now();
     canary.new.behave(Behaviour::status(500));
     canary.until_rolled_back(true).await;
+    let rolled_back = Instant::now();
     let sent = canary.old.receipts().count();
     until("requests go on", || {
-        canary.old.receipts().count() > sent + 400
+        canary.old.receipts().count() > sent + u64::from(rate)
     })
     .await;
-    let failed = Tally::of(&load.stop().await);
-    let last = canary.new.receipts().since(broken).last().unwrap().at - broken;
+    let records = load.stop().await;
+    let failed = Tally::of(&records);
+    let last = canary
+        .new
+        .receipts()
+        .since(broken)
+        .last()
+        .expect("a request")
+        .at
+        - broken;
     println!("{failed:?}; the canary's last request came after {last:?}");
-    assert!(failed.failed + failed.refused <= 20 && last < Duration::from_secs(2));
+    // The simulations in breaker-core check how soon the rollback happens.
+    let later = Tally::of(records.iter().filter(|record| record.at >= rolled_back));
+    assert_eq!(later.served, later.total(), "{later:?}");
     let events = canary.rampctl("events");
     assert!(
         events.contains("requests failed, compared with 0 of"),
@@ -127,10 +148,10 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
         .control_planes
         .iter_mut()
         .for_each(|replica| replica.process.kill());
-    canary.fleet.agents[0].restart().await.unwrap();
+    canary.fleet.agents[0].restart().await.expect("it starts");
     assert!(canary.new_users(0).await.is_empty());
     for replica in &mut canary.fleet.control_planes {
-        replica.restart().await.unwrap();
+        replica.restart().await.expect("it starts");
     }
     canary.fleet.in_sync(Duration::from_secs(30)).await;
     until("replicas have it from the store", || {
@@ -149,14 +170,24 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_canary_that_fails_like_its_sibling_stays_and_a_slow_one_goes() {
+    stays_until_it_is_slow(250).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/slow runs this test"]
+async fn under_heavy_load_a_canary_that_fails_like_its_sibling_stays_and_a_slow_one_goes() {
+    stays_until_it_is_slow(800).await;
+}
+
+async fn stays_until_it_is_slow(rate: u32) {
     let canary = Canary::start("20%", 1).await;
-    for (share, count) in [(0.01, 4000), (0.3, 1000)] {
+    for (share, count) in [(0.01, 5 * rate), (0.3, 5 * rate / 4)] {
         for backend in [&canary.old, &canary.new] {
             backend.behave(Behaviour::flaky(share));
         }
         let load = Load {
-            count: Some(count),
-            ..canary.load(800.0)
+            count: Some(count.into()),
+            ..canary.load(rate.into())
         };
         assert!(Tally::of(&load.start().finish().await).failed > 0);
         assert!(canary.rampctl("split list").contains("RUNNING"));

@@ -58,15 +58,32 @@ struct World {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn all_end_with_the_last_decisions_after_two_losses_and_restarts() {
+    survives(vec![
+        (Loss::Everything, Witness::Agent),
+        (Loss::LatestWrites, Witness::Replica),
+    ])
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: .ci/slow runs this test"]
 async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
-    let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let witnesses = |loss| [(loss, Witness::Replica), (loss, Witness::Agent)];
+    survives(
+        [Loss::Everything, Loss::LatestWrites]
+            .map(witnesses)
+            .concat(),
+    )
+    .await;
+}
+
+/// Makes random decisions before each of the `faults`, which happen in a random order.
+async fn survives(mut faults: Vec<(Loss, Witness)>) {
+    let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().expect("a seed"));
     println!("RAMPMETER_SEED={seed}");
     let rng = &mut Rng::with_seed(seed);
     let mut world = World::start().await;
-    let witnesses = |loss| [(loss, Witness::Replica), (loss, Witness::Agent)];
-    let mut faults = [Loss::Everything, Loss::LatestWrites]
-        .map(witnesses)
-        .concat();
     rng.shuffle(&mut faults);
     for (loss, witness) in faults {
         world.redis.run::<()>(&["SAVE"]);
