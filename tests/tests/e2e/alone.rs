@@ -1,6 +1,6 @@
 //! Tests agents that run without a control plane.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use e2e::{AgentStart, Fleet, FleetFile, eventually, settled};
 use gateway_agent::config::{memory::DECISIONS, state_dir::StateDir};
@@ -10,6 +10,8 @@ use rampmeter_demo::{
     load::{Load, Record},
 };
 use tempfile::TempDir;
+
+use crate::records::until_latest;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -111,41 +113,42 @@ async fn an_agent_alone_protects_itself_and_recovers() {
         .await
         .expect("an agent");
     eventually("ready", SOON, || async { settled(agent.is_ready().await) }).await;
-    let traffic = Load {
+    let load = Load {
         rate: 100.0,
         path: "/pay/".to_owned(),
         ..Load::new(vec![agent.target()])
-    }
-    .start();
+    };
+    let traffic = load.clone().start();
     eventually("calm", SOON, || async {
         settled(backend.receipts().count() >= 100)
     })
     .await;
-    let broken = Instant::now();
+    traffic.stop().await;
+    let before = backend.receipts().count();
     backend.behave(Behaviour::status(503));
-    eventually("it refuses", SOON, || async {
-        settled(
-            traffic
-                .since(broken)
-                .iter()
-                .filter(|r| r.is_refused())
-                .count()
-                >= 20,
-        )
+    // Send one request at a time, so that a stall cannot put many in flight before the first fails.
+    let rejection = eventually("it rejects a request", SOON, || async {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        let reply = agent.get("/pay/").await.expect("a response");
+        let is_rejected = reply.header("x-rampmeter").contains("reason=");
+        is_rejected.then_some(reply)
     })
     .await;
-    let reached = backend.receipts().since(broken).len();
+    let reached = backend.receipts().count() - before;
     assert!(reached <= 15, "{reached} requests reached the dead backend");
-    backend.behave(Behaviour::ok());
-    eventually("it serves again, fully", SOON, || async {
-        let lately = traffic.since(Instant::now() - Duration::from_millis(500));
-        settled(lately.len() > 20 && lately.iter().all(Record::is_served))
+    let retry_after = rejection.header("retry-after").parse::<u64>().ok();
+    assert!(
+        rejection.status == 503 && retry_after >= Some(1),
+        "{rejection:?}"
+    );
+    let traffic = load.start();
+    until_latest("it keeps rejecting", &traffic, 20, |latest| {
+        latest.iter().all(Record::is_refused)
     })
     .await;
-    let records = traffic.stop().await;
-    let first_refusal = records
-        .iter()
-        .find(|record| record.is_refused())
-        .expect("a refusal");
-    assert!(first_refusal.retry_after >= Some(1), "{first_refusal:?}");
+    backend.behave(Behaviour::ok());
+    until_latest("it serves again, fully", &traffic, 50, |latest| {
+        latest.iter().all(Record::is_served)
+    })
+    .await;
 }

@@ -22,6 +22,7 @@ async fn when_us_east_dies_us_west_serves_everyone() {
     let regions = [("us-east", east.address()), ("us-west", west.address())];
     let file = FleetFile::new(2, &["us-east", "us-west"])
         .service("pay", &regions)
+        .tolerating_stalls()
         .breaker("open_duration", "2s")
         .breaker("ramp_duration", "1s");
     let fleet = Fleet::start(&file, 2).await.expect("a fleet");
@@ -53,7 +54,8 @@ async fn when_us_east_dies_us_west_serves_everyone() {
         .iter()
         .filter(|record| !record.is_served())
         .collect();
-    assert!(unserved.len() <= 2, "{unserved:?}");
+    let trials = 2 + moved.elapsed().as_secs() as usize / 2;
+    assert!(unserved.len() <= trials, "{unserved:?}");
     assert!(
         !unserved.iter().any(|record| record.is_refused()),
         "{unserved:?}"

@@ -367,10 +367,13 @@ async fn the_authority_is_replaced_under_load_and_no_request_fails() {
         .connected(place.launch(&join, &place.state("off")))
         .await;
     trusts(rotation::finish(&place.pki()).expect("done")).await;
+    eventually("enough requests have arrived", SOON, || async {
+        settled(place.backend.receipts().count() > 100)
+    })
+    .await;
     let records = traffic.stop().await;
     let failed = records.iter().filter(|record| !record.is_served());
     assert_eq!((failed.count(), records.len() > 100), (0, true));
-    assert!(place.backend.receipts().count() > 100);
     drop(agent);
     // The agent can reconnect because its certificate is from the new CA.
     let url = place.control_plane.url().replace("http:", "https:");

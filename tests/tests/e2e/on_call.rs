@@ -51,6 +51,7 @@ async fn an_outage_keeps_its_start_cause_and_counts_over_replicas_and_restarts()
     let west = backend("west").await;
     let file = FleetFile::new(2, &["east", "west"])
         .service("pay", &[("east", east.address()), ("west", west.address())])
+        .tolerating_stalls()
         .breaker("open_duration", "500ms")
         .breaker("max_open_duration", "500ms")
         .breaker("ramp_duration", "1s");

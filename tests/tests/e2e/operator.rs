@@ -1,8 +1,8 @@
 //! Tests the gRPC API through the real grpcurl, as operators use it.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{env, net::SocketAddr, process::Command, time::Duration};
 
-use e2e::{Fleet, FleetFile, eventually, grpcurl, settled};
+use e2e::{Fleet, FleetFile, Process, eventually, grpcurl, settled};
 use rampmeter_api::v1::BreakerState;
 use rampmeter_demo::backend::{Behaviour, ScriptedBackend};
 use serde_json::Value;
@@ -112,36 +112,21 @@ async fn grpcurl_watches_a_backend_open() {
     let file = FleetFile::new(2, &["us-east"]).service("pay", &[("us-east", backend.address())]);
     let fleet = Fleet::start(&file, 1).await.expect("a fleet");
     let address = fleet.control_planes[0].address;
-    let watching = tokio::spawn(async move {
-        // The watch stream never closes, so make grpcurl stop after six seconds.
-        grpcurl(
-            address,
-            &["-max-time", "6"],
-            &[&format!("{FLEET}/WatchBackends")],
-        )
-        .await
-    });
+    let mut command = Command::new(env::var("GRPCURL").unwrap_or_else(|_| "grpcurl".to_owned()));
+    command.arg("-plaintext").arg(address.to_string());
+    command.arg(format!("{FLEET}/WatchBackends"));
+    let mut watch = Process::start("grpcurl", &mut command).expect("grpcurl runs");
+    let first = watch.line("BREAKER_STATE_").await;
+    let first = first.expect("the current state");
+    assert!(first.contains("BREAKER_STATE_CLOSED"), "{first}");
     let traffic = fleet.load("pay", 100.0).start();
     eventually("calm", SOON, || async {
         settled(backend.receipts().count() >= 200)
     })
     .await;
     backend.behave(Behaviour::status(503));
-    let watched = watching.await.expect("no panic").expect("grpcurl runs");
-    let seen = String::from_utf8_lossy(&watched.stdout);
-    let states: Vec<_> = serde_json::Deserializer::from_str(&seen)
-        .into_iter::<Value>()
-        .map(|message| message.expect("JSON")["backend"]["state"].clone())
-        .collect();
-    assert_eq!(
-        states.first(),
-        Some(&Value::from("BREAKER_STATE_CLOSED")),
-        "{seen}"
-    );
-    assert!(
-        states.contains(&Value::from("BREAKER_STATE_OPEN")),
-        "{seen}"
-    );
+    let opened = watch.line("BREAKER_STATE_OPEN").await;
+    opened.expect("the change");
     drop(traffic);
 }
 

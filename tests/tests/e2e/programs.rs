@@ -7,7 +7,7 @@ use std::{
     os::unix::net::UnixDatagram,
     path::Path,
     process::Command,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use e2e::{Api, Process, binary, get};
@@ -166,12 +166,21 @@ async fn two_sigterms_at_once_count_as_one() {
     let mut command = agent(dir.path());
     command.args(["--listen", "127.0.0.1:0"]);
     command.arg("--host-config").arg(host);
-    let mut process = Process::start("gateway-agent", &mut command).expect("it starts");
-    process.line(" listening on ").await.expect("it listens");
-    process.signal("TERM").expect("it runs");
-    process.signal("TERM").expect("it runs");
-    let status = process.exit(SOON).await.expect("it ends");
-    assert!(status.success(), "{status}: {}", process.last_words());
+    // The agent merges signals that arrive within 300 ms. Try again if the machine took longer to
+    // send them.
+    for _ in 0..10 {
+        let mut process = Process::start("gateway-agent", &mut command).expect("it starts");
+        process.line(" listening on ").await.expect("it listens");
+        let start = Instant::now();
+        process.signal("TERM").expect("it runs");
+        process.signal("TERM").expect("it runs");
+        if start.elapsed() < Duration::from_millis(200) {
+            let status = process.exit(SOON).await.expect("it ends");
+            assert!(status.success(), "{status}: {}", process.last_words());
+            return;
+        }
+    }
+    panic!("the two signals could not be sent at once");
 }
 
 #[tokio::test(flavor = "multi_thread")]

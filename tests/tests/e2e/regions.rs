@@ -35,6 +35,7 @@ impl Scene {
                 file.service(name, &both)
             })
             .service("ledger", &both[..1])
+            .tolerating_stalls()
             .capacity("roomy", "west", 500.0)
             .capacity("tight", "west", 10.0)
             .of_service("shadow", "breaker", json!({"mode": "SHADOW"}))

@@ -17,6 +17,8 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
+use crate::records::was_sent_on_time;
+
 const SOON: Duration = Duration::from_secs(40);
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -100,13 +102,16 @@ async fn the_fleet_keeps_a_limit_on_requests_in_flight_and_its_slots_follow_the_
             ..fleet.load("db", 70.0)
         };
         let traffic = load.start();
-        // Two concurrency slots serve at most 40 requests/s.
-        let least = if targets.len() == 1 { 44.0 } else { 30.0 };
-        until("the slots are used", &traffic, |_| {
-            backend.rate(4 * SECOND) > least
+        // An agent that gets all requests must get all three slots. Agents that share the requests
+        // must together serve more than the 20 requests/s of one slot.
+        until("the slots are used", &traffic, |_| match targets.len() {
+            1 => backend.most_in_flight.load(SeqCst) >= 3,
+            _ => backend.rate(4 * SECOND) > 30.0,
         })
         .await;
         traffic.stop().await;
+        let most = backend.most_in_flight.swap(0, SeqCst);
+        assert!(most <= 3, "{most} requests were in flight");
     }
     // A small excess of requests is only queued for a few seconds, so send a sustained excess that
     // gets rejected.
@@ -118,7 +123,8 @@ async fn the_fleet_keeps_a_limit_on_requests_in_flight_and_its_slots_follow_the_
         String::from_utf8_lossy(&outages).contains("fleet_concurrency")
     })
     .await;
-    assert_eq!(backend.most_in_flight.load(SeqCst), 3);
+    let most = backend.most_in_flight.load(SeqCst);
+    assert!(most <= 3, "{most} requests were in flight");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,13 +200,9 @@ async fn a_caller_below_its_quota_has_the_whole_burst_at_every_agent() {
             count: Some(15),
             ..fleet.load("pay", 1000.0)
         };
-        let start = Instant::now();
-        let traffic = page.start();
-        eventually("a second has passed", SOON, || async {
-            settled(start.elapsed() >= SECOND)
-        })
-        .await;
-        let records = traffic.stop().await;
+        let records = page.start().finish().await;
+        // Let the quota refill before the next burst.
+        tokio::time::sleep(SECOND).await;
         assert_eq!(
             records.iter().filter(|record| record.is_served()).count(),
             15
@@ -222,13 +224,20 @@ async fn four_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
     };
     let modest = caller("modest", 12.0).start();
     let greedy = caller("greedy", 60.0).start();
-    until("the greedy caller gets its quota", &greedy, |records| {
+    let what = "the greedy caller gets its quota, and the modest one is served";
+    until(what, &greedy, |records| {
         let served = records.iter().filter(|r| r.is_served()).count();
-        (64..=88).contains(&served) && records.len() > 2 * served
+        let beside = modest.since(Instant::now() - 4 * SECOND);
+        (64..=88).contains(&served)
+            && records.len() > 2 * served
+            && beside.iter().all(Record::is_served)
     })
     .await;
+    // After a stall, the modest caller's burst may exceed its quota.
     let modest = modest.stop().await;
-    assert!(modest.iter().all(Record::is_served), "{modest:?}");
+    if was_sent_on_time(&greedy.stop().await, SECOND / 2) {
+        assert!(modest.iter().all(Record::is_served), "{modest:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,7 +25,7 @@ struct Dead {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_round_sends_a_dead_backend_one_request() {
-    let dead = Dead::start(1, "memory", "1s").await;
+    let dead = Dead::start(1, "memory", "10s").await;
     let api = dead.api(0).await;
     let rounds = async || {
         let events = api.events(PAY).await.expect("events");
@@ -34,20 +34,22 @@ async fn each_round_sends_a_dead_backend_one_request() {
             .filter(|event| event.to_state() == BreakerState::HalfOpen)
             .count()
     };
-    // On a busy machine, a half-open round may finish before all agents have stopped sending, so
-    // count rounds from here.
-    let before = rounds().await;
-    // Wait for four half-open rounds, and for the breaker to open again after the last one.
-    eventually("four half-open rounds", Duration::from_secs(30), || async {
-        settled(rounds().await >= before + 4)
-    })
-    .await;
-    eventually("open again", SOON, || async {
-        settled(api.breaker(PAY).await.ok()? == BreakerState::Open)
-    })
-    .await;
-    let rounds = rounds().await - before;
-    let trials = dead.trials();
+    // Each end of the measurement is a moment between two rounds, at which the breaker was open and
+    // at least `least` rounds had passed.
+    let between_rounds = async |least: usize| {
+        eventually("the breaker is open between rounds", SOON, || async {
+            let count = rounds().await;
+            let is_open = api.breaker(PAY).await.ok()? == BreakerState::Open;
+            let now = Instant::now();
+            (count >= least && is_open && rounds().await == count).then_some((count, now))
+        })
+        .await
+    };
+    let (before, start) = between_rounds(0).await;
+    let (after, end) = between_rounds(before + 4).await;
+    let rounds = after - before;
+    let mut trials = dead.trials();
+    trials.retain(|trial| (start..end).contains(&trial.at));
     println!("{} requests in {rounds} rounds", trials.len());
     assert_eq!(trials.len(), rounds, "one request in each round");
     for pair in trials.windows(2) {

@@ -10,8 +10,10 @@ use e2e::{Fleet, FleetFile, eventually, settled};
 use rampmeter_api::v1::{BreakerState, EventKind};
 use rampmeter_demo::{
     backend::{Behaviour, ScriptedBackend},
-    load::{Load, Record, Running},
+    load::{Load, Record, Running, Tally},
 };
+
+use crate::records::span;
 
 const PAY: &str = "pay/us-east";
 const RATE: f64 = 200.0;
@@ -75,10 +77,18 @@ async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but
         hurt.is_empty(),
         "other agents' clients were served throughout, but: {hurt:?}"
     );
-    let failed = records.iter().filter(|record| record.is_failed()).count();
+    // The number of failures before the local breaker opens depends on how many requests are in
+    // flight. Afterwards, only trial requests may fail, of which there is about one per second.
+    let rejected = records.iter().filter(|record| record.is_refused());
+    let opened = rejected.map(|record| record.at + record.latency).min();
+    let opened = opened.expect("a rejection");
+    let (earlier, later) = records.split_at(records.partition_point(|record| record.at < opened));
+    let [before, after] = [earlier, later].map(|part| Tally::of(part).failed);
+    println!("{before} requests failed before the local breaker opened, and {after} afterwards");
     assert!(
-        failed <= 25,
-        "its own local breaker stopped it, after {failed} requests"
+        after <= 5 + 2 * span(later).as_secs(),
+        "{after} requests failed in {:?} although the local breaker was open",
+        span(later)
     );
     let transitions = transitions(&fleet).await;
     assert!(
@@ -157,7 +167,9 @@ async fn fleet(with: impl FnOnce(FleetFile) -> FleetFile) -> (Fleet, ScriptedBac
         .expect("a free port");
     let file = FleetFile::new(4, &["us-east"]).service("pay", &[("us-east", backend.address())]);
     (
-        Fleet::start(&with(file), 5).await.expect("a fleet"),
+        Fleet::start(&with(file.tolerating_stalls()), 5)
+            .await
+            .expect("a fleet"),
         backend,
     )
 }

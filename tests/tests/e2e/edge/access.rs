@@ -191,11 +191,16 @@ async fn a_token_that_was_seen_expires_and_counts_only_where_its_issuer_and_audi
                 .await;
         }
     }
-    let brief = issuer.request(
-        "/one",
-        &json!({"exp": UNIX_EPOCH.elapsed().unwrap().as_secs() + 2}),
-    );
-    gateway.routes(&[(brief.as_str(), "s"); 8]).await;
+    // A stall can outlast the token, in which case the test tries again with a new one.
+    let brief = soon("a short-lived token passes repeatedly", async || {
+        let expiry = UNIX_EPOCH.elapsed().unwrap().as_secs() + 2;
+        let brief = issuer.request("/one", &json!({"exp": expiry}));
+        for _ in 0..8 {
+            settled(gateway.ask(&brief).await.header("x-backend") == "s")?;
+        }
+        Some(brief)
+    })
+    .await;
     soon("it expires", async || {
         settled(gateway.ask(&brief).await.status == 401)
     })

@@ -200,9 +200,10 @@ async fn a_name_is_resolved_again_when_its_ttl_ends() {
     )
     .await;
     until_served_by(&agent, &[&first, &second], &["1"]).await;
-    // If the agent ignored the records' TTLs, two changes would take more than 10 s.
-    let start = std::time::Instant::now();
-    for last in ["2", "1"] {
+    // An agent that ignored TTLs would resolve the name at most every 10 s, so it could never follow
+    // two changes in quick succession. Several attempts allow for a stall of the machine.
+    for (attempt, last) in ["2", "1"].into_iter().cycle().take(6).enumerate() {
+        let start = std::time::Instant::now();
         dns.kill();
         dns = dnsmasq(
             &site,
@@ -211,8 +212,11 @@ async fn a_name_is_resolved_again_when_its_ttl_ends() {
         )
         .await;
         until_served_by(&agent, &[&first, &second], &[last]).await;
+        if attempt > 0 && start.elapsed().as_secs() < 7 {
+            return;
+        }
     }
-    assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
+    panic!("the agent never followed a change before its periodic lookup");
 }
 
 /// One request from the agent to the simulated API server.

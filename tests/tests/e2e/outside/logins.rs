@@ -173,7 +173,7 @@ async fn a_revoked_person_stays_out_with_all_tokens_that_the_person_made() {
     );
     drop(plane);
     let plane = site.control_plane(&flags).await;
-    let later = login(unix_time() + 2);
+    let later = login(unix_time() + 30);
     for token in [&first, &later, &child, &grandchild] {
         refuses(call(&site, &plane, token, "status"), "revoked");
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::TcpListener};
 
 use test_support::{free_port, until};
 
-use super::site::{FLEET, Server, Site, says, token_in};
+use super::site::{FLEET, Server, Site, token_in};
 
 /// Returns a site in which `many.test` resolves to `addresses`.
 fn site_with(addresses: &[String]) -> Site {
@@ -68,10 +68,11 @@ async fn every_agent_skips_only_the_address_that_fails_its_health_checks() {
         agents.iter().all(|agent| uses(agent, &pods[1..]))
     })
     .await;
-    says(
-        site.rampctl("http", plane.port, "-o json explain s/r"),
-        "(1 of 4), such as 127.0.0.1",
-    );
+    until("the control plane names it", || {
+        site.rampctl("http", plane.port, "-o json explain s/r")
+            .is_ok_and(|text| text.contains("(1 of 4), such as 127.0.0.1"))
+    })
+    .await;
     std::fs::remove_file(site.path(&pods[0])).unwrap();
     until("both use it again", || {
         agents.iter().all(|agent| uses(agent, &pods))

@@ -155,7 +155,7 @@ async fn the_dashboard_works_behind_default_nginx_and_asks_for_a_token() {
         site.curl(&format!("--oauth2-bearer {viewer} {settings}")),
         "path_prefix /",
     );
-    let mut reading = site.spawn(&format!("curl -m 5 --oauth2-bearer {viewer} {feed}"));
+    let mut reading = site.spawn(&format!("curl -m 60 --oauth2-bearer {viewer} {feed}"));
     reading.line("data: ").await.unwrap();
 }
 

@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     issuer::{EARLIER, Issuer, LATER},
-    site::{Site, refuses, says},
+    site::{Site, refuses},
 };
 
 const START: &str = "control-plane --listen 127.0.0.1:0 --http 127.0.0.1:0";
@@ -137,7 +137,12 @@ async fn a_store_250_ms_away_works_without_settings() {
         }
     });
     let plane = site.control_plane(&format!("--store redis://{far}")).await;
-    says(site.rampctl("http", plane.port, WRITE), "FORCED_OPEN");
+    // A stall on top of the round trips can make one write time out.
+    until("a write succeeds", || {
+        site.rampctl("http", plane.port, WRITE)
+            .is_ok_and(|text| text.contains("FORCED_OPEN"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
