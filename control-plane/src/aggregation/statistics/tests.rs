@@ -329,43 +329,75 @@ fn what_gateways_do_about_a_backend_by_themselves_adds_up() {
     assert_eq!((view.retries_milli, view.client_gone_milli), (2_000, 4_000));
 }
 
-proptest::proptest! {
-    /// Checks two optimisations against a full recomputation: lazy compaction of windows without
-    /// failures, and incremental per-POP totals.
-    #[test]
-    fn a_view_is_the_same_as_one_of_all_windows_summed_anew(
-        steps in proptest::collection::vec((0..4_usize, 100..3000_u64, 0..2500_u32, 0..12_u32), 1..60),
-    ) {
-        let agents = ["a", "b", "c", "d"].map(|name| AgentId::new(name).expect("a name"));
-        let figures = Statistics::default();
-        let policy = BreakerPolicy::default();
-        let mut windows: [Window; 4] = Default::default();
-        let mut now = NOW;
-        for (agent, pause, age, kind) in steps {
-            // Advance in whole tenths of a second, so that an agent and its last time slot expire
-            // together.
-            now = now + Duration::from_millis(pause / 100 * 100);
-            if kind == 0 {
-                figures.forget(&agents[agent]);
-                windows[agent] = Window::default();
-            } else {
-                let failures = u32::from(kind < 3);
-                record(&figures, agents[agent].as_str(), report(vec![slot(age, 2, failures)]), now);
-                let counts = Counts { requests: 2, failures: failures.into(), ..Counts::default() };
-                windows[agent].record(now - Duration::from_millis(age.into()), counts);
-            }
-            let kept = reach(windows.iter(), policy.window, now);
-            for window in &mut windows {
-                window.compact(now, kept);
-            }
-            let Some(pop) = view(&figures, now).and_then(|mut view| view.fleet.pops.pop()) else {
-                assert!(windows.iter().all(Window::is_empty));
-                continue;
+/// An agent's index, the pause before its report and the report's age in milliseconds, and a number
+/// that selects whether the agent leaves, fails or succeeds.
+type RandomStep = (usize, u64, u32, u32);
+
+fn random_steps() -> impl proptest::strategy::Strategy<Value = Vec<RandomStep>> {
+    proptest::collection::vec((0..4_usize, 100..3000_u64, 0..2500_u32, 0..12_u32), 1..60)
+}
+
+/// Checks two optimisations against a full recomputation: lazy compaction of windows without
+/// failures, and incremental per-POP totals.
+fn compare_with_recomputation(steps: Vec<RandomStep>) {
+    let agents = ["a", "b", "c", "d"].map(|name| AgentId::new(name).expect("a name"));
+    let figures = Statistics::default();
+    let policy = BreakerPolicy::default();
+    let mut windows: [Window; 4] = Default::default();
+    let mut now = NOW;
+    for (agent, pause, age, kind) in steps {
+        // Advance in whole tenths of a second, so that an agent and its last time slot expire
+        // together.
+        now = now + Duration::from_millis(pause / 100 * 100);
+        if kind == 0 {
+            figures.forget(&agents[agent]);
+            windows[agent] = Window::default();
+        } else {
+            let failures = u32::from(kind < 3);
+            record(
+                &figures,
+                agents[agent].as_str(),
+                report(vec![slot(age, 2, failures)]),
+                now,
+            );
+            let counts = Counts {
+                requests: 2,
+                failures: failures.into(),
+                ..Counts::default()
             };
-            let all = agents.iter().zip(&windows);
-            let since = Timestamp::default();
-            let anew = PopView::of_agents(pop.pop, all, &policy, Baseline::default(), since);
-            assert_eq!((pop.agents, pop.total, pop.worst), (anew.agents, anew.total, anew.worst));
+            windows[agent].record(now - Duration::from_millis(age.into()), counts);
         }
+        let kept = reach(windows.iter(), policy.window, now);
+        for window in &mut windows {
+            window.compact(now, kept);
+        }
+        let Some(pop) = view(&figures, now).and_then(|mut view| view.fleet.pops.pop()) else {
+            assert!(windows.iter().all(Window::is_empty));
+            continue;
+        };
+        let all = agents.iter().zip(&windows);
+        let since = Timestamp::default();
+        let anew = PopView::of_agents(pop.pop, all, &policy, Baseline::default(), since);
+        assert_eq!(
+            (pop.agents, pop.total, pop.worst),
+            (anew.agents, anew.total, anew.worst)
+        );
+    }
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(32))]
+
+    #[test]
+    fn a_view_is_the_same_as_one_of_all_windows_summed_anew(steps in random_steps()) {
+        compare_with_recomputation(steps);
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    #[ignore = "slow: .ci/slow runs this test"]
+    fn a_view_is_the_same_as_one_of_all_windows_summed_anew_in_many_cases(steps in random_steps()) {
+        compare_with_recomputation(steps);
     }
 }
