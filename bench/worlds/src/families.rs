@@ -33,6 +33,19 @@ impl<'a> Family<'a> {
         text.trim().split("\n\n").map(read).collect()
     }
 
+    /// Returns the recorded family that is called `name`.
+    pub(crate) fn named(name: &str) -> anyhow::Result<Self> {
+        let all = Self::all(RECORDED)?;
+        let found = all.iter().find(|family| family.name == name);
+        found.cloned().with_context(|| {
+            let names = Vec::from_iter(all.iter().map(|family| family.name));
+            format!(
+                "no family is named {name:?}. The families are: {}",
+                names.join(", ")
+            )
+        })
+    }
+
     fn read(paragraph: &'a str) -> Option<Self> {
         let (head, worlds) = paragraph.split_once('\n')?;
         let (name, figures) = head.split_once(':')?;

@@ -92,6 +92,9 @@ enum Command {
     /// Run the scenario families that the tests check, and print bench/worlds/families.txt with
     /// current scores
     Families {
+        /// The families to run, such as crowds or 'slow databases'; all of them if none is named
+        #[arg(value_name = "FAMILY")]
+        names: Vec<String>,
         /// The gateway to score
         #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
         side: Side,
@@ -179,8 +182,14 @@ impl Command {
                 let rows = TABLE.iter().copied().zip(compared.chunks(seeds as usize));
                 report::table(out, rows)?;
             }
-            Self::Families { side } => {
-                for (nth, family) in Family::all(families::RECORDED)?.iter().enumerate() {
+            Self::Families { names, side } => {
+                let chosen = if names.is_empty() {
+                    Family::all(families::RECORDED)?
+                } else {
+                    let named = names.iter().map(|name| Family::named(name));
+                    named.collect::<anyhow::Result<Vec<_>>>()?
+                };
+                for (nth, family) in chosen.iter().enumerate() {
                     write!(
                         out,
                         "{}{}",

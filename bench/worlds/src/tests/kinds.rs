@@ -8,6 +8,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "slow: .ci/slow runs this test"]
 fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_much() {
     let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
     for kind in [AgentKind::Envoy, AgentKind::Haproxy] {
