@@ -55,7 +55,6 @@ pub fn elapsed(earlier: Instant) -> Duration {
 /// Returns the Unix time in milliseconds. It is used for display and for data that outlives the
 /// process, and is never compared with another host's clock.
 pub fn unix_ms() -> u64 {
-    #[cfg(feature = "simulation")]
     if let Some(network) = crate::simulation::network() {
         return network.unix_ms();
     }

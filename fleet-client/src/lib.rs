@@ -30,7 +30,6 @@ pub mod fleet;
 pub mod health;
 pub mod load_report;
 mod released;
-#[cfg(feature = "simulation")]
 pub mod simulation;
 
 #[cfg(test)]

@@ -129,3 +129,27 @@ pub fn proxy_protocol(header: &[u8]) {
         assert!(proxy_protocol::parse(&header[..header.len() - 1]).is_err());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    #[test]
+    fn every_entry_point_accepts_its_seed_inputs() {
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+        for (name, entry_point) in [
+            ("request", super::request as fn(&[u8])),
+            ("framing", super::framing),
+            ("directives", super::directives),
+            ("proxy_protocol", super::proxy_protocol),
+        ] {
+            let seeds = Vec::from_iter(fs::read_dir(corpus.join(name)).unwrap());
+            assert!(!seeds.is_empty(), "{name} has no seed inputs");
+            for seed in seeds {
+                let path = seed.unwrap().path();
+                println!("{}", path.display());
+                entry_point(&fs::read(path).unwrap());
+            }
+        }
+    }
+}

@@ -15,7 +15,7 @@
 //! | `config` | loads and saves configuration |
 //! | `telemetry` | per-request traces, spans and the access log |
 //! | `admin` | `/metrics`, `/healthz`, `/readyz`, `/state` |
-//! | `simulation` | runs the agent on a simulated network (`simulation` feature only) |
+//! | `simulation` | runs the agent on a simulated network |
 //!
 //! This crate is internal to Rampmeter and is not an API. Other projects should depend on
 //! `rampmeter-tower` or `rampmeter-api`.
@@ -30,7 +30,7 @@ pub mod cli;
 mod coalesce;
 pub mod config;
 mod core;
-#[cfg(fuzzing)]
+#[cfg(any(fuzzing, test))]
 pub mod fuzzing;
 mod in_place;
 pub mod limits;
@@ -43,7 +43,6 @@ pub mod probe;
 mod released;
 mod request;
 pub mod serve;
-#[cfg(feature = "simulation")]
 pub mod simulation;
 mod sockets;
 mod stream;

@@ -26,7 +26,6 @@ pub(crate) enum Stream {
     /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
     /// An in-memory connection to a simulated endpoint.
-    #[cfg(feature = "simulation")]
     Simulated(tokio::io::DuplexStream),
 }
 
@@ -78,7 +77,6 @@ impl Stream {
         match self {
             Self::Plain(stream) => &stream.inner,
             Self::Tls(stream) => stream.get_ref().0,
-            #[cfg(feature = "simulation")]
             Self::Simulated(_) => unreachable!("simulated clients have no connections"),
         }
     }
@@ -86,7 +84,6 @@ impl Stream {
     /// Makes the connection close with a TCP reset. If the option cannot be set, the connection
     /// closes normally.
     pub(crate) fn reset_on_close(&self) {
-        #[cfg(feature = "simulation")]
         if matches!(self, Self::Simulated(_)) {
             return;
         }
@@ -96,10 +93,8 @@ impl Stream {
     /// Returns the protocol negotiated with ALPN, if any.
     pub(crate) fn protocol(&self) -> Option<&[u8]> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Simulated(_) => None,
             Self::Tls(stream) => stream.get_ref().1.alpn_protocol(),
-            #[cfg(feature = "simulation")]
-            Self::Simulated(_) => None,
         }
     }
 
@@ -118,7 +113,6 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Self::Plain(stream) => stream.poll_read(cx, into),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, into),
-            #[cfg(feature = "simulation")]
             Self::Simulated(stream) => Pin::new(stream).poll_read(cx, into),
         }
     }
@@ -133,7 +127,6 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(&mut stream.inner).poll_write(cx, bytes),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
-            #[cfg(feature = "simulation")]
             Self::Simulated(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
     }
@@ -151,7 +144,6 @@ impl AsyncWrite for Stream {
                 |(stream, cx), slices| stream.poll_write_vectored(cx, slices),
             ),
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
-            #[cfg(feature = "simulation")]
             Self::Simulated(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
         }
     }
@@ -160,7 +152,6 @@ impl AsyncWrite for Stream {
         match self {
             Self::Plain(stream) => stream.inner.is_write_vectored(),
             Self::Tls(stream) => stream.is_write_vectored(),
-            #[cfg(feature = "simulation")]
             Self::Simulated(stream) => stream.is_write_vectored(),
         }
     }
@@ -169,7 +160,6 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(&mut stream.inner).poll_flush(cx),
             Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
-            #[cfg(feature = "simulation")]
             Self::Simulated(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
@@ -178,7 +168,6 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(&mut stream.inner).poll_shutdown(cx),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
-            #[cfg(feature = "simulation")]
             Self::Simulated(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }

@@ -105,7 +105,6 @@ impl Control {
     }
 
     fn checks(&self) -> Vec<Check> {
-        #[cfg(feature = "simulation")]
         if crate::simulation::network().is_some() {
             return Vec::new();
         }

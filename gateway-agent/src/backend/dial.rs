@@ -58,7 +58,6 @@ pub(crate) async fn dial(
 ) -> Result<Stream, DialError> {
     let started = Instant::now();
     let refused = |error| DialError::Refused(Rc::new(error));
-    #[cfg(feature = "simulation")]
     if let Some(network) = fleet_client::simulation::network() {
         let stream = network.connect(endpoint).await.map_err(refused)?;
         round_trip.record(started.elapsed());

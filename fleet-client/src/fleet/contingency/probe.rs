@@ -33,7 +33,6 @@ const ADDRESSES: usize = 8;
 
 /// Keeps the set of lost regions current. Runs until the future is dropped.
 pub(in crate::fleet) async fn run(control: &Shared) -> Infallible {
-    #[cfg(feature = "simulation")]
     if crate::simulation::network().is_some() {
         return std::future::pending().await;
     }

@@ -95,7 +95,6 @@ impl ControlPlane {
     }
 
     pub(super) async fn connect(&self, who: &Identity) -> Result<Connection, End> {
-        #[cfg(feature = "simulation")]
         if crate::simulation::network().is_some() {
             return Ok(Connection::Simulated);
         }
@@ -145,7 +144,6 @@ pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
 /// A connection to a control plane.
 pub(super) enum Connection {
     Grpc(Channel),
-    #[cfg(feature = "simulation")]
     Simulated,
 }
 
@@ -158,7 +156,6 @@ impl Connection {
                 let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
                 Ok(down.await?.boxed())
             }
-            #[cfg(feature = "simulation")]
             Self::Simulated => crate::simulation::network()
                 .map(|network| network.call(messages))
                 .ok_or_else(|| Status::unavailable("the simulation has ended")),

@@ -44,7 +44,6 @@ const SURVEY_EVERY: Duration = Duration::from_secs(3);
 /// Regularly resolves the names of all replicas, so that their addresses are known if DNS fails
 /// together with the connected replica.
 pub(super) async fn keep_resolved(planes: Vec<ControlPlane>) -> std::convert::Infallible {
-    #[cfg(feature = "simulation")]
     if crate::simulation::network().is_some() {
         return std::future::pending().await;
     }
