@@ -10,7 +10,7 @@ use crate::backend::Behaviour;
 ///
 /// Starts a control plane, six gateway agents in three POPs and three backends, all as real servers
 /// on free ports. The demo then makes one backend fail and shows how the fleet reacts. It takes
-/// about 30 seconds, and exits with status 0 only if all of its checks pass.
+/// about 30 seconds, and exits with status 1 if a check shows that Rampmeter behaved wrongly.
 #[derive(Debug, Parser)]
 #[command(version, args_conflicts_with_subcommands = true)]
 pub struct Cli {

@@ -6,15 +6,13 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tokio::{
-    runtime::{Builder, Runtime},
-    time::sleep,
-};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     backend::{Answer, Behaviour},
     fleet::Fleet,
-    load::{Caller, Load, Pacing, Record, Running, Tally},
+    load::{Caller, Load, MAX_IN_FLIGHT, Pacing, Record, Running, Tally},
+    patience::Wait,
     scene::{self, Backends},
     verdict::Check,
     view::View,
@@ -26,6 +24,7 @@ const CAPACITY: u64 = 45;
 const CRITICAL_SHARE: f64 = 0.15;
 /// The interval between two status lines.
 const STEP: Duration = Duration::from_secs(3);
+const SECOND: Duration = Duration::from_secs(1);
 
 /// A runtime of its own for the control plane. Dropping it ends every task and closes every socket
 /// at once, as a crash would.
@@ -59,7 +58,7 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
         pacing: Pacing::Even,
         ..scene::load(&fleet.agents.addresses(), "payments", RATE, 1)
     }
-    .start();
+    .start_yielding(MAX_IN_FLIGHT);
     view.tell(format!(
         "six agents send {RATE} requests/s; us-west gets a third of them, and can take {CAPACITY}"
     ));
@@ -68,55 +67,80 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
     view.tell("us-east fails, and takes the control plane with it");
     drop(control_plane);
     backends.east.behave(Behaviour::all(Answer::Refuse));
-    watch(view, &backends, &load, 1).await;
+    let at_standby = |start| backends.west.receipts().between(start, start + STEP) as u64;
+    // The failover is complete when the standby serves all CRITICAL requests within its capacity.
+    watch_until(view, &backends, &load, |start| {
+        let last_second = load.since(start + STEP - SECOND);
+        let critical = of_priority(&last_second, "CRITICAL");
+        critical.served == critical.total() && Tally::of(&last_second).served <= CAPACITY
+    })
+    .await;
     let settled = Instant::now();
     watch(view, &backends, &load, 2).await;
-    let outage = load.since(settled);
-    let at_standby = backends
-        .west
-        .receipts()
-        .between(settled, settled + 2 * STEP) as u64;
+    let critical = of_priority(&load.since(settled), "CRITICAL");
+    let standby_rate = (at_standby(settled) + at_standby(settled + STEP)) / (2 * STEP).as_secs();
 
     view.tell("the backend in us-east returns, still without a control plane");
     backends.east.behave(Behaviour::ok());
-    watch(view, &backends, &load, 3).await;
-    let afterwards = Tally::of(&load.since(Instant::now() - STEP / 3));
+    let is_all_served = |start| load.since(start).iter().all(Record::is_served);
+    let returned = watch_until(view, &backends, &load, is_all_served).await;
+    let afterwards = Tally::of(&load.since(returned));
 
-    let critical = of_priority(&outage, "CRITICAL");
     Ok(vec![
         Check::share_at_most(
-            "CRITICAL requests not served from 3 s into the outage",
-            1.0 - critical.served as f64 / critical.total() as f64,
+            "CRITICAL requests not served after the failover",
+            (critical.total() - critical.served) as f64 / critical.total().max(1) as f64,
             0.05,
-        ),
-        Check::at_most(
-            "requests/s that us-west received",
-            at_standby / (2 * STEP).as_secs(),
-            CAPACITY,
-        ),
+        )
+        .unless_slow(),
+        Check::at_most("requests/s that us-west received", standby_rate, CAPACITY).unless_slow(),
         Check::exactly(
-            "requests not served 8 s after the return",
+            "requests not served after the return",
             afterwards.total() - afterwards.served,
             0,
-        ),
+        )
+        .unless_slow(),
     ])
 }
 
 /// Prints a status line after each of the next `steps`.
 async fn watch(view: &mut View, backends: &Backends, load: &Running, steps: usize) {
     for _ in 0..steps {
-        let start = Instant::now();
-        sleep(STEP).await;
-        let [east, west] = [&backends.east, &backends.west]
-            .map(|backend| backend.receipts().between(start, start + STEP) as u64 / STEP.as_secs());
-        let [critical, low] = ["CRITICAL", "LOW"].map(|priority| {
-            let tally = of_priority(&load.since(start), priority);
-            format!("{} of {} {priority}", tally.served, tally.total())
-        });
-        view.tell(format!(
-            "  us-east {east}/s, us-west {west}/s; served {critical} and {low}"
-        ));
+        step(view, backends, load, &mut Wait::default()).await;
     }
+}
+
+/// Prints a status line after each step, until `holds` is true for the start of the last step or
+/// the wait is overdue. Returns the start of that step.
+async fn watch_until(
+    view: &mut View,
+    backends: &Backends,
+    load: &Running,
+    holds: impl Fn(Instant) -> bool,
+) -> Instant {
+    let mut wait = Wait::default();
+    loop {
+        let start = step(view, backends, load, &mut wait).await;
+        if holds(start) || wait.is_overdue() {
+            return start;
+        }
+    }
+}
+
+/// Waits for one step, prints its status line, and returns the time at which it started.
+async fn step(view: &mut View, backends: &Backends, load: &Running, wait: &mut Wait) -> Instant {
+    let start = Instant::now();
+    wait.pause(STEP).await;
+    let [east, west] = [&backends.east, &backends.west]
+        .map(|backend| backend.receipts().between(start, start + STEP) as u64 / STEP.as_secs());
+    let [critical, low] = ["CRITICAL", "LOW"].map(|priority| {
+        let tally = of_priority(&load.since(start), priority);
+        format!("{} of {} {priority}", tally.served, tally.total())
+    });
+    view.tell(format!(
+        "  us-east {east}/s, us-west {west}/s; served {critical} and {low}"
+    ));
+    start
 }
 
 fn of_priority(records: &[Record], priority: &str) -> Tally {

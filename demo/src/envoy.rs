@@ -9,7 +9,6 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    time::Instant,
 };
 
 use anyhow::{Context, bail, ensure};
@@ -20,7 +19,7 @@ use crate::{
     backend::MARK,
     http,
     load::Target,
-    patience::{PATIENCE, POLL},
+    patience::{POLL, Wait},
 };
 
 /// The name of the service that the Envoys route to.
@@ -90,17 +89,17 @@ impl Envoy {
             process,
             dir,
         };
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::default();
         while envoy.find_ports().await.is_none() {
             if envoy.process.try_wait()?.is_some() {
                 bail!("Envoy {name} exited during startup: {}", envoy.log());
             }
             ensure!(
-                Instant::now() < deadline,
+                !wait.is_overdue(),
                 "Envoy {name} did not become ready in time: {}",
                 envoy.log()
             );
-            tokio::time::sleep(5 * POLL).await;
+            wait.pause(5 * POLL).await;
         }
         Ok(envoy)
     }

@@ -3,7 +3,7 @@
 
 use std::{
     net::{SocketAddr, TcpListener},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use anyhow::Context;
@@ -22,11 +22,7 @@ use gateway_agent::{
 };
 use tempfile::TempDir;
 
-use crate::{
-    http,
-    patience::{PATIENCE, POLL},
-    scene,
-};
+use crate::{http, patience::Wait, scene};
 
 /// A loopback address with port 0, which binds to any free port.
 const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -37,6 +33,9 @@ const STORE: &str = "memory";
 /// The number of worker threads per agent. One is enough, because six agents share the machine with
 /// the backends and clients.
 const CORES: usize = 1;
+
+/// The interval between two reads of the agents' `/state` pages.
+const STATE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running control plane and its agents.
 #[derive(Debug)]
@@ -143,18 +142,14 @@ impl Agents {
 
     /// Waits until every agent has its configuration.
     async fn ready(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::default();
         for agent in self.iter() {
             while !http::get(agent.admin, "/readyz")
                 .await
                 .is_ok_and(|reply| reply.status == 200)
             {
-                anyhow::ensure!(
-                    Instant::now() < deadline,
-                    "agent {} did not receive its configuration in time",
-                    agent.id
-                );
-                tokio::time::sleep(POLL).await;
+                let what = format!("agent {} to receive its configuration", agent.id);
+                wait.poll(&what).await?;
             }
         }
         Ok(())
@@ -171,9 +166,23 @@ impl Agents {
             .map(|agent| (agent.id.to_string(), agent.listen))
             .collect()
     }
-}
 
-impl Agents {
+    /// Waits until every agent has opened its breaker for `backend`, and returns the result of
+    /// [`all_open_after`](Self::all_open_after).
+    pub(crate) async fn until_all_open(
+        &self,
+        backend: &str,
+        since: SystemTime,
+    ) -> anyhow::Result<Duration> {
+        let mut wait = Wait::default();
+        loop {
+            match self.all_open_after(backend, since).await {
+                Err(_) if !wait.is_overdue() => wait.pause(STATE_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
     /// Returns the time from `since` until the last agent first opened its breaker for `backend`,
     /// according to the agents' `/state` pages.
     ///

@@ -12,6 +12,7 @@ pub mod fleet;
 pub mod http;
 pub mod load;
 pub mod local;
+mod machine;
 mod overload;
 pub mod patience;
 pub mod random;

@@ -7,7 +7,7 @@ use crate::{
     backend::Behaviour,
     fleet::Agents,
     patience::until,
-    scene::{self, Backends, OPEN, PAYMENTS_RATE, VICTIM},
+    scene::{self, Backends, MAX_PENDING, OPEN, PAYMENTS_RATE, VICTIM},
 };
 
 /// The traffic that a failed backend received, and how long the agents took to react.
@@ -63,7 +63,7 @@ impl Cost {
         let receipts = backends.east.receipts();
         Ok(Self {
             reached: receipts.between(onset.at, onset.stopped_by()) as u64,
-            open_after: agents.all_open_after(VICTIM, onset.wall).await?,
+            open_after: agents.until_all_open(VICTIM, onset.wall).await?,
             trials: receipts.between(onset.stopped_by(), onset.tried_by()) as u64,
         })
     }
@@ -78,7 +78,8 @@ impl Cost {
 pub async fn outage() -> anyhow::Result<Cost> {
     let backends = Backends::start().await?;
     let agents = Agents::alone(&backends.fleet_file())?;
-    let traffic = scene::load(&agents.addresses(), "payments", PAYMENTS_RATE, 1).start();
+    let traffic =
+        scene::load(&agents.addresses(), "payments", PAYMENTS_RATE, 1).start_yielding(MAX_PENDING);
     let calm = 2 * PAYMENTS_RATE as u64;
     until("traffic to reach the backend", || {
         backends.east.receipts().count() >= calm
@@ -90,6 +91,8 @@ pub async fn outage() -> anyhow::Result<Cost> {
         Instant::now() > onset.tried_by()
     })
     .await?;
+    // On a slow machine, some agents still need traffic to open their breakers.
+    let cost = Cost::of(&backends, &agents, onset).await;
     drop(traffic);
-    Cost::of(&backends, &agents, onset).await
+    cost
 }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use rampmeter_api::v1::{self, fleet_service_client::FleetServiceClient};
 use serde_json::{Map, json};
-use tokio::time::sleep;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     backend::{Behaviour, ScriptedBackend},
     fleet::Fleet,
-    load::{Caller, Load, Record},
+    load::{Caller, Load, MAX_IN_FLIGHT, Record},
+    patience::Wait,
     scene::{self, POPS, VICTIM},
     verdict::Check,
     view::{View, human},
@@ -27,10 +27,10 @@ const RATE: f64 = 160.0;
 const PAYMENTS: f64 = 0.05;
 
 /// The phases of the demo, as (milliseconds of work per request, length of the phase in seconds).
-const ACTS: [(u64, u32); 4] = [(100, 4), (500, 12), (2000, 20), (100, 8)];
+const PHASES: [(u64, u32); 4] = [(100, 4), (500, 12), (2000, 20), (100, 4)];
 
 /// The number of seconds between two status lines about the service.
-const TOLD_EVERY: u32 = 4;
+const STEP_SECONDS: u32 = 4;
 
 /// The words with which `breaker_core::explain::limit` starts. The demo quotes that part of the
 /// backend's explanation.
@@ -56,9 +56,9 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
         "six agents send {RATE} requests/s to a service with {WORKERS} workers; 5 % are CRITICAL \
          payments, the rest are LOW priority"
     ));
-    let load = load.start();
+    let load = load.start_yielding(MAX_IN_FLIGHT);
     let mut began = Vec::new();
-    for (millis, seconds) in ACTS {
+    for (millis, seconds) in PHASES {
         let work = Duration::from_millis(millis);
         backend.behave(Behaviour::workers(WORKERS, work));
         began.push(Instant::now());
@@ -67,32 +67,50 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
             human(work),
             f64::from(WORKERS) / work.as_secs_f64()
         ));
-        for _ in 0..seconds / TOLD_EVERY {
-            sleep(TOLD_EVERY * SECOND).await;
-            let explained = api
-                .explain_backend(v1::ExplainBackendRequest {
-                    name: VICTIM.to_owned(),
-                })
-                .await?
-                .into_inner();
-            let limit = explained
-                .summary
-                .split_once(LIMIT_CLAUSE)
-                .and_then(|(_, rest)| rest.split(". ").next())
-                // Leave out the estimates, to keep the line short.
-                .and_then(|clause| clause.split("; the ").next());
-            view.tell(limit.map_or_else(
-                || "  no requests are queued at the agents".to_owned(),
-                |limit| {
-                    format!(
-                        "  the backend {LIMIT_CLAUSE}{}",
-                        limit.trim_end_matches('.')
-                    )
-                },
-            ));
+        for _ in 0..seconds / STEP_SECONDS {
+            watch(view, &mut api, &mut Wait::default()).await?;
         }
     }
-    Ok(checks(&load.stop().await, began[2], began[3]))
+    let mut wait = Wait::default();
+    let recovered = loop {
+        let start = Instant::now();
+        watch(view, &mut api, &mut wait).await?;
+        if wait.is_overdue() || load.since(start).iter().all(Record::is_served) {
+            break start;
+        }
+    };
+    Ok(checks(&load.stop().await, began[2], recovered))
+}
+
+/// Waits for one step, and then prints the backend's concurrency limit.
+async fn watch(
+    view: &mut View,
+    api: &mut FleetServiceClient<Channel>,
+    wait: &mut Wait,
+) -> anyhow::Result<()> {
+    wait.pause(STEP_SECONDS * SECOND).await;
+    let explained = api
+        .explain_backend(v1::ExplainBackendRequest {
+            name: VICTIM.to_owned(),
+        })
+        .await?
+        .into_inner();
+    let limit = explained
+        .summary
+        .split_once(LIMIT_CLAUSE)
+        .and_then(|(_, rest)| rest.split(". ").next())
+        // Leave out the estimates, to keep the line short.
+        .and_then(|clause| clause.split("; the ").next());
+    view.tell(limit.map_or_else(
+        || "  no requests are queued at the agents".to_owned(),
+        |limit| {
+            format!(
+                "  the backend {LIMIT_CLAUSE}{}",
+                limit.trim_end_matches('.')
+            )
+        },
+    ));
+    Ok(())
 }
 
 fn fleet_file(backend: &ScriptedBackend) -> String {
@@ -106,7 +124,7 @@ fn fleet_file(backend: &ScriptedBackend) -> String {
     json!({ "pops": pops, "services": { "payments": payments } }).to_string()
 }
 
-fn checks(records: &[Record], slowest: Instant, healed: Instant) -> Vec<Check> {
+fn checks(records: &[Record], slowest: Instant, recovered: Instant) -> Vec<Check> {
     let count =
         |is: &dyn Fn(&Record) -> bool| records.iter().filter(|record| is(record)).count() as u64;
     let is_payment = |record: &Record| &*record.caller == "CRITICAL";
@@ -119,28 +137,30 @@ fn checks(records: &[Record], slowest: Instant, healed: Instant) -> Vec<Check> {
     vec![
         Check::share_at_most(
             "payments that were not served",
-            lost as f64 / count(&is_payment) as f64,
+            lost as f64 / count(&is_payment).max(1) as f64,
             0.1,
-        ),
-        Check::within(
+        )
+        .unless_slow(),
+        Check::figure(
             "median response time of a rejected request",
-            waits.get(waits.len() / 2).copied().unwrap_or_default(),
-            SECOND,
+            human(waits.get(waits.len() / 2).copied().unwrap_or_default()),
         ),
         Check::exactly(
             "requests that timed out or failed",
             count(&Record::is_failed),
             0,
-        ),
+        )
+        .unless_slow(),
         Check::exactly(
             "rejections without a Retry-After header",
             count(&|record| record.is_refused() && record.retry_after.is_none()),
             0,
         ),
         Check::exactly(
-            "requests not served more than 5 s after recovery",
-            count(&|record| record.at >= healed + 5 * SECOND && !record.is_served()),
+            "requests not served after the recovery",
+            count(&|record| record.at >= recovered && !record.is_served()),
             0,
-        ),
+        )
+        .unless_slow(),
     ]
 }

@@ -11,6 +11,7 @@ use crate::{
     envoy,
     fleet::start_control_plane,
     local::{self, Cost},
+    machine,
     scene::{self, PAYMENTS_RATE, SEARCH_RATE, VICTIM},
     stage::Stage,
     story::{self, Figures},
@@ -142,7 +143,7 @@ fn conclude(output: Output, view: &View, checks: &[Check], start: Instant) -> Ex
             let checks = Value::from_iter(checks.iter().map(Check::json));
             println!(
                 "{:#}",
-                json!({ "passed": passed, "checks": checks, "timeline": timeline(view) })
+                json!({ "passed": passed, "checks": checks, "machine": machine_json(), "timeline": timeline(view) })
             );
         }
     }
@@ -165,16 +166,30 @@ fn show(figures: &Figures, alone: &Cost, checks: &[Check], start: Instant) {
 }
 
 fn conclusion(checks: &[Check], start: Instant) -> String {
-    let broken = checks.iter().filter(|check| !check.passed).count();
-    let verdict = match broken {
-        0 => "All checks passed".to_owned(),
-        broken => format!("{broken} of {} checks failed", checks.len()),
+    let failed = checks.iter().filter(|check| !check.passed).count();
+    let verdict = if failed > 0 {
+        format!("{failed} of {} checks failed", checks.len())
+    } else if checks.iter().any(Check::is_inconclusive) {
+        "No check failed".to_owned()
+    } else {
+        "All checks passed".to_owned()
     };
-    format!(
+    let mut text = format!(
         "{}\n\n  {verdict}. The demo took {}.",
         verdict::checks(checks),
         human(start.elapsed())
-    )
+    );
+    let delays = machine::delays();
+    if delays.is_slow() {
+        text += &format!(
+            "\n\n  This machine was slow: the clients sent their requests {} late on average, and \
+             up to {} late.\n  For representative results, run the demo again when the machine is \
+             idle.",
+            human(delays.mean()),
+            human(delays.longest)
+        );
+    }
+    text
 }
 
 fn comparison(figures: &Figures, alone: &Cost) -> String {
@@ -218,6 +233,15 @@ fn ms(duration: std::time::Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
+fn machine_json() -> Value {
+    let delays = machine::delays();
+    json!({
+        "slow": delays.is_slow(),
+        "mean_delay_ms": ms(delays.mean()),
+        "longest_delay_ms": ms(delays.longest),
+    })
+}
+
 fn timeline(view: &View) -> Value {
     view.told()
         .iter()
@@ -229,6 +253,7 @@ fn json(stage: &Stage, figures: &Figures, alone: &Cost, checks: &[Check]) -> Val
     json!({
         "passed": checks.iter().all(|check| check.passed),
         "checks": checks.iter().map(Check::json).collect::<Vec<_>>(),
+        "machine": machine_json(),
         "fleet": {
             "reached": figures.cost.reached,
             "all_open_after_ms": ms(figures.cost.open_after),

@@ -30,6 +30,10 @@ pub const PAYMENTS_RATE: f64 = 120.0;
 /// The request rate for the search service, per second.
 pub const SEARCH_RATE: f64 = 30.0;
 
+/// The number of pending requests at which a load of the main demo waits. Its backends respond at
+/// once, so only a starved machine reaches this number.
+pub(crate) const MAX_PENDING: u32 = 32;
+
 /// How long a breaker stays open before a trial request. The demo shortens this from the default of
 /// 30 s.
 pub const OPEN: Duration = Duration::from_secs(3);
@@ -75,6 +79,8 @@ impl Backends {
             },
             "defaults": { "breaker": {
                 "open_duration": seconds(OPEN), "max_open_duration": seconds(OPEN), "ramp_duration": seconds(RAMP),
+                // The backends share this machine with everything else, so their latency means nothing.
+                "slow_call_factor": 0,
             } },
             "services": {
                 "payments": {

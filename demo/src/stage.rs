@@ -14,8 +14,8 @@ use crate::{
     backend::ScriptedBackend,
     fleet::Fleet,
     load::{Running, Tally},
-    patience::{PATIENCE, POLL},
-    scene::{self, Backends, PAYMENTS_RATE, SEARCH_RATE},
+    patience::Wait,
+    scene::{self, Backends, MAX_PENDING, PAYMENTS_RATE, SEARCH_RATE},
     view::{View, bar, human},
 };
 
@@ -43,7 +43,9 @@ pub struct Stage {
     /// times.
     pub events: Vec<(Instant, Event)>,
     api: FleetServiceClient<Channel>,
-    incoming: mpsc::Receiver<Event>,
+    incoming: mpsc::Receiver<(Instant, Event)>,
+    /// The failing backend as the control plane last described it.
+    victim: Backend,
     drawn: Instant,
 }
 
@@ -72,13 +74,15 @@ impl Stage {
         let addresses = fleet.agents.addresses();
         Ok(Self {
             view,
-            payments: scene::load(&addresses, "payments", PAYMENTS_RATE, 1).start(),
-            search: scene::load(&addresses, "search", SEARCH_RATE, 2).start(),
+            payments: scene::load(&addresses, "payments", PAYMENTS_RATE, 1)
+                .start_yielding(MAX_PENDING),
+            search: scene::load(&addresses, "search", SEARCH_RATE, 2).start_yielding(MAX_PENDING),
             backends,
             fleet,
             events: Vec::new(),
             api,
             incoming,
+            victim: Backend::default(),
             drawn: Instant::now() - FRAME,
         })
     }
@@ -87,29 +91,26 @@ impl Stage {
     ///
     /// # Errors
     ///
-    /// Fails if the condition is not met within [`PATIENCE`].
+    /// Fails if the condition is not met within [`PATIENCE`](crate::patience::PATIENCE), which is
+    /// extended on a slow machine.
     pub async fn until(
         &mut self,
         what: &str,
         mut holds: impl FnMut(&Self) -> bool,
     ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut wait = Wait::default();
         loop {
-            while let Ok(event) = self.incoming.try_recv() {
-                self.receive(event);
+            while let Ok((at, event)) = self.incoming.try_recv() {
+                self.receive(at, event);
             }
             if self.drawn.elapsed() >= FRAME {
-                self.drawn = Instant::now();
                 self.draw().await?;
+                self.drawn = Instant::now();
             }
             if holds(self) {
                 return Ok(());
             }
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "timed out after {PATIENCE:?} waiting for {what}"
-            );
-            tokio::time::sleep(POLL).await;
+            wait.poll(what).await?;
         }
     }
 
@@ -132,8 +133,13 @@ impl Stage {
             .map(|(at, _)| *at)
     }
 
-    fn receive(&mut self, event: Event) {
-        let at = Instant::now();
+    /// Returns whether the failing backend admits all requests again, in every POP.
+    pub(crate) fn is_restored(&self) -> bool {
+        let pops = &self.victim.pops;
+        self.victim.admission() >= 1.0 && pops.iter().all(|pop| pop.admission() >= 1.0)
+    }
+
+    fn receive(&mut self, at: Instant, event: Event) {
         if event.backend == scene::VICTIM {
             self.view.tell_at(at, line(&event));
             self.events.push((at, event));
@@ -143,6 +149,12 @@ impl Stage {
     async fn draw(&mut self) -> anyhow::Result<()> {
         let request = v1::ListBackendsRequest::default();
         let backends = self.api.list_backends(request).await?.into_inner().backends;
+        if let Some(victim) = backends
+            .iter()
+            .find(|backend| backend.name == scene::VICTIM)
+        {
+            self.victim.clone_from(victim);
+        }
         let lately = Instant::now() - SECOND;
         let records = [self.payments.lately(lately), self.search.lately(lately)].concat();
         let tally = Tally::of(&records);
@@ -210,8 +222,11 @@ struct Row {
     short: String,
 }
 
-/// Subscribes to the control plane's events, and returns a channel that receives them.
-async fn listen(mut api: FleetServiceClient<Channel>) -> anyhow::Result<mpsc::Receiver<Event>> {
+/// Subscribes to the control plane's events, and returns a channel that receives them with their
+/// arrival times.
+async fn listen(
+    mut api: FleetServiceClient<Channel>,
+) -> anyhow::Result<mpsc::Receiver<(Instant, Event)>> {
     let mut stream = api
         .watch_events(v1::WatchEventsRequest::default())
         .await?
@@ -220,7 +235,7 @@ async fn listen(mut api: FleetServiceClient<Channel>) -> anyhow::Result<mpsc::Re
     tokio::spawn(async move {
         while let Ok(Some(message)) = stream.message().await {
             let Some(event) = message.event else { continue };
-            if sender.send(event).await.is_err() {
+            if sender.send((Instant::now(), event)).await.is_err() {
                 return;
             }
         }

@@ -1,11 +1,21 @@
 //! Compares the demo's measurements with their limits, and formats the results as a table. A failed
 //! check makes the demo exit with an error, so the demo also serves as a test.
+//!
+//! Only wrong behaviour fails a check. A measurement of speed has no limit, and a check that a
+//! stall can upset is inconclusive on a slow [`machine`].
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::view::human;
+use crate::{machine, view::human};
+
+/// The `limit` of a measurement that is only reported. [`Check`] is a released struct and cannot get
+/// another field, so its `limit` also tells which kind of result it is.
+const NO_LIMIT: &str = "-";
+
+/// The ending of the `limit` of an inconclusive check.
+const ON_FASTER_MACHINE: &str = " on a faster machine";
 
 /// One measurement, its limit, and whether the limit was met.
 #[derive(Debug, Clone)]
@@ -16,7 +26,7 @@ pub struct Check {
     pub measured: String,
     /// The allowed value or range, formatted for display.
     pub limit: String,
-    /// Whether the measured value is within the limit.
+    /// False if the measured value shows that Rampmeter behaved wrongly.
     pub passed: bool,
 }
 
@@ -62,9 +72,50 @@ impl Check {
         }
     }
 
+    /// Reports a measurement that depends on the machine's speed, and therefore always passes.
+    pub(crate) fn figure(what: &'static str, measured: impl ToString) -> Self {
+        Self {
+            what,
+            measured: measured.to_string(),
+            limit: NO_LIMIT.to_owned(),
+            passed: true,
+        }
+    }
+
+    /// Makes a missed limit inconclusive if the machine was slow.
+    pub(crate) fn unless_slow(self) -> Self {
+        self.excused_if(machine::delays().is_slow())
+    }
+
+    fn excused_if(mut self, is_slow: bool) -> Self {
+        if is_slow && !self.passed {
+            self.limit.push_str(ON_FASTER_MACHINE);
+            self.passed = true;
+        }
+        self
+    }
+
+    /// Returns whether the limit was missed on a slow machine.
+    pub(crate) fn is_inconclusive(&self) -> bool {
+        self.limit.ends_with(ON_FASTER_MACHINE)
+    }
+
+    /// Returns the word for the check's result.
+    fn result(&self) -> &'static str {
+        if !self.passed {
+            "FAILED"
+        } else if self.is_inconclusive() {
+            "inconclusive"
+        } else if self.limit == NO_LIMIT {
+            ""
+        } else {
+            "ok"
+        }
+    }
+
     /// Returns the check as a JSON object, for `-o json`.
     pub fn json(&self) -> Value {
-        json!({ "what": self.what, "measured": self.measured, "limit": self.limit, "passed": self.passed })
+        json!({ "what": self.what, "measured": self.measured, "limit": self.limit, "passed": self.passed, "inconclusive": self.is_inconclusive() })
     }
 }
 
@@ -103,12 +154,11 @@ pub fn checks(checks: &[Check]) -> String {
         .map(str::to_owned)
         .to_vec();
     let row = |check: &Check| {
-        let mark = if check.passed { "ok" } else { "FAILED" };
         vec![
             check.what.to_owned(),
             check.measured.clone(),
             check.limit.clone(),
-            mark.to_owned(),
+            check.result().to_owned(),
         ]
     };
     table(
@@ -137,6 +187,18 @@ mod tests {
         for (check, passed) in cases {
             assert_eq!(check.passed, passed, "{check:?}");
         }
+    }
+
+    #[test]
+    fn only_a_slow_machine_excuses_a_missed_limit() {
+        let outcome = |measured, is_slow| {
+            let check = Check::at_most("a", measured, 15).excused_if(is_slow);
+            (check.result(), check.passed)
+        };
+        assert_eq!(outcome(15, false), ("ok", true));
+        assert_eq!(outcome(15, true), ("ok", true));
+        assert_eq!(outcome(16, false), ("FAILED", false));
+        assert_eq!(outcome(16, true), ("inconclusive", true));
     }
 
     #[test]

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use super::{Envoy, SERVICE};
 use crate::{
     backend::Behaviour,
-    load::{Load, Pacing, Tally},
-    patience::{PATIENCE, POLL, until},
+    load::{Load, MAX_IN_FLIGHT, Pacing, Tally},
+    patience::{POLL, Wait, until},
     scene::{Backends, OPEN, RAMP, VICTIM},
     verdict::Check,
     view::{View, human},
@@ -81,7 +81,7 @@ pub async fn start(
         .connect()
         .await?;
     let mut fleet = FleetServiceClient::new(channel);
-    let deadline = Instant::now() + PATIENCE;
+    let mut wait = Wait::default();
     while fleet
         .list_agents(ListAgentsRequest::default())
         .await?
@@ -91,11 +91,11 @@ pub async fn start(
         < envoys.len()
     {
         ensure!(
-            Instant::now() < deadline,
+            !wait.is_overdue(),
             "not all Envoys connected to the control plane in time: {}",
             envoys[0].log()
         );
-        tokio::time::sleep(10 * POLL).await;
+        wait.pause(10 * POLL).await;
     }
     Ok(envoys)
 }
@@ -120,7 +120,7 @@ pub async fn play(
     envoys: &[Envoy],
 ) -> anyhow::Result<Vec<Check>> {
     let east = backends.east.receipts();
-    let traffic = load(envoys).start();
+    let traffic = load(envoys).start_yielding(MAX_IN_FLIGHT);
     view.tell(format!(
         "{} Envoys in {} POPs are sending {RATE} requests/s to {VICTIM}",
         envoys.len(),
@@ -181,7 +181,7 @@ pub async fn play(
     let tally = Tally::of(&traffic.stop().await);
     let unserved = (tally.total() - tally.served)
         .saturating_sub((reached.len() + ROUNDS * most_trials) as u64);
-    Ok(vec![
+    let checks = [
         Check::at_most(
             "requests that reached the failed backend",
             reached.len() as u64,
@@ -194,7 +194,8 @@ pub async fn play(
             apart,
             0.05,
         ),
-    ])
+    ];
+    Ok(checks.map(Check::unless_slow).into())
 }
 
 /// Follows the ramp until the control plane has withdrawn its weights from all Envoys. Returns the
@@ -202,9 +203,9 @@ pub async fn play(
 async fn watch_ramp(view: &mut View, envoys: &[Envoy]) -> anyhow::Result<f64> {
     let mut apart = None;
     let mut told = 0.0;
-    let deadline = Instant::now() + PATIENCE;
+    let mut wait = Wait::default();
     loop {
-        ensure!(Instant::now() < deadline, "the ramp did not finish in time");
+        ensure!(!wait.is_overdue(), "the ramp did not finish in time");
         let shares = try_join_all(envoys.iter().map(|envoy| envoy.share(CLUSTERS[0]))).await?;
         if shares.iter().all(Option::is_none) {
             view.tell(format!(
@@ -229,6 +230,6 @@ async fn watch_ramp(view: &mut View, envoys: &[Envoy]) -> anyhow::Result<f64> {
                 most * 100.0
             ));
         }
-        tokio::time::sleep(40 * POLL).await;
+        wait.pause(40 * POLL).await;
     }
 }

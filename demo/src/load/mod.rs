@@ -16,7 +16,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use crate::random::Random;
+use crate::{machine, random::Random};
 use client::Client;
 
 pub use record::{Answered, Record, Tally};
@@ -24,7 +24,7 @@ pub use record::{Answered, Record, Tally};
 /// The maximum number of requests in flight. Further requests are recorded as overruns and not
 /// sent. 4,096 requests are four seconds of the fastest load, and fit within the usual file
 /// descriptor limit.
-const MAX_IN_FLIGHT: u32 = 4096;
+pub(crate) const MAX_IN_FLIGHT: u32 = 4096;
 
 /// A server to send requests to.
 #[derive(Debug, Clone)]
@@ -152,9 +152,21 @@ impl Load {
 
     /// Starts sending requests on the current tokio runtime.
     pub fn start(self) -> Running {
+        self.spawn(None)
+    }
+
+    /// Starts a load that slows down if the machine cannot keep up, and reports its delays to
+    /// [`machine`]. Requests that were missed during a stall are not made up for, and a request
+    /// waits while `max_in_flight` others are pending. A starved machine therefore builds up no
+    /// backlog.
+    pub(crate) fn start_yielding(self, max_in_flight: u32) -> Running {
+        self.spawn(Some(max_in_flight))
+    }
+
+    fn spawn(self, yields_at: Option<u32>) -> Running {
         let records = Arc::new(Records::default());
         let stop = watch::Sender::new(false);
-        let sender = tokio::spawn(send_all(self, records.clone(), stop.subscribe()));
+        let sender = tokio::spawn(send_all(self, yields_at, records.clone(), stop.subscribe()));
         Running {
             records,
             stop,
@@ -240,13 +252,19 @@ impl Records {
     }
 }
 
-async fn send_all(load: Load, records: Arc<Records>, mut stop: watch::Receiver<bool>) {
+async fn send_all(
+    load: Load,
+    yields_at: Option<u32>,
+    records: Arc<Records>,
+    mut stop: watch::Receiver<bool>,
+) {
     let clients: Vec<_> = load
         .targets
         .iter()
         .map(|target| Arc::new(Client::new(target, &load)))
         .collect();
-    let in_flight = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
+    let max_in_flight = yields_at.unwrap_or(MAX_IN_FLIGHT);
+    let in_flight = Arc::new(Semaphore::new(max_in_flight as usize));
     let mut schedule = Schedule::new(&load);
     let mut callers = Callers::new(&load);
     let end = Instant::now() + load.duration;
@@ -261,6 +279,15 @@ async fn send_all(load: Load, records: Arc<Records>, mut stop: watch::Receiver<b
             // This branch also fires if the `Running` handle has been dropped.
             _ = stop.changed() => break,
         }
+        if yields_at.is_some() {
+            // Only this task takes permits, so one is still free after this wait.
+            drop(in_flight.acquire().await);
+            let delay = due.elapsed();
+            machine::record(delay);
+            if delay >= machine::STALL {
+                schedule.due += delay;
+            }
+        }
         let client = clients[target].clone();
         let records = records.clone();
         match in_flight.clone().try_acquire_owned() {
@@ -272,7 +299,7 @@ async fn send_all(load: Load, records: Arc<Records>, mut stop: watch::Receiver<b
         }
     }
     // Wait for the requests in flight. This cannot hang, because every request has a timeout.
-    let _ = in_flight.acquire_many(MAX_IN_FLIGHT).await;
+    let _ = in_flight.acquire_many(max_in_flight).await;
 }
 
 /// Chooses the simulated client for each request.

@@ -6,6 +6,7 @@ mod alone;
 mod bad_input;
 mod bad_start;
 mod bulkhead;
+mod demo;
 mod disaster;
 mod drills;
 mod edge;
