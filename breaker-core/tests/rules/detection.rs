@@ -157,7 +157,7 @@ fn small_and_large_fleets_decide_as_well() {
 /// fail.
 #[test]
 fn one_broken_agent_in_every_pop_convicts_nobody_else() {
-    for seed in 1..=5 {
+    for seed in crate::seeds::up_to(5) {
         let fault = |agent, now| match agent {
             0..20 if now >= ONSET => 1.0,
             _ => 0.01,
@@ -181,7 +181,7 @@ fn one_broken_agent_in_every_pop_convicts_nobody_else() {
 
 #[test]
 fn less_than_half_of_the_pops_open_it_for_themselves_alone() {
-    for seed in 1..=10 {
+    for seed in crate::seeds::up_to(10) {
         let fault = |agent: usize, now| match agent % 20 {
             0..8 if now >= ONSET => 1.0,
             _ => 0.01,
@@ -234,7 +234,7 @@ fn skewed(seed: u64, heavy: &[usize], share: f64) -> Setup {
 
 #[test]
 fn one_broken_agent_with_most_of_the_traffic_convicts_nobody_else() {
-    for seed in 1..=40 {
+    for seed in crate::seeds::up_to(40) {
         let fault = |agent, now| match agent {
             7 if now >= ONSET => 1.0,
             _ => 0.01,
@@ -267,7 +267,7 @@ fn one_broken_agent_with_most_of_the_traffic_convicts_nobody_else() {
 
 #[test]
 fn two_broken_agents_in_different_pops_convict_nobody_else() {
-    for seed in 1..=40 {
+    for seed in crate::seeds::up_to(40) {
         let fault = |agent, now| match agent {
             6 | 7 if now >= ONSET => 1.0,
             _ => 0.01,
@@ -283,7 +283,7 @@ fn two_broken_agents_in_different_pops_convict_nobody_else() {
 
 #[test]
 fn a_broken_pop_is_opened_for_itself_alone() {
-    for seed in 1..=40 {
+    for seed in crate::seeds::up_to(40) {
         let fault = |agent: usize, now| match agent % 4 {
             2 if now >= ONSET => 1.0,
             _ => 0.01,
@@ -296,7 +296,7 @@ fn a_broken_pop_is_opened_for_itself_alone() {
 /// Asserts that random failures at `rate` cause no state change in two minutes at 500 requests/s.
 /// (This also holds for 100 seeds, or six million requests.)
 fn noise_is_tolerated(rate: f64, seeds: u64) {
-    for seed in 1..=seeds {
+    for seed in crate::seeds::up_to(seeds) {
         let world = run(Setup::even(seed, 20, 4, 500.0), secs(120), move |_, _| rate);
         assert!(
             world.store.history.is_empty(),

@@ -18,6 +18,7 @@ mod quiet;
 mod quotas;
 mod released_queue;
 mod reporting_agents;
+mod seeds;
 mod sim;
 mod splits;
 mod steady;

@@ -35,14 +35,17 @@ fn lost(share: f64, seed: u64, policy: &BreakerPolicy) -> (f64, usize) {
 fn a_backend_without_another_region_serves_all_that_it_can() {
     let policy = BreakerPolicy::default().alone();
     for share in [0.1, 0.2, 0.3, 0.4] {
-        let runs: Vec<_> = (1..=20).map(|seed| lost(share, seed, &policy)).collect();
+        let runs: Vec<_> = crate::seeds::up_to(20)
+            .map(|seed| lost(share, seed, &policy))
+            .collect();
         let opened: usize = runs.iter().map(|(_, opened)| opened).sum();
-        println!("{share}: opened {opened} times in 20 minutes");
+        println!("{share}: opened {opened} times in {} minutes", runs.len());
         assert_eq!(opened, 0, "{share}: {runs:?}");
     }
 }
 
 #[test]
+#[ignore = "slow: .ci/slow runs this test"]
 fn with_another_region_a_steady_part_below_the_threshold_seldom_opens_it() {
     let policy = BreakerPolicy::default();
     // Allow a few trips at 30 %, because the first few requests may all fail by chance.
@@ -58,7 +61,7 @@ fn with_another_region_a_steady_part_below_the_threshold_seldom_opens_it() {
 #[test]
 fn a_small_part_that_begins_to_fail_opens_nothing_in_a_large_fleet() {
     for (agents, pops, rate) in [(200, 2, 2000.0), (300, 20, 2000.0), (1000, 20, 10_000.0)] {
-        for seed in 1..=4 {
+        for seed in crate::seeds::up_to(4) {
             let onset = secs(3) + ms(seed * 213);
             let fault = move |_, now| if now >= onset { 0.05 } else { 0.0 };
             let mut world = World::new(Setup::even(seed, agents, pops, rate), Box::new(fault));

@@ -210,7 +210,7 @@ fn a_backend_whose_capacity_halves_is_metered_and_serves_what_it_can() {
     for case in &CASES {
         let mut worst_first = f64::MAX;
         let mut worst = f64::MAX;
-        for seed in 1..=SEEDS {
+        for seed in crate::seeds::up_to(SEEDS) {
             let mut scene = scene(case, seed, 1.25);
             scene.run(20);
             assert_eq!(scene.admission(), 1.0, "{} seed {seed}", case.name);
@@ -239,7 +239,7 @@ fn a_backend_whose_capacity_halves_is_metered_and_serves_what_it_can() {
 #[test]
 fn when_it_takes_everything_again_everything_passes_within_two_seconds() {
     for case in &CASES {
-        for seed in 1..=SEEDS {
+        for seed in crate::seeds::up_to(SEEDS) {
             let mut scene = scene(case, seed, 0.5);
             scene.run(30);
             // The throttle lifts briefly whenever the backend rejects nothing, so wait for it to
@@ -261,7 +261,7 @@ fn when_it_takes_everything_again_everything_passes_within_two_seconds() {
 #[test]
 fn a_demand_that_doubles_is_met_with_what_there_is() {
     let case = &CASES[0];
-    for seed in 1..=SEEDS {
+    for seed in crate::seeds::up_to(SEEDS) {
         let mut scene = scene(case, seed, 1.25);
         scene.run(20);
         for demand in [2.0, 4.0, 0.5, 2.0] {
@@ -280,7 +280,7 @@ fn a_demand_that_doubles_is_met_with_what_there_is() {
 #[test]
 fn a_backend_at_its_limit_is_left_alone() {
     let case = &CASES[0];
-    for seed in 1..=SEEDS {
+    for seed in crate::seeds::up_to(SEEDS) {
         let mut scene = scene(case, seed, 1.0);
         scene.run(120);
         let lowest = scene.world.store.history.iter();
@@ -343,7 +343,7 @@ fn without_a_throttle_goodput_collapses_where_the_breaker_does_not_open() {
 #[test]
 fn a_broken_path_of_one_agent_or_pop_meters_nobody_else() {
     for (broken, weight) in [(vec![7], 0.5), (vec![2, 6, 10, 14, 18], 0.25)] {
-        for seed in 1..=SEEDS {
+        for seed in crate::seeds::up_to(SEEDS) {
             let mut setup = Setup {
                 overloads: true,
                 ..Setup::even(seed, 20, 4, 400.0)
@@ -377,7 +377,7 @@ fn a_broken_path_of_one_agent_or_pop_meters_nobody_else() {
 
 #[test]
 fn a_rough_network_changes_little() {
-    for seed in 1..=SEEDS {
+    for seed in crate::seeds::up_to(SEEDS) {
         let setup = Setup {
             network: Network {
                 delay_ms: (1, 200),

@@ -102,6 +102,7 @@ fn a_pop_votes_with_one_witness_if_many_pops_see_failures() {
 }
 
 #[test]
+#[ignore = "slow: .ci/slow runs this test"]
 fn an_onset_within_a_slot_does_not_delay_the_opening() {
     let world = "dead agents=40 pops=20 rate=2000 warm=2.517 end=3";
     let reached = mean(world, 10, |score| score.reached_dead);

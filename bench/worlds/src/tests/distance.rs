@@ -45,6 +45,7 @@ fn a_longer_route_moves_nobody_to_a_region_that_is_farther_still() {
 }
 
 #[test]
+#[ignore = "slow: .ci/slow runs this test"]
 fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
     // The seconds needed to recover: the longest open period, the ramp, and the failover plan
     // moving traffic back at 10 % per second.
