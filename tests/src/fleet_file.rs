@@ -92,6 +92,14 @@ impl FleetFile {
             .setting("limits", "queue_timeout", "60s")
     }
 
+    /// Turns off slow calls and the whole of overload control, for tests of failures alone. A 503
+    /// then counts like a 500.
+    #[must_use]
+    pub fn ignoring_latency(self) -> Self {
+        self.breaker("slow_call_factor", 0)
+            .breaker("overload_throttle", false)
+    }
+
     fn default_of(mut self, group: &str, key: &str, value: Value) -> Self {
         let group = self.defaults.entry(group).or_insert_with(|| json!({}));
         group[key] = value;

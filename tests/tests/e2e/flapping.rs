@@ -11,8 +11,6 @@ use rampmeter_demo::{
     load::Tally,
 };
 
-use crate::steady::ignoring_latency;
-
 const SECOND: Duration = Duration::from_secs(1);
 /// The first open period, in seconds. Jitter changes each period by up to a fifth.
 const FIRST_PERIOD: f64 = 2.0;
@@ -37,7 +35,7 @@ async fn flap(pops: usize, rate: f64, least_cycles: u32) {
     let file = FleetFile::new(pops, &["us-east"])
         .service("pay", &[("us-east", backend.address())])
         .breaker("open_duration", format!("{FIRST_PERIOD}s"));
-    let fleet = Fleet::start(&ignoring_latency(file), 2)
+    let fleet = Fleet::start(&file.ignoring_latency(), 2)
         .await
         .expect("a fleet");
     let api = fleet.control_planes[0].api().await.expect("a replica");

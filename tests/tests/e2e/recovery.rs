@@ -10,8 +10,6 @@ use rampmeter_demo::{
     load::{Load, Pacing, Record},
 };
 
-use crate::steady::ignoring_latency;
-
 const PAY: &str = "pay/us-east";
 const RATE: f64 = 500.0;
 const RAMP: Duration = Duration::from_secs(8);
@@ -29,7 +27,7 @@ async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
         .service("pay", &[("us-east", backend.address())])
         .breaker("open_duration", "1s")
         .breaker("ramp_duration", format!("{}s", RAMP.as_secs()));
-    let fleet = Fleet::start(&ignoring_latency(file), 2)
+    let fleet = Fleet::start(&file.ignoring_latency(), 2)
         .await
         .expect("a fleet");
     let traffic = Load {

@@ -19,8 +19,6 @@ use rampmeter_demo::{
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use crate::steady::ignoring_latency;
-
 const SOON: Duration = Duration::from_secs(20);
 
 /// A fleet of two replicas that share one Redis, with three agents each. One service is healthy,
@@ -283,7 +281,7 @@ async fn a_region_dies_and_heals_without_any_control_plane_and_no_request_is_los
         .breaker("open_duration", "2s")
         .breaker("ramp_duration", "1s");
     let redis = RedisServer::start(&[]);
-    let mut fleet = Fleet::start_with(&ignoring_latency(file), 1, 3, &redis.url())
+    let mut fleet = Fleet::start_with(&file.ignoring_latency(), 1, 3, &redis.url())
         .await
         .expect("a fleet");
     let traffic = fleet.load("pay", 100.0).start();
@@ -338,7 +336,7 @@ async fn cut_one_way(way: Cut) {
         .service("pay", &regions)
         .breaker("open_duration", "2s")
         .breaker("ramp_duration", "1s");
-    let file = ignoring_latency(file);
+    let file = file.ignoring_latency();
     let redis = RedisServer::start(&[]);
     let mut fleet = Fleet::start_with(&file, 0, 3, &redis.url())
         .await
@@ -463,7 +461,7 @@ impl Shared {
             .service("idle1", &[("us-east", dead.address())])
             .breaker("open_duration", "2s")
             .breaker("ramp_duration", "1s");
-        let file = change(ignoring_latency(file));
+        let file = change(file.ignoring_latency());
         let per_pop = if replicas == 2 { 2 } else { 1 };
         let fleet = Fleet::start_with(&file, per_pop, replicas, store)
             .await

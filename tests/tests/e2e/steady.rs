@@ -7,13 +7,6 @@ use e2e::{Fleet, FleetFile};
 use rampmeter_api::v1::EventKind;
 use rampmeter_demo::backend::{Behaviour, ScriptedBackend};
 
-/// Turns off the rules that react to latency. A stall of the machine looks like a slow backend, and
-/// could otherwise open a breaker or start a concurrency limit. A 503 then counts like a 500.
-pub(crate) fn ignoring_latency(file: FleetFile) -> FleetFile {
-    file.breaker("slow_call_factor", 0)
-        .breaker("overload_throttle", false)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn one_per_cent_of_failures_changes_nothing() {
     fail_one_per_cent(1, 200.0, 1000).await;
@@ -31,7 +24,7 @@ async fn fail_one_per_cent(agents_per_pop: usize, rate: f64, count: u64) {
         .await
         .expect("a free port");
     let file = FleetFile::new(4, &["us-east"]).service("pay", &[("us-east", backend.address())]);
-    let fleet = Fleet::start(&ignoring_latency(file), agents_per_pop)
+    let fleet = Fleet::start(&file.ignoring_latency(), agents_per_pop)
         .await
         .expect("a fleet");
     backend.behave(Behaviour::flaky(0.01));

@@ -16,10 +16,7 @@ use rampmeter_demo::{
 };
 use serde_json::json;
 
-use crate::{
-    outside::site::{Site, refuses, says},
-    steady::ignoring_latency,
-};
+use crate::outside::site::{Site, refuses, says};
 
 const SOON: Duration = Duration::from_secs(30);
 const REPLICAS: usize = 3;
@@ -56,7 +53,7 @@ impl World {
         let file = (0..REPLICAS).fold(file, |file, at| {
             file.service(&format!("idle{at}"), &regions)
         });
-        let file = ignoring_latency(file);
+        let file = file.ignoring_latency();
         site.write("fleet.yaml", file.text());
 
         let (mut cables, mut replicas, mut agents) = (Vec::new(), Vec::new(), Vec::new());

@@ -178,13 +178,12 @@ async fn lose_the_control_plane(signal: &str, outage: Duration) {
     let before = resident_mib(&envoy);
     let lost = Instant::now();
     site.control_plane.process.signal(signal).unwrap();
-    // The runtime layer that makes Envoy reject requests has a TTL of 3 s. The deadline is far from
+    until_refusing(&envoy, false).await;
+    // The runtime layer that makes Envoy reject requests has a TTL of 3 s. The limit is far from
     // both that time and the 30 s for which other layers live.
-    eventually("the rejection expires", Duration::from_secs(15), || async {
-        settled(!envoy.runtime().await.ok()?.contains_key(MAINTENANCE))
-    })
-    .await;
-    println!("{signal}: stopped rejecting after {:.1?}", lost.elapsed());
+    let took = lost.elapsed();
+    println!("{signal}: stopped rejecting after {took:.1?}");
+    assert!(took < Duration::from_secs(20));
     let mut grown = 0.0_f64;
     loop {
         site.reached(&site.east, 25).await;

@@ -15,8 +15,6 @@ use rampmeter_demo::{
 };
 use tempfile::TempDir;
 
-use crate::steady::ignoring_latency;
-
 pub(crate) const SOON: Duration = Duration::from_secs(30);
 pub(crate) const EAST: &str = "payments/east";
 
@@ -46,7 +44,7 @@ impl Site {
         let file = FleetFile::new(2, regions).service("payments", &backends[..regions.len()]);
         let path = dir.path().join("fleet.yaml");
         let pki = dir.path().join("pki");
-        change(ignoring_latency(file)).write(&path).unwrap();
+        change(file.ignoring_latency()).write(&path).unwrap();
         let flags = flags.map(|flag| {
             if flag == "PKI" {
                 pki.as_os_str()
