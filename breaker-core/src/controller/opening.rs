@@ -28,6 +28,8 @@ pub(super) struct Opening<'a> {
     /// Whether the request outcomes being judged come from the whole fleet, as opposed to a single
     /// agent.
     pub(super) sees_fleet: bool,
+    /// Whether a breaker that opens for slow calls would stay open.
+    pub(super) can_leave_if_slow: bool,
 }
 
 impl Opening<'_> {
@@ -51,12 +53,16 @@ impl Opening<'_> {
     ///
     /// Opening does not help in a traffic spike, which would overload the next region too, or in a
     /// brief pause, which ends by itself. Throttling handles spikes and pauses better, because it
-    /// moves only the requests that would have to wait.
+    /// moves only the requests that would have to wait. Nor does opening help if no faster region
+    /// can take the traffic.
     ///
     /// A single POP's breaker opens only if `slow_call_duration` is configured. Without that
     /// setting, the POP's agents avoid the slow region on their own.
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
+        if is_learned && !self.can_leave_if_slow {
+            return (false, false);
+        }
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
         // Attribute the slowness to a traffic spike only if the backend still responds. A spike
         // delays responses but does not stop them.

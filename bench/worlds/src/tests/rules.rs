@@ -1,8 +1,10 @@
 //! Tests individual breaker, ejection and failover rules whose effect is too small to show in the
 //! mean score of a scenario family.
 
+use std::sync::Arc;
+
 use super::{output, score, score_with, stage};
-use crate::{compare, gateways::Side::Rampmeter, log::Log, score::Score, with_seeds};
+use crate::{compare, gateways::Side::Rampmeter, log::Log, model::Stage, score::Score, with_seeds};
 
 /// Returns Rampmeter's mean lead over the plain proxy across `seeds` seeds, in percentage points.
 fn mean_lead(world: &str, seeds: u32) -> f64 {
@@ -48,6 +50,22 @@ fn requests_stay_in_a_slow_region_if_the_other_is_no_quicker() {
     let world = "cold regions=2 far=0.3 requests=fixed times=4 lasts=40";
     let score = score(Rampmeter, world);
     assert!(score.moved < 20.0 && score.p50 < 100.0, "{score:?}");
+}
+
+#[test]
+fn slow_calls_during_a_ramp_open_no_breaker_if_the_other_region_is_as_slow() {
+    // East fails briefly, and both regions slow down while its traffic ramps up.
+    let world = "dead+cold 1.lasts=3 2.both=1 2.after=8 regions=2 far=0.01 end=30";
+    for mut world in with_seeds(&Vec::from_iter(world.split(' ')), 3).unwrap() {
+        world.yaml = "breaker: {open_duration: 3s, ramp_duration: 20s}".into();
+        let log = Log::default();
+        let stage = Arc::new(Stage::new(world));
+        Rampmeter.simulate(&stage, Some(&log)).unwrap();
+        let mut lines = log.lines();
+        lines.retain(|line| line.agent.is_none() && line.message.starts_with("shop/east "));
+        let last = &lines.last().unwrap().message;
+        assert!(last.contains("closed and is ramping up"), "{lines:#?}");
+    }
 }
 
 #[test]

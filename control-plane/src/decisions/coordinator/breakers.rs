@@ -48,10 +48,9 @@ impl Coordinator {
         let policy = memory
             .controller
             .policy(configured, others.is_alone, &record.breaker, now);
-        let policy = if others.is_alone
-            && others.has_standby
-            && memory.controller.is_hung(&record.breaker)
-        {
+        let is_hung_beside_standby =
+            others.has_standby && memory.controller.is_hung(&record.breaker);
+        let policy = if others.is_alone && is_hung_beside_standby {
             &configured.0.while_hung(tuning, &record.breaker)
         } else {
             &*policy
@@ -66,6 +65,7 @@ impl Coordinator {
             health: memory.health.as_ref(),
             meters,
             has_new_endpoints,
+            can_leave_if_slow: !others.is_alone_if_slow || is_hung_beside_standby,
         };
         let waits = ctx.statistics().take_waits(name);
         let mut observed = figures.observations(jitter());

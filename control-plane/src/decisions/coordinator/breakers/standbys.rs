@@ -19,6 +19,9 @@ use crate::{
 pub(super) struct Others {
     /// Whether the other regions lack the capacity to take over the backend's traffic.
     pub(super) is_alone: bool,
+    /// The value that `is_alone` would have once the backend's breaker had opened for slow calls.
+    /// A region must then also be clearly faster than the backend.
+    pub(super) is_alone_if_slow: bool,
     /// Whether another region responds and may take at least a part of the backend's traffic.
     pub(super) has_standby: bool,
     pub(super) elsewhere: Elsewhere,
@@ -53,7 +56,7 @@ impl Coordinator {
         let is_manual = service
             .and_then(|service| service.failover)
             .is_some_and(|failover| failover.mode == FailoverMode::Manual);
-        let standby = |other: &Backend| {
+        let standby = |other: &Backend, leaving: &Leaving| {
             let is_full = leaving.has_moved
                 && self
                     .ctx
@@ -83,13 +86,20 @@ impl Coordinator {
             standby.capacity = self.room(service, other);
             standby
         };
-        let mut room = 0.0;
-        let mut has_standby = false;
-        for standby in others.clone().map(standby) {
-            room += standby.room(&leaving);
-            has_standby |= standby.takes_some();
-        }
-        let demand = seen.map_or(0.0, |seen| seen.figures.demand().total());
+        let demand = seen
+            .as_ref()
+            .map_or(0.0, |seen| seen.figures.demand().total());
+        let is_alone = |leaving: &Leaving| {
+            let standbys = others.clone().map(|other| standby(other, leaving));
+            let room: f64 = standbys.map(|standby| standby.room(leaving)).sum();
+            room <= 0.0 || room < demand
+        };
+        let has_standby = others
+            .clone()
+            .any(|other| standby(other, &leaving).takes_some());
+        let mut if_slow = leaving;
+        if_slow.is_slow = true;
+        if_slow.has_moved = true;
         let mut elsewhere = Elsewhere::default();
         elsewhere.patience = others
             .clone()
@@ -101,10 +111,11 @@ impl Coordinator {
         if let Some(service) = service.filter(|_| own.is_slow()) {
             self.find_room(fleet, service, name, breaker, &mut elsewhere);
         }
-        let mut seen = others.filter_map(|other| board.get(&other.name));
+        let mut seen = others.clone().filter_map(|other| board.get(&other.name));
         elsewhere.sends_callers = seen.any(|seen| !seen.breaker.is_unrestricted());
         Others {
-            is_alone: room <= 0.0 || room < demand,
+            is_alone: is_alone(&leaving),
+            is_alone_if_slow: is_alone(&if_slow),
             has_standby,
             elsewhere,
         }

@@ -70,6 +70,8 @@ pub(super) struct BackendSurroundings<'a> {
     /// fraction of requests that agents admit.
     pub(super) meters: bool,
     pub(super) has_new_endpoints: bool,
+    /// Whether a breaker that opens for slow calls would stay open.
+    pub(super) can_leave_if_slow: bool,
 }
 
 impl BackendSurroundings<'_> {
@@ -110,6 +112,10 @@ impl Surroundings for BackendSurroundings<'_> {
 
     fn is_region_down(&self, now: Timestamp) -> bool {
         self.ctx.snapshots().is_region_down(self.name.region(), now)
+    }
+
+    fn can_leave_if_slow(&self) -> bool {
+        self.can_leave_if_slow
     }
 
     fn has_new_endpoints(&self) -> bool {
