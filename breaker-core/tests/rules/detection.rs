@@ -139,6 +139,7 @@ fn where_overload_is_metered_reports_that_take_their_time_do_not_put_it_off() {
 }
 
 #[test]
+#[ignore = "slow: .ci/slow runs this test"]
 fn small_and_large_fleets_decide_as_well() {
     for (agents, pops, rate, most) in [
         (1, 1, 200.0, 11),

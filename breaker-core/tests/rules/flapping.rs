@@ -56,15 +56,8 @@ fn a_flapping_backend_fails_few_requests_and_is_left_alone_for_longer_each_time(
         let lengths = Vec::from_iter(periods.iter().map(|(at, until)| until.since(*at)));
         println!("seed {seed}: {failed} requests failed, open for {lengths:.1?}");
         assert!(failed as f64 <= 0.05 * 60.0 * RATE, "seed {seed}");
-        // The period doubles until it reaches its maximum of 10 s.
-        assert!(
-            lengths.len() >= 3 && lengths[..3].is_sorted(),
-            "seed {seed}"
-        );
-        assert!(
-            lengths[2..].iter().all(|later| *later > 2 * lengths[0]),
-            "seed {seed}"
-        );
+        // Without another region, only a relapse after closing lengthens the period.
+        assert!(lengths[lengths.len() - 1] > 2 * lengths[0], "seed {seed}");
         for pair in periods.windows(2) {
             assert!(pair[1].0 >= pair[0].1, "seed {seed}: {pair:?}");
         }

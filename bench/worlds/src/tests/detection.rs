@@ -120,6 +120,7 @@ fn everyday_503s_do_not_delay_the_opening_of_a_backend_that_refuses_everything()
 }
 
 #[test]
+#[ignore = "slow: .ci/slow runs this test"]
 fn a_part_of_hundreds_of_agents_shows_that_a_backend_refuses_everything() {
     let world = "dead status=503 agents=400 pops=4 rate=800 warm=2 end=3";
     let reached = mean(world, 1, |score| score.reached_dead);

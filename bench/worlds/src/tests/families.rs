@@ -41,6 +41,7 @@ families! {
     #[ignore = "slow: .ci/slow runs this test"]
     large_fleets,
     unordered_backends,
+    #[ignore = "slow: .ci/slow runs this test"]
     hangs_with_a_small_standby,
     streams_and_scaling,
 }
