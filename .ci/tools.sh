@@ -22,9 +22,26 @@ apt_install() {
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >&2
 }
 
-# Builds the programs exactly as tests/run.sh does, so that nothing is compiled twice.
+# Builds the programs with the same settings as tests/run.sh, so that nothing is compiled twice.
 build_programs() {
-    cargo build --profile test --workspace --exclude worlds --bins --examples --tests --locked
+    cargo build --profile test --locked --workspace --examples --bin={control-plane,gateway-agent,rampctl,rampmeter-demo}
+}
+
+# need_conda NAME "PROGRAM..." PACKAGE...: puts the programs on the path, and installs the packages from conda-forge
+# if one is missing. Without micromamba, the calling check is skipped.
+need_conda() {
+    local folder=$tools/$1 program
+    PATH=$PATH:$folder/bin
+    for program in $2; do
+        has "$program" && continue
+        if ! has micromamba; then
+            say "NOT RUN: install $2, or install micromamba so that this script can get them"
+            exit 0
+        fi
+        say "installing $2 into $folder"
+        micromamba create -q -y -p "$folder" -c conda-forge "${@:3}" >&2
+        return
+    done
 }
 
 # Puts a Python with the packages of requirements.txt first on the path.

@@ -3,7 +3,7 @@
 use tokio::sync::{Mutex, MutexGuard};
 
 /// Acquires a lock that keeps the tests holding it from running at the same time. The function is
-/// kept because it is part of a released API; our own tests are scheduled by `tests/threads.sh`
+/// kept because it is part of a released API; our own tests are scheduled by nextest
 /// instead.
 pub async fn alone() -> MutexGuard<'static, ()> {
     static MACHINE: Mutex<()> = Mutex::const_new(());
