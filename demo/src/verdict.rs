@@ -2,7 +2,7 @@
 //! check makes the demo exit with an error, so the demo also serves as a test.
 //!
 //! Only wrong behaviour fails a check. A measurement of speed has no limit, and a check that a
-//! stall can upset is inconclusive on a slow [`machine`].
+//! stall can upset is inconclusive on a slow machine.
 
 use std::time::Duration;
 
