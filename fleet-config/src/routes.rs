@@ -58,7 +58,8 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
         bytes(0..=1 << 40)(at).map(Some)
     });
     prefix_rewrite(&mut fields, &mut route.prefix_rewrite);
-    fields.read("normalize_path", &mut route.normalize_path, boolean);
+    route.fixed_normalize_path =
+        fields.read("normalize_path", &mut route.normalize_path, boolean) && route.normalize_path;
     route.path_rewrite = fields.optional("path_rewrite", |at| matcher::template(at, &route));
     route.redirect = fields.optional("redirect", |at| redirect::read(at, &route));
     route.respond = fields.optional("respond", respond::read);

@@ -101,7 +101,8 @@ impl Settings {
         let preserve = &mut self.service.preserve_header_case;
         fields.read("preserve_header_case", preserve, boolean);
         section(fields, "tls", |f| tls(f, &mut self.service.tls));
-        fields.read("upgrades", &mut self.service.upgrades, |at| list(at, token));
+        self.service.fixed_upgrades |=
+            fields.read("upgrades", &mut self.service.upgrades, |at| list(at, token));
         section(fields, "ejection", |f| {
             ejection(f, &mut self.service.ejection);
         });

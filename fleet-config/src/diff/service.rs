@@ -38,6 +38,7 @@ pub(super) fn show(service: &Service) -> Shown {
         preserve_header_case,
         tls,
         upgrades,
+        fixed_upgrades,
         ejection,
         affinity,
         affinity_same_site,
@@ -108,6 +109,7 @@ pub(super) fn show(service: &Service) -> Shown {
         ("ejection", sections::ejection(ejection)),
         ("priority", sections::priority(priority)),
     ])
+    .fixed("upgrades", *fixed_upgrades && upgrades.is_empty())
     .with(filters.show(&Filters::default()))
     .and("owner", owner.as_ref().map(leaf))
     .and(
@@ -164,6 +166,7 @@ pub(super) fn conditions(route: &Route) -> String {
 pub(super) fn show_route(route: &Route, inherited: &Filters) -> Shown {
     actions(route, inherited)
         .with([("normalize_path", leaf(route.normalize_path))])
+        .fixed("normalize_path", route.fixed_normalize_path)
         .and("priority", route.priority.map(sections::word).map(leaf))
         .and(
             "max_request_bytes",

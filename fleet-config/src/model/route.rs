@@ -43,6 +43,9 @@ pub struct Route {
     /// Whether backends receive the normalised path instead of the path that the client sent.
     /// Routing always uses the normalised path.
     pub normalize_path: bool,
+    /// Whether the file sets `normalize_path: true` explicitly. If not, backends receive a trusted
+    /// proxy's paths as they were sent.
+    pub fixed_normalize_path: bool,
     /// The route's filters, such as access checks and header changes, including those inherited
     /// from its service.
     pub filters: Filters,

@@ -72,9 +72,10 @@ pub struct Service {
     pub preserve_header_case: bool,
     /// The TLS settings for connections to the service's endpoints.
     pub tls: UpstreamTls,
-    /// The protocols that an `Upgrade` header may switch to, in lower case and sorted. Empty allows
-    /// none.
+    /// The protocols that an `Upgrade` header may switch to, in lower case and sorted.
     pub upgrades: Vec<String>,
+    /// Whether the file sets `upgrades` explicitly. If not, trusted proxies may switch to WebSocket.
+    pub fixed_upgrades: bool,
     /// The settings for ejection, which temporarily stops sending requests to a failing endpoint.
     pub ejection: Ejection,
     /// The rule that sends related requests to the same endpoint, or `None` if affinity is off.
