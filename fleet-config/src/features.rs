@@ -6,11 +6,16 @@
 //!
 //! Add a feature here, at a new level, whenever you add a key that changes which clients are
 //! served, or a value that older agents cannot parse. Any service that uses the key then requires
-//! the feature, without having to list it.
+//! the feature, without having to list it. A key that older agents may safely ignore belongs in
+//! `ignored.rs` instead.
 
+mod ignored;
 mod older;
 
-pub use self::older::{file_for, files_by_level};
+pub use self::{
+    ignored::{IgnoredKey, ignored_keys},
+    older::{file_for, files_by_level},
+};
 use crate::{
     ConfigErrors, cors,
     read::At,
@@ -20,8 +25,8 @@ use crate::{
 
 /// The feature level of this Rampmeter version, a number that tells which fleet file features it
 /// supports. Each feature has the level at which it was added, and an agent supports all features
-/// up to its own level. The release at commit e8bd73a has level 0.
-pub const LEVEL: usize = 6;
+/// up to its own level. The release at commit e8bd73a has level 0. Every release raises the level.
+pub const LEVEL: usize = 7;
 
 /// The feature level at which agents gained support for request and response filters, traffic
 /// splits and service discovery.

@@ -1,10 +1,11 @@
-//! Detects agents and control planes that are too old for the features that services require.
+//! Detects agents and control planes that are too old for the features that services use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
+use breaker_core::AgentId;
 use fleet_config::{ConfigErrors, Kind, features, model::Fleet};
 
 use crate::state::{StateContext, config::ActiveConfig, peers::Peers};
@@ -43,18 +44,7 @@ pub(crate) fn unmet(ctx: &dyn StateContext, fleet: &Fleet) -> Vec<String> {
     if users.is_empty() {
         return Vec::from_iter(old);
     }
-    // Add the agents that are connected to this replica now, because the agent lists that replicas
-    // share may be out of date.
-    let own = ctx.sessions().connected();
-    let all = ctx.peers().agents();
-    let own = own
-        .iter()
-        .map(|session| (&session.who.agent, &session.who.version));
-    let versions: BTreeMap<_, _> = all
-        .iter()
-        .map(|(_, agent)| (&agent.agent, &agent.version))
-        .chain(own)
-        .collect();
+    let versions = agent_versions(ctx);
     let sentences = users.iter().filter_map(|(feature, services)| {
         let lacking = versions
             .iter()
@@ -71,6 +61,66 @@ pub(crate) fn unmet(ctx: &dyn StateContext, fleet: &Fleet) -> Vec<String> {
         })
     });
     old.into_iter().chain(sentences).collect()
+}
+
+/// Returns one warning for each key of `fleet` that connected agents ignore. If `owners` is given,
+/// only their services count, because a team cannot change the services of others.
+pub(crate) fn ignored_keys(
+    ctx: &dyn StateContext,
+    fleet: &Fleet,
+    owners: Option<&BTreeSet<String>>,
+) -> Vec<String> {
+    let versions = agent_versions(ctx);
+    let mut by_version = BTreeMap::<&str, Vec<&str>>::new();
+    for (agent, version) in &versions {
+        by_version.entry(version).or_default().push(agent.as_str());
+    }
+    let services = fleet.services.iter().filter(|(_, service)| {
+        let owner = service.owner.as_ref();
+        owners.is_none_or(|owners| owner.is_some_and(|owner| owners.contains(owner)))
+    });
+    let mut found = BTreeMap::<_, (BTreeSet<&str>, BTreeSet<&str>)>::new();
+    for (version, agents) in by_version {
+        let mut keys = BTreeSet::new();
+        for (name, service) in services.clone() {
+            for key in features::ignored_keys(version, service) {
+                let (users, ignoring) = found.entry(key).or_default();
+                users.insert(name.as_str());
+                if keys.insert(key) {
+                    ignoring.extend(&agents);
+                }
+            }
+        }
+    }
+    let sentences = found.iter().map(|(key, (users, ignoring))| {
+        let verb = if key.is_certain {
+            "ignore"
+        } else {
+            "may ignore"
+        };
+        format!(
+            "some agents {verb} {} of {} until they are upgraded: {}",
+            key.name,
+            some(users),
+            some(ignoring)
+        )
+    });
+    sentences.collect()
+}
+
+/// Returns the version of each connected agent.
+fn agent_versions(ctx: &dyn StateContext) -> BTreeMap<AgentId, String> {
+    let all = ctx.peers().agents();
+    let all = all.iter().map(|(_, agent)| (&agent.agent, &agent.version));
+    // Add the agents that are connected to this replica now, because the agent lists that replicas
+    // share may be out of date.
+    let own = ctx.sessions().connected();
+    let own = own
+        .iter()
+        .map(|session| (&session.who.agent, &session.who.version));
+    all.chain(own)
+        .map(|(agent, version)| (agent.clone(), version.clone()))
+        .collect()
 }
 
 /// Returns the features that every control plane must support, each paired with the part of the

@@ -58,7 +58,8 @@ async fn an_agent_an_envoy_and_a_service_have_one_breaker_and_one_history() {
         .start()
         .unwrap();
     site.lists("service").await;
-    let listed = site.says(&["agents"], "service pop1 tower/0.1.0").await;
+    let row = concat!("service pop1 tower/", env!("CARGO_PKG_VERSION"));
+    let listed = site.says(&["agents"], row).await;
     assert!(listed.contains("envoy/1."), "{listed}");
     let _traffic = traffic([agent.target(), envoy.target()], 100.0);
     let _calls = calls(&fleet);

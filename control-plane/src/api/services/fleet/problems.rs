@@ -81,6 +81,10 @@ pub(super) fn all(
             required_features::unmet(plane, &live.file),
             "required features are unsupported",
         );
+        add(
+            required_features::ignored_keys(plane, &live.file, None),
+            "keys are ignored by older agents",
+        );
     }
     add(
         splits::sentences(plane.journal(), None),
