@@ -1,8 +1,8 @@
-//! Determines the commit that `--version` shows.
+//! Determines the commit that `--version` shows, and that an agent reports.
 //!
 //! The commit comes from `RAMPMETER_COMMIT` if that is set, for example for a package built without
-//! `.git`. Without the variable, only builds with the `dist` profile show the checked-out commit.
-//! Other builds show no commit, because each new commit would force a rebuild of every program.
+//! `.git`. Without the variable, builds with the `release` or `dist` profile use the checked-out
+//! commit. Development and test builds have none, because each commit would rebuild every program.
 
 use std::{env, path::Path, process::Command};
 
@@ -13,22 +13,17 @@ fn main() {
     println!("cargo:rerun-if-env-changed=RAMPMETER_COMMIT");
     let given = env::var("RAMPMETER_COMMIT").ok();
     let given = given.filter(|commit| !commit.trim().is_empty());
-    let commit = given.or_else(|| if is_dist() { checked_out() } else { None });
+    // Cargo also sets `PROFILE` to `release` for the profiles that inherit from it.
+    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let commit = given.or_else(|| if is_release { checked_out() } else { None });
+    let commit = commit.as_deref().unwrap_or_default().trim();
     let version = env!("CARGO_PKG_VERSION");
     let version = match commit {
-        Some(commit) => format!("{version} ({})", commit.trim()),
-        None => version.to_owned(),
+        "" => version.to_owned(),
+        _ => format!("{version} ({commit})"),
     };
+    println!("cargo:rustc-env=RAMPMETER_BUILT_FROM={commit}");
     println!("cargo:rustc-env=RAMPMETER_VERSION={version}");
-}
-
-/// Returns whether this build uses the `dist` profile. Cargo sets `PROFILE` to `release` for that
-/// profile, so this function instead checks whether `OUT_DIR` ends in
-/// `dist/build/program-HASH/out`.
-fn is_dist() -> bool {
-    let out = env::var_os("OUT_DIR").unwrap_or_default();
-    let profile = Path::new(&out).ancestors().nth(3);
-    profile.is_some_and(|folder| folder.ends_with("dist"))
 }
 
 /// Returns the checked-out commit of this repository, ignoring any enclosing repository.

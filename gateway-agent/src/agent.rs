@@ -172,6 +172,7 @@ impl Agent {
         let id = identity.agent.clone();
         let mut control = Control::new(identity, settings.cores);
         control.extend(&Proxy);
+        control.commit = program::COMMIT;
         control.unsaved.name = fresh;
         control.keep_answers(settings.host.host().load().config.cache_bytes);
         let link = prepare(&mut control, settings.source, state_dir.as_ref())?;

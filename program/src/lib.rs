@@ -34,6 +34,9 @@ use clap::{
 use clap_mangen::Man;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+/// The commit that this program was built from, or empty if the build did not record it.
+pub const COMMIT: &str = env!("RAMPMETER_BUILT_FROM");
+
 /// The version, including the commit if the build recorded one.
 const VERSION: &str = env!("RAMPMETER_VERSION");
 
@@ -202,7 +205,7 @@ mod tests {
     fn a_version_begins_with_the_released_one() {
         let commit = VERSION.strip_prefix(env!("CARGO_PKG_VERSION"));
         let commit = commit.expect("the released one");
-        assert!(commit.is_empty() || commit.starts_with(" ("), "{VERSION}");
+        assert_eq!(commit.trim_matches([' ', '(', ')']), COMMIT);
     }
 
     #[test]

@@ -20,8 +20,9 @@ use crate::store::AgentPresence;
 /// The interval at which a connected agent's host record is rewritten, so that it does not expire.
 const REFRESH_EVERY: Duration = Duration::from_hours(1);
 
-/// The maximum length of a host name and of an error message, in characters.
+/// The maximum length of a host name, a commit and an error message, in characters.
 const NAME_LIMIT: usize = 253;
+const COMMIT_LIMIT: usize = 64;
 const ERROR_LIMIT: usize = 500;
 
 /// The maximum number of problems that are stored for each agent.
@@ -34,13 +35,15 @@ pub(crate) fn connected(ctx: &dyn StateContext, agent: &AgentId, peer: Option<Ip
     change(ctx, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
         (host.name, host.file_error, host.problems, host.notes) = Default::default();
+        host.commit.clear();
     });
 }
 
-/// Stores the host name and problems from an agent's host report.
+/// Stores the host name, commit and problems from an agent's host report.
 pub(crate) fn record(ctx: &dyn StateContext, agent: &AgentId, report: &v1::HostReport) {
     change(ctx, agent, |host| {
         host.name = kept(&report.name, NAME_LIMIT);
+        host.commit = kept(&report.commit, COMMIT_LIMIT);
         host.file_error = kept(&report.file_error, ERROR_LIMIT);
         let problems = report.problems.iter().take(PROBLEMS_KEPT);
         host.problems = problems.map(|text| kept(text, ERROR_LIMIT)).collect();

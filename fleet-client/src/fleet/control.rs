@@ -129,6 +129,8 @@ pub struct Control {
     /// certificate, or `None` if there was no error.
     pub host_error: Option<String>,
     host_warning: Option<String>,
+    /// The commit that the agent was built from, or empty if it is unknown.
+    pub commit: &'static str,
     /// The state files that need to be written.
     pub unsaved: Unsaved,
 }
@@ -214,6 +216,7 @@ impl Control {
             yaml: None,
             config_error: None,
             host_error: None,
+            commit: "",
             host_warning: None,
             unsaved: Unsaved::default(),
         }

@@ -239,6 +239,7 @@ impl<'a> Session<'a> {
             .into_owned();
         let control = self.control.lock();
         report.file_error = control.host_error.clone().unwrap_or_default();
+        report.commit = control.commit.to_owned();
         report.problems = control.problems();
         report.problems.extend(control.host_warning());
         report.problems.truncate(PROBLEMS_REPORTED);

@@ -29,6 +29,7 @@ pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
         "SYNC",
         "HOST",
         "PEER",
+        "COMMIT",
         "NOTE",
     ]);
     for agent in agents {
@@ -53,6 +54,7 @@ pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
             sync(agent),
             known(host.map(|host| &host.name)),
             known(host.map(|host| &host.peer_address)),
+            commit(host),
             note(agent, host),
         ]);
     }
@@ -98,6 +100,11 @@ fn known(text: Option<&String>) -> Word {
         text.filter(|text| !text.is_empty())
             .map_or("-", String::as_str),
     )
+}
+
+fn commit(host: Option<&Host>) -> Word {
+    let reported = host.filter(|host| !host.commit.is_empty());
+    Word::plain(reported.map_or("unknown", |host| &host.commit))
 }
 
 fn sync(agent: &Agent) -> Word {

@@ -455,12 +455,13 @@ fn agents_show_their_errors() {
     let mut host = rampmeter_api::v1::Host::default();
     host.name = "edge-7".into();
     host.peer_address = "10.0.0.5".into();
+    host.commit = "9bbb8654ab".into();
     host.file_error = "line 3: unknown key".into();
     let hosts = [("fra1-a".to_owned(), host)].into();
     insta::assert_snapshot!(agents::render(&[agent("fra1-a"), behind], &hosts, eye()), @r"
-    AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  LAST SEEN  RTT  CONFIG  SYNC  HOST    PEER      NOTE
-    fra1-a                       fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms      2ms  3       yes   edge-7  10.0.0.5  rejected its host file: line 3: unknown key
-    fra1-agent-with-a-long-name  fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms      2ms  2       no    -       -         rejected the configuration: unknown scheme; sees unconfirmed failures of search/eu-west
+    AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  LAST SEEN  RTT  CONFIG  SYNC  HOST    PEER      COMMIT      NOTE
+    fra1-a                       fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms      2ms  3       yes   edge-7  10.0.0.5  9bbb8654ab  rejected its host file: line 3: unknown key
+    fra1-agent-with-a-long-name  fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms      2ms  2       no    -       -         unknown     rejected the configuration: unknown scheme; sees unconfirmed failures of search/eu-west
     ");
 }
 

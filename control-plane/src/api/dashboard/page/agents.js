@@ -32,7 +32,7 @@ const describer = remember((agent) => remember((host) => {
       key: agent.name,
       cells: [agent.name, agent.pop, h('span', { class: `badge ${is.tone}` }, shape(is.shape, is.tone), is.word),
         host.name ?? '–', [agent.address, host.peerAddress && !agent.address?.includes(host.peerAddress) && `, from ${host.peerAddress}`],
-        agent.version, agent.configRevision ?? '–', agent.replica, clock(agent.connectTime), [
+        agent.version, host.commit || 'unknown', agent.configRevision ?? '–', agent.replica, clock(agent.connectTime), [
           agent.lost && `last seen ${span(agent.lastHeard)} ago`,
           agent.configError,
           host.fileError,
@@ -47,7 +47,7 @@ const describer = remember((agent) => remember((host) => {
 export function agentsPage(redraw) {
   const wanted = filter.toLowerCase();
   const found = Object.values(fleet.agents)
-    .filter((agent) => `${agent.name} ${agent.pop} ${agent.version} ${agent.replica} ${agent.address} ${hostOf(agent).name}`.toLowerCase().includes(wanted))
+    .filter((agent) => `${agent.name} ${agent.pop} ${agent.version} ${agent.replica} ${agent.address} ${hostOf(agent).name} ${hostOf(agent).commit || 'unknown'}`.toLowerCase().includes(wanted))
     .sort((a, b) => described(a).is.rank - described(b).is.rank || byName(a.name, b.name));
   const refused = Object.values(fleet.refused);
   const ill = found.filter((agent) => described(agent).is.rank < 9).length;
@@ -65,7 +65,7 @@ export function agentsPage(redraw) {
         type: 'search', class: 'find', placeholder: 'Name, POP, host, address', 'aria-label': 'Find an agent',
         oninput: (event) => { filter = event.target.value; redraw(); },
       })),
-      table('Agents', ['Agent', 'POP', 'Sync', 'Host', 'Address', 'Version', 'Config', 'Control plane', 'Connected (UTC)', 'Note'],
+      table('Agents', ['Agent', 'POP', 'Sync', 'Host', 'Address', 'Version', 'Commit', 'Config', 'Control plane', 'Connected (UTC)', 'Note'],
         found.slice(0, listed).map((agent) => described(agent).row)),
       found.length > listed && h('button', { type: 'button', onclick: () => { listed = Infinity; redraw(); } }, `Show all ${found.length}`)),
   ];
