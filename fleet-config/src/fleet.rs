@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 use breaker_core::ids::{PopId, RegionName, ServiceName};
 
 use crate::{
-    backends,
+    backends, empty_keys,
     error::{ConfigErrors, Report},
     features, guard,
     model::{Backend, Fleet, Pop, Route, Scheme, Service},
@@ -69,6 +69,7 @@ pub(crate) fn read_tree(
 fn sections(root: &At<'_>) -> Option<Fleet> {
     let mut fields = root.fields()?;
     fields.skip_extensions();
+    empty_keys::warn(root);
     let [pops, defaults, services] = ["pops", "defaults", "services"].map(|key| fields.get(key));
     let rollout = fields.optional("rollout", rollout::read);
     // An empty `rollout:` key also enables staged rollouts, with the default settings.
@@ -76,6 +77,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     let owners = fields.optional("owners", owners::read).unwrap_or_default();
     let owner = fields.optional("owner", owners::name);
     fields.finish();
+    slips::granted_clusters(root);
     let pops_example = if services.is_some() {
         "pops: {fra1: {region_order: [eu-west]}}; if this is a team's file, add owner: TEAM instead"
     } else {
@@ -160,6 +162,7 @@ fn read_defaults(at: &At<'_>) -> Settings {
         return Settings::default();
     };
     let settings = Settings::default().read(&mut fields);
+    slips::failure_statuses(at, &settings.service.failure_statuses);
     if settings.has_quota_by_address() {
         at.error(
             "a quota with key: client_address must be set on a service: in defaults, it would \
@@ -331,6 +334,8 @@ fn service<'a>(
     if at.value.get("affinity_same_site").is_some() && settings.affinity_cookie().is_none() {
         at.warn("affinity_same_site has no effect without affinity: cookie:NAME");
     }
+    slips::failure_statuses(&at, &settings.failure_statuses);
+    slips::named_clusters(&backends);
     warn_of_upgrades(&at, &backends, &settings);
     warn_of_names(&at, &routes, &backends, &settings);
     Some(ServiceRead {

@@ -156,7 +156,10 @@ pub(crate) fn harmless_name(at: &At<'_>) -> Option<String> {
             "it carries credentials; let the backend mark shared responses with Cache-Control: public",
         ),
         _ if name.contains('*') => at.refuse("a full header name", "list each header, because wildcards are not supported"),
-        _ => Some(name),
+        _ => {
+            crate::slips::harmless_header(at, &name);
+            Some(name)
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use std::{
 use ipnet::IpNet;
 
 use crate::{
+    empty_keys,
     error::{ConfigErrors, Report},
     model::Scheme,
     read::{At, Fields},
@@ -193,6 +194,7 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
         return Default::default();
     };
     fields.skip_extensions();
+    empty_keys::warn(root);
     if let Some(at) = fields.get("listeners") {
         config.listeners = listeners(&at);
     }

@@ -15,6 +15,7 @@ mod backends;
 mod cors;
 mod diff;
 mod discovery;
+mod empty_keys;
 mod encoding;
 mod envoy;
 mod error;

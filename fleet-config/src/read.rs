@@ -132,6 +132,19 @@ impl<'a> At<'a> {
         Some(items.iter().enumerate().map(item).collect())
     }
 
+    /// Returns the keys and values of this mapping, including empty values. Unlike
+    /// [`fields`](Self::fields), this reports no errors, and returns nothing for other values.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&'a str, At<'a>)> {
+        let entries = self.value.entries().iter();
+        entries.map(|entry| (entry.key.as_str(), child(self, entry)))
+    }
+
+    /// Returns the value of `key` in this mapping, without reporting errors.
+    pub(crate) fn find(&self, key: &str) -> Option<At<'a>> {
+        let entry = self.value.entries().iter().find(|entry| entry.key == key)?;
+        Some(child(self, entry))
+    }
+
     /// Returns whether this value is an empty list or mapping.
     pub(crate) fn is_empty(&self) -> bool {
         match self.value {

@@ -60,9 +60,10 @@ pub(crate) fn path_parameter(at: &At<'_>, path: &str) {
     }
 }
 
-/// Warns about two kinds of header conditions on a route that do not work as people expect:
+/// Warns about three kinds of header conditions on a route that do not work as people expect:
 ///
 /// - The value `*`, which is matched literally rather than as a wildcard.
+/// - A variable such as `$proxy_host`, which is also matched literally.
 /// - A condition on `x-forwarded-proto`, which tests the header that the client sends rather than
 ///   the client's connection.
 pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
@@ -70,6 +71,11 @@ pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
         if value == "*" {
             at.warn(format_args!(
                 "{name}: \"*\" matches only a star, as values have no wildcards: write the value that clients send"
+            ));
+        } else if has_variable(value) {
+            at.warn(format_args!(
+                "the value of {name} is matched literally, because there are no variables: write \
+                 the value that requests arrive with"
             ));
         } else if name == "x-forwarded-proto" {
             at.warn(
@@ -270,23 +276,126 @@ pub(crate) fn utilisation(at: &At<'_>, metric: &str, full_at: f64) {
     }
 }
 
-/// Warns about header values that look like another proxy's variables, such as nginx's
-/// `$remote_addr`, HAProxy's `%[src]` or Envoy's `%REQ(host)%`. The warning omits the value, which
-/// may be a secret.
+/// Warns about a variable in the value of a header that agents send. The warning omits the value,
+/// which may be a secret.
 pub(crate) fn proxy_variable(at: &At<'_>, value: &str) {
-    let is_name = |name: &str| {
-        name.len() > 2
-            && name
-                .bytes()
-                .all(|byte| byte.is_ascii_lowercase() || b"_$:/".contains(&byte))
-    };
-    if value.strip_prefix('$').is_some_and(is_name)
-        || value.starts_with("%[")
-        || (value.len() > 4 && value.starts_with('%') && value.ends_with('%'))
-    {
+    if has_variable(value) {
         at.warn(
             "the value is sent literally, because there are no variables: backends get \
              X-Forwarded-For, -Host and -Proto automatically",
         );
+    }
+}
+
+/// Returns whether a header value seems to contain another program's variable, such as nginx's
+/// `$remote_addr`, a shell's `$TOKEN`, HAProxy's `%[src]`, Envoy's `%REQ(host)%` or a template's
+/// `{{ name }}`. Names in mixed case do not count, because they are more likely part of a secret.
+fn has_variable(value: &str) -> bool {
+    let is_name = |rest: &str| {
+        let mut names = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let name = names.next().unwrap_or_default();
+        name.len() > 2
+            && name.starts_with(|c: char| c.is_ascii_alphabetic())
+            && (name == name.to_ascii_lowercase() || name == name.to_ascii_uppercase())
+    };
+    let mut words = value.split([' ', '/', '=', ':', ',']);
+    words.any(|word| word.strip_prefix('$').is_some_and(is_name))
+        || value.contains("%[")
+        || (value.len() > 4 && value.starts_with('%') && value.ends_with('%'))
+        || (value.contains("{{") && value.contains("}}"))
+}
+
+/// Warns if the service or defaults at `at` list `failure_statuses` that a client can provoke.
+pub(crate) fn failure_statuses(at: &At<'_>, statuses: &[u16]) {
+    // 402, 407 and 424 describe the backend's own account, proxy or dependency, and 429 counts
+    // against a backend even if it is not listed.
+    let is_provoked = |status: &&u16| **status < 500 && ![402, 407, 424, 429].contains(*status);
+    let provoked = Vec::from_iter(statuses.iter().filter(is_provoked).map(u16::to_string));
+    if !provoked.is_empty()
+        && let Some(at) = at
+            .find("breaker")
+            .and_then(|at| at.find("failure_statuses"))
+    {
+        at.warn(format_args!(
+            "a client can provoke {} with a bad request, and so open the breaker of a healthy \
+             backend: list such a status only if you trust every client",
+            provoked.join(", ")
+        ));
+    }
+}
+
+/// Warns about a name in `harmless_headers` that suggests a credential or a user's identity.
+pub(crate) fn harmless_header(at: &At<'_>, name: &str) {
+    const WORDS: [&str; 12] = [
+        "account",
+        "assertion",
+        "auth",
+        "bearer",
+        "cert",
+        "customer",
+        "email",
+        "sid",
+        "tenant",
+        "uid",
+        "user",
+        "userid",
+    ];
+    const PARTS: [&str; 12] = [
+        "authenticat",
+        "authoriz",
+        "cookie",
+        "credential",
+        "jwt",
+        "passw",
+        "secret",
+        "session",
+        "signature",
+        "token",
+        "userinfo",
+        "username",
+    ];
+    let rest = name.replace("user-agent", "");
+    let mut words = rest.split(['-', '_']);
+    if words.any(|word| WORDS.contains(&word) || word.ends_with("key"))
+        || PARTS.iter().any(|part| name.contains(part))
+    {
+        at.warn(format_args!(
+            "{name} seems to identify a user, so the cache could serve one user's response to \
+             another: remove it, and let the backend mark shared responses with Cache-Control: \
+             public"
+        ));
+    }
+}
+
+/// Warns about a `*` in an owner's `envoy_clusters` that is not at the end of the name.
+pub(crate) fn granted_clusters(root: &At<'_>) {
+    let Some(owners) = root.find("owners") else {
+        return;
+    };
+    for at in owners
+        .entries()
+        .filter_map(|(_, at)| at.find("envoy_clusters"))
+    {
+        for name in at.value.texts() {
+            if name.strip_suffix('*').unwrap_or(name).contains('*') {
+                at.warn(format_args!(
+                    "{name:?} grants no cluster, because * is a wildcard only at the end of a \
+                     name: list each cluster, or use a prefix such as pay-*"
+                ));
+            }
+        }
+    }
+}
+
+/// Warns about a `*` in the name of a backend's Envoy cluster.
+pub(crate) fn named_clusters(backends: &Backends<'_>) {
+    for (at, backend) in backends.values() {
+        let names = backend.iter().flat_map(|backend| backend.named_clusters());
+        for name in names.filter(|name| name.contains('*')) {
+            at.warn(format_args!(
+                "{name:?} matches no Envoy cluster, because envoy_clusters and envoy_weights of a \
+                 backend have no wildcards: list each cluster"
+            ));
+        }
     }
 }

@@ -59,6 +59,9 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
         "upgrade",
     ];
     let fields = headers(at)?;
+    for (_, value) in &fields {
+        crate::slips::proxy_variable(at, value);
+    }
     let wrong = |name: &str| name == "host" || OURS.contains(&name);
     match fields.iter().find(|(name, _)| wrong(name)) {
         None => Some(fields),

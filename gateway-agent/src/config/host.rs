@@ -135,6 +135,8 @@ pub struct HostFile {
     /// The contents of the host file and its certificate files from which the active settings were
     /// loaded. If a renewed certificate is not valid, the version kept here stays in use.
     in_use: Files,
+    /// The text of the last host file that was accepted.
+    accepted: String,
     hasher: RandomState,
     host: SharedHost,
 }
@@ -155,6 +157,7 @@ impl HostFile {
         let hasher = RandomState::new();
         Ok(Self {
             seen: hasher.hash_one((&files, files.validity(&path))),
+            accepted: files.text(&path)?,
             path: Some(path),
             in_use: files,
             hasher,
@@ -186,7 +189,10 @@ impl HostFile {
             return Ok(false);
         }
         let refused = files.keep_valid(&self.in_use, &running.config);
-        let config = files.config(path);
+        let text = files.text(path).unwrap_or_default();
+        let config = files.config(path).and_then(|config| {
+            super::local_file::check_empty_keys(path, &text, &self.accepted).map(|()| config)
+        });
         let config = config.and_then(|config| fits(path, &running, config));
         let config = config.and_then(|config| {
             check_replacement(&running.expiries, &files.expiries(&config)).map(|()| config)
@@ -194,6 +200,7 @@ impl HostFile {
         match config.and_then(|config| Host::load(path, config, files.options(path), &files)) {
             Ok(next) => {
                 self.host.store(Arc::new(next));
+                self.accepted = text;
                 self.in_use = files;
                 if refused.is_empty() {
                     Ok(true)

@@ -11,7 +11,10 @@ use fleet_client::{
     config::configuration::{ConfigSource, cut},
     fleet::drive::{Shared, stopped},
 };
-use fleet_config::{FleetConfig, FleetFile};
+use fleet_config::{
+    FleetConfig, FleetFile,
+    files::{File, Files},
+};
 use tokio::{
     sync::{Notify, watch},
     time::interval,
@@ -56,7 +59,8 @@ pub async fn watch(
     reload: Arc<Notify>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut seen = Ok(text);
+    let mut seen = Ok(text.clone());
+    let mut active = text;
     let mut tick = interval(LOOK);
     loop {
         tokio::select! {
@@ -69,16 +73,28 @@ pub async fn watch(
         let now_there = now_there.unwrap_or_else(|panic| Err(panic.to_string()));
         if now_there != seen {
             seen = now_there;
-            take(&control, &path);
+            take(&control, &path, &mut active);
         }
     }
 }
 
-fn take(control: &Shared, path: &Path) {
-    let read = read_file(path);
+/// Rejects the changed fleet or host file `text` if it newly leaves a key such as `access` without
+/// a value. At start-up such keys are only warnings, because the file may have run before.
+pub(super) fn check_empty_keys(path: &Path, text: &str, active: &str) -> Result<(), String> {
+    Files::parse(&[File::new(path.display().to_string(), text)])
+        .and_then(|files| files.check_empty_keys(Some(active)))
+        .map_err(|errors| errors.to_string())
+}
+
+fn take(control: &Shared, path: &Path, active: &mut String) {
+    let read = read_file(path)
+        .and_then(|(text, file)| check_empty_keys(path, &text, active).map(|()| (text, file)));
     let mut control = control.lock();
     let now = control.clock.now();
-    let taken = read.and_then(|(_, file)| control.install_file(ConfigSource::File, 0, file, now));
+    let taken = read.and_then(|(text, file)| {
+        let installed = control.install_file(ConfigSource::File, 0, file, now);
+        installed.map(|_| *active = text)
+    });
     if let Err(error) = &taken {
         tracing::error!("rejected the changed fleet file, keeping the previous one: {error}");
     }

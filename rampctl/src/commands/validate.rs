@@ -102,8 +102,12 @@ fn check(files: &[File]) -> Checked {
     } else {
         "fleet"
     };
+    let empty_keys = parsed.check_empty_keys(None);
     let (of_fleet, file) = match (parsed.check(), files) {
-        (Ok(fleet), _) => return Ok((kind, [unreadable_files(&fleet), fleet.warnings].concat())),
+        (Ok(fleet), _) => {
+            return empty_keys
+                .map(|()| (kind, [unreadable_files(&fleet), fleet.warnings].concat()));
+        }
         (Err(_), [file]) if file.text.trim().is_empty() => {
             return Err(ConfigErrors::of(&file.name, "the file is empty".to_owned()));
         }
@@ -111,10 +115,12 @@ fn check(files: &[File]) -> Checked {
         (Err(errors), _) => return Err(errors),
     };
     match HostConfig::parse(&file.text, &file.name) {
-        Ok(config) => Ok((
-            "host",
-            [invalid_certificates(&config), config.warnings].concat(),
-        )),
+        Ok(config) => empty_keys.map(|()| {
+            (
+                "host",
+                [invalid_certificates(&config), config.warnings].concat(),
+            )
+        }),
         // The file is neither a valid fleet file nor a valid host file, so guess which kind was
         // intended. If the file has a key that only fleet files have, report the errors from
         // parsing it as a fleet file. If not, report the errors from parsing it as a host file.

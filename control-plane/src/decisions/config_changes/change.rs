@@ -144,8 +144,10 @@ impl Change {
         let parts = files.clone();
         let known = live.clone();
         let has_envoys = self.only.is_some() && has_envoys(ctx);
-        let mut next = off_runtime(size, move || {
-            own.assemble(&parts, known.as_ref(), has_envoys)
+        let (mut next, empty_keys) = off_runtime(size, move || {
+            let next = own.assemble(&parts, known.as_ref(), has_envoys)?;
+            let warning = own.check_empty_keys(&parts, known.as_deref(), &next)?;
+            Ok::<_, ChangeError>((next, warning))
         })
         .await?;
         refreshed?;
@@ -167,13 +169,21 @@ impl Change {
         }
         self.check_required_stages(live.as_deref(), &next.file)?;
         required_features::check(ctx, live.as_ref(), &next.file)?;
+        let mut warnings = Vec::from_iter(empty_keys);
+        warnings.extend(warnings::all(ctx, live.as_ref(), &next.file));
+        let teams = files.teams();
+        warnings.extend(required_features::ignored_keys(
+            ctx,
+            &next.file,
+            teams.as_ref(),
+        ));
         let mut changed = Changed {
             applied: Applied {
                 revision,
                 changes: Vec::new(),
                 applied: false,
                 digest: next.input_digest.clone(),
-                warnings: warnings::all(ctx, live.as_ref(), &next.file),
+                warnings,
                 kept: InUse::default(),
             },
             file_warnings: next.file.warnings.clone(),
@@ -232,6 +242,24 @@ impl Change {
             }
         }
         Ok(changed)
+    }
+
+    /// Rejects files that newly leave a key such as `mode` without a value. An earlier revision can
+    /// always be restored. A file on disk that fills an empty store may have run before, so its
+    /// empty keys are only returned as a warning.
+    fn check_empty_keys(
+        &self,
+        files: &Files,
+        live: Option<&ActiveConfig>,
+        next: &Revision,
+    ) -> Result<Option<String>, ConfigErrors> {
+        match files.check_empty_keys(live.map(|live| live.yaml.as_str())) {
+            Err(errors) if live.is_none() && next.is_on_disk() => {
+                Ok(Some(errors.to_string().replace('\n', "; ")))
+            }
+            Err(errors) if !self.is_earlier => Err(errors),
+            _ => Ok(None),
+        }
     }
 
     /// Rejects a team's attempt to skip the stages if the active configuration requires them.

@@ -128,11 +128,14 @@ impl Files {
         self.parse(path).unwrap_or_default().1
     }
 
-    fn parse(&self, path: &Path) -> Result<(HostConfig, HostOptions), String> {
-        let named = path.display().to_string();
+    pub(super) fn text(&self, path: &Path) -> Result<String, String> {
         let text = fleet_config::decode(self.bytes(path)?.to_vec());
-        let text = text.map_err(|error| format!("{named}: {error}"))?;
-        HostConfig::parse_with_options(&text, &named).map_err(|errors| errors.to_string())
+        text.map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    fn parse(&self, path: &Path) -> Result<(HostConfig, HostOptions), String> {
+        HostConfig::parse_with_options(&self.text(path)?, &path.display().to_string())
+            .map_err(|errors| errors.to_string())
     }
 }
 

@@ -1,0 +1,119 @@
+//! Finds keys that have no value, as an unset template variable leaves them.
+//!
+//! Every version of the parser reads such a key as absent, and must continue to, so that stored
+//! files keep their meaning. Parsing therefore only warns. Where the absence removes a protection,
+//! a newly submitted file is rejected by a separate check.
+
+use std::collections::HashSet;
+
+use crate::{
+    error::Report,
+    read::At,
+    spelling::plain_spaces,
+    tree::{self, Value},
+};
+
+/// The sections and lists for which no value plainly means no entries.
+#[rustfmt::skip]
+const HARMLESS: &[&str] = &[
+    "add", "breaker", "cache", "defaults", "dns", "ejection", "envoy_clusters", "envoy_weights",
+    "expose_headers", "failure_statuses", "files", "grpc_codes", "harmless_headers",
+    "identity_headers", "limits", "mirror", "owners", "remove", "request_headers", "requires",
+    "response_headers", "rollout", "routes", "servers", "services", "set", "split", "statuses",
+    "timeouts", "upgrades", "upstream",
+];
+
+/// A key without a value.
+struct EmptyKey<'a> {
+    at: At<'a>,
+    /// What to write instead, if the key is unsafe to leave empty.
+    remedy: Option<&'static str>,
+}
+
+/// Warns about each key of a fleet or host file that should have a value and has none.
+pub(crate) fn warn(root: &At<'_>) {
+    for key in find(root) {
+        key.at.warn(format_args!(
+            "has no value and is ignored: {}, or remove the key",
+            key.remedy.unwrap_or("give a value")
+        ));
+    }
+}
+
+/// Reports an error for each key that is unsafe to leave empty, unless it is also empty in the text
+/// of the `active` file.
+pub(crate) fn reject_new<'a>(roots: impl Iterator<Item = At<'a>>, active: Option<&str>) {
+    let keys = roots.flat_map(|root| find(&root));
+    let keys = Vec::from_iter(keys.filter_map(|key| Some((key.at, key.remedy?))));
+    let active = active.filter(|_| !keys.is_empty());
+    let known = active.and_then(paths_in).unwrap_or_default();
+    for (at, remedy) in keys.iter().filter(|(at, _)| !known.contains(&at.path)) {
+        at.error(format_args!("has no value: {remedy}, or remove the key"));
+    }
+}
+
+fn paths_in(text: &str) -> Option<HashSet<String>> {
+    let text = plain_spaces(text);
+    let root = tree::read(&text, "").ok()?;
+    let report = Report::new(&text, "", true);
+    let keys = find(&At::root(&root, &report));
+    Some(keys.into_iter().map(|key| key.at.path).collect())
+}
+
+fn find<'a>(root: &At<'a>) -> Vec<EmptyKey<'a>> {
+    let mut found = Vec::new();
+    collect(root, "", &mut found);
+    found
+}
+
+/// Adds the empty keys below `at` to `found`. `section` is the key of `at`, or of its list.
+fn collect<'a>(at: &At<'a>, section: &str, found: &mut Vec<EmptyKey<'a>>) {
+    if !has_null(at.value) {
+        return;
+    }
+    if matches!(at.value, Value::List(_)) {
+        for item in at.items().unwrap_or_default() {
+            collect(&item, section, found);
+        }
+    }
+    for (key, inner) in at.entries() {
+        if at.path.is_empty() && key.starts_with("x-") {
+            continue;
+        }
+        // A route's priority is a single value, but a service's is a section.
+        let is_harmless = HARMLESS.contains(&key)
+            || at.path == "owners"
+            || (key == "priority" && section != "routes");
+        if !inner.value.is_null() {
+            collect(&inner, key, found);
+        } else if !is_harmless {
+            let remedy = remedy(section, key);
+            found.push(EmptyKey { at: inner, remedy });
+        }
+    }
+}
+
+fn has_null(value: &Value) -> bool {
+    value.is_null()
+        || value.items().iter().any(|item| has_null(&item.value))
+        || value.entries().iter().any(|one| has_null(&one.node.value))
+}
+
+/// Returns what to write for a key whose absence would admit more clients, match more requests, or
+/// enable an action that the author may have meant to prevent. Returns `None` for other keys.
+fn remedy(section: &str, key: &str) -> Option<&'static str> {
+    Some(match (section, key) {
+        ("breaker", "mode") => "write ENFORCE, SHADOW or DISABLED",
+        ("failover", "mode") => "write automatic or manual",
+        (_, "access") => "indent allow, deny, jwt or forward_auth below it, write none",
+        ("access", "allow" | "deny") => "list address ranges, write none",
+        ("access", "jwt" | "forward_auth") => "indent its settings below it, write none",
+        ("rollout", "required") | (_, "https_redirect") => "write true or false",
+        ("routes", "hosts" | "methods" | "headers" | "query") => "say which requests match",
+        ("routes", "respond" | "redirect") => "indent its settings below it",
+        ("routes", "repeatable") => "write true, false or idempotency_key",
+        ("tls", "client_auth") => "write none, optional or required",
+        ("", "rejection_status") => "write 429 or 503",
+        _ => return None,
+    })
+}
