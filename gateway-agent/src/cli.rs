@@ -1,7 +1,6 @@
 //! Defines the agent's command line, which is validated completely before anything starts.
 
 use std::{
-    fs,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
@@ -360,7 +359,7 @@ fn read_join(
         given.to_owned()
     } else {
         match (
-            fs::read_to_string(given),
+            small_file::read_argument_to_string(Path::new(given), small_file::MAX_TOKEN_BYTES),
             dir.and_then(Credentials::last_host),
         ) {
             (Ok(text), _) => text,

@@ -9,6 +9,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The size limit for each file. The largest is the list of revocations.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+
 /// The name of the file with the certificates of one or more trusted CAs.
 pub const AUTHORITY: &str = "ca.pem";
 /// The name of the file with the CA's private key.
@@ -64,7 +67,7 @@ impl Folder {
         let is_theirs = if has(AUTHORITY) {
             // Next to Rampmeter's `ca.pem`, a file named `tls.crt` may be unrelated to the fleet.
             // Use `tls.crt` only if it parses as a Rampmeter certificate.
-            fs::read(self.path(certificate))
+            small_file::read_without_timeout(&self.path(certificate), MAX_FILE_BYTES)
                 .is_ok_and(|pem| crate::Certificate::from_pem(&pem).is_ok())
         } else {
             OF_CERT_MANAGER.into_iter().any(has)
@@ -115,7 +118,7 @@ impl Folder {
     /// Fails if the file exists but cannot be read.
     pub fn read_bytes(&self, name: &str) -> Result<Option<Vec<u8>>, FolderError> {
         let path = self.path(name);
-        match fs::read(&path) {
+        match small_file::read_without_timeout(&path, MAX_FILE_BYTES) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(FolderError { path, error }),

@@ -327,7 +327,7 @@ fn tls(proof: &Proof) -> Result<Arc<ClientConfig>, String> {
 }
 
 fn read(flag: &str, file: &std::path::Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(file);
+    let text = small_file::read_argument_to_string(file, small_file::MAX_PEM_BYTES);
     text.map_err(|error| format!("{flag} {}: {error}", file.display()))
 }
 

@@ -41,7 +41,7 @@ fn failed(path: &std::path::Path, error: &io::Error) -> Failure {
 impl Login {
     /// Reads the saved login. Returns `None` if the file is missing or invalid.
     pub(crate) fn read() -> Option<Self> {
-        let text = fs::read_to_string(path()?).ok()?;
+        let text = small_file::read_to_string(&path()?, small_file::MAX_PEM_BYTES).ok()?;
         let kept: Value = serde_json::from_str(&text).ok()?;
         let field = |name: &str| kept.get(name)?.as_str().map(str::to_owned);
         Some(Self {

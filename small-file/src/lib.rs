@@ -7,6 +7,7 @@
 //! This crate is internal to Rampmeter and is not an API. Other projects should depend on
 //! `rampmeter-tower` or `rampmeter-api`.
 
+mod argument;
 mod worker;
 
 use std::{
@@ -15,6 +16,8 @@ use std::{
     path::Path,
     time::{Duration, SystemTime},
 };
+
+pub use self::argument::{read_argument, read_argument_to_string};
 
 /// The size limit for certificates and private keys. A bundle of all public CAs has less than 1 MiB.
 pub const MAX_PEM_BYTES: u64 = 4 << 20;
@@ -32,7 +35,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Fails if the file cannot be opened, is not a regular file, is larger than `max_bytes`, or cannot
 /// be read in time.
 pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
-    worker::run(path, TIMEOUT, move |path| read_regular(path, max_bytes))
+    worker::run(path, TIMEOUT, move |path| {
+        read_without_timeout(path, max_bytes)
+    })
 }
 
 /// Reads a whole file as text.
@@ -40,8 +45,7 @@ pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Fails for the same reasons as [`read`], or if the file is not UTF-8.
 pub fn read_to_string(path: &Path, max_bytes: u64) -> io::Result<String> {
-    String::from_utf8(read(path, max_bytes)?)
-        .map_err(|_| io::Error::new(ErrorKind::InvalidData, "the file is not UTF-8"))
+    text_of(read(path, max_bytes)?)
 }
 
 /// Returns the time at which a file was last changed.
@@ -52,11 +56,12 @@ pub fn modified(path: &Path) -> io::Result<SystemTime> {
     worker::run(path, TIMEOUT, |path| fs::metadata(path)?.modified())
 }
 
-fn read_regular(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
-    let too_large = || {
-        let message = format!("the file is larger than the limit of {max_bytes} bytes");
-        io::Error::new(ErrorKind::FileTooLarge, message)
-    };
+/// Reads a whole file like [`read`], but waits for a slow disk. Use this for a program's own state,
+/// which must not count as lost because of a delay.
+///
+/// # Errors
+/// Fails if the file cannot be opened, is not a regular file, or is larger than `max_bytes`.
+pub fn read_without_timeout(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     // Check before opening, because opening a named pipe waits for a writer.
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() {
@@ -64,18 +69,31 @@ fn read_regular(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
         return Err(io::Error::new(ErrorKind::InvalidInput, message));
     }
     if metadata.len() > max_bytes {
-        return Err(too_large());
+        return Err(too_large(max_bytes));
     }
     // Limit the read too, because the file may have grown since the check, and files in /proc
     // report a length of 0.
-    let mut bytes = Vec::with_capacity(metadata.len() as usize);
-    File::open(path)?
-        .take(max_bytes.saturating_add(1))
+    read_bounded(File::open(path)?, max_bytes)
+}
+
+fn read_bounded(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(file.metadata()?.len().min(max_bytes) as usize);
+    file.take(max_bytes.saturating_add(1))
         .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > max_bytes {
-        return Err(too_large());
+        return Err(too_large(max_bytes));
     }
     Ok(bytes)
+}
+
+fn too_large(max_bytes: u64) -> io::Error {
+    let message = format!("the file is larger than the limit of {max_bytes} bytes");
+    io::Error::new(ErrorKind::FileTooLarge, message)
+}
+
+fn text_of(bytes: Vec<u8>) -> io::Result<String> {
+    String::from_utf8(bytes)
+        .map_err(|_| io::Error::new(ErrorKind::InvalidData, "the file is not UTF-8"))
 }
 
 #[cfg(test)]

@@ -72,7 +72,8 @@ impl Oidc {
     /// Returns the expiry of the certificates in the provider's CA file, if one is configured.
     pub(super) fn expiry(&self) -> Option<Expiry> {
         let file = self.keys.ca_file.as_ref()?;
-        Expiry::of_authorities(file, &std::fs::read(file).ok()?)
+        let pem = small_file::read(file, small_file::MAX_PEM_BYTES).ok()?;
+        Expiry::of_authorities(file, &pem)
     }
 
     /// Returns whether `text` looks like a JWT, the token format that OpenID Connect providers

@@ -59,7 +59,8 @@ impl StoreFiles {
 
     fn read(&self) -> Result<StoreTls, String> {
         let read = |flag: &str, file: &Path| {
-            std::fs::read(file).map_err(|error| format!("{flag} {}: {error}", file.display()))
+            small_file::read_argument(file, small_file::MAX_PEM_BYTES)
+                .map_err(|error| format!("{flag} {}: {error}", file.display()))
         };
         let mut tls = StoreTls::default();
         if let Some((certificate, key)) = &self.client {

@@ -87,7 +87,9 @@ impl StateDir {
     /// Returns the agent's saved name, if there is one.
     pub fn kept_name(&self) -> Option<AgentId> {
         let path = self.path.join(NAME);
-        match fs::read_to_string(&path).map(|text| AgentId::new(text.trim())) {
+        let text = small_file::read_without_timeout(&path, MAX_BYTES)
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        match text.map(|text| AgentId::new(text.trim())) {
             Ok(Ok(id)) => return Some(id),
             Ok(Err(error)) => {
                 tracing::warn!(path = %path.display(), "ignoring the saved agent name, which is invalid: {error}");
@@ -131,15 +133,7 @@ impl StateDir {
     /// damaged, and logs a warning if it is damaged.
     pub fn load<M: Message + Default>(&self, name: &str) -> Option<Saved<M>> {
         let path = self.path.join(name);
-        let bytes = match fs::metadata(&path).map(|file| file.len()) {
-            Ok(length) if length > MAX_BYTES => {
-                tracing::warn!(path = %path.display(), length, "ignoring a state file that is too large to be valid");
-                return None;
-            }
-            Ok(_) => fs::read(&path),
-            Err(error) => Err(error),
-        };
-        match bytes {
+        match small_file::read_without_timeout(&path, MAX_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 tracing::warn!(path = %path.display(), "cannot read a state file: {error}");

@@ -1,8 +1,7 @@
 //! Reads a configuration from disk, either from one file or from all files in a folder.
 
 use std::{
-    fs,
-    io::{self, Read},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -31,16 +30,15 @@ pub fn read(path: &Path) -> Result<Vec<File>, (PathBuf, String)> {
     }
     paths.sort();
     let files = paths.into_iter().map(|file| {
-        let mut bytes = Vec::new();
-        let read = fs::File::open(&file)
-            .and_then(|open| open.take(left as u64 + 1).read_to_end(&mut bytes));
-        let size = read.map_err(|error| (file.clone(), error.to_string()))?;
-        left = left.checked_sub(size).ok_or_else(|| {
-            (
-                path.to_owned(),
-                "the configuration is larger than the limit of 4 MiB".to_owned(),
-            )
+        let bytes = small_file::read_argument(&file, left as u64).map_err(|error| {
+            if error.kind() == io::ErrorKind::FileTooLarge {
+                let why = "the configuration is larger than the limit of 4 MiB";
+                (path.to_owned(), why.to_owned())
+            } else {
+                (file.clone(), error.to_string())
+            }
         })?;
+        left = left.saturating_sub(bytes.len());
         Ok(File::new(
             file.to_string_lossy(),
             decode(bytes).map_err(|why| (file.clone(), why))?,

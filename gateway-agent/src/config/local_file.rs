@@ -23,6 +23,9 @@ use tokio::{
 /// How often to check the fleet file for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
+/// The size of the largest valid fleet file, in UTF-16 with a byte-order mark.
+const MAX_BYTES: u64 = 2 * fleet_config::MAX_FILE_BYTES as u64 + 2;
+
 /// Reads a fleet file, and returns its text and the parsed configuration.
 ///
 /// # Errors
@@ -46,7 +49,7 @@ pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
 }
 
 pub(crate) fn read_text(path: &Path) -> Result<String, String> {
-    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    let bytes = small_file::read_argument(path, MAX_BYTES).map_err(|error| error.to_string())?;
     fleet_config::decode(bytes)
 }
 

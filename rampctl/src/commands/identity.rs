@@ -188,9 +188,11 @@ pub(super) fn use_local_pki(proof: &mut Proof) -> Result<(), Failure> {
 fn open_authority(pki: &Path) -> Result<Authority, Failure> {
     let read = |name: &str| {
         let path = pki.join(name);
-        std::fs::read_to_string(&path).map_err(|error| Failure::File {
-            path: path.display().to_string(),
-            reason: error.to_string(),
+        small_file::read_to_string(&path, small_file::MAX_PEM_BYTES).map_err(|error| {
+            Failure::File {
+                path: path.display().to_string(),
+                reason: error.to_string(),
+            }
         })
     };
     let [authorities, ..] = Folder::at(pki).names();

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, fs,
+    fmt,
     path::{Path, PathBuf},
 };
 
@@ -142,11 +142,5 @@ impl Files {
 /// Reads the host file. Its path comes from the command line, and may be a special file such as
 /// `/dev/null`.
 fn read_host_file(path: &Path) -> Result<Vec<u8>, String> {
-    let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
-    if length > MAX_FILE_BYTES {
-        return Err(format!(
-            "the file is too large ({length} bytes; the limit is {MAX_FILE_BYTES})"
-        ));
-    }
-    fs::read(path).map_err(|error| error.to_string())
+    small_file::read_argument(path, MAX_FILE_BYTES).map_err(|error| error.to_string())
 }
