@@ -8,7 +8,7 @@ use control_plane::{
     cli::{Flags, StartError},
     config::ConfigFile,
     serve::serve_in_region,
-    store::ReplicaId,
+    store::{ReplicaId, Store},
 };
 use fleet_config::log_filter;
 use mimalloc::MiMalloc;
@@ -64,8 +64,11 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
     start_log(&args.log, flags.logs_json()).map_err(|message| (USAGE, message))?;
     let hang_ups = signal(SignalKind::hangup()).map_err(|e| (1, format!("SIGHUP: {e}")))?;
     tokio::spawn(log_hang_ups(hang_ups, args.config.is_some()));
-    let config = args.config.as_deref().map(ConfigFile::read).transpose();
-    let config = config.map_err(|message| (USAGE, message))?;
+    let config = args.config.as_deref().map(ConfigFile::open);
+    let config_error = config.as_ref().and_then(ConfigFile::error);
+    if let Some(error) = config_error.filter(|_| args.store == "memory") {
+        return Err((USAGE, error.to_owned()));
+    }
     let replica = args.replica();
     let access = flags.access(&replica).await.map_err(with_code)?;
     let listeners = Listeners {
@@ -78,6 +81,9 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         .store(&access, name.clone())
         .await
         .map_err(with_code)?;
+    if let Some(error) = config_error {
+        start_without_file(store.as_ref(), error).await?;
+    }
     let address = |listener: &TcpListener| listener.local_addr().map_err(|e| (1, e.to_string()));
     let grpc = address(&listeners.grpc)?;
     let http = address(&listeners.http)?;
@@ -108,6 +114,18 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
     )
     .await
     .map_err(|e| (1, format!("{e:#}")))
+}
+
+/// Fails if the store is known to have no configuration that could stand in for an unusable fleet
+/// file. An unreachable store may have one, and so may the agents that are about to connect.
+async fn start_without_file(store: &dyn Store, error: &str) -> Result<(), (u8, String)> {
+    let instead = match store.config().await {
+        Ok(None) => return Err((USAGE, error.to_owned())),
+        Ok(Some(stored)) => format!("starting with revision {} from the store", stored.revision),
+        Err(why) => format!("waiting for the stored configuration ({why})"),
+    };
+    tracing::error!("the fleet file was rejected; {instead}:\n{error}");
+    Ok(())
 }
 
 fn with_code(error: StartError) -> (u8, String) {

@@ -5,6 +5,9 @@
 //! its host missed a change, or someone put it back to undo one. The store's configuration then
 //! stays active, and an event, a metric and a problem in `rampctl status` report this.
 //!
+//! A file that is invalid at start-up is reported, and the store's configuration stays active. The
+//! first valid version of that file is then treated as the file at start-up.
+//!
 //! A file that changes while the replica is running is applied. The exception is a file that
 //! reaches this host late, after other replicas have already applied it and moved on to a newer
 //! one.
@@ -60,6 +63,8 @@ pub struct ConfigFile {
     /// The digest that identifies `files` in the configuration history, or empty if the files are
     /// invalid.
     digest: String,
+    /// Why the file was unreadable or invalid at start-up.
+    error: Option<String>,
 }
 
 impl ConfigFile {
@@ -68,12 +73,31 @@ impl ConfigFile {
     /// # Errors
     /// Returns why the file cannot be read, or a list of all errors in it.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let files = read(path)?;
-        Ok(Self {
+        let mut file = Self::open(path);
+        file.error.take().map_or(Ok(file), Err)
+    }
+
+    /// Like [`Self::read`], but also returns a file that is unreadable or invalid. A replica that
+    /// starts with such a file runs the store's configuration until the file is repaired.
+    #[doc(hidden)]
+    pub fn open(path: &Path) -> Self {
+        let files = read(path);
+        let digest = match &files {
+            Ok(files) => digest_of(files).map_err(|errors| errors.to_string()),
+            Err(error) => Err(error.clone()),
+        };
+        Self {
             path: path.to_owned(),
-            digest: digest_of(&files).map_err(|errors| errors.to_string())?,
-            files,
-        })
+            files: files.unwrap_or_default(),
+            error: digest.as_ref().err().cloned(),
+            digest: digest.unwrap_or_default(),
+        }
+    }
+
+    /// Returns why the file was unreadable or invalid when it was opened.
+    #[doc(hidden)]
+    pub fn error(&self) -> Option<&str> {
+        self.error.as_deref()
     }
 
     fn size(&self) -> usize {
@@ -165,6 +189,8 @@ struct WatchedFile {
     /// Whether the replica has finished starting up. From then on, new content in the file counts
     /// as a deliberate change.
     started: bool,
+    /// Whether the file has been valid at any time since start-up.
+    was_valid: bool,
     /// Whether this file is the fleet's active configuration or was at some earlier time.
     has_run: bool,
     /// When the newest file seen on this replica's disk became the active configuration. Used to
@@ -189,16 +215,17 @@ impl WatchedFile {
     fn new(file: ConfigFile) -> Self {
         Self {
             seen: Ok(file.files.clone()),
-            file,
-            settled: false,
+            settled: file.error.is_some(),
             started: false,
+            was_valid: file.error.is_none(),
             has_run: false,
             reached: None,
             provisional: None,
             waits_for: None,
-            refused: String::new(),
+            refused: file.error.clone().unwrap_or_default(),
             kept: Default::default(),
             means_the_same: None,
+            file,
         }
     }
 
@@ -212,6 +239,11 @@ impl WatchedFile {
         ctx.config_rejected().send_replace(!self.refused.is_empty());
         let mut problem = None;
         if let Some(fleet) = ctx.config() {
+            // Report an error from start-up only now, because the event names the active revision.
+            if self.file.error.take().is_some() {
+                let errors = std::mem::take(&mut self.refused);
+                self.refuse(ctx, errors).await;
+            }
             self.follow_backup(ctx, &fleet);
             // Remember in the store that this file has been applied from disk. A file that changed
             // nothing creates no revision, so it would otherwise be mistaken for a new file after a
@@ -261,7 +293,11 @@ impl WatchedFile {
                 self.waits_for = None;
                 self.settled = false;
                 self.has_run = false;
-                self.started = true;
+                self.started = self.was_valid;
+                if !self.was_valid && !self.file.digest.is_empty() {
+                    self.was_valid = true;
+                    self.refused.clear();
+                }
             }
             Ok(_) => {}
         }
@@ -277,7 +313,7 @@ impl WatchedFile {
         if self.waits_for.is_some() {
             return;
         }
-        if !self.settled && self.is_old(ctx).await {
+        if !self.settled && self.was_valid && self.is_old(ctx).await {
             self.settled = true;
             self.has_run = true;
             return;
@@ -292,6 +328,7 @@ impl WatchedFile {
                     .filter(merge::is_provisional);
                 self.settled = true;
                 self.started = true;
+                self.was_valid = true;
                 self.has_run = rollout.is_none() && applied.kept.is_empty();
                 self.refused.clear();
                 self.file.digest = applied.digest;

@@ -144,7 +144,7 @@ async fn start(store: &MemoryStore, path: &Path, minute: u64) -> (Plane, Watched
     plane
         .clock
         .set(Timestamp::from_millis(minute * 60_000), Duration::ZERO);
-    let mut watched = WatchedFile::new(ConfigFile::read(path).expect("valid"));
+    let mut watched = WatchedFile::new(ConfigFile::open(path));
     watched.take(&plane).await;
     watched.look(&plane).await;
     (plane, watched)
@@ -217,4 +217,47 @@ async fn a_file_that_was_applied_by_hand_before_it_reached_the_disk_is_remembere
     let expected = outlast_the_history(&plane, false).await;
     let (restarted, _) = start(&store, file.path(), 10).await;
     assert_eq!(restarted.config().expect("a configuration").yaml, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_nothing() {
+    let [old, stored, new] = [50, 60, 70].map(|capacity| platform(capacity, false));
+    let misspelt = new.replace("routes", "rutes");
+    for (broken, repaired, expected) in [
+        (Some(&misspelt), &new, &new),
+        (Some(&misspelt), &old, &stored),
+        (None, &new, &new),
+    ] {
+        let store = MemoryStore::new(ReplicaId::new("store"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("fleet.yaml");
+        std::fs::write(&path, &old).expect("a file");
+        let (plane, _) = start(&store, &path, 1).await;
+        let applied = apply(&plane, &stored, "rampctl", ana(), 0, false).await;
+        applied.expect("valid");
+
+        std::fs::remove_file(&path).expect("a file");
+        if let Some(text) = broken {
+            std::fs::write(&path, text).expect("a file");
+        }
+        let (plane, mut watched) = start(&store, &path, 10).await;
+        assert!(*plane.config_refused.borrow());
+        refresh(&plane).await.expect("a store");
+        for (text, active, is_rejected) in [
+            (None, &stored, true),
+            (Some("services: ["), &stored, true),
+            (Some(repaired.as_str()), expected, false),
+        ] {
+            if let Some(text) = text {
+                std::fs::write(&path, text).expect("a file");
+            }
+            for _ in 0..2 {
+                watched.look(&plane).await;
+            }
+            assert_eq!(&plane.config().expect("a configuration").yaml, active);
+            assert_eq!(*plane.config_refused.borrow(), is_rejected);
+            let problem = plane.config_file.borrow().problem.clone();
+            assert_eq!(problem.contains("was rejected"), is_rejected, "{problem}");
+        }
+    }
 }
