@@ -12,10 +12,11 @@
 
 mod index;
 pub(crate) mod preflight;
+mod teams;
 
 use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc};
 
-use self::{index::Index, preflight::OwnPreflights};
+use self::{index::Index, preflight::OwnPreflights, teams::TeamRoutes};
 use crate::{
     guard::{
         Guard,
@@ -82,6 +83,8 @@ pub struct Router<T> {
     /// access rule and a `hosts` condition. Used to detect rewritten requests that would reach a
     /// protected path through another host. Empty unless `has_rewrites` is set.
     guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
+    /// Set only by [`Self::avoiding_teams`].
+    teams: Option<Box<TeamRoutes>>,
 }
 
 /// The routes for one host pattern.
@@ -159,6 +162,7 @@ impl<T> Default for Router<T> {
             has_rewrites: false,
             has_guards: false,
             guards_with_hosts: HashMap::new(),
+            teams: None,
         }
     }
 }
@@ -189,6 +193,15 @@ impl<T> Router<T> {
             rules.sort();
         }
         router
+    }
+
+    /// Makes the router find no route for a request that a team under `owners` may own. Use this
+    /// if `fleet` may lack routes that the teams have applied themselves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn avoiding_teams(mut self, fleet: &Fleet) -> Self {
+        self.teams = TeamRoutes::of(fleet).map(Box::new);
+        self
     }
 
     fn add(&mut self, entry: RouteEntry<'_>, roots: Option<&Roots<'_>>, target: T) {
@@ -237,6 +250,11 @@ impl<T> Router<T> {
     /// query or repeated slashes.
     #[inline]
     pub fn route(&self, request: &RouteRequest<'_>, path: &str) -> Option<&T> {
+        if let Some(teams) = &self.teams
+            && teams.may_take(request, path)
+        {
+            return None;
+        }
         let rule = self.find_exactly(request, path)?;
         Some(&rule.target)
     }

@@ -11,7 +11,7 @@ use std::{
 
 use breaker_core::{AgentId, PopId};
 use fleet_client::{
-    config::{bootstrap::Bootstrap, configuration::ConfigSource, persist, state_dir::StateDir},
+    config::{configuration::ConfigSource, persist, state_dir::StateDir},
     fleet::{
         control::Control,
         credentials::Credentials,
@@ -35,7 +35,7 @@ use crate::{
     admin::{port, port::HostInForce},
     attached::{Proxy, Serving},
     backend::discovery,
-    config::{host, host::HostFile, local_file},
+    config::{bootstrap, host, host::HostFile, local_file},
     core::Edge,
     probe::prober,
     request::proxy_detector::ProxyDetector,
@@ -176,11 +176,9 @@ impl Agent {
         control.unsaved.name = fresh;
         control.keep_answers(settings.host.host().load().config.cache_bytes);
         let link = prepare(&mut control, settings.source, state_dir.as_ref())?;
-        let bootstrap = bootstrap
-            .filter(|_| !control.is_ready())
-            .map(|path| read_bootstrap(path, &control))
-            .transpose()?
-            .flatten();
+        if let Some(path) = bootstrap.filter(|_| !control.is_ready()) {
+            bootstrap::check_exists(path).map_err(StartError::Config)?;
+        }
         let handover = sockets.handover;
         let takes_over = handover.as_ref().is_some_and(|h| h.predecessor.is_some());
         if takes_over && !control.is_ready() {
@@ -224,7 +222,7 @@ impl Agent {
         let beside = ControlParts {
             control: Shared::new(control),
             link,
-            bootstrap,
+            bootstrap: bootstrap.map(Path::to_owned),
             collector,
             state_dir,
             host: settings.host,
@@ -331,18 +329,6 @@ impl ConfigFeed {
     }
 }
 
-/// Reads the bootstrap file. Unusable contents are only logged, because they must not stop an agent
-/// that can get its configuration from the control plane.
-fn read_bootstrap(path: &Path, control: &Control) -> Result<Option<Bootstrap>, StartError> {
-    let flag = format!("--bootstrap-config {}", path.display());
-    let yaml = local_file::read_text(path)
-        .map_err(|why| StartError::Config(format!("{flag} cannot be read: {why}")))?;
-    let parsed = Bootstrap::parse(yaml, control);
-    Ok(parsed
-        .inspect_err(|why| tracing::error!("ignoring {flag}: {why}"))
-        .ok())
-}
-
 fn prepare(
     control: &mut Control,
     source: Source,
@@ -384,7 +370,7 @@ fn prepare(
 struct ControlParts {
     control: Shared,
     link: ConfigFeed,
-    bootstrap: Option<Bootstrap>,
+    bootstrap: Option<PathBuf>,
     collector: Option<Collector>,
     state_dir: Option<StateDir>,
     admin: TcpListener,
@@ -465,8 +451,8 @@ impl ControlParts {
             reload.host,
             finishing.clone(),
         ));
-        if let Some(bootstrap) = self.bootstrap {
-            tasks.spawn_local(bootstrap.run(control.clone(), finishing.clone()));
+        if let Some(path) = self.bootstrap {
+            tasks.spawn_local(bootstrap::watch(control.clone(), path, finishing.clone()));
         }
         match self.link {
             ConfigFeed::Stream(addresses) => {

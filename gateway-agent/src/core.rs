@@ -253,8 +253,12 @@ impl Table {
     /// Connection pools and retry budgets carry over from the previous table, `before`.
     fn new(snapshot: Arc<Snapshot>, connections: &Rc<Connections>, before: Option<&Self>) -> Self {
         let mut services = snapshot.fleet().services.values();
+        let mut router = destination::router(&snapshot, connections);
+        if !snapshot.is_complete() {
+            router = router.avoiding_teams(snapshot.fleet());
+        }
         Self {
-            router: destination::router(&snapshot, connections),
+            router,
             counting: Counting::new(&snapshot),
             upstreams: upstreams(&snapshot, connections, before),
             keeps_case: services.any(|service| service.preserve_header_case),
@@ -262,10 +266,10 @@ impl Table {
         }
     }
 
-    /// Returns whether this table of routes and backends was built from a configuration. It is
-    /// false while the agent is still waiting for its first configuration.
+    /// Returns whether this table has all of the fleet's routes. It is false while the agent is
+    /// waiting for its first configuration, even if it serves a bootstrap file.
     pub(crate) fn is_configured(&self) -> bool {
-        self.snapshot.config.is_some()
+        self.snapshot.is_complete()
     }
 
     /// Returns this core's view of the backend with the given `index`, which must come from this

@@ -29,6 +29,8 @@ pub struct Snapshot {
     /// The configuration's revision, or 0 if it was loaded from a local file.
     pub revision: u64,
     fleet: Arc<Fleet>,
+    /// Whether the configuration comes from a bootstrap file.
+    pub(crate) is_bootstrap: bool,
     /// The per-route counters of responses to clients. While this agent tests a new fleet file in a
     /// rollout, responses are still counted by the routes of the old file, which the other agents
     /// run.
@@ -63,6 +65,7 @@ impl Snapshot {
             #[cfg(feature = "cache")]
             cache: Store::new(fleet_config::CacheBytes::default().0),
             revision: 0,
+            is_bootstrap: false,
             fleet: Arc::default(),
             answers: Arc::default(),
             config: None,
@@ -100,6 +103,13 @@ impl Snapshot {
     /// Returns the fleet file by which requests are routed.
     pub fn fleet(&self) -> &Fleet {
         &self.fleet
+    }
+
+    /// Returns whether the configuration has all of the fleet's routes. A bootstrap file may lack
+    /// those of teams, and those that were added after it was written.
+    #[doc(hidden)]
+    pub fn is_complete(&self) -> bool {
+        self.config.is_some() && !self.is_bootstrap
     }
 
     /// Returns the per-route response counters.
@@ -152,6 +162,7 @@ impl Snapshot {
         });
         Self {
             revision,
+            is_bootstrap: false,
             fleet: Arc::default(),
             answers: self.answers.clone(),
             services: services.collect(),

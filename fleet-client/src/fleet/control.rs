@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use crate::{
     admit::{gate::CoreGate, snapshot::Snapshot},
     clock::{Clock, unix_ms},
-    config::configuration::ConfigSource,
+    config::{bootstrap::Bootstrap, configuration::ConfigSource},
     extension::{Attachment, Extension, ExtensionSlot},
     fleet::{
         apply::Decisions,
@@ -129,6 +129,7 @@ pub struct Control {
     /// certificate, or `None` if there was no error.
     pub host_error: Option<String>,
     host_warning: Option<String>,
+    pub(crate) bootstrap: Bootstrap,
     /// The commit that the agent was built from, or empty if it is unknown.
     pub commit: &'static str,
     /// The state files that need to be written.
@@ -218,6 +219,7 @@ impl Control {
             host_error: None,
             commit: "",
             host_warning: None,
+            bootstrap: Bootstrap::default(),
             unsaved: Unsaved::default(),
         }
     }

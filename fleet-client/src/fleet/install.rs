@@ -1,9 +1,9 @@
 //! Activates a fleet file at this agent.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{Timestamp, endpoints::are_replaced};
-use fleet_config::{FleetConfig, FleetFile};
+use breaker_core::{PopId, Timestamp, endpoints::are_replaced};
+use fleet_config::{FleetConfig, FleetFile, Pop};
 use rampmeter_api::v1;
 
 use super::{
@@ -71,8 +71,22 @@ impl Control {
         file: FleetFile,
         now: Timestamp,
     ) -> Result<(), String> {
+        self.check_pop(&file.config.pops)?;
+        self.bootstrap.replace();
+        self.activate(source, revision, file, now);
+        Ok(())
+    }
+
+    /// Activates a fleet file that lists this agent's POP.
+    pub(crate) fn activate(
+        &mut self,
+        source: ConfigSource,
+        revision: u64,
+        file: FleetFile,
+        now: Timestamp,
+    ) {
         self.read_traffic(now);
-        self.switch_to(file, revision, false, now)?;
+        self.route_by(file, revision, false, now);
         self.source = source;
         self.stage = Stage::default();
         tracing::info!(
@@ -81,7 +95,6 @@ impl Control {
             backends = self.backends.len(),
             "configuration applied"
         );
-        Ok(())
     }
 
     /// Starts routing requests by the fleet file `file`. `is_staged` means that a rollout is only
@@ -93,10 +106,15 @@ impl Control {
         is_staged: bool,
         now: Timestamp,
     ) -> Result<(), String> {
+        self.check_pop(&file.config.pops)?;
+        self.route_by(file, revision, is_staged, now);
+        Ok(())
+    }
+
+    fn route_by(&mut self, file: FleetFile, revision: u64, is_staged: bool, now: Timestamp) {
         let FleetFile {
             config, options, ..
         } = file;
-        self.check_pop(&config)?;
         let slot = self.extension.clone();
         let extension = slot.lock();
         let table = self.table.load();
@@ -111,6 +129,7 @@ impl Control {
                 &self.wake,
             )
             .with_options(options);
+        next.is_bootstrap = !is_staged && !self.bootstrap.is_replaced();
         if is_staged {
             next.answers = table.answers.clone();
         }
@@ -163,7 +182,6 @@ impl Control {
         for name in Vec::from_iter(self.backends.keys().cloned()) {
             self.apply_list(&name);
         }
-        Ok(())
     }
 
     fn install_services(&mut self, next: &Snapshot, now: Timestamp) {
@@ -184,12 +202,12 @@ impl Control {
             .retain(|name| next.is_staged() || next.services.contains_key(name));
     }
 
-    pub(crate) fn check_pop(&self, config: &FleetConfig) -> Result<(), String> {
+    pub(crate) fn check_pop(&self, pops: &BTreeMap<PopId, Pop>) -> Result<(), String> {
         let pop = &self.identity.pop;
-        if config.pops.contains_key(pop.as_str()) {
+        if pops.contains_key(pop.as_str()) {
             return Ok(());
         }
-        let known: Vec<&str> = config.pops.keys().map(|pop| pop.as_str()).collect();
+        let known: Vec<&str> = pops.keys().map(|pop| pop.as_str()).collect();
         let known = known.join(", ");
         Err(format!(
             "this agent's POP {pop:?} is not in the fleet file, which lists: {known}"

@@ -242,6 +242,7 @@ impl<'a> Session<'a> {
         report.commit = control.commit.to_owned();
         report.problems = control.problems();
         report.problems.extend(control.host_warning());
+        report.problems.extend(control.bootstrap_error());
         report.problems.truncate(PROBLEMS_REPORTED);
         message.host = Some(report.clone());
         if self.host_reported != message.host && self.up.try_send(message).is_ok() {

@@ -94,6 +94,9 @@ fn agent(control: &Control, all: &mut Families) {
     let help = "1 if the agent rejected the latest host file or a certificate listed in it.";
     all.gauge("rampmeter_agent_host_config_refused", help)
         .set(control.host_error.is_some());
+    let help = "1 if the agent's bootstrap file is unreadable or invalid.";
+    all.gauge("rampmeter_agent_bootstrap_config_refused", help)
+        .set(control.bootstrap_error().is_some());
     all.gauge(
         "rampmeter_agent_stream_up",
         "1 if the agent is connected to the control plane.",

@@ -55,6 +55,7 @@ pub fn state(control: &Control) -> Value {
             "error": control.config_error,
         },
         "host": {"error": control.host_error, "warning": control.host_warning()},
+        "bootstrap": {"error": control.bootstrap_error()},
         "problems": control.problems(),
         "control_plane": link(control),
         "errors": errors(control),
