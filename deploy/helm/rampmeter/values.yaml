@@ -60,8 +60,9 @@ agent:
   # replaced pod keeps the latest configuration, drains and addresses while the control plane is unreachable.
   kind: Deployment
   # If true, a new pod that cannot reach a control plane serves with `fleet` below. Set this to false if you change access
-  # rules with `rampctl apply`, because `fleet` then lacks those changes.
-  bootstrap: true
+  # rules with `rampctl apply`, because `fleet` then lacks those changes. If null, this is true unless `fleet` has
+  # `owners`: such a pod would be ready, and respond to the teams' requests with 503 while older pods could serve them.
+  bootstrap: null
   # The storage class of the StatefulSet's volumes. If empty, the cluster's default is used.
   storageClassName: ""
   replicas: 2

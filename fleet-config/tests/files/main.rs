@@ -2,6 +2,7 @@
 
 mod accepted;
 mod changes;
+mod chart;
 mod cors;
 mod edge;
 mod grants;

@@ -1,7 +1,8 @@
 {{- if .Values.agent.enabled }}
 {{- $name := printf "%s-agent" .Release.Name }}
 {{- $values := .Values.agent }}
-{{- $bootstrap := and $values.bootstrap .Values.fleet }}
+{{- $bootstraps := kindIs "bool" $values.bootstrap | ternary $values.bootstrap (empty (.Values.fleet).owners) }}
+{{- $bootstrap := and $bootstraps .Values.fleet }}
 {{- $region := ($values.kubernetes).region }}
 {{- $host := deepCopy $values.host }}
 {{- with $region }}

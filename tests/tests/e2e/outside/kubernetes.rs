@@ -16,7 +16,7 @@ use super::{
     gateways::example,
     issuer::{Issuer, LATER},
     logins::call,
-    site::{Site, refuses, says},
+    site::{FLEET, Site, refuses, says},
 };
 
 const SLICES: &str = "apis/discovery.k8s.io/v1/namespaces/t/endpointslices";
@@ -176,6 +176,29 @@ async fn the_chart_installs_its_pods_are_admitted_and_mistyped_values_are_refuse
         cluster.install("e", &json!({"fleet": {"services": {"s": service}}})),
         "endpoints",
     );
+}
+
+#[test]
+#[ignore = ".ci/kubernetes installs what it needs, and runs it"]
+fn the_chart_checks_the_fleet_file_and_does_not_bootstrap_a_fleet_with_teams_by_default() {
+    let site = Site::new();
+    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/rampmeter");
+    std::os::unix::fs::symlink(chart, site.path("chart")).unwrap();
+    let bootstraps = |more: &str, flags: &str| {
+        let fleet = format!("{FLEET}{more}").replace('\n', "\n  ");
+        site.write("values.yaml", format!("fleet:\n  {fleet}"));
+        let manifests = site.run(&format!("helm template ./chart -f values.yaml {flags}"));
+        manifests.map(|text| text.contains("--bootstrap-config").to_string())
+    };
+    let teams = "owners: {team: {}}";
+    says(bootstraps("", ""), "true");
+    says(bootstraps("", "--set agent.bootstrap=false"), "false");
+    says(bootstraps(teams, ""), "false");
+    says(bootstraps(teams, "--set agent.bootstrap=true"), "true");
+    let unusual = "    breaker: {mode: shadow, min_request_volume: '20', overload_throttle: 'no'}";
+    says(bootstraps(unusual, ""), "true");
+    refuses(bootstraps("    acess: {allow: [10.0.0.0/8]}", ""), "acess");
+    refuses(bootstraps("    breaker: {mode: shadw}", ""), "mode");
 }
 
 #[tokio::test]
