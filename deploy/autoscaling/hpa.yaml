@@ -23,3 +23,9 @@ spec:
             matchLabels: {service: payments, region: us-east}
         # One pod for each endpoint that is needed.
         target: {type: AverageValue, averageValue: "1"}
+    # The larger result wins, so this keeps the pods if traffic bypasses the agents. While the metric above is missing, the
+    # autoscaler adds pods by CPU, and removes none. The containers need CPU requests.
+    - type: Resource
+      resource:
+        name: cpu
+        target: {type: Utilization, averageUtilization: 80}

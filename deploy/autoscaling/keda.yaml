@@ -15,5 +15,10 @@ spec:
         query: 'backend:rampmeter_endpoints_needed:avg30s{service="payments",region="us-east"}'
         # One pod for each endpoint that is needed.
         threshold: "1"
-        # Keep the current pods while the metric is missing, for example because the control plane is down.
+        # Keep the current pods while the metric is missing. By default, KEDA reads a missing series as 0.
         ignoreNullValues: "false"
+    # The larger result wins, so this keeps the pods if traffic bypasses the agents. The containers need CPU requests.
+    - type: cpu
+      metricType: Utilization
+      metadata:
+        value: "80"

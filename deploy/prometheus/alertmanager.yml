@@ -10,10 +10,11 @@ route:
         - {matchers: [severity="critical"], receiver: payments-pager}
     - {matchers: [severity="critical"], receiver: platform-pager}
 
-# A regional outage pages the platform team once, instead of paging for every service that runs in the region.
+# A regional outage pages the platform team once, instead of paging for every service that it affects.
 # Remove this rule if the services' owners should be paged too.
 inhibit_rules:
-  - source_matchers: [alertname="RampmeterRegionDown", severity="critical"]
+  # The source must have `down_region`, because a label that both alerts lack counts as equal.
+  - source_matchers: [alertname="RampmeterRegionDown", severity="critical", down_region=~".+"]
     target_matchers: [alertname!="RampmeterRegionDown"]
     equal: [down_region]
 

@@ -55,12 +55,21 @@ groups:
       - record: region:rampmeter_outage:services
         expr: max by (region, fate) (label_replace(rampmeter_control_region_outage_services, "region", "$1", "exported_region", "(.+)"))
 
-      # The examples in deploy/autoscaling/ scale by this value.
-      - record: backend:rampmeter_endpoints_needed:avg30s
+      - record: backend:rampmeter_endpoints_reported:avg30s
         expr: |
           max by (service, region) (label_replace(label_replace(
             avg_over_time(rampmeter_control_backend_endpoints_needed[30s]) or rampmeter_control_backend_endpoints_needed,
             "service", "$1", "backend_name", "(.+)/.+"), "region", "$1", "backend_name", ".+/(.+)"))
+      # Disconnected agents that the control planes do not miss, for example after a restart with an empty store.
+      - record: fleet:rampmeter_agents_uncounted:count
+        expr: count(rampmeter_agent_stream_up == 0) - (max(rampmeter_control_agents_missing) or 0 * max(rampmeter_control_agents)) > 0
+      # The examples in deploy/autoscaling/ scale by this value. It cannot fall while agents are uncounted, and is then absent
+      # if there is no earlier value.
+      - record: backend:rampmeter_endpoints_needed:avg30s
+        expr: |
+          (backend:rampmeter_endpoints_reported:avg30s unless on () fleet:rampmeter_agents_uncounted:count)
+            or backend:rampmeter_endpoints_reported:avg30s > backend:rampmeter_endpoints_needed:avg30s
+            or backend:rampmeter_endpoints_needed:avg30s and backend:rampmeter_endpoints_reported:avg30s
 
       - record: service:rampmeter_plan_proposed:bool
         expr: max by (service) (label_replace(rampmeter_control_plan_proposed, "service", "$1", "exported_service", "(.+)"))
@@ -93,12 +102,28 @@ groups:
 
       - record: service_region:rampmeter_backend:info
         expr: group by (service, region) (label_replace(backend:rampmeter_out:bool, "region", "$1", "backend_name", ".+/(.+)"))
-      # The services that run in a region whose outage is paging. Their alerts name it in `down_region`, by which
-      # alertmanager.yml inhibits them. This rule must come after RampmeterRegionDown and before those alerts.
+      # The services that have served their clients well at some time during a region's outage. A later failure may have
+      # another cause, so it pages the service's owner.
+      - record: service_region:rampmeter_outage_absorbed:info
+        expr: |
+          service_region:rampmeter_outage_absorbed:info and on (region) region:rampmeter_outage:seconds
+            or service_region:rampmeter_backend:info and on (region) region:rampmeter_outage:seconds >= 180
+              and on (service) service:rampmeter_requests_bad:ratio_rate2m <= 0.05
+              unless on (service) service_fate:rampmeter_requests:rate2m{fate="refused"} > 0.1
+      # The services whose clients a paging regional outage affects. Older control planes do not name them, so a service also
+      # counts if all of its backends are out. Their alerts name the region in `down_region`, by which alertmanager.yml
+      # inhibits them. This rule must come after RampmeterRegionDown and before those alerts.
       - record: service_region:rampmeter_region_pages:info
         expr: |
-          service_region:rampmeter_backend:info
-            and on (region) ALERTS{alertname="RampmeterRegionDown", alertstate="firing", severity="critical"}
+          (
+            group by (service, region) (label_replace(label_replace(
+              max_over_time(rampmeter_control_region_outage_affects[2m]) == 1,
+              "service", "$1", "exported_service", "(.+)"), "region", "$1", "exported_region", "(.+)"))
+            or service_region:rampmeter_backend:info
+              and on (service) min by (service) (max_over_time(backend:rampmeter_out:bool[2m])) == 1
+          ) and on (region) ALERTS{alertname="RampmeterRegionDown", alertstate="firing", severity="critical"}
+            unless service_region:rampmeter_outage_absorbed:info
+            unless on (service) ALERTS{alertname="RampmeterRequestsFail", alertstate="firing", down_region="none"}
       # The value is 1 while one of the service's backends or regions is down.
       - record: service:rampmeter_out:bool
         expr: max by (service) (backend:rampmeter_out:bool or (service_region:rampmeter_backend:info and on (region) region:rampmeter_outage:seconds))
@@ -236,7 +261,10 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#pop-without-agent"
 
       - alert: RampmeterNothingDecides
-        expr: max(rampmeter_agent_stream_up) == 0 or max(rampmeter_control_store_up) == 0
+        # The last condition covers fleets of Envoys or HAProxys, whose metrics all come from the control planes.
+        expr: |
+          max(rampmeter_agent_stream_up) == 0 or max(rampmeter_control_store_up) == 0
+            or max(last_over_time(rampmeter_control_agents[1d])) unless on () (rampmeter_control_agents or rampmeter_agent_stream_up)
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -289,6 +317,30 @@ groups:
         annotations:
           summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} rejected its latest fleet file, host file or certificate, and is still using the previous one"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-file-refused"
+
+      - alert: RampmeterBootstrapFileRefused
+        expr: |
+          (rampmeter_agent_bootstrap_config_refused == 1)
+            * on (job, instance) group_left (agent, pop) label_replace(rampmeter_agent_info, "pop", "$1", "exported_pop", "(.+)")
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} rejected its bootstrap file, so a new agent could not serve without a control plane"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#bootstrap-file-rejected"
+
+      - alert: RampmeterDemandUnknown
+        # A backend that needs at most one endpoint could not shrink anyway.
+        expr: |
+          count(
+            max by (backend_name) (rampmeter_control_backend_demand_unknown) == 1
+              unless max by (backend_name) (rampmeter_control_backend_endpoints_needed) <= 1
+            or max by (backend_name) (rampmeter_control_backend_endpoints_needed) > 1
+              and on () fleet:rampmeter_agents_uncounted:count)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Reports are missing, so autoscalers may not follow the demand of {{ $value }} backend(s)"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#demand-unknown"
 
       - alert: RampmeterAgentLacksSource
         expr: |

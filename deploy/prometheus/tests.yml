@@ -280,7 +280,16 @@ tests:
       - {series: 'rampmeter_control_config_file_differs{job="c",instance="c1"}', values: "0x40"}
       - {series: 'rampmeter_control_config_refused{job="c",instance="c2"}', values: "0x40"}
       - {series: 'rampmeter_control_config_file_differs{job="c",instance="c2"}', values: "1x40"}
+      - {series: 'rampmeter_agent_bootstrap_config_refused{job="a",instance="a"}', values: "1x26 0x14"}
     alert_rule_test:
+      - alertname: RampmeterBootstrapFileRefused
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, agent: agent-a, pop: fra1, job: a, instance: a}
+            exp_annotations:
+              summary: Agent agent-a in fra1 rejected its bootstrap file, so a new agent could not serve without a control plane
+              runbook_url: /consoles/rampmeter-runbook.html#bootstrap-file-rejected
+      - {alertname: RampmeterBootstrapFileRefused, eval_time: 8m, exp_alerts: []}
       - alertname: RampmeterAgentFileRefused
         eval_time: 6m
         exp_alerts:
@@ -452,7 +461,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="RampmeterRegionDown",severity="warning"}', value: 1}
 
-  - name: a long regional outage labels the alerts of its services, but not those of other regions or of later failures
+  - name: a long regional outage labels the alerts of the services that it affects, but not those of other regions or of later failures
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_region_outage_start_seconds{region="east"}', values: "0x24 stale"}
@@ -465,6 +474,7 @@ tests:
       - {series: 'rampmeter_agent_service_requests_total{service="mail",fate="succeeded"}', values: "0x60"}
       - {series: 'rampmeter_agent_service_requests_total{service="mail",fate="refused"}', values: "0+150x60"}
       - {series: 'rampmeter_agent_service_requests_total{service="mail",fate="drilled"}', values: "0x60"}
+      - {series: 'rampmeter_control_region_outage_affects{region="east",service="cart"}', values: "1x24 stale"}
       - {series: 'rampmeter_control_backend_state{service="cart",backend_name="cart/east",state="CLOSED"}', values: "1x60"}
       - {series: 'rampmeter_agent_service_requests_total{service="cart",fate="succeeded"}', values: "0x60"}
       - {series: 'rampmeter_agent_service_requests_total{service="cart",fate="refused"}', values: "0+150x60"}
@@ -479,6 +489,56 @@ tests:
           - {labels: '{alertname="RampmeterRequestsFail",service="cart",down_region="east"}', value: 1}
           - {labels: '{alertname="RampmeterRequestsFail",service="cart",down_region="none"}', value: 1}
           - {labels: '{alertname="RampmeterRequestsFail",service="mail",down_region="none"}', value: 1}
+
+  - name: a regional page does not cover a service that fails for its own reasons
+    interval: 15s
+    input_series:
+      # The outage begins after 5 minutes.
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east"}', values: "_x20 300x60"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="shed"}', values: "_x20 1x60"}
+      # `hit` is the only service that fails because of the outage.
+      - {series: 'rampmeter_control_region_outage_affects{region="east",service="hit"}', values: "_x20 1x60"}
+      - {series: 'rampmeter_control_backend_state{service="hit",backend_name="hit/east",state="CLOSED"}', values: "1x19 0x60"}
+      - {series: 'rampmeter_control_backend_state{service="hit",backend_name="hit/west",state="CLOSED"}', values: "1x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="hit",fate="succeeded"}', values: "0+150x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="hit",fate="failed"}', values: "0x19 0+50x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="hit",fate="drilled"}', values: "0x80"}
+      # `moved` has failed over, and fails in the other region at once.
+      - {series: 'rampmeter_control_region_outage_affects{region="east",service="moved"}', values: "_x20 0x60"}
+      - {series: 'rampmeter_control_backend_state{service="moved",backend_name="moved/east",state="CLOSED"}', values: "1x19 0x60"}
+      - {series: 'rampmeter_control_backend_state{service="moved",backend_name="moved/west",state="CLOSED"}', values: "1x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="moved",fate="succeeded"}', values: "0+150x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="moved",fate="failed"}', values: "0x19 0+50x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="moved",fate="drilled"}', values: "0x80"}
+      # `later` has failed over, and loses the other region too after 8 minutes.
+      - {series: 'rampmeter_control_region_outage_affects{region="east",service="later"}', values: "_x20 0x31 1x28"}
+      - {series: 'rampmeter_control_backend_state{service="later",backend_name="later/east",state="CLOSED"}', values: "1x19 0x60"}
+      - {series: 'rampmeter_control_backend_state{service="later",backend_name="later/west",state="CLOSED"}', values: "1x51 0x28"}
+      - {series: 'rampmeter_agent_service_requests_total{service="later",fate="succeeded"}', values: "0+150x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="later",fate="failed"}', values: "0x51 0+50x28"}
+      - {series: 'rampmeter_agent_service_requests_total{service="later",fate="drilled"}', values: "0x80"}
+      # The outage has not reached the backend of `spared`.
+      - {series: 'rampmeter_control_backend_state{service="spared",backend_name="spared/east",state="CLOSED"}', values: "1x80"}
+      - {series: 'rampmeter_control_backend_state{service="spared",backend_name="spared/west",state="CLOSED"}', values: "1x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="spared",fate="succeeded"}', values: "0+150x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="spared",fate="failed"}', values: "0x19 0+50x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="spared",fate="drilled"}', values: "0x80"}
+      # `before` was already paging its owner.
+      - {series: 'rampmeter_control_region_outage_affects{region="east",service="before"}', values: "_x20 1x60"}
+      - {series: 'rampmeter_control_backend_state{service="before",backend_name="before/east",state="CLOSED"}', values: "1x19 0x60"}
+      - {series: 'rampmeter_control_backend_state{service="before",backend_name="before/west",state="CLOSED"}', values: "1x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="before",fate="succeeded"}', values: "0+150x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="before",fate="failed"}', values: "0+50x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="before",fate="drilled"}', values: "0x80"}
+    promql_expr_test:
+      - expr: group by (service, down_region) (last_over_time(ALERTS{alertname="RampmeterRequestsFail",alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{service="hit",down_region="east"}', value: 1}
+          - {labels: '{service="moved",down_region="none"}', value: 1}
+          - {labels: '{service="later",down_region="none"}', value: 1}
+          - {labels: '{service="spared",down_region="none"}', value: 1}
+          - {labels: '{service="before",down_region="none"}', value: 1}
 
   - name: a service that keeps failing and recovering pages
     interval: 15s
@@ -530,7 +590,9 @@ tests:
     promql_expr_test:
       - expr: count by (alertname, owner) (ALERTS{alertstate="firing"})
         eval_time: 19m
-        exp_samples: [{labels: '{alertname="RampmeterRequestsFail",owner="payments"}', value: 1}]
+        exp_samples:
+          - {labels: '{alertname="RampmeterRequestsFail",owner="payments"}', value: 1}
+          - {labels: '{alertname="RampmeterNothingDecides"}', value: 1}
 
   - name: a scanner raises no alert, but traffic that loses its route does
     interval: 1m
@@ -558,6 +620,7 @@ tests:
       - {series: 'rampmeter_control_backend_state{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x80"}
       - {series: 'rampmeter_control_backend_admission{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east"}', values: "0x80"}
       - {series: 'rampmeter_control_outage_start_seconds{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east",cause="timeouts"}', values: "0x80"}
+      - {series: 'rampmeter_control_region_outage_affects{region="west",service="rampmeter",owner="platform",pop="hq",exported_region="east",exported_service="cart"}', values: "1x80"}
       - {series: 'rampmeter_control_backend_slow{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east"}', values: "1x80"}
       - {series: 'rampmeter_control_plan_proposed{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay"}', values: "1x80"}
       - {series: 'rampmeter_control_split_rolled_back{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",target="pay-v2"}', values: "1x80"}
@@ -571,6 +634,9 @@ tests:
           - {labels: '{service="pay",owner="money"}', value: 7}
           - {labels: '{owner="money"}', value: 1}
           - {labels: '{pop="fra1"}', value: 1}
+      - expr: group by (service, region) (service_region:rampmeter_region_pages:info{service!="pay"})
+        eval_time: 5m
+        exp_samples: [{labels: '{service="cart",region="east"}', value: 1}]
       - expr: backend:rampmeter_outage:seconds
         eval_time: 1m
         exp_samples:
@@ -586,3 +652,39 @@ tests:
       - expr: backend:rampmeter_endpoints_needed:avg30s{service="payments",region="us-east"}
         eval_time: 2m
         exp_samples: [{labels: 'backend:rampmeter_endpoints_needed:avg30s{service="payments",region="us-east"}', value: 7}]
+
+  - name: the autoscaling query is absent, and not 0, while no control plane knows the demand
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_backend_endpoints_needed{backend_name="pay/east"}', values: "8x4 stale"}
+      - {series: 'rampmeter_control_backend_demand_unknown{backend_name="pay/east"}', values: "0x4 1x60"}
+      - {series: 'rampmeter_control_backend_endpoints_needed{backend_name="idle/east"}', values: "0.5x64"}
+      - {series: 'rampmeter_control_backend_demand_unknown{backend_name="idle/east"}', values: "1x64"}
+    promql_expr_test:
+      - {expr: 'backend:rampmeter_endpoints_needed:avg30s{service="pay"}', eval_time: 2m, exp_samples: []}
+    alert_rule_test:
+      - {alertname: RampmeterDemandUnknown, eval_time: 11m, exp_alerts: []}
+      - alertname: RampmeterDemandUnknown
+        eval_time: 12m
+        exp_alerts: &demand_unknown
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Reports are missing, so autoscalers may not follow the demand of 1 backend(s)
+              runbook_url: /consoles/rampmeter-runbook.html#demand-unknown
+
+  - name: the autoscaling query rises, but does not fall, while the control plane has forgotten a disconnected agent
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_backend_endpoints_needed{backend_name="pay/east"}', values: "8x7 2x47 9x7 2x24"}
+      - {series: 'rampmeter_control_agents', values: "2x7 1x80"}
+      # The control plane accounts for the agent after 18 minutes.
+      - {series: 'rampmeter_control_agents_missing', values: "0x71 1x16"}
+      - {series: 'rampmeter_agent_stream_up{instance="a"}', values: "1x7 0x80"}
+      - {series: 'rampmeter_agent_stream_up{instance="b"}', values: "1x88"}
+    promql_expr_test:
+      - {expr: 'sum(backend:rampmeter_endpoints_needed:avg30s)', eval_time: 13m, exp_samples: [{value: 8}]}
+      - {expr: 'sum(backend:rampmeter_endpoints_needed:avg30s)', eval_time: 17m, exp_samples: [{value: 9}]}
+      - {expr: 'sum(backend:rampmeter_endpoints_needed:avg30s)', eval_time: 19m, exp_samples: [{value: 2}]}
+    alert_rule_test:
+      - {alertname: RampmeterDemandUnknown, eval_time: 13m, exp_alerts: *demand_unknown}
+      - {alertname: RampmeterDemandUnknown, eval_time: 19m, exp_alerts: []}
