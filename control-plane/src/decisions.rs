@@ -22,8 +22,9 @@ pub(crate) mod splits;
 use tokio::sync::watch;
 
 use self::{
-    candidate::Candidates, concurrency_limits::ConcurrencyLimits, published::PublishedDecisions,
-    quotas::Quotas, rollouts::Rollouts, shared_resources::SharedResources,
+    autoscaling::needed::EndpointsNeeded, candidate::Candidates,
+    concurrency_limits::ConcurrencyLimits, published::PublishedDecisions, quotas::Quotas,
+    rollouts::Rollouts, shared_resources::SharedResources,
 };
 use crate::{aggregation::AggregationContext, store::FileStanding};
 
@@ -38,6 +39,7 @@ pub(crate) trait DecisionContext: AggregationContext {
     /// The agents' use of the resources that the whole fleet shares.
     fn shared_resources(&self) -> &SharedResources;
     /// The demand on each quota.
+    fn endpoints_needed(&self) -> &EndpointsNeeded;
     fn quotas(&self) -> &Quotas;
     /// The current stage of the running rollout.
     fn rollouts(&self) -> &Rollouts;

@@ -22,14 +22,14 @@ use crate::{
     },
     auth::{self, Access},
     decisions::{
-        concurrency_limits, config_changes, coordinator::Coordinator, health_checks, quotas,
-        rollouts, shared_resources,
+        autoscaling::needed, concurrency_limits, config_changes, coordinator::Coordinator,
+        health_checks, quotas, rollouts, shared_resources,
     },
     housekeeping,
     plane::Plane,
-    recovery::{approvals, backup, empty_store, isolation, overrides, startup},
+    recovery::{approvals, backup, empty_store, isolation, overrides, revoked_commands, startup},
     reporting::{graphs, incidents, links::Link, outages, what_if},
-    state::{replica_status, shutdown::until_set},
+    state::{known_replicas, replica_status, shutdown::until_set},
     store::{ReplicaId, Store},
 };
 
@@ -175,6 +175,7 @@ pub async fn serve_in_region(
     tasks.spawn(route_usage::run(plane.clone()));
     tasks.spawn(overrides::run(plane.clone()));
     tasks.spawn(approvals::run(plane.clone()));
+    tasks.spawn(revoked_commands::run(plane.clone()));
     tasks.spawn(isolation::run(plane.clone()));
     tasks.spawn(replica_status::run(plane.clone()));
     tasks.spawn(backup::run(plane.clone()));
@@ -183,6 +184,7 @@ pub async fn serve_in_region(
     tasks.spawn(incidents::run(plane.clone()));
     tasks.spawn(graphs::run(plane.clone()));
     tasks.spawn(what_if::run(plane.clone()));
+    tasks.spawn(needed::run(plane.clone()));
     tasks.spawn(crate::api::http::serve(plane.clone(), listeners.http));
     tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
     let mut exports = JoinSet::new();
@@ -220,6 +222,7 @@ pub async fn serve_in_region(
     let _ = tokio::time::timeout(DRAIN, until_set(&plane.shared_resources.has_left)).await;
     exports.join_next().await;
     tasks.shutdown().await;
+    known_replicas::leave(plane.as_ref()).await;
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use crate::{
     auth::{Peer, Who},
     decisions::DecisionContext,
     recovery::backup::stream::Exchange,
-    state::{hosts, sessions::Session},
+    state::{hosts, peers::roster, sessions::Session},
 };
 
 /// Opens an agent's stream for a gRPC `Connect` call, without checking the agent's credentials.
@@ -109,6 +109,7 @@ pub(crate) fn forget(ctx: &dyn DecisionContext, session: &Session, goodbye: bool
     ctx.sessions().leave(session, goodbye);
     if goodbye {
         ctx.rollouts().note_goodbye(session);
+        roster::note_goodbye(ctx, &session.who.agent);
     }
     // Discard the agent's statistics, unless the agent has already reconnected on a newer stream.
     if ctx.sessions().get(&session.who.agent).is_none() {

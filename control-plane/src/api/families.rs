@@ -7,7 +7,7 @@ mod services;
 
 use program::metrics::{Families, Labels};
 
-use crate::state::{isolation, stores};
+use crate::state::{isolation, peers::roster, stores};
 use crate::{
     agent_streams::adapters,
     aggregation::AggregationContext,
@@ -48,6 +48,10 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Agents connected to this replica.",
     )
     .set(plane.sessions().connected().len());
+    let help = "Agents of the whole fleet that stopped reporting within the last day, and were neither \
+         shut down nor replaced.";
+    all.gauge("rampmeter_control_agents_missing", help)
+        .set(roster::missing(plane).len());
     all.gauge(
         "rampmeter_control_store_up",
         "Whether the store is reachable.",

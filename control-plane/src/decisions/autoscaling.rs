@@ -6,6 +6,8 @@
 //! region therefore rises before the plan sheds, and the learned concurrency limit protects the
 //! endpoints.
 
+pub(crate) mod needed;
+
 use std::collections::BTreeMap;
 
 use breaker_core::{
@@ -65,7 +67,7 @@ pub(crate) fn capacity_factor(
 /// requests that the plan does not send to a region that their POP prefers.
 ///
 /// The result counts requests and ignores how long they take, so a slow database does not raise it.
-pub(crate) fn demand_for(
+fn demand_for(
     region: &RegionName,
     demand: &BTreeMap<RegionOrder, ByPriority>,
     plan: Option<&Plan>,

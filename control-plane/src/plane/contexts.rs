@@ -16,9 +16,9 @@ use crate::{
     },
     auth::{Access, AuthContext},
     decisions::{
-        DecisionContext, candidate::Candidates, concurrency_limits::ConcurrencyLimits,
-        published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
-        shared_resources::SharedResources,
+        DecisionContext, autoscaling::needed::EndpointsNeeded, candidate::Candidates,
+        concurrency_limits::ConcurrencyLimits, published::PublishedDecisions, quotas::Quotas,
+        rollouts::Rollouts, shared_resources::SharedResources,
     },
     recovery::{RecoveryContext, backup::Backups},
     reporting::{ReportingContext, graphs::Graphs, incidents::Incidents, what_if::WhatIf},
@@ -192,6 +192,10 @@ impl DecisionContext for Plane {
 
     fn shared_resources(&self) -> &SharedResources {
         &self.shared_resources
+    }
+
+    fn endpoints_needed(&self) -> &EndpointsNeeded {
+        &self.endpoints_needed
     }
 
     fn quotas(&self) -> &Quotas {

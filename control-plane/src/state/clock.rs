@@ -56,6 +56,11 @@ impl Clock {
         }
     }
 
+    /// Returns how long this replica has been running.
+    pub(crate) fn uptime(&self) -> Duration {
+        self.start.elapsed()
+    }
+
     /// Returns the current estimate of the store's time.
     pub fn now(&self) -> Timestamp {
         let elapsed = self.start.elapsed().as_millis() as i64;

@@ -1,6 +1,6 @@
 //! The journal: records that replicas share through the store and merge. It holds endpoint drains,
 //! splits, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
-//! mode estimates, hosts and tokens.
+//! mode estimates, hosts, tokens, known replicas and the commands that were given without the store.
 //!
 //! Every replica keeps all records in memory. Once per second it appends the records that it
 //! changed to the store's journal, removes their older entries, and merges what other replicas
@@ -15,13 +15,16 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
-    store::{Approval, Loss, Order, OtherStore, OutageRecord, Peak, ShadowHour},
+    store::{
+        Approval, Command, KnownReplica, Loss, Order, OtherStore, OutageRecord, Peak, RosterEntry,
+        ShadowHour,
+    },
     v1,
 };
 use tokio::sync::watch;
 
 use super::isolation;
-use super::{StateContext, config, store_calls};
+use super::{StateContext, commands, config, store_calls};
 use crate::store::{JournalId, JournalReply, JournalRequest, StoreError};
 
 pub(crate) use self::table::{AnyTable, Record, Table, time};
@@ -63,6 +66,8 @@ pub(crate) struct Tables {
     pub(crate) traffic: Table<v1::ReplicaTraffic>,
     pub(crate) orders: Table<Order>,
     pub(crate) approvals: Table<Approval>,
+    pub(crate) commands: Table<Command>,
+    pub(crate) known_replicas: Table<KnownReplica>,
     pub(crate) store_identities: Table<v1::StoreIdentity>,
     pub(crate) other_stores: Table<OtherStore>,
     pub(crate) losses: Table<Loss>,
@@ -72,6 +77,7 @@ pub(crate) struct Tables {
     pub(crate) peaks: Table<Peak>,
     pub(crate) shadow_hours: Table<ShadowHour>,
     pub(crate) hosts: Table<v1::Host>,
+    pub(crate) roster: Table<RosterEntry>,
     /// Whether this replica has read the store's journal to its end at least once.
     pub(crate) is_read: bool,
 }
@@ -89,7 +95,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 16] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 19] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -98,6 +104,8 @@ impl Tables {
             &mut self.traffic,
             &mut self.orders,
             &mut self.approvals,
+            &mut self.commands,
+            &mut self.known_replicas,
             &mut self.store_identities,
             &mut self.other_stores,
             &mut self.losses,
@@ -107,6 +115,7 @@ impl Tables {
             &mut self.peaks,
             &mut self.shadow_hours,
             &mut self.hosts,
+            &mut self.roster,
         ]
     }
 
@@ -126,7 +135,20 @@ impl Tables {
             } else {
                 table.write_all_again();
             }
-            for (id, entry) in &reply.entries {
+        }
+        // Read the commands first, while the tables still hold the records that they will replace.
+        let (new_commands, others): (Vec<_>, Vec<_>) = reply
+            .entries
+            .iter()
+            .partition(|(_, entry)| entry.kind == Command::KIND);
+        for (id, entry) in &new_commands {
+            self.commands.read(*id, entry);
+        }
+        if !new_commands.is_empty() {
+            commands::note_replaced(self);
+        }
+        for table in self.all() {
+            for (id, entry) in &others {
                 table.read(*id, entry);
             }
             has_backlog |= table.has_changes();
@@ -137,8 +159,17 @@ impl Tables {
 }
 
 /// Writes this replica's journal changes to the store and reads those of other replicas. Returns
-/// whether more entries are waiting.
+/// whether more entries are waiting. Fails at an isolated replica, whose commands must not reach
+/// the store before they have been checked against the stored revocations.
 pub(crate) async fn exchange(ctx: &dyn StateContext) -> Result<bool, StoreError> {
+    if isolation::is_isolated(ctx) {
+        let why = "this replica is isolated".to_owned();
+        return Err(StoreError::Unavailable(why));
+    }
+    exchange_unchecked(ctx).await
+}
+
+async fn exchange_unchecked(ctx: &dyn StateContext) -> Result<bool, StoreError> {
     let journal = ctx.journal();
     let mut position = journal.position.lock().await;
     let mut request = JournalRequest {
@@ -175,8 +206,14 @@ pub(crate) async fn share(ctx: &dyn StateContext) -> Result<bool, StoreError> {
 /// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are
 /// left to write or read. Returns whether that point was reached.
 pub(crate) async fn catch_up(ctx: &dyn StateContext) -> bool {
+    !isolation::is_isolated(ctx) && catch_up_unchecked(ctx).await
+}
+
+/// Syncs like [`catch_up`], even at an isolated replica. The calling code must first drop the
+/// commands of revoked credentials.
+pub(crate) async fn catch_up_unchecked(ctx: &dyn StateContext) -> bool {
     for _ in 0..CATCH_UP {
-        match exchange(ctx).await {
+        match exchange_unchecked(ctx).await {
             Ok(true) => {}
             done => return done.is_ok(),
         }

@@ -2,6 +2,8 @@
 //! one regularly writes a presence record with its list of agents to the store and reads those of
 //! the others.
 
+pub(crate) mod roster;
+
 use std::{
     cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
@@ -67,6 +69,12 @@ impl Peers {
     /// Returns the live replicas with their agents.
     pub fn replicas(&self) -> Vec<(ReplicaId, Presence)> {
         self.0.lock().replicas.clone()
+    }
+
+    /// Returns the names of the live replicas.
+    pub(crate) fn names(&self) -> Vec<ReplicaId> {
+        let replicas = &self.0.lock().replicas;
+        replicas.iter().map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns all connected agents, sorted by ID, each with the replica that serves it. If two

@@ -367,3 +367,45 @@ async fn a_region_is_drained_for_all_services_or_for_none() {
     assert_eq!(set.into_inner().services, ["pay"]);
     assert!(replica.service("media").await.drains.is_empty());
 }
+
+#[tokio::test]
+async fn a_drain_says_that_it_does_not_reach_missing_agents() {
+    let file = STEERED
+        .replace("capacity_rps:", "capacity_rps_per_endpoint:")
+        .replace("8080\"]", "8080\", \"http://127.0.0.1:8082\"]");
+    let replica = Replica::alone(&file).await;
+    let has_metric = async |start: &str| {
+        let page = crate::ports::get(replica.http, "/metrics").await;
+        let mut lines = page.lines();
+        lines.any(|line| line.starts_with(start)).then_some(())
+    };
+    let agent = replica.agent("f1", "fra1").await;
+    let wanting = agent.wants("pay", v1::ByPriority::default());
+    soon("the agent is counted", async || {
+        has_metric("rampmeter_control_backend_endpoints_needed{").await
+    })
+    .await;
+    drop((agent, wanting));
+    soon("the agent is missed", async || {
+        has_metric("rampmeter_control_agents_missing 1").await
+    })
+    .await;
+
+    let mut operator = replica.operator().await;
+    operator.drain_region(drain("us-west")).await.unwrap();
+    let summary = replica.service("pay").await.summary;
+    assert!(summary.contains("leaves out 1 missing agent"), "{summary}");
+
+    let mut request = v1::DrainEndpointRequest::default();
+    request.endpoint = "127.0.0.1:8082".into();
+    request.expires_in = seconds(60);
+    request.reason = "deploy".into();
+    let channel = replica.channel().await;
+    let mut endpoints = v1::endpoint_service_client::EndpointServiceClient::new(channel);
+    let drained = endpoints.drain_endpoint(request).await.unwrap();
+    let warnings = drained.into_inner().warnings.join("; ");
+    assert!(
+        warnings.contains("keep using the endpoint: f1"),
+        "{warnings}"
+    );
+}

@@ -173,13 +173,15 @@ impl ServiceState {
                 plan: Some(plan),
                 ..steering.clone()
             });
-        let routing = RegionRouting::of(&Directions {
+        let mut routing = RegionRouting::of(&Directions {
             steering: replanned.as_ref().or(steering),
             fresh: self.fresh || replanned.is_some(),
             pop,
             regions: &self.service.regions,
             now,
         });
+        // Only the control plane can abort a drill, so a drill must not outlast contact with it.
+        routing.drill.take_if(|_| !self.fresh);
         for (at, backend) in self.service.regions.iter().enumerate() {
             let is_drained = steering.is_some_and(|s| s.is_drained(backend.name.region(), now));
             backend

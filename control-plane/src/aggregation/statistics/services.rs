@@ -231,6 +231,13 @@ impl ServiceStatistics {
         wanting.map_or((0.0, 0.0), |w| (w.shown(), w.unbelieved()))
     }
 
+    /// Returns each agent's last measured demand for a service, in requests per second.
+    pub(crate) fn demand_by_agent(&self, name: &ServiceName) -> Vec<(AgentId, f64)> {
+        let inner = self.0.lock();
+        let agents = inner.services.get(name).into_iter().flat_map(|s| &s.agents);
+        agents.map(|(id, of)| (id.clone(), of.latest())).collect()
+    }
+
     /// Drops services that are no longer configured.
     pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         self.0.lock().services.retain(|name, _| keep(name));

@@ -46,6 +46,19 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "Services that are down in the region's ongoing outage, by what happens to their traffic.";
     all.gauge("rampmeter_control_region_outage_services", help)
         .by(&["region", "fate"], services);
+    let affected = outages.iter().flat_map(|outage| {
+        let down = outage.services.iter().filter(|one| !one.recovered);
+        down.map(|one| {
+            (
+                Labels::of([outage.region.as_str(), one.service.as_str()]),
+                one.fate() != Fate::Moved,
+            )
+        })
+    });
+    let help = "Whether the region's ongoing outage affects the service's clients, or 0 if all of its \
+         traffic has moved. Absent unless the service is down in the region.";
+    all.gauge("rampmeter_control_region_outage_affects", help)
+        .by(&["region", "service"], affected);
 
     let losses = plane.what_if().losses();
     let totals = losses.iter().flat_map(|(region, loss)| {
@@ -74,4 +87,46 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             &["region", "demand"],
             totals.map(|(labels, total)| (labels, total.unserved_per_second)),
         );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rampmeter_api::v1::{AffectedService, RegionOutage};
+
+    use super::*;
+    use crate::store::{ReplicaId, memory::MemoryStore};
+
+    #[tokio::test]
+    async fn an_outage_affects_only_the_services_that_are_down_and_have_not_moved() {
+        let name = ReplicaId::new("one");
+        let store = Arc::new(MemoryStore::new(name.clone()));
+        let plane = Plane::unstarted(name, store, String::new());
+        let mut outage = RegionOutage::default();
+        outage.region = "east".to_owned();
+        for (name, fate, recovered) in [
+            ("moved", Fate::Moved, false),
+            ("shed", Fate::Shed, false),
+            ("recovered", Fate::Nowhere, true),
+        ] {
+            let mut service = AffectedService::default();
+            service.service = name.to_owned();
+            service.set_fate(fate);
+            service.recovered = recovered;
+            outage.services.push(service);
+        }
+        plane.journal().lock().region_outages.put(outage);
+        let mut all = Families::default();
+        add(&plane, &mut all);
+        let page = all.to_string();
+        let series = page
+            .lines()
+            .filter_map(|line| line.strip_prefix("rampmeter_control_region_outage_affects"));
+        let expected = [
+            r#"{region="east",service="moved"} 0"#,
+            r#"{region="east",service="shed"} 1"#,
+        ];
+        assert_eq!(Vec::from_iter(series), expected);
+    }
 }

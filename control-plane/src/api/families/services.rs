@@ -5,9 +5,8 @@ use program::metrics::{Families, Labels};
 use super::{BACKEND, of_region};
 use crate::{
     aggregation::{AggregationContext, snapshots::services::ServiceSnapshot},
-    decisions::autoscaling,
+    decisions::DecisionContext,
     plane::Plane,
-    state::{StateContext, config},
 };
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
@@ -83,37 +82,24 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "Whether an operator has drained the backend.",
     )
     .by(&BACKEND, drained);
-    let help = "Endpoints that the backend needs to serve its demand at the target utilization, \
-         including requests that are shed or moved to another region. Absent unless the backend \
-         sets capacity_rps_per_endpoint.";
-    all.gauge("rampmeter_control_backend_endpoints_needed", help)
-        .by(&BACKEND, endpoints_needed(plane));
+    add_autoscaling(plane, all);
 }
 
-fn endpoints_needed(plane: &Plane) -> Vec<(Labels, f64)> {
-    let mut needed = Vec::new();
-    for (name, service) in plane
-        .config()
-        .iter()
-        .flat_map(|config| &config.file.services)
-    {
-        let Some(seen) = plane.snapshots().services.get(name.as_str()) else {
-            continue;
-        };
-        let utilization = config::settings(service).target_utilization;
-        for (region, backend) in &service.backends {
-            if let Some(capacity) = backend.capacity_rps_per_endpoint {
-                let demand = autoscaling::demand_for(
-                    region,
-                    &seen.figures.origins,
-                    seen.steering.plan.as_ref(),
-                );
-                needed.push((
-                    of_region(name.as_str(), region.as_str()),
-                    demand / (utilization * capacity),
-                ));
-            }
-        }
-    }
-    needed
+fn add_autoscaling(plane: &Plane, all: &mut Families) {
+    let needs = plane.endpoints_needed().all();
+    let each = || {
+        let needs = needs.iter();
+        needs.map(|(name, need)| (of_region(name.service(), name.region()), need))
+    };
+    let help = "Endpoints that the backend needs to serve its demand at the target utilization, \
+         including requests that are shed or moved to another region. Missing reports do not lower \
+         it. Absent unless the backend sets capacity_rps_per_endpoint and its demand has been known.";
+    let endpoints = each().filter_map(|(labels, need)| Some((labels, need.endpoints?)));
+    all.gauge("rampmeter_control_backend_endpoints_needed", help)
+        .by(&BACKEND, endpoints);
+    let help = "Whether backend_endpoints_needed is absent or includes earlier demand, because reports \
+         are missing.";
+    let unknown = each().map(|(labels, need)| (labels, need.doubt.is_some()));
+    all.gauge("rampmeter_control_backend_demand_unknown", help)
+        .by(&BACKEND, unknown);
 }

@@ -18,7 +18,9 @@ use crate::{
     api::lookup,
     grpc_errors,
     plane::Plane,
-    state::{StateContext, config::ActiveConfig, endpoint_drains, events::Caller, journal},
+    state::{
+        StateContext, config::ActiveConfig, endpoint_drains, events::Caller, journal, peers::roster,
+    },
 };
 
 /// The maximum number of endpoint drains that can be active at once. There is a limit because every
@@ -55,6 +57,7 @@ impl EndpointService for Endpoints {
         let mut response = v1::DrainEndpointResponse::default();
         response.warnings = self.put("DrainEndpoint", &mut drains, &caller).await;
         response.warnings.extend(unable(plane));
+        response.warnings.extend(unreached(plane));
         response.drains = drains;
         Ok(Response::new(response))
     }
@@ -222,6 +225,14 @@ fn check_others_remain(
         name.service()
     );
     Err(grpc_errors::precondition("LAST_ENDPOINT", message))
+}
+
+/// Returns a warning about missing agents, which cannot receive the drain.
+fn unreached(plane: &Plane) -> Option<String> {
+    let missing = roster::missing(plane);
+    let names = grpc_errors::few("", missing.iter().map(|entry| entry.agent.as_str()));
+    (!missing.is_empty())
+        .then(|| format!("these agents are missing, and may keep using the endpoint: {names}"))
 }
 
 /// Returns a warning about agents that will keep using a drained endpoint, because they or their

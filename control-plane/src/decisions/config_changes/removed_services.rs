@@ -11,11 +11,12 @@ use fleet_config::{
 
 use super::Revision;
 use crate::{
-    aggregation::{AggregationContext, snapshots::Snapshots},
-    state::config::ActiveConfig,
+    aggregation::AggregationContext,
+    state::{StateContext, config::ActiveConfig, peers::roster},
 };
 
-/// Services that still have traffic, each with its demand in requests per second.
+/// Services that may still have traffic, each with its measured demand in requests per second. The
+/// demand is 0 if it is unknown.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct InUse(Vec<(ServiceName, f64)>);
 
@@ -34,7 +35,7 @@ impl InUse {
             !next.services.contains_key(*name) && service.routes.iter().any(gone)
         });
         let used = dropped.filter_map(|(name, service)| {
-            let wanted = wanted(ctx.snapshots(), name, service)?;
+            let wanted = wanted(ctx, name, service)?;
             Some((name.clone(), wanted))
         });
         Self(used.collect())
@@ -53,7 +54,7 @@ impl InUse {
     pub(super) fn may_one_go(&self, ctx: &dyn AggregationContext, live: &model::Fleet) -> bool {
         let is_used = |name: &ServiceName| {
             let service = live.services.get(name);
-            service.is_some_and(|service| wanted(ctx.snapshots(), name, service).is_some())
+            service.is_some_and(|service| wanted(ctx, name, service).is_some())
         };
         self.0.iter().any(|(name, _)| !is_used(name))
     }
@@ -84,7 +85,14 @@ impl fmt::Display for InUse {
         for (place, (name, wanted)) in self.0.iter().enumerate() {
             let comma = if place > 0 { ", " } else { "" };
             let digits = if *wanted < 10.0 { 1 } else { 0 };
-            write!(f, "{comma}{name} ({wanted:.digits$} requests/s)")?;
+            if *wanted > 0.0 {
+                write!(f, "{comma}{name} ({wanted:.digits$} requests/s)")?;
+            } else {
+                write!(
+                    f,
+                    "{comma}{name} (its traffic is unknown while reports are missing)"
+                )?;
+            }
         }
         Ok(())
     }
@@ -92,10 +100,24 @@ impl fmt::Display for InUse {
 
 /// Returns a service's demand in requests per second over the last ten seconds. Returns `None` if
 /// the service can be removed safely, because it has no traffic or all its regions are drained.
-fn wanted(snapshots: &Snapshots, name: &ServiceName, service: &Service) -> Option<f64> {
-    let seen = snapshots.services.get(name.as_str())?;
+fn wanted(ctx: &dyn AggregationContext, name: &ServiceName, service: &Service) -> Option<f64> {
+    let seen = ctx
+        .snapshots()
+        .services
+        .get(name.as_str())
+        .unwrap_or_default();
     let drains = &seen.steering.drains;
     let drained = service.backends.keys().all(|r| drains.contains_key(r));
     let wanted = seen.figures.demand().total() + seen.figures.rates.over_quota;
-    (wanted > 0.0 && !drained).then_some(wanted)
+    (!drained && (wanted > 0.0 || may_have_unreported_traffic(ctx, name))).then_some(wanted)
+}
+
+/// Returns whether the service had requests within the last day, and too many reports are missing
+/// to tell that they have stopped.
+fn may_have_unreported_traffic(ctx: &dyn StateContext, name: &ServiceName) -> bool {
+    let had_requests = {
+        let tables = ctx.journal().lock();
+        !tables.is_read || tables.peaks.of(name.as_str()).next().is_some()
+    };
+    had_requests && (roster::is_starting(ctx) || roster::is_a_pop_mostly_missing(ctx))
 }

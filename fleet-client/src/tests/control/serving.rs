@@ -157,6 +157,19 @@ fn a_drill_takes_its_share_here_and_ends_by_itself() {
 }
 
 #[test]
+fn a_long_drill_stops_when_the_control_plane_can_no_longer_abort_it() {
+    let mut rig = rig();
+    let mut decision = drill(v1::DrillFault::Dead, 1.0, &[]);
+    decision.drill.as_mut().expect("a drill").expires_in = Some(prost(secs(3600)));
+    rig.steer(decision);
+    rig.control.disconnected(None);
+    rig.pass(secs(1));
+    assert!(rig.service().way.load().drill.is_some());
+    rig.pass(secs(31));
+    assert_eq!(rig.service().way.load().drill, None);
+}
+
+#[test]
 fn a_drill_is_where_it_was_ordered_only() {
     for (pops, expected) in [(&["fra1"][..], true), (&["iad1", "sfo1"], false)] {
         let mut rig = rig();

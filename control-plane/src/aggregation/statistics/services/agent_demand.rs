@@ -127,6 +127,10 @@ impl AgentServiceDemand {
         self.shown = [self.shown[1], rate];
     }
 
+    pub(super) fn latest(&self) -> f64 {
+        self.shown[1]
+    }
+
     /// Returns a lower bound on this agent's part of the demand that the failover planner last saw.
     /// This is the smaller of the agent's last two published rates, because the planner may have
     /// seen either one.

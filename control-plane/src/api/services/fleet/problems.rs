@@ -1,7 +1,7 @@
 //! Builds the list of problems that `rampctl status` and the dashboard show. Each problem names the
 //! command that gives more detail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::explain;
 use rampmeter_api::v1;
@@ -19,7 +19,10 @@ use crate::{
         outages::{self, region},
         unrouted,
     },
-    state::{StateContext, config::ActiveConfig, lost_decisions},
+    state::{
+        StateContext, config::ActiveConfig, journal::Record, lost_decisions, peers::roster,
+        sessions::SILENCE,
+    },
 };
 
 /// The maximum number of problems of one kind that `rampctl status` and the dashboard list. Further
@@ -91,7 +94,8 @@ pub(super) fn all(
         "splits are rolled back: `rampctl split list`",
     );
     add(of_agents(plane, agents), "problems are reported by agents");
-    add(missing(plane), "");
+    add(missing(plane, agents), "");
+    add(Vec::from_iter(plane.endpoints_needed().problem()), "");
     add(slow(plane), "backends are slow");
     add(foreign(plane), "control planes use a different CA");
     add(waiting(plane), "plans are waiting for approval");
@@ -118,13 +122,22 @@ fn is_recent(agent: &v1::Agent) -> bool {
     silence.is_some_and(|ago| ago.seconds < LOST_FOR)
 }
 
-fn missing(plane: &Plane) -> Vec<String> {
-    let agents = plane.peers().missing();
-    let names: Vec<_> = agents.iter().take(NAMED).map(|a| a.as_str()).collect();
+/// Reports the missing agents that are not `listed` as connected or lost, because their replica has
+/// disappeared or restarted.
+fn missing(plane: &Plane, listed: &[v1::Agent]) -> Vec<String> {
+    let now = plane.clock().now();
+    let listed = BTreeSet::from_iter(listed.iter().map(|agent| agent.name.as_str()));
+    let unlisted = roster::missing(plane).into_iter().filter(|entry| {
+        let ago = now.since(entry.time());
+        ago >= SILENCE && ago.as_secs() < LOST_FOR as u64 && !listed.contains(entry.agent.as_str())
+    });
+    let mut agents = BTreeSet::from_iter(unlisted.map(|entry| entry.agent));
+    agents.extend(plane.peers().missing().iter().map(ToString::to_string));
+    let names: Vec<_> = agents.iter().take(NAMED).map(String::as_str).collect();
     let more = if agents.len() > NAMED { ", …" } else { "" };
     let text = format!(
-        "agents missing from this view: {} ({}{more}); their replica is down or cannot reach the \
-         store",
+        "agents missing from this view: {} ({}{more}); their replica is down, has restarted or \
+         cannot reach the store",
         agents.len(),
         names.join(", ")
     );

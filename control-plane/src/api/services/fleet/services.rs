@@ -17,7 +17,7 @@ use crate::{
     aggregation::{AggregationContext, snapshots::services},
     decisions::{DecisionContext, drills, quotas, shared_resources::LoadLimit, splits},
     plane::Plane,
-    state::{StateContext, config::ActiveConfig},
+    state::{StateContext, config::ActiveConfig, peers::roster},
 };
 
 /// Builds the `GetService` response for a configured service and its `backends`.
@@ -129,7 +129,7 @@ pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64
     })
 }
 
-/// Returns up to two sentences about a backend, each with a leading space. If the backend is
+/// Returns sentences about a backend, each with a leading space. If the backend is
 /// drained, one says how many requests and connections remain. If the backend's load reports limit
 /// its request rate, another gives that limit.
 fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
@@ -138,6 +138,12 @@ fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
         0 => format!(" No requests or connections remain at {name}."),
         1 => format!(" 1 request or connection remains at {name}."),
         count => format!(" {count} requests or connections remain at {name}."),
+    });
+    let remaining = remaining.map(|counted| match roster::missing(plane).len() {
+        0 => counted,
+        missing => format!(
+            "{counted} That leaves out {missing} missing agent(s), which may not know of the drain."
+        ),
     });
     let load = plane.shared_resources().load_limit(name).map(
         |LoadLimit {
