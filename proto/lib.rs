@@ -32,3 +32,10 @@ pub const WARNING_HEADER: &str = "rampmeter-warning";
 
 /// The gRPC response header in which an isolated replica names the agents that a command reached.
 pub const REACHED_HEADER: &str = "rampmeter-reached";
+
+/// The gRPC response header in which the replica that has made a revocation gives its name.
+pub const REPLICA_HEADER: &str = "rampmeter-replica";
+
+/// The gRPC response header that names a replica which may lack a revocation, once for each such
+/// replica. If the request has this header too, the response's warning omits those replicas.
+pub const LACKING_HEADER: &str = "rampmeter-lacking";

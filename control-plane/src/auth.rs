@@ -5,6 +5,7 @@
 //! identity ([`Who`]) in the request for the handler to use.
 
 mod authorise;
+pub(crate) mod credentials;
 pub(crate) mod durability;
 mod metrics;
 mod oidc;
@@ -47,7 +48,7 @@ pub use self::{
 pub(crate) use self::{
     oidc::{aliases, claims::MAX_NAME},
     owners::{OnlyOwners, OwnerRoles},
-    revocations::{REVOKED_FOR, change_here, lift, restore, sync, until_lifted},
+    revocations::{LOOK_EVERY, REVOKED_FOR, change_here, lift, restore, sync, until_lifted},
     stream_expiry::until_ended,
 };
 

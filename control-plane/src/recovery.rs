@@ -7,6 +7,7 @@ pub(crate) mod empty_store;
 pub(crate) mod isolation;
 pub(crate) mod overrides;
 pub(crate) mod presence;
+pub(crate) mod revoked_commands;
 pub(crate) mod startup;
 
 use self::backup::Backups;

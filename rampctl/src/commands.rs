@@ -9,6 +9,7 @@ pub(crate) mod history;
 mod identity;
 pub(crate) mod read;
 mod region;
+mod revoke;
 mod rollout;
 mod route;
 mod split;
@@ -310,7 +311,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         }
         Command::Join(join) => identity::join(client, output, io, join).await,
         Command::Token(token) => identity::token(client, output, io, token, flags.owners).await,
-        Command::Revoke(revoke) => identity::revoke(client, output, io, revoke).await,
+        Command::Revoke(revoke) => revoke::run(client, output, io, revoke).await,
         Command::Whoami => identity::whoami(client, output, io).await,
         Command::Login => {
             let login = Login {

@@ -10,13 +10,18 @@ use std::{
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use identity::Holder;
+use rampmeter_api::store::Command;
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt};
 
 use super::notices;
 use crate::{
-    auth::{AuthContext, Peer, Proof, Who, aliases, bearer, stream_expiry::until_revoked},
+    auth::{
+        AuthContext, Known, Peer, Proof, Who, aliases, bearer, credentials,
+        stream_expiry::until_revoked,
+    },
     plane::Plane,
+    state::commands,
 };
 
 /// The layer that applies access control to all gRPC services of a replica.
@@ -77,10 +82,14 @@ where
                     .known()
                     .map(|known| aliases(known, bearer(request.headers())))
                     .unwrap_or_default();
+                let command = command_of(&request, &aliases);
                 let answer = self.inner.call(request);
                 let plane = self.plane.clone();
                 let answer = async move {
-                    let mut response = answer.await?;
+                    let mut response = match command {
+                        Some(command) => commands::attribute(command, answer).await?,
+                        None => answer.await?,
+                    };
                     if let Some(call) = call {
                         notices::add(plane.as_ref(), call, response.headers_mut()).await;
                     }
@@ -109,6 +118,18 @@ where
             }
         }
     }
+}
+
+/// Describes the method and author of a call, or returns `None` if the client is not a known person.
+fn command_of(request: &Request<Body>, aliases: &[Known]) -> Option<Command> {
+    let Holder::Person { name, .. } = &aliases.first()?.holder else {
+        return None;
+    };
+    let mut command = Command::default();
+    command.method = request.uri().path().rsplit('/').next()?.to_owned();
+    command.author = breaker_core::text::escape(name).into_owned();
+    command.credentials = credentials::describe(aliases, bearer(request.headers()));
+    Some(command)
 }
 
 /// A service that runs before access control, and reloads the identity provider's keys if a token

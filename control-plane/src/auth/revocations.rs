@@ -20,11 +20,11 @@ use crate::{
         shutdown::{pause, until_set},
         store_calls,
     },
-    store::{AccessRecord, Revocation, codec},
+    store::{AccessRecord, Revocation, StoreError, codec},
 };
 
 /// The interval at which a replica polls the store for other replicas' revocations.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// How many times a replica tries to write a change to the access record (the list of revoked
 /// credentials) before giving up. An attempt fails if the stored record was changed concurrently.
@@ -139,7 +139,7 @@ pub(crate) async fn run(ctx: &dyn AuthContext) {
 /// Polls the store for other replicas' revocations, and writes back any that the store has lost.
 async fn follow(ctx: &dyn AuthContext) {
     loop {
-        sync(ctx).await;
+        let _ = sync(ctx).await;
         let wait = if ctx.access().has_synced() {
             LOOK_EVERY
         } else {
@@ -153,10 +153,9 @@ async fn follow(ctx: &dyn AuthContext) {
 
 /// Synchronises the list of revoked credentials with the store. Revocations that only the store has
 /// are applied on this replica, and those that only this replica has are written to the store.
-pub(crate) async fn sync(ctx: &dyn AuthContext) {
-    let Ok(stored) = store_calls::read(ctx, "access", ctx.store().access()).await else {
-        return;
-    };
+/// Fails if the stored list cannot be read.
+pub(crate) async fn sync(ctx: &dyn AuthContext) -> Result<(), StoreError> {
+    let stored = store_calls::read(ctx, "access", ctx.store().access()).await?;
     let synced = &ctx.access().synced;
     *synced.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     let mut stored = stored.unwrap_or_default();
@@ -164,13 +163,15 @@ pub(crate) async fn sync(ctx: &dyn AuthContext) {
     ours.expire(SystemTime::now());
     ours.merge(&stored);
     token_creators::revoke_made(&mut ours);
-    if stored.merge(&ours) {
+    let is_lacking = stored.merge(&ours);
+    // Apply the stored revocations first, because a store that can be read may still reject writes.
+    take(ctx, ours);
+    if is_lacking {
         // Write the revocations that the store lacks, by making an empty change. A failure is
         // ignored, because the next sync tries again.
         let _ = change(ctx, |_| Ok(())).await;
-    } else {
-        take(ctx, ours);
     }
+    Ok(())
 }
 
 /// Applies `edit` to the access record (the list of revoked credentials) in the store, which makes
@@ -209,14 +210,15 @@ pub(crate) async fn change<T>(
 /// Applies `edit` only to this replica's copy of the access record (the list of revoked
 /// credentials), for use while the store is unreachable. The change is written to the store when
 /// the store is reachable again.
-pub(crate) fn change_here(
+pub(crate) fn change_here<T>(
     ctx: &dyn AuthContext,
-    edit: impl FnOnce(&mut AccessRecord) -> Result<(), Status>,
-) -> Result<(), Status> {
+    edit: impl FnOnce(&mut AccessRecord) -> T,
+) -> T {
     let mut next = (**ctx.access().record.borrow()).clone();
-    edit(&mut next)?;
+    let edited = edit(&mut next);
+    token_creators::revoke_made(&mut next);
     take(ctx, next);
-    Ok(())
+    edited
 }
 
 /// Restores revocations from an agent's backup, by merging the backed-up access record `copy` into
@@ -226,7 +228,7 @@ pub(crate) async fn restore(ctx: &dyn AuthContext, copy: &AccessRecord) {
     if next.merge(copy) {
         token_creators::revoke_made(&mut next);
         take(ctx, next);
-        sync(ctx).await;
+        let _ = sync(ctx).await;
     }
 }
 

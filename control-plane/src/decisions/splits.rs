@@ -11,7 +11,7 @@ use rampmeter_api::{convert::timestamp, v1};
 
 use super::DecisionContext;
 use crate::state::{
-    StateContext, config,
+    StateContext, commands, config,
     events::{self, Caller},
     journal::{self, Journal, Record},
 };
@@ -131,7 +131,7 @@ pub(crate) fn change(
     split.reason = reason;
     split.update_time = Some(timestamp(at));
     split.actor = caller.map_or_else(|| ctx.name().to_string(), |caller| caller.actor.clone());
-    ctx.journal().lock().splits.put(split.clone());
+    commands::put(ctx, &mut ctx.journal().lock(), split.clone());
     journal::announce(ctx);
     ctx.shared_resources().hurry();
     split
@@ -142,8 +142,11 @@ pub(crate) fn change(
 /// has lost that record. When the two records are merged, the later timestamp wins.
 pub(crate) fn repeat(ctx: &dyn StateContext, name: &SplitName) {
     let mut split = get(ctx.journal(), name);
-    split.update_time = Some(timestamp(ctx.clock().now()));
-    ctx.journal().lock().splits.merge(split);
+    let now = ctx.clock().now();
+    if now > split.time() {
+        split.update_time = Some(timestamp(now));
+        commands::put(ctx, &mut ctx.journal().lock(), split);
+    }
 }
 
 /// Logs and stores the event for a traffic split that was rolled back or resumed. The event borrows

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use crate::{
     decisions::{DecisionContext, commit::ServiceRecord},
     state::{
-        StateContext, config, isolation::is_isolated, journal, lost_decisions, shutdown::pause,
-        store_calls,
+        StateContext, commands, config, isolation::is_isolated, journal, lost_decisions,
+        shutdown::pause, store_calls,
     },
     store::SyncRequest,
 };
@@ -35,12 +35,13 @@ pub(crate) fn note(ctx: &dyn StateContext, known: &ServiceRecord) {
     if is_isolated(ctx) {
         approval.routes = Vec::from_iter(routes(known.steering.plan.as_ref()));
     }
-    let approvals = &mut ctx.journal().lock().approvals;
-    let after = approvals
+    let tables = &mut *ctx.journal().lock();
+    let after = tables
+        .approvals
         .get(&approval.service)
         .map_or(0, |before| before.time_ms + 2);
     approval.time_ms = ctx.clock().now().as_millis().max(after);
-    approvals.put(approval);
+    commands::put(ctx, tables, approval);
 }
 
 /// Returns whether the plan in `known` follows an approval that the shared store still lacks.

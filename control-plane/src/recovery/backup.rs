@@ -20,15 +20,21 @@ use futures_util::{
 };
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::v1;
+use rampmeter_api::{store::Command, v1};
 use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::WatchStream;
 
 use self::kinds::Kind;
-use super::{RecoveryContext, overrides};
+use super::{RecoveryContext, overrides, revoked_commands};
 use crate::{
     auth,
-    state::{config, events::report_recovery, journal, lost_decisions, shutdown::pause},
+    state::{
+        commands, config,
+        events::report_recovery,
+        journal::{self, Record},
+        lost_decisions,
+        shutdown::pause,
+    },
 };
 
 /// The maximum total size of a backup's contents, in bytes. It leaves room for the signer's
@@ -191,7 +197,7 @@ fn make(ctx: &dyn RecoveryContext) {
 }
 
 /// Verifies and merges a backup that an agent uploaded, and reports what was restored or lost.
-async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup) {
+pub(super) async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup) {
     // Sync with the store first, so that changes that this replica has not read yet are not
     // mistaken for lost ones. If the store is unreachable, compare the backup with what this
     // replica already has.
@@ -210,14 +216,14 @@ async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup
     {
         return;
     }
-    let lacking = || {
+    let lacking = |backup: &v1::Backup| {
         Vec::from_iter(
             Kind::all(ctx.journal())
                 .into_iter()
                 .filter(|kind| kind.lacks(ctx, backup)),
         )
     };
-    let mut lost = lacking();
+    let mut lost = lacking(backup);
     let checked = if is_named || ctx.access().pki.is_some() {
         signing::check(ctx.access(), backup)
     } else {
@@ -228,14 +234,16 @@ async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup
         )
     };
     if checked.is_ok() {
+        let checked = without_revoked_commands(ctx, backup).await;
         for kind in Kind::all(ctx.journal()) {
-            kind.restore(ctx, backup).await;
+            kind.restore(ctx, &checked).await;
         }
+        revoked_commands::drop_revoked(ctx).await;
         journal::announce(ctx);
         overrides::reconcile(ctx).await;
         make(ctx);
         ctx.backups().state.lock().remember(backup);
-        let remaining = lacking();
+        let remaining = lacking(&checked);
         let restored = Vec::from_iter(lost.extract_if(.., |kind| !remaining.contains(kind)));
         if !restored.is_empty() {
             report_recovery(
@@ -260,5 +268,21 @@ async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup
     }
 }
 
+/// Merges a backup's commands and revocations, and returns the backup without the results of the
+/// commands that are dropped.
+async fn without_revoked_commands(ctx: &dyn RecoveryContext, backup: &v1::Backup) -> v1::Backup {
+    for kind in [Kind::Revocations, Kind::Journal(Command::KIND)] {
+        kind.restore(ctx, backup).await;
+    }
+    revoked_commands::mark(ctx);
+    let mut backup = backup.clone();
+    let tables = &mut *ctx.journal().lock();
+    commands::note_replaced(tables);
+    for part in &mut backup.parts {
+        commands::undo_dropped_in(&tables.commands, part);
+    }
+    backup
+}
+
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -4,7 +4,7 @@
 //! for its own agents from there. Nothing is elected, so any number of replicas may be isolated at
 //! once. [`rejoin`] merges the decisions when the shared store returns.
 
-mod rejoin;
+pub(super) mod rejoin;
 
 use std::{sync::Arc, time::Duration};
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
     }
 }
 
-async fn isolate(ctx: &dyn RecoveryContext) -> Arc<Isolation> {
+pub(super) async fn isolate(ctx: &dyn RecoveryContext) -> Arc<Isolation> {
     let now = ctx.clock().now();
     let unix = Duration::from_millis(now.as_millis());
     let store = MemoryStore::starting_at(unix, EventsKept::default(), ctx.name().clone());

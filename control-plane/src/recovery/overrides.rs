@@ -30,7 +30,7 @@ use crate::{
         commit::{ATTEMPTS, Attempt, BackendRecord, ServiceRecord},
     },
     state::{
-        StateContext,
+        StateContext, commands,
         config::{self, ActiveConfig},
         isolation::is_isolated,
         journal::{self, Record, records::key},
@@ -74,15 +74,16 @@ fn at_version(mut order: Order, version: Version) -> Order {
 
 /// Saves to the journal an override or drain that an operator has just committed.
 pub(crate) fn note(ctx: &dyn StateContext, mut order: Order) {
-    let orders = &mut ctx.journal().lock().orders;
+    let tables = &mut *ctx.journal().lock();
     // When replicas merge two copies of a journal record, the later timestamp wins. So give this
     // record a later timestamp than the one it replaces, even if clocks disagree. Add 2 ms rather
     // than 1, because another replica may be advancing the old record by 1 ms while reconciling it.
-    let after = orders
+    let after = tables
+        .orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
     order.time_ms = ctx.clock().now().as_millis().max(after);
-    orders.put(order);
+    commands::put(ctx, tables, order);
 }
 
 /// Runs an operator's API call, keeping the journal's copies of overrides and drains in sync.

@@ -12,7 +12,7 @@ use rampmeter_api::{
 };
 
 use super::{
-    StateContext,
+    StateContext, commands,
     events::{self, Caller},
     journal::{Record, time},
 };
@@ -57,13 +57,13 @@ pub(crate) fn sentences(ctx: &dyn StateContext, name: &BackendName) -> String {
 /// Sets or clears an endpoint drain in this replica's journal of shared records. The change reaches
 /// the store the next time that the journal is synced.
 pub(crate) fn put(ctx: &dyn StateContext, drain: &mut v1::EndpointDrain) {
-    let drains = &mut ctx.journal().lock().endpoint_drains;
-    let before = drains.get(&drain.key()).map(Record::time);
+    let tables = &mut *ctx.journal().lock();
+    let before = tables.endpoint_drains.get(&drain.key()).map(Record::time);
     // When replicas merge two copies of a drain, the later timestamp wins. So give this update a
     // later timestamp than the copy it replaces, even if clocks disagree.
     let after = before.unwrap_or_default() + Duration::from_millis(1);
     drain.update_time = Some(timestamp(ctx.clock().now().max(after)));
-    drains.put(drain.clone());
+    commands::put(ctx, tables, drain.clone());
 }
 
 /// Logs and stores the event for an endpoint drain that was set, was cleared or has expired.

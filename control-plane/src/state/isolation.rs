@@ -1,7 +1,7 @@
 //! The state of an isolated replica, which has lost its store and decides for its own agents.
 //!
 //! While a replica is isolated, `store_calls` sends breaker records, failover plans and events to a
-//! store in this process. The configuration and revocations still need the shared store.
+//! store in this process. The configuration still needs the shared store.
 //! `recovery/isolation.rs` begins and ends the isolation.
 
 use std::{collections::BTreeMap, sync::Arc};

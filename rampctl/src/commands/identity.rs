@@ -1,5 +1,4 @@
-//! Implements the commands that manage access: join tokens, access tokens, revocation, CA rotation
-//! and login.
+//! Implements the commands that manage access: join tokens, access tokens, CA rotation and login.
 
 use std::{
     fmt::Display,
@@ -11,13 +10,12 @@ use identity::{AUTHORITY_KEY, Authority, Claims, Folder, Holder, PersonToken, Ro
 use prost_types::Timestamp;
 use rampmeter_api::v1::{
     CreateJoinTokenRequest, CreateOwnerTokenRequest, CreateTokenRequest, GetCallerRequest,
-    GetCallerResponse, LiftRevocationRequest, ListOwnersRequest, ListRevocationsRequest,
-    ListTokensRequest, RevokeRequest, revoke_request::What,
+    GetCallerResponse, ListOwnersRequest, ListTokensRequest,
 };
 
 use super::Io;
 use crate::{
-    cli::{Authority as Step, Join, Output, Proof, Revoke, Token},
+    cli::{Authority as Step, Join, Output, Proof, Token},
     client::Client,
     failure::Failure,
     login::Login,
@@ -201,48 +199,6 @@ fn open_authority(pki: &Path) -> Result<Authority, Failure> {
 
 fn refused(why: &dyn Display) -> Failure {
     Failure::Refused(why.to_string())
-}
-
-pub(super) async fn revoke(
-    client: &Client,
-    output: Output,
-    io: &mut Io<'_>,
-    revoke: Revoke,
-) -> Result<(), Failure> {
-    let (what, subject, why) = match revoke {
-        Revoke::Agent { name, why } => (What::Agent(name.clone()), format!("agent {name}"), why),
-        Revoke::Person { name, why } => (What::Person(name.clone()), format!("person {name}"), why),
-        Revoke::Token { id, why } => (What::TokenId(id.clone()), format!("token {id}"), why),
-        Revoke::Lift { subject, why } => {
-            let mut request = LiftRevocationRequest::default();
-            request.subject.clone_from(&subject);
-            request.reason = why.reason;
-            request.actor = client.actor(why.actor);
-            let answer = client
-                .revocations()
-                .lift_revocation(client.request(request))
-                .await;
-            return io.answer(output, &client.answer(answer)?, |_, _| {
-                format!("lifted the revocation of {subject}\n")
-            });
-        }
-        Revoke::List => {
-            let request = client.request(ListRevocationsRequest {});
-            let answer = client.answer(client.identity().list_revocations(request).await)?;
-            return io.answer(output, &answer, access::revocations);
-        }
-    };
-    let request = client.request(RevokeRequest {
-        what: Some(what),
-        reason: why.reason,
-        actor: client.actor(why.actor),
-    });
-    let answer = client.answer(client.identity().revoke(request).await)?;
-    io.answer(output, &answer, |_, _| format!("{subject} is revoked\n"))?;
-    if !answer.warning.is_empty() {
-        io.warn(&answer.warning)?;
-    }
-    Ok(())
 }
 
 /// Runs one step of a CA rotation. Only the files in the PKI directory change, and no control plane

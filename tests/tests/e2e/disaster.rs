@@ -2,4 +2,5 @@
 
 mod isolation;
 mod rescue;
+mod revocation;
 mod start;

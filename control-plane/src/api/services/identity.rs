@@ -25,7 +25,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     state::{
-        StateContext,
+        StateContext, commands,
         events::{self, Caller},
     },
     store::{About, AccessRecord},
@@ -97,7 +97,9 @@ impl Identities {
                 if status.code() != tonic::Code::PermissionDenied
                     && self.plane.access().has_synced() =>
             {
-                auth::change_here(self.plane.as_ref(), note)
+                auth::change_here(self.plane.as_ref(), note)?;
+                commands::note(self.plane.as_ref(), commands::CREATED_TOKEN, id.to_owned());
+                Ok(())
             }
             stored => stored,
         }

@@ -12,7 +12,7 @@ use crate::{
     decisions::{DecisionContext, rollouts},
     grpc_errors,
     plane::Plane,
-    state::{StateContext, journal},
+    state::{StateContext, commands, journal},
 };
 
 pub(super) struct Rollouts(pub(super) Arc<Plane>);
@@ -109,6 +109,7 @@ impl Rollouts {
         let why = format!("by {} ({})", caller.actor, caller.reason);
         let promoted = format!("promoted {why}");
         let ctx = plane.as_ref();
+        let before = rollout.clone();
         let mut rollout = match (state, rollout.is_watched()) {
             (RolloutState::Done, false) => {
                 rollouts::finish(ctx, rollout, None, promoted, Some(&caller))
@@ -129,6 +130,11 @@ impl Rollouts {
                 ));
             }
         };
+        if matches!(state, RolloutState::Paused | RolloutState::Running) {
+            commands::note_change(ctx, &mut ctx.journal().lock(), Some(before), &rollout);
+        } else {
+            commands::note(ctx, commands::IRREVERSIBLE, before.id);
+        }
         fields::audit(call, &rollout.id, &caller);
         rollout.notes.extend((!is_shared).then(|| {
             "the store is unreachable: other replicas get this change once it is reachable \

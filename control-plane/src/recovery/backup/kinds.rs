@@ -110,6 +110,7 @@ impl fmt::Display for Kind {
         match self {
             Self::Config => f.write_str("the configuration"),
             Self::Journal("order") => f.write_str("overrides and region drains"),
+            Self::Journal("command") => f.write_str("the authors of commands"),
             Self::Journal(kind) => write!(f, "{}s", kind.replace('-', " ")),
             Self::Revocations => f.write_str("revocations"),
         }

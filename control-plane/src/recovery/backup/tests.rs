@@ -75,12 +75,12 @@ async fn before_and_after() -> (TempDir, Arc<Plane>, Arc<Plane>) {
     (pki, before, after)
 }
 
-fn backup_of(plane: &Plane) -> v1::Backup {
+pub(in crate::recovery) fn backup_of(plane: &Plane) -> v1::Backup {
     make(plane);
     v1::Backup::clone(plane.backups.newest.borrow().as_ref().unwrap())
 }
 
-fn agent() -> AgentId {
+pub(in crate::recovery) fn agent() -> AgentId {
     AgentId::new("edge").unwrap()
 }
 
@@ -116,7 +116,7 @@ async fn drain(plane: &Arc<Plane>, region: &str) {
         .unwrap();
 }
 
-async fn service(plane: &Plane) -> ServiceRecord {
+pub(in crate::recovery) async fn service(plane: &Plane) -> ServiceRecord {
     let services = vec![(ServiceName::new("s").unwrap(), None)];
     let reply = store_calls::sync(
         plane,
@@ -129,7 +129,7 @@ async fn service(plane: &Plane) -> ServiceRecord {
     ServiceRecord::of(reply.unwrap().services.remove(0))
 }
 
-async fn drained(plane: &Plane) -> String {
+pub(in crate::recovery) async fn drained(plane: &Plane) -> String {
     service(plane)
         .await
         .steering
@@ -139,7 +139,7 @@ async fn drained(plane: &Plane) -> String {
         .collect()
 }
 
-async fn has_event(plane: &Plane, part: &str) -> bool {
+pub(in crate::recovery) async fn has_event(plane: &Plane, part: &str) -> bool {
     let page = events::read_page(
         plane,
         EventQuery {

@@ -1,8 +1,8 @@
 //! Merges an isolated replica's decisions into the shared store.
 //!
 //! The side with more agents has the better evidence, so its breakers and plans win. Operators'
-//! commands from both sides are kept, because the journal merges them. The result is written before
-//! the isolation ends, so that agents never see the state from before the outage again.
+//! commands from both sides are kept, except those of revoked credentials. The result is written
+//! before the isolation ends, so that agents never see the state from before the outage again.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,9 @@ use breaker_core::{Breaker, Steering, Version, ids::ServiceName, steering::Failo
 use fleet_config::model::Service;
 
 use crate::{
+    auth,
     decisions::commit::{BackendRecord, ServiceRecord},
-    recovery::{RecoveryContext, approvals, overrides, presence},
+    recovery::{RecoveryContext, approvals, overrides, presence, revoked_commands},
     state::{StateContext, config, isolation::Isolation, journal, peers, store_calls},
     store::{Record, Store, StoreError, SyncRequest},
 };
@@ -20,13 +21,23 @@ use crate::{
 const BATCH: usize = 32;
 
 /// Ends the isolation, or fails if the shared store is still unusable.
-pub(super) async fn attempt(
+pub(in crate::recovery) async fn attempt(
     ctx: &dyn RecoveryContext,
     isolation: &Isolation,
 ) -> Result<(), StoreError> {
+    // Merge the revocations before the heartbeat, from which the others conclude that they have
+    // this replica's. A list that nobody can read must not keep the replica isolated.
+    match auth::sync(ctx).await {
+        Ok(()) | Err(StoreError::Corrupt(_)) => {}
+        Err(error) => return Err(error),
+    }
+    if !revoked_commands::drop_revoked(ctx).await.is_empty() {
+        // Let the coordinator plan without the dropped commands before the plans are merged.
+        return Err(StoreError::Repairing);
+    }
     let leads = has_more_agents(ctx).await?;
     config::refresh(ctx).await?;
-    let is_caught_up = journal::catch_up(ctx).await;
+    let is_caught_up = journal::catch_up_unchecked(ctx).await;
     let fleet = ctx
         .config()
         .filter(|_| is_caught_up)

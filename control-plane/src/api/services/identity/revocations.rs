@@ -3,19 +3,28 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use breaker_core::{AgentId, text::is_unprintable};
-use rampmeter_api::v1::{self, revocation_service_server::RevocationService, revoke_request::What};
+use rampmeter_api::{
+    LACKING_HEADER, REPLICA_HEADER,
+    v1::{self, revocation_service_server::RevocationService, revoke_request::What},
+};
 use tonic::{Request, Response, Status};
 
 use super::Identities;
 use crate::{
     api::services::operator::fields,
     auth::{
-        self, AuthContext, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators, until_lifted,
+        self, AuthContext, LOOK_EVERY, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators,
+        until_lifted,
     },
     grpc_errors,
-    state::StateContext,
-    store::Revocation,
+    recovery::revoked_commands,
+    state::{StateContext, commands, known_replicas},
+    store::{AccessRecord, Revocation},
 };
+
+/// How long the response to a revocation waits if there are other replicas. In this time they read
+/// the revocation, and an isolated replica leaves the list of live replicas.
+const SPREAD_WITHIN: Duration = LOOK_EVERY.saturating_add(Duration::from_millis(500));
 
 impl Identities {
     pub(super) async fn revoke_subject(
@@ -23,6 +32,7 @@ impl Identities {
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
         let from = fields::origin(&request);
+        let reads_headers = request.metadata().contains_key(LACKING_HEADER);
         let mut request = request.into_inner();
         if let Some(What::TokenId(id)) = &mut request.what {
             id.make_ascii_lowercase();
@@ -50,7 +60,8 @@ impl Identities {
         };
         let subject = subject.to_string();
         let at = end_of_second(SystemTime::now());
-        let made = auth::change(self.plane.as_ref(), |record| {
+        let plane = self.plane.as_ref();
+        let revoke = |record: &mut AccessRecord| {
             // If the subject was revoked before, give the new revocation a later timestamp even if
             // the clocks disagree, because the later revocation wins when records are merged.
             let earlier = record
@@ -67,26 +78,63 @@ impl Identities {
                 reason: caller.reason.clone(),
             };
             record.revocations.insert(subject.clone(), revocation);
-            Ok(token_creators::made_by(record, &subject))
-        })
-        .await?;
+            token_creators::made_by(record, &subject)
+        };
+        let stored = auth::change(plane, |record| Ok(revoke(record))).await;
+        let is_stored = stored.is_ok();
+        let made = stored.unwrap_or_else(|_| {
+            commands::note(plane, commands::IRREVERSIBLE, subject.clone());
+            auth::change_here(plane, revoke)
+        });
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
-        warnings.extend(durability::check(self.plane.as_ref()).await);
+        warnings.extend(revoked_commands::drop_revoked(plane).await);
+        if is_stored {
+            warnings.extend(durability::check(plane).await);
+        } else {
+            warnings.push(format!(
+                "replica {} has applied the revocation, and stores it when the store returns",
+                plane.name()
+            ));
+        }
         // Wait until the revocation's timestamp is in the past before responding. Otherwise a token
         // that the client creates next would be revoked too.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
-        tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
+        tokio::time::sleep(if is_stored && plane.peers().has_others(plane.name()) {
+            SPREAD_WITHIN
+        } else {
+            rest.min(Duration::from_secs(1))
+        })
+        .await;
         if !made.is_empty() {
             warnings.push(format!(
                 "the tokens that {subject} created {fate}: {}",
                 made.join(", ")
             ));
         }
+        let lacking = if is_stored {
+            known_replicas::missing(plane)
+        } else {
+            known_replicas::others(plane)
+        };
+        if !lacking.is_empty() && !reads_headers {
+            warnings.push(format!(
+                "these replicas may lack the revocation, so repeat it at each one that is still \
+                 running: {}",
+                lacking.join(", ")
+            ));
+        }
         warnings.retain(|warning| !warning.is_empty());
-        Ok(Response::new(v1::RevokeResponse {
+        let mut response = Response::new(v1::RevokeResponse {
             warning: warnings.join("; "),
-        }))
+        });
+        let names = lacking.iter().map(|name| (LACKING_HEADER, name.as_str()));
+        for (header, name) in names.chain([(REPLICA_HEADER, plane.name().as_str())]) {
+            if let Ok(name) = name.parse() {
+                response.metadata_mut().append(header, name);
+            }
+        }
+        Ok(response)
     }
 
     /// Validates the name of the agent, person or token that is to be revoked. Returns a warning if
@@ -98,7 +146,9 @@ impl Identities {
                 let agent =
                     agent.map_err(|error| grpc_errors::invalid("agent", error.to_string()))?;
                 let agents = self.plane.peers().agents();
-                Ok(if agents.iter().any(|(_, a)| a.agent == agent) {
+                let is_known = agents.iter().any(|(_, a)| a.agent == agent);
+                // A replica without the store does not know which agents are connected.
+                Ok(if is_known || !*self.plane.store_up().borrow() {
                     String::new()
                 } else {
                     format!("agent {agent} is not connected: check that the name is correct")

@@ -25,7 +25,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     state::{
-        StateContext,
+        StateContext, commands,
         config::{self, ActiveConfig},
         events::{self, Caller},
     },
@@ -95,6 +95,8 @@ pub(super) async fn start(
         let attempt = known.try_commit(plane, &settings, input, now, Some(&caller));
         if let Attempt::Done(_) = attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             plane.evaluation_queue().urge_services([service.clone()]);
+            let target = format!("{service} {}", drill.id);
+            commands::note(plane, commands::STARTED_DRILL, target);
             let subject = format!("{} {}", drill.backend, drill.id);
             fields::audit("StartDrill", &subject, &caller);
             let drill = Some(steering::drill(&drill));
@@ -115,6 +117,7 @@ pub(super) async fn stop(
     from.check_owns(plane, backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let drill = end(plane, &fleet, &backend, &request.id, &caller).await?;
+    commands::note(plane, commands::IRREVERSIBLE, backend.to_string());
     fields::audit("StopDrill", &format!("{backend} {}", drill.id), &caller);
     let drill = Some(steering::drill(&drill));
     Ok(v1::StopDrillResponse { drill })
