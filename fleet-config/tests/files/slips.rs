@@ -3,6 +3,7 @@
 use fleet_config::{
     FleetConfig, HostConfig,
     files::{File, Files},
+    model::Fleet,
 };
 
 fn warnings(route: &str, backend: &str, more: &str) -> String {
@@ -144,4 +145,162 @@ fn a_team_file_without_an_owner_is_told_so() {
         errors.contains("if this is a team's file, add owner"),
         "{errors}"
     );
+}
+
+#[test]
+fn a_variable_in_a_header_is_found_in_any_common_syntax() {
+    let matched = |value: &str| warnings(&format!("path: /, headers: {{x: '{value}'}}"), "", "");
+    let probed = |value: &str| {
+        let check = format!("health_check: {{headers: {{x: '{value}'}}}}");
+        warnings("path: /", "", &check)
+    };
+    for value in [
+        "$proxy_host",
+        "$http_x_b3",
+        "Bearer $TOKEN",
+        "%[be_name]",
+        "%REQ(host)%",
+        "{{ .Name }}",
+    ] {
+        assert!(matched(value).contains("matched literally"), "{value}");
+        assert!(probed(value).contains("sent literally"), "{value}");
+        assert!(!matched(value).contains(value), "{value}");
+    }
+    assert_eq!(
+        ["US$100", "$2y$10$abc", "$eCr3t", "50%"].map(matched),
+        [""; 4]
+    );
+}
+
+#[test]
+fn failure_statuses_that_clients_can_provoke_are_named_where_they_are_written() {
+    let of = |list: &str| {
+        warnings(
+            "path: /",
+            "",
+            &format!("breaker: {{failure_statuses: {list}}}"),
+        )
+    };
+    assert!(of("[401, 403, 503]").contains("a client can provoke 401, 403 with"));
+    assert_eq!(of("[402, 429, 503]"), "");
+    let inherited = validate(&format!(
+        "{PLATFORM}defaults: {{breaker: {{failure_statuses: [404]}}}}"
+    ))
+    .unwrap();
+    assert!(
+        inherited.starts_with("defaults.breaker.failure_statuses: ") && !inherited.contains('\n')
+    );
+}
+
+#[test]
+fn a_harmless_header_must_not_look_like_a_credential() {
+    let of = |name: &str| {
+        warnings(
+            "path: /",
+            "",
+            &format!("fallback: {{harmless_headers: [{name}]}}"),
+        )
+    };
+    for name in [
+        "X-Api-Key",
+        "apikey",
+        "x_auth_token",
+        "x-user-id",
+        "cf-access-jwt-assertion",
+        "x-session",
+    ] {
+        assert!(of(name).contains("seems to identify a user"), "{name}");
+    }
+    assert_eq!(
+        [
+            "x-app-version",
+            "x-user-agent",
+            "x-bypass-cache",
+            "x-author"
+        ]
+        .map(of),
+        [""; 4]
+    );
+}
+
+#[test]
+fn a_star_in_an_envoy_cluster_works_only_at_the_end_of_a_grant() {
+    let grant = |name: &str| {
+        let grant = format!("payments: {{envoy_clusters: ['{name}']}}");
+        validate(&PLATFORM.replace("payments: {}", &grant)).unwrap()
+    };
+    for name in ["*-pay", "eu-*-pay", "*pay*"] {
+        assert!(grant(name).contains("grants no cluster"), "{name}");
+    }
+    assert_eq!(["pay-*", "*", "pay"].map(grant), [""; 3]);
+    for key in ["envoy_clusters: ['*-pay']", "envoy_weights: {'pay-*': 1}"] {
+        assert!(
+            warnings("path: /", key, "").contains("matches no Envoy cluster"),
+            "{key}"
+        );
+    }
+}
+
+fn rejects_empty_key(text: &str, active: Option<&str>) -> bool {
+    let files = Files::parse(&[File::new("fleet.yaml", text)]).expect("it is YAML");
+    files.check_empty_keys(active).is_err()
+}
+
+#[test]
+fn a_file_with_an_empty_key_keeps_its_meaning_but_cannot_be_submitted_if_that_is_unsafe() {
+    let file = |route: &str, service: &str| {
+        format!(
+            "pops: {{p: {{region_order: [r]}}}}
+owners: {{mode: }}
+x-anchors: {{access: }}
+services: {{s: {{routes: [{{path: /, {route}}}], backends: {{r: {{endpoints: ['http://a']}}}}, {service}}}}}"
+        )
+    };
+    let parse = |text: &str| Fleet::parse_lenient(text, "").unwrap();
+    let plain = file("", "");
+    for (route, service, has_warning, is_rejected) in [
+        ("", "breaker: {mode: }", true, true),
+        ("", "breaker: {mode: null}", true, true),
+        ("", "access: ", true, true),
+        ("", "access: {allow: , deny: none}", true, true),
+        ("", "access: {allow: none, jwt: }", true, true),
+        ("access: ", "", true, true),
+        ("hosts: ", "", true, true),
+        ("headers: ", "", true, true),
+        ("respond: ", "", true, true),
+        ("repeatable: ", "", true, true),
+        ("priority: ", "", true, false),
+        ("", "health_check: ", true, false),
+        ("", "timeouts: {total: }", true, false),
+        (
+            "",
+            "timeouts: , breaker: , priority: , upgrades: ",
+            false,
+            false,
+        ),
+        ("", "response_headers: {remove: }", false, false),
+    ] {
+        let text = file(route, service);
+        let fleet = parse(&text);
+        assert_eq!(fleet.services, parse(&plain).services, "{text}");
+        assert_eq!(!fleet.warnings.is_empty(), has_warning, "{text}");
+        assert_eq!(
+            rejects_empty_key(&text, Some(&plain)),
+            is_rejected,
+            "{text}"
+        );
+        assert!(!rejects_empty_key(&text, Some(&text)), "{text}");
+    }
+}
+
+#[test]
+fn a_host_file_with_an_empty_key_still_loads() {
+    for (text, is_rejected) in [
+        ("rejection_status:", true),
+        ("listeners: [{address: '127.0.0.1:1', tls: }]", false),
+    ] {
+        let warnings = HostConfig::parse(text, "host.yaml").unwrap().warnings;
+        assert!(warnings[0].contains("has no value"), "{text}");
+        assert_eq!(rejects_empty_key(text, None), is_rejected, "{text}");
+    }
 }

@@ -341,6 +341,21 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_key_is_rejected_only_if_the_running_file_had_a_value() {
+        let (_dir, path) = file("rejection_status:\n");
+        let mut file = HostFile::open(Some(path.clone())).expect("it loaded before");
+        for (text, is_accepted) in [
+            ("rejection_status:\ntrusted_proxies: []\n", true),
+            ("rejection_status: 429\n", true),
+            ("rejection_status:\n", false),
+            ("rejection_status:\n# Again.\n", false),
+        ] {
+            fs::write(&path, text).expect("written");
+            assert_eq!(file.reload().is_ok(), is_accepted, "{text}");
+        }
+    }
+
+    #[test]
     fn other_addresses_need_a_restart_and_other_settings_of_a_listener_do_not() {
         let (_dir, path) = file("listeners: [{address: \"127.0.0.1:8080\"}]\n");
         let mut file = HostFile::open(Some(path.clone())).expect("a good file");

@@ -4,6 +4,7 @@
 mod drill;
 mod fake;
 mod pages;
+mod slips;
 mod steer;
 mod top;
 
