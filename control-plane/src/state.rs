@@ -3,12 +3,14 @@
 
 pub(crate) mod agent_copies;
 pub(crate) mod clock;
+pub(crate) mod commands;
 pub(crate) mod config;
 pub(crate) mod endpoint_drains;
 pub(crate) mod events;
 pub(crate) mod hosts;
 pub(crate) mod isolation;
 pub(crate) mod journal;
+pub(crate) mod known_replicas;
 pub(crate) mod lost_decisions;
 pub(crate) mod metrics;
 pub(crate) mod peers;
