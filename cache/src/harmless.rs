@@ -5,11 +5,16 @@
 //! from the list, requests with it miss the cache until their service lists it in
 //! `fallback.harmless_headers`. Such an omission never exposes one user's response to another.
 //!
+//! A header that changes the URL that a backend sees belongs in [`url_headers`] instead, which also
+//! puts it into the cache key.
+//!
 //! Headers with the client's address count as harmless, because every request has an address.
 //! Vendor prefixes such as `cf-` and `cloudfront-viewer-` are not allowed wholesale, because some
 //! headers with these prefixes carry logins or client certificates.
 
 use http::HeaderName;
+
+use crate::url_headers;
 
 /// Request headers with these name prefixes are known not to identify a user, so they do not
 /// prevent sharing a cached response. The prefixes cover client hints, fetch metadata, Zipkin's
@@ -17,10 +22,11 @@ use http::HeaderName;
 const PREFIXES: [&str; 4] = ["sec-ch-", "sec-fetch-", "x-b3-", "cloudfront-is-"];
 
 /// Returns whether this request header is known not to identify a user. Requests that differ only
-/// in such a header may share a cached response, unless the response's `Vary` names the header.
+/// in such a header may share a cached response, unless the header describes the URL or the
+/// response's `Vary` names it.
 pub(crate) fn is_harmless(name: &HeaderName) -> bool {
-    let name = name.as_str();
-    is_listed(name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    let has_prefix = |prefix: &&str| name.as_str().starts_with(prefix);
+    is_listed(name.as_str()) || PREFIXES.iter().any(has_prefix) || url_headers::is_listed(name)
 }
 
 #[rustfmt::skip]
@@ -39,12 +45,11 @@ fn is_listed(name: &str) -> bool {
         | "upgrade-insecure-requests" | "viewport-width" | "width" | "x-moz" | "x-purpose"
         | "x-requested-with"
         // Headers that proxies and load balancers add.
-        | "cdn-loop" | "forwarded" | "surrogate-capability" | "true-client-ip" | "x-client-ip"
+        | "cdn-loop" | "surrogate-capability" | "true-client-ip" | "x-client-ip"
         | "x-envoy-attempt-count" | "x-envoy-decorator-operation"
         | "x-envoy-expected-rq-timeout-ms" | "x-envoy-external-address" | "x-envoy-internal"
-        | "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-port" | "x-forwarded-prefix"
-        | "x-forwarded-proto" | "x-forwarded-scheme" | "x-forwarded-server" | "x-forwarded-ssl"
-        | "x-original-forwarded-for" | "x-real-ip" | "x-request-start" | "x-scheme" | "x-varnish"
+        | "x-forwarded-for" | "x-original-forwarded-for" | "x-real-ip" | "x-request-start"
+        | "x-varnish"
         // Headers that carry distributed tracing context and request IDs.
         | "b3" | "baggage" | "newrelic" | "request-context" | "request-id" | "sentry-trace"
         | "traceparent" | "tracestate" | "uber-trace-id" | "x-amzn-trace-id"
@@ -54,10 +59,9 @@ fn is_listed(name: &str) -> bool {
         | "cf-connecting-ip" | "cf-connecting-ipv6" | "cf-connecting-o2o" | "cf-device-type"
         | "cf-ew-via" | "cf-ipcity" | "cf-ipcontinent" | "cf-ipcountry" | "cf-iplatitude"
         | "cf-iplongitude" | "cf-metro-code" | "cf-postal-code" | "cf-pseudo-ipv4" | "cf-ray"
-        | "cf-region" | "cf-region-code" | "cf-request-id" | "cf-timezone" | "cf-visitor"
-        | "cf-worker"
+        | "cf-region" | "cf-region-code" | "cf-request-id" | "cf-timezone" | "cf-worker"
         // Headers that Amazon CloudFront adds.
-        | "cloudfront-forwarded-proto" | "x-amz-cf-id" | "cloudfront-viewer-address"
+        | "x-amz-cf-id" | "cloudfront-viewer-address"
         | "cloudfront-viewer-asn" | "cloudfront-viewer-city" | "cloudfront-viewer-country"
         | "cloudfront-viewer-country-name" | "cloudfront-viewer-country-region"
         | "cloudfront-viewer-country-region-name" | "cloudfront-viewer-http-version"
@@ -66,12 +70,12 @@ fn is_listed(name: &str) -> bool {
         | "cloudfront-viewer-time-zone" | "cloudfront-viewer-tls"
         // Headers that Fastly adds.
         | "fastly-client" | "fastly-client-ip" | "fastly-ff" | "fastly-orig-accept-encoding"
-        | "fastly-ssl" | "x-timer"
+        | "x-timer"
         // Headers that Akamai adds.
         | "akamai-grn" | "akamai-origin-hop" | "x-akamai-config-log-detail"
         | "x-akamai-device-characteristics" | "x-akamai-edgescape" | "x-akamai-request-id"
         // Headers that Azure Front Door and Azure Application Gateway add.
         | "x-appgw-trace-id" | "x-azure-clientip" | "x-azure-fdid" | "x-azure-ja4-fingerprint"
-        | "x-azure-ref" | "x-azure-requestchain" | "x-azure-socketip" | "x-original-host"
+        | "x-azure-ref" | "x-azure-requestchain" | "x-azure-socketip"
     )
 }

@@ -1,6 +1,6 @@
 //! Cache keys, which have two parts. The first is the service and the full URL, including scheme
-//! and host. The second is the route and the request headers that `Vary` names, with the values
-//! that the backend receives.
+//! and host. The second is the route and the request headers that `Vary` names or that
+//! [describe the URL](crate::url_headers), with the values that the backend receives.
 //!
 //! A write request such as a POST invalidates all entries with the same first part, whatever their
 //! route. Scheme and host are included because a key without them would serve one site's responses
@@ -11,15 +11,7 @@ use std::{borrow::Cow, sync::Arc};
 use fleet_config::paths;
 use http::{HeaderMap, HeaderName, Uri, header};
 
-use crate::{directives::members, sharing::is_read_as};
-
-/// The headers in which a trusted proxy can pass parts of the original URL. Backends build links
-/// from them, so the cache treats every response as if its `Vary` named these headers.
-const OF_THE_URL: [HeaderName; 3] = [
-    HeaderName::from_static("x-forwarded-host"),
-    HeaderName::from_static("x-forwarded-port"),
-    HeaderName::from_static("x-forwarded-prefix"),
-];
+use crate::{directives::members, sharing::is_read_as, url_headers::UrlHeaders};
 
 /// The first part of a cache key: the service and the URL.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -101,9 +93,13 @@ impl BaseUrl {
     }
 }
 
-/// The second part of a cache key: the values of the request headers that `Vary` names.
+/// The second part of a cache key: the values of the request headers that `Vary` names or that
+/// describe the URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Variant(Box<[Selected]>);
+pub(crate) struct Variant {
+    varied: Box<[Selected]>,
+    url: UrlHeaders,
+}
 
 /// A header's name and its value, which is `None` if the request lacked the header.
 type Selected = (HeaderName, Option<Box<[u8]>>);
@@ -116,12 +112,10 @@ impl Variant {
         let values = response.get_all(header::VARY).iter();
         let names = values.flat_map(|value| members(value.as_bytes()));
         let names = names.filter_map(|name| HeaderName::from_bytes(name).ok());
-        Self(
-            names
-                .chain(OF_THE_URL)
-                .map(|name| selected(name, request))
-                .collect(),
-        )
+        Self {
+            varied: names.map(|name| selected(name, request)).collect(),
+            url: UrlHeaders::of(request),
+        }
     }
 
     /// Returns whether the request has a header whose name resembles one that the response's `Vary`
@@ -133,15 +127,15 @@ impl Variant {
                 .keys()
                 .any(|sent| sent != name && is_read_as(sent, name))
         };
-        self.0.iter().any(has_alias)
+        self.varied.iter().any(has_alias)
     }
 
-    /// Returns whether a cached response suits `request`: each header that the response's `Vary`
-    /// names must have the same value as in the original request.
+    /// Returns whether a cached response suits `request`: each header in the variant
+    /// must have the same value as in the original request.
     pub(crate) fn fits(&self, request: &HeaderMap) -> bool {
         let fits =
             |(name, value): &Selected| normalised(name, request).as_deref() == value.as_deref();
-        self.0.iter().all(fits)
+        self.varied.iter().all(fits) && self.url.fits(request)
     }
 
     /// Returns the approximate memory used by the variant, in bytes.
@@ -149,7 +143,7 @@ impl Variant {
         let field = |(name, value): &Selected| {
             64 + name.as_str().len() + value.as_ref().map_or(0, |value| value.len())
         };
-        self.0.iter().map(field).sum()
+        self.varied.iter().map(field).sum::<usize>() + self.url.len()
     }
 }
 

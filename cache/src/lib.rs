@@ -26,3 +26,4 @@ mod released;
 pub mod sharing;
 pub mod store;
 pub mod stored;
+pub mod url_headers;

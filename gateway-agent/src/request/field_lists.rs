@@ -1,5 +1,4 @@
-//! Lists the headers that are never forwarded, or are forwarded only from trusted proxies, and
-//! provides a fast lookup for them.
+//! Lists the headers that are never forwarded, and provides a fast lookup for them.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
@@ -18,17 +17,6 @@ pub(super) static NEVER: [HeaderName; 3] = [
     // Never forwarded, because CGI turns this header into the variable `HTTP_PROXY`, which makes
     // libraries send their requests to the address in it (CVE-2016-5385).
     HeaderName::from_static("proxy"),
-];
-
-/// Headers that describe the client's address or the original URL, other than those that the agent
-/// always sets itself. Backends trust their values, so they are forwarded only if they come from a
-/// trusted proxy.
-pub(super) static CLAIMS: [HeaderName; 5] = [
-    header::FORWARDED,
-    FORWARDED_PREFIX,
-    HeaderName::from_static("x-forwarded-port"),
-    HeaderName::from_static("x-forwarded-server"),
-    HeaderName::from_static("x-real-ip"),
 ];
 
 pub(crate) const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -62,8 +50,6 @@ pub(super) static HOP_BY_HOP: [(OfConnection, HeaderName); 6] = [
 pub(super) enum Group {
     /// A hop-by-hop header, listed in [`HOP_BY_HOP`].
     HopByHop(OfConnection),
-    /// A header that is accepted only from trusted proxies, listed in [`CLAIMS`].
-    Claim,
     /// A header that is never forwarded, listed in [`NEVER`].
     Never,
     Other,
@@ -80,8 +66,6 @@ pub(super) fn group(name: &HeaderName) -> Group {
         "transfer-encoding" => Group::HopByHop(OfConnection::TransferEncoding),
         "upgrade" => Group::HopByHop(OfConnection::Upgrade),
         "te" => Group::HopByHop(OfConnection::Te),
-        "forwarded" | "x-forwarded-prefix" | "x-forwarded-port" | "x-forwarded-server"
-        | "x-real-ip" => Group::Claim,
         "expect" | "x-forwarded-client-cert" | "proxy" => Group::Never,
         _ => Group::Other,
     }
@@ -97,7 +81,7 @@ impl HopByHop {
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         let bits = headers.keys().map(|name| match group(name) {
             Group::HopByHop(field) => 1 << field as u8,
-            Group::Claim | Group::Never | Group::Other => 0,
+            Group::Never | Group::Other => 0,
         });
         Self(bits.fold(0, |all, bit| all | bit))
     }
@@ -172,7 +156,6 @@ mod tests {
         for (field, name) in &HOP_BY_HOP {
             assert_eq!(group(name), Group::HopByHop(*field), "{name}");
         }
-        assert!(CLAIMS.iter().all(|name| group(name) == Group::Claim));
         assert!(NEVER.iter().all(|name| group(name) == Group::Never));
         assert_eq!(group(&header::HOST), Group::Other);
     }

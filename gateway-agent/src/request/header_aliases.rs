@@ -5,11 +5,12 @@
 //! that way. A client's `X_Real_IP` would then be read as `X-Real-IP`.
 
 use http::{HeaderMap, HeaderName};
-use response_cache::sharing::is_read_as;
+use response_cache::{sharing::is_read_as, url_headers};
 
-/// The framing and forwarding headers that the agent controls. Clients must not imitate them with a
-/// different spelling, such as `x_real_ip`.
-static OWNED: [&str; 13] = [
+/// The framing and forwarding headers that the agent controls, besides those that
+/// [describe the URL](describes_url). Clients must not imitate them with a different spelling, such
+/// as `x_real_ip`.
+static OWNED: [&str; 8] = [
     "content-length",
     "grpc-timeout",
     "keep-alive",
@@ -17,17 +18,14 @@ static OWNED: [&str; 13] = [
     "transfer-encoding",
     "x-forwarded-client-cert",
     "x-forwarded-for",
-    "x-forwarded-host",
-    "x-forwarded-port",
-    "x-forwarded-prefix",
-    "x-forwarded-proto",
-    "x-forwarded-server",
     "x-real-ip",
 ];
 
 /// A mask in which bit n is set if a header name in `OWNED` has n characters. It rules out most
 /// request headers without comparing strings.
 static LENGTHS: u32 = lengths(&OWNED);
+
+static URL_LENGTHS: u32 = lengths(&url_headers::NAMES);
 
 /// Returns a mask in which bit n is set if one of `names` has n characters. The mask rules out most
 /// headers without comparing strings.
@@ -58,11 +56,18 @@ pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> boo
         .any(|known| name.len() == known.len() && name.iter().zip(known.as_bytes()).all(same))
 }
 
+/// Returns whether a backend could take the URL's scheme, host, port or path prefix from the header
+/// `name`, in any spelling.
+#[inline]
+pub(super) fn describes_url(name: &HeaderName) -> bool {
+    passes_for(name, &url_headers::NAMES, URL_LENGTHS)
+}
+
 /// Returns whether `name` is an alternative spelling, such as `x_real_ip`, that a backend could
 /// mistake for one of the headers that the agent controls ([`OWNED`]).
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     let odd = |byte: u8| !byte.is_ascii_alphanumeric() && byte != b'-';
-    passes_for(name, &OWNED, LENGTHS) && name.as_str().bytes().any(odd)
+    name.as_str().bytes().any(odd) && (passes_for(name, &OWNED, LENGTHS) || describes_url(name))
 }
 
 /// Removes headers that a backend could mistake for one of `names` because they differ only in
@@ -76,15 +81,6 @@ pub(crate) fn strip_aliases<'n>(
         .keys()
         .filter(|sent| names.clone().any(|name| is_alias(sent, name)));
     for name in aliases.cloned().collect::<Vec<_>>() {
-        headers.remove(name);
-    }
-}
-
-/// Removes all headers with an alternative spelling, such as `x_real_ip`, that a backend could
-/// mistake for one of the headers that the agent controls ([`OWNED`]).
-pub(crate) fn strip_disguised(headers: &mut HeaderMap) {
-    let disguised = headers.keys().filter(|name| is_disguised(name));
-    for name in disguised.cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
 }

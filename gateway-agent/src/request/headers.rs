@@ -11,9 +11,9 @@ use http::{
 use crate::{
     request::{
         client_request::Client,
-        field_lists::{CLAIMS, Group, NEVER, group, strip_hop_by_hop},
-        header_aliases::{is_disguised, strip_disguised},
-        path_headers::{self, overrides_path},
+        field_lists::{Group, NEVER, group, strip_hop_by_hop},
+        header_aliases::{describes_url, is_disguised},
+        path_headers::overrides_path,
     },
     serve::framing::CHUNKED,
 };
@@ -122,7 +122,8 @@ pub(crate) fn prepare_request(
     client: &Client,
     host: &HeaderValue,
 ) -> bool {
-    let cleaned = headers.iter().any(|(name, value)| is_for_us(name, value));
+    let needs_cleaning = |(name, value)| is_for_us(name, value, client.trusted);
+    let cleaned = headers.iter().any(needs_cleaning);
     if cleaned {
         clean(headers, client.trusted);
     }
@@ -150,11 +151,17 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 
 /// Returns whether this request header, such as a hop-by-hop header, must be removed or rewritten
 /// by [`clean`] before the request goes to a backend.
-fn is_for_us(name: &HeaderName, value: &HeaderValue) -> bool {
+fn is_for_us(name: &HeaderName, value: &HeaderValue, trusted: bool) -> bool {
     group(name) != Group::Other
-        || is_disguised(name)
-        || overrides_path(name)
+        || is_forged(name, trusted)
         || (name == header::CONTENT_LENGTH && is_octal(value))
+}
+
+/// Returns whether a backend would believe this header, although the client may not set it. Only a
+/// trusted proxy may describe the original client or URL.
+fn is_forged(name: &HeaderName, trusted: bool) -> bool {
+    let is_claim = || name.as_str() == "x-real-ip" || describes_url(name) || overrides_path(name);
+    is_disguised(name) || (!trusted && is_claim())
 }
 
 /// Returns whether a `Content-Length` has a leading zero. Some servers would read `010` as octal,
@@ -189,12 +196,9 @@ fn clean(headers: &mut HeaderMap, trusted: bool) {
         headers.append(header::CONNECTION, HeaderValue::from_static("te"));
     }
     write_length_anew(headers);
-    strip_disguised(headers);
-    if !trusted {
-        path_headers::remove(headers);
-    }
-    let claims = CLAIMS.iter().filter(|_| !trusted);
-    for name in NEVER.iter().chain(claims) {
+    let forged = headers.keys().filter(|name| is_forged(name, trusted));
+    let forged: Vec<_> = forged.cloned().collect();
+    for name in NEVER.iter().chain(&forged) {
         headers.remove(name);
     }
 }
@@ -202,15 +206,9 @@ fn clean(headers: &mut HeaderMap, trusted: bool) {
 /// Removes trailers that are not allowed (RFC 9110 §6.5.1), because some servers merge trailers
 /// into the headers.
 pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
-    let written = [FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST];
-    let framing = [header::CONTENT_LENGTH, header::HOST];
+    let of_head = [FORWARDED_FOR, header::CONTENT_LENGTH, header::HOST];
     let ours = |name: &&HeaderName| {
-        let listed = || group(name) != Group::Other;
-        is_disguised(name)
-            || overrides_path(name)
-            || listed()
-            || written.contains(name)
-            || framing.contains(name)
+        is_forged(name, false) || group(name) != Group::Other || of_head.contains(name)
     };
     let ours: Vec<_> = trailers.keys().filter(ours).cloned().collect();
     for name in ours {
@@ -359,6 +357,26 @@ mod tests {
     }
 
     #[test]
+    fn only_a_trusted_proxy_describes_the_url_and_only_with_hyphens() {
+        for name in response_cache::url_headers::NAMES {
+            for sent in [name.to_owned(), name.replace('-', "_")] {
+                for trusted in [false, true] {
+                    let mut fields = HeaderMap::new();
+                    let header = HeaderName::try_from(&sent).unwrap();
+                    fields.insert(header, HeaderValue::from_static("sent"));
+                    prepare_request(
+                        &mut fields,
+                        &client(trusted),
+                        &HeaderValue::from_static("a"),
+                    );
+                    let arrives = fields.values().any(|v| v.as_bytes().starts_with(b"sent"));
+                    assert_eq!(arrives, trusted && sent == name, "{sent} {trusted}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn a_body_s_end_does_not_say_who_its_client_is() {
         let mut fields = headers(&[
             ("x-sum", "7"),
@@ -367,6 +385,8 @@ mod tests {
             ("x_forwarded_for", "10.0.0.1"),
             ("content-length", "7"),
             ("script_name", "/x"),
+            ("x-forwarded-proto", "http"),
+            ("x-scheme", "http"),
         ]);
         clean_trailers(&mut fields);
         assert_eq!(names(&fields), ["x-sum"]);

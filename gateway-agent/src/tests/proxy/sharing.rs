@@ -133,6 +133,24 @@ async fn a_response_for_an_overridden_path_is_not_served_for_the_real_one() {
 }
 
 #[tokio::test]
+async fn a_response_for_another_scheme_or_host_is_not_served_to_other_clients() {
+    let backend = Scripted::start().await;
+    let rig = behind_trusted_proxy();
+    let cache = "fallback: {serve_fresh: true, harmless_headers: [x-url-scheme]}";
+    rig.configure(&fleet(&[("r", backend.address)], cache));
+    let mut client = rig.client().await;
+    for name in response_cache::url_headers::NAMES {
+        let changed = get(name, name);
+        for request in [&changed, &get(name, "")] {
+            let said = forwarded(&mut client, &backend, request, PAGE).await;
+            assert_eq!(said, STORED, "{request}");
+        }
+        client.write(&changed).await;
+        assert!(status(&mut client).await.contains("hit"), "{name}");
+    }
+}
+
+#[tokio::test]
 async fn later_requests_of_an_ntlm_connection_are_not_anonymous() {
     let (rig, backend, mut ana) = start().await;
     let login = get("login", "authorization").replace(": 1", ": NTLM YQ==");
