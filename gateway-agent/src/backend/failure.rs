@@ -70,15 +70,18 @@ impl Failure {
         }
     }
 
-    /// Returns whether HTTP/2 guarantees that the endpoint did not process the request: it sent
-    /// `REFUSED_STREAM` (RFC 9113 §8.7), or a GOAWAY that excludes the stream (§6.8).
-    pub(crate) fn left_undone(&self) -> bool {
+    /// Returns whether the endpoint reset the stream with `REFUSED_STREAM`. Despite RFC 9113 §8.7,
+    /// the request may have been processed: HAProxy also sends this code when its server closes the
+    /// connection without a response. An incomplete request body proves nothing either, because an
+    /// application can act on the headers or on the first message of a stream.
+    pub(crate) fn is_refused_stream(&self) -> bool {
         self.remote_http2_error().is_some_and(|error| {
-            error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM)
+            error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM)
         })
     }
 
-    /// Returns whether the endpoint sent a GOAWAY which says that it did not process this request.
+    /// Returns whether the endpoint sent a GOAWAY that excludes this stream, which proves that it
+    /// did not process the request (RFC 9113 §6.8).
     pub(crate) fn is_go_away(&self) -> bool {
         self.remote_http2_error().is_some_and(h2::Error::is_go_away)
     }

@@ -217,7 +217,7 @@ pub(super) struct Answered {
 pub(crate) struct Failed {
     pub(crate) why: Failure,
     /// The request, kept so that it can be sent again. Present only if no part of the request was
-    /// written, or if the request is safe to repeat.
+    /// written, if a GOAWAY excluded it, or if the request is safe to repeat.
     pub(crate) again: Option<Box<Request<Upload>>>,
 }
 

@@ -67,14 +67,13 @@ pub(super) async fn attempt(
         }
         Err(failure) => failure,
     };
-    let undone = failure.why.left_undone();
-    let spare = spare.filter(|_| undone || call.trip.is_repeatable);
+    let spare = spare.filter(|_| is_safe_to_resend(&failure.why, call));
     let stale = connection.reused && went_stale(&failure.why, &connection);
     let once_more = match (failure.unsent, spare) {
         (Some(request), _) if connection.reused => request,
         (None, Some(spare)) if stale && spare.body().is_end_stream() => {
             let request = spare.unpack();
-            if !undone {
+            if !failure.why.is_go_away() {
                 call.trip.note_possible_duplicate(request.headers());
             }
             request
@@ -88,6 +87,12 @@ pub(super) async fn attempt(
     };
     let afresh = attempt_afresh(pool, protocol, timeouts, once_more, call, sending);
     afresh.boxed_local().await
+}
+
+/// Returns whether a request that was written to a connection may be sent again after this failure.
+/// Otherwise its copy is dropped, so that no later step can resend, retry or move the request.
+fn is_safe_to_resend(why: &Failure, call: &Call<'_>) -> bool {
+    call.trip.is_repeatable || why.is_go_away()
 }
 
 /// Returns the HTTP version to use for sending `request`.
@@ -194,8 +199,7 @@ pub(super) async fn attempt_afresh(
             first: None,
         }),
         Err(failure) => {
-            let undone = failure.why.left_undone();
-            let spare = spare.filter(|_| undone || call.trip.is_repeatable);
+            let spare = spare.filter(|_| is_safe_to_resend(&failure.why, call));
             Err(Failed {
                 why: failure.why,
                 again: failure.unsent.or(spare.map(|spare| spare.unpack())),
@@ -272,8 +276,8 @@ fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
 /// buffered.
 ///
 /// Buffering costs memory, so for HTTP/1 backends it must be enabled in the fleet file. For HTTP/2
-/// backends, even requests that are unsafe to repeat are buffered, because an HTTP/2 server can
-/// report that it did not process a request, which makes resending the request safe (see
+/// backends, even requests that are unsafe to repeat are buffered, because a GOAWAY can
+/// prove that the server did not process a request, which makes resending the request safe (see
 /// [`unprocessed`]).
 pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     if !call.may_resend {

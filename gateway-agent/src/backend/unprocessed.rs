@@ -1,8 +1,10 @@
-//! Resends a request that an HTTP/2 endpoint did not process (RFC 9113 §8.7).
+//! Resends a request that an HTTP/2 endpoint did not process.
 //!
 //! Healthy servers close connections with GOAWAY after a number of requests or a time, and some requests are always in
 //! flight then. The resend is therefore part of the same attempt: it goes to the same endpoint at once, uses no retry
 //! budget, and is not a failure. If the endpoint keeps rejecting the request, the attempt fails like any other.
+//!
+//! REFUSED_STREAM [proves nothing](Failure::is_refused_stream), so only a repeatable request is resent after it.
 
 use std::{rc::Rc, time::Duration};
 
@@ -23,16 +25,17 @@ use crate::backend::{
 /// number of requests, so a burst can exhaust several connections in a row.
 const MAX_AFTER_CLOSE: u8 = 3;
 
-/// The maximum number of times that one request is resent after REFUSED_STREAM. The limit is low
-/// because that error can also mean that the endpoint is overloaded.
+/// The maximum number of times that a repeatable request is resent after REFUSED_STREAM. The limit
+/// is low because the endpoint may be overloaded, or the request may have crashed its server.
 const MAX_AFTER_REFUSED_STREAM: u8 = 1;
 
 /// Returns whether a failed request may be resent to the same endpoint. That is allowed a few times
-/// for an HTTP/2 request that the endpoint did not process, if its body is still available.
+/// for an HTTP/2 request that the endpoint turned away, if the request is safe to resend (see
+/// [`Failed::again`]) and its body is still available.
 pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
     let limit = match &failed.why {
         why if why.is_go_away() => MAX_AFTER_CLOSE,
-        why if why.left_undone() => MAX_AFTER_REFUSED_STREAM,
+        why if why.is_refused_stream() => MAX_AFTER_REFUSED_STREAM,
         // The request is safe to resend, because the connection closed while the request was still
         // queued in the agent.
         Failure::Reset(error) if error.is_canceled() => MAX_AFTER_CLOSE,
@@ -67,6 +70,9 @@ pub(super) async fn resend(
         if let Some(deadline) = trip.deadline {
             timeouts = deadline.bound(timeouts);
             deadline.pass_on(request.headers_mut());
+        }
+        if failed.why.is_refused_stream() {
+            trip.note_possible_duplicate(request.headers());
         }
         trip.resends.update(|count| count + 1);
         if let Some(upstream) = sending.with(|permit| trip.table.upstream(permit.backend())) {

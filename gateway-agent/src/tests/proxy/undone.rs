@@ -1,15 +1,24 @@
-//! Tests that a request is retried, whatever its method, if an HTTP/2 backend says that it did not
-//! process it. A request that the backend may have started is not retried.
+//! Tests that a request is retried, whatever its method, if an HTTP/2 backend's GOAWAY excludes
+//! it. A request that the backend may have started is retried only if it is repeatable.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+};
 
 use fleet_client::admit::counts::recorder::Tally;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use super::rig::{Rig, Wire};
+use super::rig::{Rig, Wire, fleet};
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
+
+const NEVER: &str = "routes: [{path_prefix: /, repeatable: false}]";
+const ALWAYS: &str = "routes: [{path_prefix: /, repeatable: true}]";
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -124,7 +133,8 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 #[tokio::test]
 async fn a_request_is_sent_again_if_and_only_if_the_backend_did_nothing_with_it() {
     for (what, first, closes, again) in [
-        ("refused", reset(REFUSED_STREAM), false, true),
+        ("refused", reset(REFUSED_STREAM), false, false),
+        ("refused and closed", reset(REFUSED_STREAM), true, false),
         ("left out", go_away(0, 0), false, true),
         ("left out and closed", go_away(0, 0), true, true),
         ("calmed", go_away(0, ENHANCE_YOUR_CALM), true, true),
@@ -134,7 +144,7 @@ async fn a_request_is_sent_again_if_and_only_if_the_backend_did_nothing_with_it(
         ("begun and failed", go_away(1, INTERNAL_ERROR), true, false),
         ("closed", Vec::new(), true, false),
     ] {
-        for retry in ["", "retry: {base_backoff: 1ms}"] {
+        for retry in ["", "retry: {base_backoff: 1ms}", NEVER] {
             let backend = Backend::start(first.clone(), 1, closes).await;
             let rig = Rig::in_front_of(backend.address, &format!("protocol: http2\n    {retry}"));
             let mut client = rig.client().await;
@@ -176,8 +186,8 @@ async fn up_to_three_connections_in_a_row_may_go_away_without_a_failure() {
 }
 
 #[tokio::test]
-async fn with_max_retries_0_a_refused_request_is_a_bad_gateway() {
-    let backend = Backend::start(reset(REFUSED_STREAM), 1, false).await;
+async fn with_max_retries_0_an_excluded_request_is_a_bad_gateway() {
+    let backend = Backend::start(go_away(0, 0), 1, false).await;
     let rig = Rig::in_front_of(
         backend.address,
         "protocol: http2\n    retry: {max_retries: 0}",
@@ -189,27 +199,94 @@ async fn with_max_retries_0_a_refused_request_is_a_bad_gateway() {
     assert_eq!(backend.bodies(), ["hi"]);
 }
 
-#[tokio::test]
-async fn a_backend_that_refuses_everything_is_asked_no_more_often_than_that() {
+/// Starts a backend that refuses its first `times` streams as soon as their headers arrive, and
+/// responds to later ones with 409. Also returns the number of streams that have arrived.
+async fn refusing(times: usize) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    let count = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let count = Arc::new(AtomicUsize::new(0));
     let counting = count.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut served = h2::server::handshake(stream).await.expect("HTTP/2");
             while let Some(Ok((_, mut answer))) = served.accept().await {
-                counting.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-                answer.send_reset(h2::Reason::REFUSED_STREAM);
+                if counting.fetch_add(1, SeqCst) < times {
+                    answer.send_reset(h2::Reason::REFUSED_STREAM);
+                } else {
+                    let conflict = http::Response::builder().status(409).body(());
+                    let sent = answer.send_response(conflict.expect("a response"), true);
+                    sent.expect("an open stream");
+                }
             }
         }
     });
+    (address, count)
+}
+
+#[tokio::test]
+async fn a_refused_request_that_is_not_repeatable_goes_nowhere_else_and_is_a_failure() {
+    let post = |rest| format!("POST / HTTP/1.1\r\nhost: a\r\n{rest}");
+    for (request, routes) in [
+        (POST.to_owned(), ""),
+        (post("content-length: 0\r\n\r\n"), ""),
+        // Two bodies that have not ended, on which an application may have acted all the same.
+        (post("content-length: 2\r\n\r\n"), ""),
+        (post("transfer-encoding: chunked\r\n\r\n2\r\nhi\r\n"), ""),
+        (super::GET.to_owned(), NEVER),
+    ] {
+        let (near, first) = refusing(usize::MAX).await;
+        let (far, second) = refusing(0).await;
+        let settings = format!("protocol: http2\n    retry: {{base_backoff: 1ms}}\n    {routes}");
+        let rig = Rig::start(&fleet(&[("near", near), ("far", far)], &settings));
+        let mut client = rig.client().await;
+        client.write(&request).await;
+        let head = client.head().await;
+        assert!(head.starts_with("http/1.1 502"), "{request}: {head}");
+        let arrived = (first.load(SeqCst), second.load(SeqCst));
+        assert_eq!(arrived, (1, 0), "{request}");
+        rig.counted("near", Tally::Reset, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn a_refused_grpc_call_is_resent_only_on_a_repeatable_route() {
+    for (routes, expected) in [("", 1), (ALWAYS, 2)] {
+        let (address, count) = refusing(1).await;
+        let settings =
+            format!("protocol: http2\n    retry: {{grpc_codes: [UNAVAILABLE]}}\n    {routes}");
+        let rig = Rig::in_front_of(address, &settings);
+        let handshake = h2::client::handshake(rig.client().await.0).await;
+        let (mut client, connection) = handshake.unwrap();
+        tokio::spawn(connection);
+        let call =
+            http::Request::post("http://a/pay.Pay/Book").header("content-type", "application/grpc");
+        let (response, mut messages) = client.send_request(call.body(()).unwrap(), false).unwrap();
+        messages.send_data(vec![0; 5].into(), false).unwrap();
+        super::rig::within(response).await.unwrap();
+        assert_eq!(count.load(SeqCst), expected, "{routes}");
+    }
+}
+
+#[tokio::test]
+async fn a_conflict_after_a_refusal_may_be_with_the_refused_request() {
+    let keyed = POST.replace("host: a", "host: a\r\nidempotency-key: 7");
+    let (address, _) = refusing(1).await;
+    let rig = Rig::in_front_of(address, &format!("protocol: http2\n    {ALWAYS}"));
+    let mut client = rig.client().await;
+    client.write(&keyed).await;
+    let head = client.head().await;
+    assert!(head.starts_with("http/1.1 504"), "{head}");
+}
+
+#[tokio::test]
+async fn a_repeatable_request_is_resent_once_after_a_refusal_and_then_retried() {
+    let (address, count) = refusing(usize::MAX).await;
     let rig = Rig::in_front_of(address, "protocol: http2\n    retry: {base_backoff: 1ms}");
     let mut client = rig.client().await;
-    client.write(POST).await;
+    client.write(&POST.replace("POST", "PUT")).await;
     let head = client.head().await;
     assert!(head.starts_with("http/1.1 502"), "{head}");
     // The first send, one immediate resend, and two retries.
-    assert_eq!(count.load(std::sync::atomic::Ordering::SeqCst), 4);
+    assert_eq!(count.load(SeqCst), 4);
     assert_eq!(rig.count("r", Tally::Retry), 3);
 }
