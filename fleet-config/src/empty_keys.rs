@@ -20,7 +20,7 @@ const HARMLESS: &[&str] = &[
     "expose_headers", "failure_statuses", "files", "grpc_codes", "harmless_headers",
     "identity_headers", "limits", "mirror", "owners", "remove", "request_headers", "requires",
     "response_headers", "rollout", "routes", "servers", "services", "set", "split", "statuses",
-    "timeouts", "upgrades", "upstream",
+    "timeouts", "upstream",
 ];
 
 /// A key without a value.

@@ -256,7 +256,13 @@ x-anchors: {{access: }}
 services: {{s: {{routes: [{{path: /, {route}}}], backends: {{r: {{endpoints: ['http://a']}}}}, {service}}}}}"
         )
     };
-    let parse = |text: &str| Fleet::parse_lenient(text, "").unwrap();
+    let parse = |text: &str| {
+        let mut fleet = Fleet::parse_lenient(text, "").unwrap();
+        for service in fleet.services.values_mut() {
+            service.requires.clear();
+        }
+        fleet
+    };
     let plain = file("", "");
     for (route, service, has_warning, is_rejected) in [
         ("", "breaker: {mode: }", true, true),
@@ -274,7 +280,7 @@ services: {{s: {{routes: [{{path: /, {route}}}], backends: {{r: {{endpoints: ['h
         ("", "timeouts: {total: }", true, false),
         (
             "",
-            "timeouts: , breaker: , priority: , upgrades: ",
+            "timeouts: , breaker: , priority: , requires: ",
             false,
             false,
         ),
