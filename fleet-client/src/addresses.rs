@@ -28,12 +28,14 @@ use crate::{clock, health::Unhealthy};
 use discovered::Lists;
 use ejections::Ejections;
 use newcomers::Newcomer;
+use unconfirmed::Evidence;
+pub use unconfirmed::{Doubt, Established};
 
-mod deleted_names;
 mod discovered;
 mod ejections;
 mod health;
 mod newcomers;
+mod unconfirmed;
 
 /// The maximum number of addresses used for one DNS name.
 const MAX_ADDRESSES: usize = 1024;
@@ -90,7 +92,7 @@ pub struct TargetAddress {
     /// The number of requests that hold a slot under `limits.endpoint_concurrency`, over all cores.
     pub(crate) requests: AtomicU32,
     ejections: Ejections,
-    deletion: deleted_names::Deletion,
+    evidence: Mutex<Evidence>,
     newcomer: Newcomer,
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
@@ -115,7 +117,7 @@ impl TargetAddress {
             connections: AtomicU32::new(0),
             requests: AtomicU32::new(0),
             ejections: Ejections::default(),
-            deletion: Default::default(),
+            evidence: Mutex::default(),
             newcomer,
             look_up: AtomicBool::new(false),
             refused: AtomicBool::new(false),
@@ -168,9 +170,7 @@ pub struct TargetConnection(Arc<TargetAddress>);
 
 impl Drop for TargetConnection {
     fn drop(&mut self) {
-        if self.0.connections.fetch_sub(1, Relaxed) == 1 {
-            self.0.deletion.interrupt();
-        }
+        self.0.connections.fetch_sub(1, Relaxed);
     }
 }
 
@@ -338,8 +338,8 @@ impl Addresses {
         self.changed();
     }
 
-    /// Drops the addresses and connections of a DNS name that has ceased to exist, because the
-    /// addresses may be reassigned to another workload.
+    /// Drops the addresses and connections of a DNS name, because the addresses may have been
+    /// reassigned to another workload.
     pub fn forget(&self, endpoint: &Endpoint) {
         let unresolved = TargetAddress::new(endpoint.clone(), None, Newcomer::default());
         self.targets.rcu(|before| {
@@ -388,7 +388,7 @@ impl Addresses {
     pub fn refused(&self, target: &TargetAddress) {
         target.refused.store(true, Relaxed);
         target.look_up.store(true, Relaxed);
-        target.deletion.interrupt();
+        target.evidence.lock().connection_failed(clock::instant());
     }
 
     /// Returns the endpoints that refused a connection since the last call.

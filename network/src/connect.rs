@@ -5,13 +5,13 @@ use std::{io, net::SocketAddr};
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use tokio::{net::TcpStream, task::spawn_blocking};
+use tokio::{net::TcpStream, task::spawn_blocking, time::sleep};
 
-use crate::last_good;
+use crate::last_good::{self, Entry};
 use crate::{ATTEMPT_DELAY, alternate_families, race};
 
-/// How long a connection waits for DNS if the name's last good addresses are known. A lookup that
-/// takes longer still updates those addresses for the next connection.
+/// How long a connection waits for DNS before it considers the name's last good addresses. A lookup
+/// that takes longer still updates those addresses for the next connection.
 const LOOKUP_WAIT: std::time::Duration = std::time::Duration::from_millis(300);
 
 /// Why a DNS lookup returned no addresses.
@@ -34,6 +34,7 @@ pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupErro
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
+    last_good::mark_asked(host);
     let host = host.to_owned();
     let found = spawn_blocking(move || {
         let hints = AddrInfoHints {
@@ -43,12 +44,16 @@ pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupErro
         match getaddrinfo(Some(&host), Some(&port.to_string()), Some(hints)) {
             Ok(found) => {
                 let found = Vec::from_iter(found.flatten().map(|info| info.sockaddr));
-                last_good::remember(&host, found.iter().map(SocketAddr::ip));
+                if !last_good::is_reserved(&host) {
+                    last_good::remember(&host, found.iter().map(SocketAddr::ip));
+                }
                 Ok(found)
             }
             Err(error) => Err(match error.kind() {
                 LookupErrorKind::NoName | LookupErrorKind::NoData => {
-                    last_good::mark_deleted(&host);
+                    if !last_good::is_reserved(&host) {
+                        last_good::mark_deleted(&host);
+                    }
                     LookupError::NoSuchName(error.into())
                 }
                 _ => LookupError::Failed(error.into()),
@@ -60,25 +65,67 @@ pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupErro
         .map_err(|error| LookupError::Failed(error.into()))?
 }
 
-/// Resolves a host, and falls back to its last good addresses if the lookup fails or is slow.
-async fn resolve(host: &str, port: u16, verifies_peer: bool) -> io::Result<Vec<SocketAddr>> {
-    let known =
-        || Some(last_good::addresses(host, port, verifies_peer)).filter(|all| !all.is_empty());
+impl LookupError {
+    fn into_io(self) -> io::Error {
+        let (Self::NoSuchName(error) | Self::Failed(error)) = self;
+        error
+    }
+}
+
+/// Waits for the `lookup` of a host whose identity will be verified, and falls back to the host's
+/// last good addresses if the lookup is slow or has no result.
+async fn resolve_verified(
+    host: &str,
+    port: u16,
+    lookup: impl Future<Output = Result<Vec<SocketAddr>, LookupError>>,
+) -> io::Result<Vec<SocketAddr>> {
+    let known = || last_good::recall(host).map(|entry| entry.addresses(port));
     let known_later = async {
-        tokio::time::sleep(LOOKUP_WAIT).await;
+        sleep(LOOKUP_WAIT).await;
         known()
     };
     tokio::select! {
         biased;
-        found = lookup(host, port) => match found {
-            Ok(addresses) => Ok(addresses),
-            Err(LookupError::NoSuchName(error) | LookupError::Failed(error)) => known().ok_or(error),
-        },
+        found = lookup => found.or_else(|error| known().ok_or(error.into_io())),
         Some(addresses) = known_later => Ok(addresses),
     }
 }
 
-/// Connects to a host.
+/// Waits for the `lookup` of a host whose identity cannot be verified, and falls back to the host's
+/// last good addresses only if DNS is down. A silence may have begun with an earlier lookup, so that
+/// a client with a short timeout connects at a later attempt.
+async fn resolve_plain(
+    host: &str,
+    port: u16,
+    lookup: impl Future<Output = Result<Vec<SocketAddr>, LookupError>>,
+) -> io::Result<Vec<SocketAddr>> {
+    let valid = || last_good::recall(host).filter(Entry::is_valid);
+    let silence = async {
+        loop {
+            sleep(LOOKUP_WAIT).await;
+            if let Some(entry) = valid().filter(Entry::is_silent) {
+                return entry;
+            }
+        }
+    };
+    let entry = tokio::select! {
+        biased;
+        found = lookup => match found {
+            Err(LookupError::Failed(error)) => valid().ok_or(error)?,
+            answer => return answer.map_err(LookupError::into_io),
+        },
+        entry = silence => entry,
+    };
+    let addresses = entry.addresses(port);
+    tracing::warn!(
+        host,
+        ?addresses,
+        "DNS is not responding; using the last addresses without confirmation"
+    );
+    Ok(addresses)
+}
+
+/// Connects to a host, using only the addresses that DNS returns now.
 ///
 /// # Errors
 /// Fails if the host has no address, or connecting to every address fails.
@@ -96,11 +143,12 @@ pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
     port: u16,
     handshake: impl Fn(TcpStream) -> F,
 ) -> io::Result<T> {
-    connect_any(resolve(host, port, false).await?, handshake).await
+    let addresses = lookup(host, port).await.map_err(LookupError::into_io)?;
+    connect_any(addresses, handshake).await
 }
 
-/// Connects like [`connect_then`], for a `handshake` that verifies the peer's identity. The last
-/// good addresses are then safe to try even if the name has been deleted.
+/// Connects like [`connect_then`], for a `handshake` that verifies the peer's identity or sends
+/// nothing. The last good addresses are then safe to try, even if the name has been deleted.
 ///
 /// # Errors
 /// Fails if the host has no address, or the connection or handshake fails on every address.
@@ -109,7 +157,8 @@ pub async fn connect_verified<T, F: Future<Output = io::Result<T>>>(
     port: u16,
     handshake: impl Fn(TcpStream) -> F,
 ) -> io::Result<T> {
-    connect_any(resolve(host, port, true).await?, handshake).await
+    let addresses = resolve_verified(host, port, lookup(host, port)).await?;
+    connect_any(addresses, handshake).await
 }
 
 async fn connect_any<T, F: Future<Output = io::Result<T>>>(
@@ -138,12 +187,15 @@ async fn connect_any<T, F: Future<Output = io::Result<T>>>(
         })
 }
 
-/// Connects without TLS, for tonic's `connect_with_connector`.
+/// Connects without TLS, for tonic's `connect_with_connector`. While DNS is down, the host's last
+/// good addresses are used.
 ///
 /// # Errors
 /// Fails in the same cases as [`connect`].
 pub async fn connect_plain(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
-    connect(host_of(&uri), uri.port_u16().unwrap_or(80))
+    let (host, port) = (host_of(&uri), uri.port_u16().unwrap_or(80));
+    let addresses = resolve_plain(host, port, lookup(host, port)).await?;
+    connect_any(addresses, |stream| std::future::ready(Ok(stream)))
         .await
         .map(TokioIo::new)
 }
@@ -151,4 +203,66 @@ pub async fn connect_plain(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
 /// Returns the host of a URL, without the brackets around an IPv6 address.
 pub fn host_of(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+    use crate::last_good::SILENT_AFTER;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn at(last: u8) -> Vec<SocketAddr> {
+        vec![([127, 0, 0, last], 80).into()]
+    }
+
+    /// Simulates the lookup of a name that has moved to 127.0.0.3.
+    async fn moved(host: &str, delay: Duration) -> Result<Vec<SocketAddr>, LookupError> {
+        last_good::mark_asked(host);
+        sleep(delay).await;
+        Ok(at(3))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_verified_connection_does_not_wait_for_slow_dns() {
+        let host = "slow.test";
+        last_good::remember(host, [at(2)[0].ip()]);
+        let plain = resolve_plain(host, 80, moved(host, 5 * SECOND));
+        assert_eq!(plain.await.unwrap(), at(3));
+        let verified = resolve_verified(host, 80, moved(host, SECOND));
+        assert_eq!(verified.await.unwrap(), at(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_plain_connection_falls_back_when_dns_stays_silent_over_several_attempts() {
+        let host = "silent.test";
+        last_good::remember(host, [at(2)[0].ip()]);
+        let start = Instant::now();
+        let attempt = || {
+            timeout(
+                4 * SECOND,
+                resolve_plain(host, 80, moved(host, 99 * SECOND)),
+            )
+        };
+        assert!(attempt().await.is_err());
+        assert_eq!(attempt().await.unwrap().unwrap(), at(2));
+        assert!(start.elapsed() >= SILENT_AFTER);
+    }
+
+    #[tokio::test]
+    async fn only_a_verified_connection_uses_the_addresses_of_a_deleted_name() {
+        let host = "gone.test";
+        last_good::remember(host, [at(2)[0].ip()]);
+        let failed = async || Err(LookupError::Failed(io::Error::other("SERVFAIL")));
+        let missing = async || Err(LookupError::NoSuchName(io::Error::other("NXDOMAIN")));
+        assert_eq!(resolve_plain(host, 80, failed()).await.unwrap(), at(2));
+        assert!(resolve_plain(host, 80, missing()).await.is_err());
+        last_good::mark_deleted(host);
+        assert!(resolve_plain(host, 80, failed()).await.is_err());
+        assert_eq!(resolve_verified(host, 80, missing()).await.unwrap(), at(2));
+    }
 }

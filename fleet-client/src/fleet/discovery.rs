@@ -5,7 +5,8 @@
 //! * If the source has no list yet, or does not know the name, the fleet file's `endpoints` are
 //!   used.
 //! * If the source is unreachable or denies access, its last list is used. After 5 minutes, or once
-//!   all of those endpoints fail, the fleet file's endpoints are used instead.
+//!   all of those endpoints fail, the fleet file's endpoints are used instead. An endpoint without
+//!   TLS leaves that list when a connection to it fails, because its address may be reassigned.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -17,6 +18,10 @@ use crate::{clock, fleet::control::Control};
 
 /// How long a discovered endpoint list stays in use after its source has become unreachable.
 const STALE_FOR: Duration = Duration::from_mins(5);
+
+/// The longest time that it takes to notice that a source is unreachable. An endpoint that failed
+/// during this time may have been removed without the agent's knowledge.
+const NOTICED_WITHIN: Duration = Duration::from_secs(35);
 
 /// How often the number of a backend's discovered endpoints is reported to the control plane while
 /// that number stays the same.
@@ -101,6 +106,15 @@ impl Discovery {
             .is_some()
     }
 
+    /// Removes `failed` endpoints from the last list. If none is left, the list is dropped, so that
+    /// the fleet file's endpoints are used.
+    fn remove(&mut self, failed: &[Endpoint]) {
+        if let Some(list) = &mut self.list {
+            list.retain(|endpoint| !failed.contains(endpoint));
+        }
+        self.list.take_if(|list| list.is_empty());
+    }
+
     /// Returns a sentence that says why service discovery is failing for `backend` and which
     /// endpoints are used meanwhile, or `None` if discovery is working.
     pub(crate) fn sentence(&self, backend: &BackendName) -> Option<String> {
@@ -149,11 +163,25 @@ impl Control {
         let mut expired = Vec::new();
         for (name, discovery) in &mut self.discovery {
             let state = self.backends.get(name);
-            let all_fail = || {
-                state.is_some_and(|state| state.backend.shared.addresses.all_fail(clock::instant()))
-            };
+            let addresses = state.map(|state| &state.backend.shared.addresses);
+            let all_fail = || addresses.is_some_and(|all| all.all_fail(clock::instant()));
             if discovery.expire(all_fail, now) {
                 tracing::warn!("{}", discovery.sentence(name).unwrap_or_default());
+                expired.push(name.clone());
+            }
+            let is_stale = discovery.stale_since.is_some() && discovery.list.is_some();
+            let failed = addresses
+                .filter(|_| is_stale)
+                .map(|all| all.failed_plain_endpoints(NOTICED_WITHIN, clock::instant()))
+                .unwrap_or_default();
+            if !failed.is_empty() {
+                discovery.remove(&failed);
+                let endpoints = Vec::from_iter(failed.iter().map(Endpoint::to_string));
+                tracing::warn!(
+                    ?endpoints,
+                    "dropping endpoints that failed and may be reassigned; {}",
+                    discovery.sentence(name).unwrap_or_default()
+                );
                 expired.push(name.clone());
             }
         }
@@ -253,6 +281,18 @@ mod tests {
             );
         }
         discovery
+    }
+
+    #[test]
+    fn a_stale_list_loses_its_failed_endpoints_and_ends_with_the_last() {
+        let mut discovery = with_stale_list(2);
+        let list = discovery.list.as_mut().unwrap();
+        list[1].port = 81;
+        let all = list.clone();
+        discovery.remove(&all[..1]);
+        assert_eq!(discovery.list.as_deref(), Some(&all[1..]));
+        discovery.remove(&all[1..]);
+        assert_eq!(discovery.list, None);
     }
 
     #[test]

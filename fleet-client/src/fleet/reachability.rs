@@ -92,9 +92,11 @@ impl Check {
 
 /// Returns whether any of the endpoints accepts a connection within the given time.
 async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
-    let attempts = endpoints
-        .iter()
-        .map(|e| Box::pin(network::connect(&e.host, e.port)));
+    // The check sends nothing, so it may use remembered addresses as soon as DNS is slow.
+    let attempts = endpoints.iter().map(|e| {
+        let no_handshake = |_| std::future::ready(Ok(()));
+        Box::pin(network::connect_verified(&e.host, e.port, no_handshake))
+    });
     !endpoints.is_empty() && matches!(timeout(within, select_ok(attempts)).await, Ok(Ok(_)))
 }
 

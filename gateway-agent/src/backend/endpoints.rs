@@ -318,7 +318,8 @@ impl Endpoints {
         let mut known = std::mem::take(&mut view.pools);
         known.extend(view.resting.drain(..).map(|(pool, _)| pool));
         let pool = |target: &Arc<TargetAddress>| {
-            let known = known.iter().find(|pool| pool.is_of(target)).cloned();
+            let fits = |pool: &&Rc<Pool>| pool.is_of(target) && !pool.has_unlisted_substitute();
+            let known = known.iter().find(fits).cloned();
             known.unwrap_or_else(|| self.pool(target))
         };
         view.pools = targets.iter().map(pool).collect();
@@ -464,6 +465,32 @@ mod tests {
         for (before, after) in before.iter().zip(&after) {
             assert!(before == after || *before == 2);
         }
+    }
+
+    #[tokio::test]
+    async fn a_pool_is_replaced_when_dns_removes_an_address_that_it_fell_back_to() {
+        let name = BackendName::parse("pay/r").expect("a name");
+        let backend = Backend::new(name, BackendIndex(0), 1, Arc::default(), Mark::default());
+        let addresses = &backend.shared.addresses;
+        let endpoint = Endpoint {
+            scheme: Scheme::Http,
+            host: "pay.test".to_owned(),
+            port: 80,
+        };
+        addresses.configure(std::slice::from_ref(&endpoint), Ejection::default(), false);
+        let share = Share { core: 0, cores: 1 };
+        let connections = Connections::new(share, SharedHost::default(), None);
+        let core = Endpoints::new(backend.shared.clone(), connections);
+        let first_pool_among = |count: u8| {
+            let listed = (1..=count).map(|last| ([127, 0, 0, last], 80).into());
+            addresses.confirm(&endpoint, listed.collect(), clock::instant());
+            core.refresh();
+            core.view.borrow().pools[0].clone()
+        };
+        let pool = first_pool_among(3);
+        pool.note_reached(addresses.targets()[1].clone());
+        assert!(Rc::ptr_eq(&pool, &first_pool_among(2)));
+        assert!(!Rc::ptr_eq(&pool, &first_pool_among(1)));
     }
 
     #[test]

@@ -53,6 +53,9 @@ pub(crate) enum Protocol {
 #[derive(Debug)]
 pub(crate) struct Pool {
     target: Arc<TargetAddress>,
+    /// The other addresses of the same name to which this pool has connected, because `target` did
+    /// not respond.
+    substitutes: RefCell<Vec<Arc<TargetAddress>>>,
     shared: Arc<SharedState>,
     /// The endpoint's own host and port, used as `Host` for requests that have none.
     pub(crate) authority: HeaderValue,
@@ -100,6 +103,7 @@ impl Pool {
         let pool = Rc::new(Self {
             authority: authority.unwrap_or(HeaderValue::from_static("upstream.invalid")),
             target,
+            substitutes: RefCell::default(),
             shared,
             connections,
             of_backend,
@@ -131,6 +135,20 @@ impl Pool {
     /// Returns whether this pool connects to the address `target`.
     pub(crate) fn is_of(&self, target: &Arc<TargetAddress>) -> bool {
         Arc::ptr_eq(&self.target, target)
+    }
+
+    /// Records that one of the pool's connections leads to the address `reached`.
+    pub(super) fn note_reached(&self, reached: Arc<TargetAddress>) {
+        let mut substitutes = self.substitutes.borrow_mut();
+        if !self.is_of(&reached) && !substitutes.iter().any(|one| Arc::ptr_eq(one, &reached)) {
+            substitutes.push(reached);
+        }
+    }
+
+    /// Returns whether this pool may have a connection to another address that DNS no longer lists.
+    /// The pool must then be replaced, because that address may belong to another service.
+    pub(crate) fn has_unlisted_substitute(&self) -> bool {
+        self.substitutes.borrow().iter().any(|one| one.may_return())
     }
 
     /// Returns whether this connection pool belongs to the backend whose shared state is `shared`.

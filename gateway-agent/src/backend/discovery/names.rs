@@ -3,64 +3,99 @@
 //! The system resolver is used, because it also consults `/etc/hosts` and any other source
 //! configured on the host. It does not report TTLs, so a separate DNS query fetches them afterwards
 //! in the background.
+//!
+//! A remembered address may have been reassigned to another service. It is used without proof only
+//! while DNS is down, and until it expires. [`Addresses::doubt`] decides what counts as proof.
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     rc::Rc,
-    sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use fleet_client::{
-    admit::{backend::Backend, snapshot::Snapshot},
+    addresses::{Addresses, Doubt},
+    admit::snapshot::Snapshot,
     clock,
 };
-use fleet_config::Endpoint;
+use fleet_config::{Endpoint, Scheme};
 use futures_util::{StreamExt, stream};
-use network::last_good;
-use network::{LookupError, dns::Resolver};
+use network::{
+    LookupError,
+    dns::Resolver,
+    last_good::{self, Entry, SILENT_AFTER},
+};
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout},
 };
 
-/// The timeout for resolving one name. After a timeout, the previous addresses stay in use.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// If DNS is silent for this long, names without any address get their last good addresses.
+/// If DNS is silent for this long, names that use TLS and have no address get their saved addresses.
 const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 /// The maximum number of names that are resolved concurrently.
 const AT_A_TIME: usize = 16;
 
-/// How long DNS must keep reporting that a name does not exist before its addresses are dropped,
-/// unless they are needed and safe to keep.
+/// How long DNS must keep reporting that a name does not exist before the name counts as deleted.
 const GONE_AFTER: Duration = Duration::from_secs(15);
 
 type Resolved = Result<Vec<SocketAddr>, LookupError>;
 
+/// The addresses of the backends that use each name.
+type Users<'a> = BTreeMap<Endpoint, Vec<&'a Addresses>>;
+
 /// The state of a host name whose latest lookup failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Failing {
-    /// The resolver itself failed, so the name may still be valid.
-    Resolver,
-    /// DNS has been reporting that the name has no addresses, starting at the given time. The
-    /// lookup is repeated every second.
-    Missing(Instant),
-    /// The name is gone, but a backend still uses its addresses. The lookup is repeated every second.
-    Kept,
-    Gone,
+#[derive(Debug)]
+struct Failing {
+    since: Instant,
+    /// When DNS began to report that the name does not exist.
+    missing_since: Option<Instant>,
+    /// The time up to which responses from DNS have been applied.
+    applied: SystemTime,
+    /// The reason for which the log last said that addresses are kept.
+    logged: Option<Doubt>,
+    /// Whether the lookup is repeated every second.
+    is_urgent: bool,
 }
 
 impl Failing {
-    fn after(self, error: &LookupError, now: Instant) -> Self {
-        match (self, error) {
-            (Self::Resolver, LookupError::NoSuchName(_)) => Self::Missing(now),
-            (Self::Missing(since), LookupError::NoSuchName(_)) if now < since + GONE_AFTER => self,
-            (Self::Gone | Self::Kept, _) | (_, LookupError::NoSuchName(_)) => Self::Gone,
-            _ => Self::Resolver,
+    fn new(now: Instant) -> Self {
+        Self {
+            since: now,
+            missing_since: None,
+            applied: SystemTime::now(),
+            logged: None,
+            is_urgent: false,
         }
+    }
+
+    /// Returns why the name's addresses need proof, or `None` if DNS is merely down.
+    fn doubt(&mut self, is_missing: bool, is_expired: bool, now: Instant) -> Option<Doubt> {
+        self.missing_since = is_missing.then(|| self.missing_since.unwrap_or(now));
+        match self.missing_since {
+            Some(since) if now < since + GONE_AFTER => Some(Doubt::Missing),
+            Some(_) => Some(Doubt::Deleted),
+            None => is_expired.then_some(Doubt::Expired),
+        }
+    }
+
+    /// Drops those addresses of `endpoint` that have no proof, and returns whether any is left.
+    fn require_proof(&mut self, endpoint: &Endpoint, doubt: Doubt, users: &[&Addresses]) -> bool {
+        let why = match doubt {
+            Doubt::Expired => "DNS has not confirmed the name for a day",
+            _ => "the DNS name no longer exists",
+        };
+        let doubted = |user: &&Addresses| user.doubt(endpoint, doubt, clock::instant());
+        let addresses = BTreeSet::from_iter(users.iter().flat_map(doubted));
+        if !addresses.is_empty() {
+            tracing::warn!(%endpoint, ?addresses, "{why}; dropping addresses that may be reassigned to another service");
+        }
+        let keeps_some = users.iter().any(|user| user.has_address_of(endpoint));
+        if keeps_some && self.logged.replace(doubt) != Some(doubt) {
+            tracing::warn!(%endpoint, "{why}; keeping addresses while a certificate or an old connection proves that they reach the same server");
+        }
+        keeps_some
     }
 }
 
@@ -90,6 +125,8 @@ impl Names {
     pub(crate) async fn resolve_all(&mut self, snapshot: &Snapshot) {
         let names = names(snapshot, |_| true);
         self.failing.retain(|endpoint, _| names.contains(endpoint));
+        let reserved = names.iter().filter(|_| !self.servers.is_empty());
+        last_good::reserve(reserved.map(|endpoint| endpoint.host.clone()).collect());
         self.expiries.borrow_mut().clear();
         self.resolve(snapshot, &names).await;
     }
@@ -97,7 +134,7 @@ impl Names {
     /// Resolves again each endpoint host name for which at least one of these holds:
     ///
     /// - Its TTL has expired.
-    /// - DNS last reported that the name does not exist.
+    /// - Its last lookup failed, and the next result is urgent.
     /// - A connection to it has failed.
     pub(crate) async fn resolve_due(&mut self, snapshot: &Snapshot) {
         let now = Instant::now();
@@ -106,10 +143,10 @@ impl Names {
                 .borrow()
                 .get(endpoint)
                 .is_some_and(|end| *end <= now)
-                || matches!(
-                    self.failing.get(endpoint),
-                    Some(Failing::Missing(_) | Failing::Kept)
-                )
+                || self
+                    .failing
+                    .get(endpoint)
+                    .is_some_and(|state| state.is_urgent)
         });
         self.resolve(snapshot, &names).await;
     }
@@ -124,74 +161,96 @@ impl Names {
         }
         let users = users(snapshot, names);
         let own = self.resolver.clone().filter(|_| !self.servers.is_empty());
-        let lookups = users
-            .keys()
-            .map(async |endpoint| (endpoint.clone(), lookup(endpoint, own.as_ref()).await));
+        let ask = async |endpoint: &Endpoint| lookup(endpoint, own.as_ref()).await;
+        let found = self.resolve_with(&users, ask).await;
+        self.ask_for_ttls(found);
+    }
+
+    /// Applies the result of `lookup` for each name, and returns the names that resolved.
+    async fn resolve_with(
+        &mut self,
+        users: &Users<'_>,
+        lookup: impl AsyncFn(&Endpoint) -> Resolved,
+    ) -> Vec<Endpoint> {
+        let lookups = users.keys().map(async |endpoint| {
+            let resolved = timeout(SILENT_AFTER, lookup(endpoint)).await;
+            let resolved = resolved.unwrap_or_else(|late| Err(LookupError::Failed(late.into())));
+            (endpoint.clone(), resolved)
+        });
         let mut lookups = stream::iter(lookups).buffer_unordered(AT_A_TIME);
+        let mut waiting = BTreeSet::from_iter(users.keys());
         let mut found = Vec::new();
-        let mut is_slow = false;
+        let mut answered = Instant::now();
         loop {
-            let (endpoint, resolved) = match timeout(SLOW_LOOKUP, lookups.next()).await {
-                Ok(Some(result)) => result,
-                Ok(None) => break,
-                Err(_) => {
-                    if !std::mem::replace(&mut is_slow, true) {
-                        users
-                            .iter()
-                            .for_each(|(name, users)| use_last_good(name, users));
-                    }
-                    continue;
+            let Ok(next) = timeout(SLOW_LOOKUP, lookups.next()).await else {
+                // While DNS is down, a name does not wait for its own turn to time out.
+                let is_down = answered.elapsed() >= SILENT_AFTER;
+                let is_due = |name: &&Endpoint| {
+                    is_down || name.scheme == Scheme::Https || self.failing.contains_key(*name)
+                };
+                for name in waiting.extract_if(.., is_due) {
+                    use_last_good(name, &users[name]);
                 }
+                continue;
             };
-            let backends = users[&endpoint]
-                .iter()
-                .map(|backend| &backend.shared.addresses);
+            let Some((endpoint, resolved)) = next else {
+                return found;
+            };
+            waiting.remove(&endpoint);
+            if !matches!(resolved, Err(LookupError::Failed(_))) {
+                answered = Instant::now();
+            }
             match resolved {
                 Ok(addresses) => {
-                    self.failing.remove(&endpoint);
+                    if self.failing.remove(&endpoint).is_some() {
+                        tracing::info!(%endpoint, "the DNS name resolves again");
+                    }
                     last_good::remember(&endpoint.host, addresses.iter().map(SocketAddr::ip));
-                    backends.for_each(|known| {
-                        known.resolved(&endpoint, addresses.clone(), clock::instant());
-                        known.set_deleted(&endpoint, false);
-                    });
+                    confirm(&endpoint, &addresses, &users[&endpoint]);
                     found.push(endpoint);
                 }
                 Err(why) => self.failed(&endpoint, &why, &users[&endpoint]),
             }
         }
-        self.ask_for_ttls(found);
     }
 
     /// Records a failed DNS lookup of the endpoint's host name, and updates the addresses of the
     /// backends that use it.
-    fn failed(&mut self, endpoint: &Endpoint, why: &LookupError, users: &[&Arc<Backend>]) {
+    fn failed(&mut self, endpoint: &Endpoint, why: &LookupError, users: &[&Addresses]) {
         self.expiries.borrow_mut().remove(endpoint);
+        let now = Instant::now();
+        let is_denied = matches!(why, LookupError::NoSuchName(_));
+        if is_denied {
+            last_good::mark_deleted(&endpoint.host);
+        }
         let state = self.failing.entry(endpoint.clone()).or_insert_with(|| {
-            tracing::warn!(%endpoint, %why, "DNS lookup failed, keeping the previous addresses");
-            Failing::Resolver
+            if is_denied {
+                tracing::warn!(%endpoint, %why, "DNS lookup failed");
+            } else {
+                tracing::warn!(%endpoint, %why, "DNS lookup failed, keeping the previous addresses without confirmation");
+            }
+            Failing::new(now)
         });
-        let before = std::mem::replace(state, state.after(why, Instant::now()));
-        if *state == Failing::Resolver {
-            return use_last_good(endpoint, users);
-        }
-        last_good::mark_deleted(&endpoint.host);
-        let is_gone = *state == Failing::Gone;
-        for addresses in users.iter().map(|backend| &backend.shared.addresses) {
-            addresses.set_deleted(endpoint, true);
-            if is_gone && addresses.keep_if_safe(endpoint, clock::instant()) {
-                *state = Failing::Kept;
+        // The system's resolver also records a response that arrives after the timeout.
+        let last = last_good::recall(&endpoint.host);
+        let is_missing = is_denied || last.as_ref().is_some_and(|last| last.is_deleted);
+        let is_expired = last.as_ref().is_some_and(|last| !last.is_valid());
+        state.is_urgent = match state.doubt(is_missing, is_expired, now) {
+            Some(doubt) => {
+                let keeps_some = state.require_proof(endpoint, doubt, users);
+                doubt == Doubt::Missing || (doubt == Doubt::Deleted && keeps_some)
             }
-        }
-        match *state {
-            same if same == before => {}
-            Failing::Gone => {
-                tracing::warn!(%endpoint, "the DNS name no longer exists, dropping its addresses");
+            None => {
+                if let Some(late) = last.filter(|last| last.confirmed > state.applied) {
+                    state.applied = late.confirmed;
+                    confirm(endpoint, &late.addresses(endpoint.port), users);
+                }
+                use_last_good(endpoint, users);
+                // One lost packet must not leave a saved address in use until the next refresh.
+                now < state.since + GONE_AFTER
+                    && !users.iter().all(|user| user.was_confirmed(endpoint))
             }
-            Failing::Kept => {
-                tracing::warn!(%endpoint, "the DNS name no longer exists, but its backend has no other address; keeping the addresses while they reach the same server");
-            }
-            _ => {}
-        }
+        };
     }
 
     /// Starts a background task that queries the TTLs of `names`. If the previous task is still
@@ -206,7 +265,7 @@ impl Names {
             let ask = async |endpoint: Endpoint| {
                 expiries.borrow_mut().remove(&endpoint);
                 if let Ok(Ok(answer)) =
-                    timeout(RESOLVE_TIMEOUT, resolver.addresses(&endpoint.host, 0)).await
+                    timeout(SILENT_AFTER, resolver.addresses(&endpoint.host, 0)).await
                 {
                     expiries
                         .borrow_mut()
@@ -220,17 +279,24 @@ impl Names {
     }
 }
 
+fn confirm(endpoint: &Endpoint, addresses: &[SocketAddr], users: &[&Addresses]) {
+    for user in users {
+        user.confirm(endpoint, addresses.to_vec(), clock::instant());
+    }
+}
+
 /// Gives the last good addresses of `endpoint` to those `users` that have none, such as after a
 /// restart.
-fn use_last_good(endpoint: &Endpoint, users: &[&Arc<Backend>]) {
-    for addresses in users.iter().map(|backend| &backend.shared.addresses) {
-        if !addresses.has_address_of(endpoint) {
-            addresses.resolved(
-                endpoint,
-                last_good::addresses(&endpoint.host, endpoint.port, false),
-                clock::instant(),
-            );
-        }
+fn use_last_good(endpoint: &Endpoint, users: &[&Addresses]) {
+    let lacking = Vec::from_iter(users.iter().filter(|user| !user.has_address_of(endpoint)));
+    let last = last_good::recall(&endpoint.host).filter(Entry::is_valid);
+    let Some(last) = last.filter(|_| !lacking.is_empty()) else {
+        return;
+    };
+    let addresses = last.addresses(endpoint.port);
+    tracing::warn!(%endpoint, ?addresses, "DNS is not responding; using the saved addresses without confirmation");
+    for user in lacking {
+        user.resolved(endpoint, addresses.clone(), clock::instant());
     }
 }
 
@@ -251,17 +317,18 @@ fn names(snapshot: &Snapshot, is_due: impl Fn(&Endpoint) -> bool) -> BTreeSet<En
 }
 
 /// Maps each of `names` to the backends that use it.
-fn users<'s>(
-    snapshot: &'s Snapshot,
-    names: &BTreeSet<Endpoint>,
-) -> BTreeMap<Endpoint, Vec<&'s Arc<Backend>>> {
-    let mut users: BTreeMap<Endpoint, Vec<&Arc<Backend>>> = BTreeMap::new();
+fn users<'s>(snapshot: &'s Snapshot, names: &BTreeSet<Endpoint>) -> Users<'s> {
+    let mut users = Users::new();
     for backend in snapshot.backends() {
         for target in backend.shared.addresses.targets().iter() {
             if names.contains(&target.endpoint) {
                 let users = users.entry(target.endpoint.clone()).or_default();
-                if !users.last().is_some_and(|last| Arc::ptr_eq(last, backend)) {
-                    users.push(backend);
+                let addresses = &backend.shared.addresses;
+                if !users
+                    .last()
+                    .is_some_and(|last| std::ptr::eq(*last, addresses))
+                {
+                    users.push(addresses);
                 }
             }
         }
@@ -273,37 +340,11 @@ fn users<'s>(
 async fn lookup(endpoint: &Endpoint, resolver: Option<&Resolver>) -> Resolved {
     let host = &endpoint.host;
     let port = endpoint.port;
-    let found = timeout(RESOLVE_TIMEOUT, async {
-        match resolver {
-            Some(resolver) => resolver
-                .addresses(host, port)
-                .await
-                .map(|answer| answer.addresses),
-            None => network::lookup(host, port).await,
-        }
-    });
-    found
-        .await
-        .unwrap_or_else(|late| Err(LookupError::Failed(late.into())))
+    match resolver {
+        Some(resolver) => Ok(resolver.addresses(host, port).await?.addresses),
+        None => network::lookup(host, port).await,
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io;
-
-    use super::*;
-
-    #[test]
-    fn a_name_is_gone_when_dns_keeps_saying_so_and_never_because_dns_fails() {
-        let missing = LookupError::NoSuchName(io::Error::other("NXDOMAIN"));
-        let failed = LookupError::Failed(io::Error::other("SERVFAIL"));
-        let start = Instant::now();
-        let first = Failing::Resolver.after(&missing, start);
-        assert_eq!(first.after(&missing, start + GONE_AFTER / 2), first);
-        assert_eq!(first.after(&missing, start + GONE_AFTER), Failing::Gone);
-        assert_eq!(
-            first.after(&failed, start + 100 * GONE_AFTER),
-            Failing::Resolver
-        );
-    }
-}
+mod tests;

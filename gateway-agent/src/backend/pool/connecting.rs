@@ -3,13 +3,17 @@
 use std::{
     cell::Cell,
     future::poll_fn,
+    io,
     rc::Rc,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use bytes::Bytes;
-use fleet_client::addresses::{TargetAddress, TargetConnection};
+use fleet_client::{
+    addresses::{Established, TargetAddress, TargetConnection},
+    clock,
+};
 use fleet_config::UpstreamLimits;
 use futures_util::{
     FutureExt,
@@ -87,6 +91,8 @@ pub(crate) struct Open {
     pool: Rc<Pool>,
     _counted: Counted,
     _place: TargetConnection,
+    /// The record of the connection at the address that it reached, once it is established.
+    _established: Option<Established>,
 }
 
 impl Drop for Open {
@@ -292,26 +298,37 @@ impl Pool {
             closed().await;
             place = self.target.count(self.open.get(), part, all);
         }
-        let open = Open {
+        let mut open = Open {
             pool: self.clone(),
             _counted: counted,
             _place: place.ok_or(ConnectError::Limit)?,
+            _established: None,
         };
         self.open.update(|n| n + 1);
         let began = Instant::now();
-        let stream = self.race(http2, limit).await?;
+        let (stream, reached) = self.race(http2, limit).await?;
+        open._established = Some(reached.established(clock::instant()));
+        self.note_reached(reached);
         self.recovery.connected(began);
         Ok((stream, open))
     }
 
     /// Connects to the pool's address. While that address does not respond, other addresses of the
-    /// same host name are tried in parallel.
-    async fn race(&self, http2: bool, limit: Duration) -> Result<Stream, ConnectError> {
+    /// same host name are tried in parallel. Also returns the address that was reached.
+    async fn race(
+        &self,
+        http2: bool,
+        limit: Duration,
+    ) -> Result<(Stream, Arc<TargetAddress>), ConnectError> {
         let targets = self.shared.addresses.candidates(&self.target);
         let tls = Dialing::of(&self.shared).tls.load_full();
         let under_way = vec![Cell::new(false); targets.len()];
         let attempts = (0..targets.len()).map(async |nth| {
             let target = &targets[nth];
+            if !target.may_connect() {
+                let why = "DNS no longer lists the address, which may belong to another server";
+                return Err(DialError::Refused(Rc::new(io::Error::other(why))).into());
+            }
             under_way[nth].set(true);
             let endpoint = &target.endpoint;
             let round_trip = &self.shared.round_trip;
@@ -338,7 +355,7 @@ impl Pool {
             self.count_unreachable(&targets[nth]);
         }
         raced
-            .map(|(_, stream)| stream)
+            .map(|(winner, stream)| (stream, targets[winner].clone()))
             .map_err(|error| error.unwrap_or(ConnectError::Timeout(limit)))
     }
 

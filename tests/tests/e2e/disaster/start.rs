@@ -55,14 +55,14 @@ async fn without_dns_only_an_agent_with_saved_addresses_is_ready() {
         "fleet.yaml",
         FLEET.replace(
             "127.0.0.1:1",
-            &format!("app.test:{}", backend.address().port()),
+            &format!("app.example:{}", backend.address().port()),
         ),
     );
     site.write(
         "host.yaml",
         format!("dns: {{servers: ['127.0.0.2:{port}']}}"),
     );
-    let dns = dnsmasq(&site, port, "--host-record=app.test,127.0.0.1").await;
+    let dns = dnsmasq(&site, port, "--host-record=app.example,127.0.0.1").await;
     let plane = site.control_plane("").await;
     let flags = format!(
         "--pop p --host-config host.yaml --control-plane http://127.0.0.1:{}",
@@ -74,6 +74,8 @@ async fn without_dns_only_an_agent_with_saved_addresses_is_ready() {
     })
     .await;
     drop((first, dns));
+    // This server refuses the name, which spares the test the wait for a silent server.
+    let _dns = dnsmasq(&site, port, "").await;
 
     let restarted = site.agent(&format!("{flags} --state-dir a")).await;
     says(

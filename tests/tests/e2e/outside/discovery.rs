@@ -219,6 +219,29 @@ async fn a_name_is_resolved_again_when_its_ttl_ends() {
     panic!("the agent never followed a change before its periodic lookup");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_stop_going_to_the_next_owner_of_an_address_once_dns_denies_the_name() {
+    let site = Site::new();
+    let port = free_port();
+    // The cache of this DNS server still lists an address that another service has taken over.
+    let search = ScriptedBackend::local("search").await.unwrap();
+    let dns = dnsmasq(&site, port, "--host-record=pay.test,127.0.0.1").await;
+    let agent = agent(
+        &site,
+        &format!("endpoints: ['http://pay.test:{}']", search.address().port()),
+        &format!("dns: {{servers: ['127.0.0.2:{port}']}}"),
+    )
+    .await;
+    until_served_by(&agent, &[&search], &["search"]).await;
+    drop(dns);
+    let _dns = dnsmasq(&site, port, "").await;
+    soon("requests fail despite an open connection", async || {
+        let reply = get(([127, 0, 0, 1], agent.port).into(), "/").await.ok()?;
+        settled(reply.status >= 500)
+    })
+    .await;
+}
+
 /// One request from the agent to the simulated API server.
 struct Call {
     stream: TcpStream,
