@@ -16,7 +16,9 @@ use crate::{
         affinity::Affinity,
         cacheable::Sharing,
         filter::{Filters, Parts, mirror::Mirror, split::Split},
+        forwarded_path::PathRule,
         routing::IdentityFields,
+        upgrade::AllowedUpgrades,
     },
 };
 
@@ -52,12 +54,10 @@ pub(crate) struct Destination {
     pub(crate) retry_statuses: Box<[u16]>,
     /// The maximum size of a request body, in bytes.
     pub(crate) max_request_bytes: Option<u64>,
-    /// The protocols that requests may upgrade to, in lower case.
-    pub(crate) upgrades: Box<[String]>,
+    pub(crate) upgrades: AllowedUpgrades,
     /// Whether any backend receives a different host, path or headers than the client sent.
     pub(crate) renames: bool,
-    /// Whether request paths are forwarded exactly as the client sent them, without normalisation.
-    pub(crate) as_it_came: bool,
+    pub(crate) path_rule: PathRule,
     /// Whether this route shares its servers with another route that has an access rule that this
     /// route lacks. If so, headers that override the request path are removed even if a trusted
     /// proxy sent them, because they could be used to reach the other route's protected paths.
@@ -143,8 +143,8 @@ impl Builder<'_> {
                 .map(|wait| wait.min(timeouts.total)),
             retry_statuses: settings.retry_statuses.as_slice().into(),
             max_request_bytes: route.max_request_bytes,
-            upgrades: entry.service.upgrades.as_slice().into(),
-            as_it_came: !route.normalize_path,
+            upgrades: AllowedUpgrades::of(entry, self.snapshot.fleet()),
+            path_rule: PathRule::of(entry, self.snapshot.fleet()),
             is_beside_guard: self.beside_guards.contains(&entry.number),
             repeatable: entry.route.repeatable,
             sharing: Sharing::new(entry, settings),

@@ -20,6 +20,7 @@ mod drill;
 mod endpoint_slot;
 pub(crate) mod field_lists;
 pub(crate) mod filter;
+mod forwarded_path;
 pub(crate) mod framed;
 pub(crate) mod hanging;
 mod header_aliases;

@@ -5,7 +5,7 @@
 //! decides which route's `access` filter runs first. The request is then routed again, using the
 //! value that the filter has verified.
 
-use std::{borrow::Cow, collections::BTreeSet, rc::Rc};
+use std::{cell::Cell, collections::BTreeSet, rc::Rc};
 
 use fleet_config::{
     RouteRequest,
@@ -23,6 +23,7 @@ use crate::{
         context::Context,
         destination::Destination,
         filter::{Notes, Stop, identity_headers},
+        forwarded_path,
         upgrade::Offer,
         validate::{self, Invalid},
     },
@@ -207,8 +208,18 @@ fn find(
     if core.via.is_in(&parts.headers) {
         return Err(AgentError::Loop);
     }
-    let has_header =
-        |name: &str, value: &str| fields.get_all(name).iter().any(|sent| sent == value);
+    // A proxy that rejects its clients' own routing headers may read only the first value, as nginx
+    // does before 1.23. An empty first value would then hide the one that selects the route.
+    let is_hidden = Cell::new(false);
+    let has_header = |name: &str, value: &str| {
+        let mut values = fields.get_all(name).iter();
+        let Some(first) = values.next() else {
+            return false;
+        };
+        let is_later = first != value && values.any(|sent| sent == value);
+        is_hidden.set(is_hidden.get() || (is_later && first.is_empty()));
+        is_later || first == value
+    };
     let query = parts.uri.query().unwrap_or_default();
     let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
         .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
@@ -221,59 +232,42 @@ fn find(
             AgentError::Unconfigured
         }
     })?;
-    let mut checked = Ok(());
-    let sent = if destination.as_it_came {
-        parts.uri.path()
+    if client.trusted && is_hidden.get() {
+        let why = "a header that selects the route is also sent empty";
+        return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
+    }
+    let sent = parts.uri.path();
+    let forwarded = if merged == sent {
+        Ok(sent)
     } else {
-        &target.path
+        let route = |path: &str| router.route(&request, path);
+        forwarded_path::choose(destination, client.trusted, sent, &target.path, route)
     };
-    if destination.as_it_came && merged != sent {
-        let leads_here = |path: &str| {
-            router
-                .route(&request, path)
-                .is_some_and(|to| Rc::ptr_eq(to, destination))
-        };
-        checked = check_as_it_came(sent, leads_here);
-    }
-    if router.evades_guard(&request, &merged, sent) {
+    let fit = if router.evades_guard(&request, &merged, forwarded.unwrap_or(sent)) {
         let why = "some servers read this path as that of a route with other access";
-        checked = Err(AgentError::Invalid(Invalid::Ambiguous(why)));
-    }
+        Err(AgentError::Invalid(Invalid::Ambiguous(why)))
+    } else {
+        forwarded.and_then(|path| fit(destination, client, parts, body, path))
+    };
     Ok(Routed {
         destination: destination.clone(),
-        fit: checked.and_then(|()| fit(destination, parts, body, target.path)),
+        fit,
     })
 }
 
-/// Checks the request against the service's body size limit and allowed upgrades. Returns the
-/// normalised path if it must replace the original, and the request's offer to switch protocols.
+/// Checks the request against the service's body size limit and allowed upgrades. Returns `path` if
+/// it must replace the original, and the request's offer to switch protocols.
 fn fit(
     destination: &Destination,
+    client: &Client,
     parts: &Parts,
     body: &ClientBody,
-    normal: Cow<'_, str>,
+    path: &str,
 ) -> Result<(Option<String>, Offer), AgentError> {
     check_declared_length(destination, body)?;
-    let offer = Offer::of(parts, body.is_end_stream(), &destination.upgrades)?;
-    let path = match normal {
-        Cow::Owned(path) if !destination.as_it_came && path != parts.uri.path() => Some(path),
-        _ => None,
-    };
-    Ok((path, offer))
-}
-
-/// Checks a path that is forwarded without normalisation. The path must match the same route
-/// regardless of whether the backend resolves `..` and merges repeated slashes.
-fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
-    let stays = |path: String| {
-        leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
-    };
-    if paths::unresolved(path).is_ok_and(stays) {
-        Ok(())
-    } else {
-        let why = "the path may lead out of its route, which passes it as it came";
-        Err(AgentError::Invalid(Invalid::Ambiguous(why)))
-    }
+    let is_allowed = |protocol: &str| destination.upgrades.allows(protocol, client.trusted);
+    let offer = Offer::of(parts, body.is_end_stream(), is_allowed)?;
+    Ok(((path != parts.uri.path()).then(|| path.to_owned()), offer))
 }
 
 /// Rejects a request whose declared body length exceeds the limit, before anything is forwarded.

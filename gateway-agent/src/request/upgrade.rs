@@ -13,7 +13,10 @@ use std::rc::Rc;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use breaker_core::OutcomeClass;
 use fleet_client::{admit::permit::Permit, dice::random};
-use fleet_config::Timeouts;
+use fleet_config::{
+    Timeouts, UpstreamProtocol,
+    model::{Fleet, RouteEntry},
+};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
     request::Parts,
@@ -67,6 +70,34 @@ pub(crate) fn accept(key: &str) -> String {
     BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes()))
 }
 
+/// The protocols that a route's requests may switch to.
+#[derive(Debug)]
+pub(crate) struct AllowedUpgrades {
+    /// The service's `upgrades`, in lower case.
+    listed: Box<[String]>,
+    /// Whether trusted proxies may switch to WebSocket although it is not listed.
+    websocket_if_trusted: bool,
+}
+
+impl AllowedUpgrades {
+    pub(crate) fn of(entry: RouteEntry<'_>, fleet: &Fleet) -> Self {
+        // Upgrades are sent over HTTP/1.1. A backend that speaks only HTTP/2 would fail them, so any
+        // client could make that backend look broken.
+        let mut services = entry.services().filter_map(|name| fleet.services.get(name));
+        let uses_http2 = services.any(|service| service.protocol == UpstreamProtocol::Http2);
+        Self {
+            listed: entry.service.upgrades.as_slice().into(),
+            websocket_if_trusted: !entry.service.fixed_upgrades && !uses_http2,
+        }
+    }
+
+    /// Returns whether a client may switch to `protocol`, which must be in lower case.
+    pub(crate) fn allows(&self, protocol: &str, trusted: bool) -> bool {
+        self.listed.iter().any(|listed| listed == protocol)
+            || (trusted && self.websocket_if_trusted && protocol == "websocket")
+    }
+}
+
 /// A request's offer to switch protocols.
 #[derive(Debug)]
 pub(crate) enum Offer {
@@ -81,9 +112,13 @@ pub(crate) enum Offer {
 }
 
 impl Offer {
-    /// Determines whether a request offers an upgrade to one of the `allowed` protocols. `empty`
-    /// says whether the request has no body.
-    pub(crate) fn of(parts: &Parts, empty: bool, allowed: &[String]) -> Result<Self, AgentError> {
+    /// Determines whether a request offers an upgrade to an allowed protocol. `empty` says whether
+    /// the request has no body.
+    pub(crate) fn of(
+        parts: &Parts,
+        empty: bool,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<Self, AgentError> {
         // Check for hyper's `OnUpgrade` extension first, because that is cheap. hyper adds it only
         // to `Upgrade` and `CONNECT` requests, so for all others the extension map is empty.
         let Some(client) = parts.extensions.get::<OnUpgrade>() else {
@@ -100,7 +135,9 @@ impl Offer {
         if !extended && !means_it() {
             return Ok(Self::None);
         }
-        wanted.retain(|token| allowed.contains(token));
+        wanted.retain(|token| is_allowed(token));
+        // A proxy may repeat the header, and WebSocket servers reject `websocket, websocket`.
+        wanted.dedup();
         match (wanted.is_empty(), empty) {
             (true, _) if extended => Err(AgentError::Invalid(Invalid::Connect)),
             (true, true) => Ok(Self::None),

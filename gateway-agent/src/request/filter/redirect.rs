@@ -37,7 +37,7 @@ impl Redirect {
 
     pub(super) fn on_request(&self, context: &Context, asked: &ClientRequest) -> Result<(), Stop> {
         let authority = asked.authority();
-        let path = asked.path();
+        let path = context.destination.path_rule.for_filters(asked);
         if authority.is_empty() || path == "*" {
             let why = "the route redirects, which needs a host and a path";
             return Err(AgentError::Invalid(Invalid::Ambiguous(why)).into());
@@ -45,7 +45,7 @@ impl Redirect {
         let from = Location::new(
             context.client.scheme_of(&asked.parts.headers),
             authority,
-            path,
+            &path,
         );
         let Some(to) = self.settings.target(&from, &self.matcher) else {
             return Ok(());

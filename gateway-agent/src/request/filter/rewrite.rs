@@ -46,7 +46,9 @@ impl Rewrite {
         };
         // Prevent path traversal: the rule `/files(.*)` → `/public/$1` would turn `/files../secret`
         // into `/public/../secret`.
-        if self.is_whole && paths::has_dot_segment(&target) {
+        let has_dots =
+            |path: &str| paths::has_dot_segment(paths::unresolved(path).as_deref().unwrap_or(path));
+        if self.is_whole && has_dots(&target) {
             return Err(AgentError::Invalid(Invalid::Ambiguous(
                 "the rewritten path has a dot segment",
             )));
@@ -72,6 +74,16 @@ impl Rewrite {
             headers.insert(FORWARDED_PREFIX, all.map_err(|_| AgentError::Internal)?);
         }
         Ok(())
+    }
+
+    /// Returns whether rewriting `path`, which must match the route literally, would merge repeated
+    /// slashes.
+    pub(crate) fn merges_slashes(&self, path: &str) -> bool {
+        if self.is_whole {
+            return path.contains("//");
+        }
+        let rest = path.strip_prefix(self.from.as_str().trim_end_matches('/'));
+        self.to == "/" && rest.is_some_and(|rest| rest.starts_with("//"))
     }
 
     /// Reverses the path rewrite: maps a `path` as the backend sees it to the path that a client

@@ -9,6 +9,7 @@ use super::{
     GET, OK,
     http2::{self, full},
     rig::{Rig, Scripted, Wire, field, within},
+    sharing::behind_trusted_proxy,
 };
 
 /// Returns a fleet file in which service `s` has one region per backend, preferred in the given
@@ -174,6 +175,102 @@ async fn a_path_that_is_signed_arrives_as_it_was_sent_but_not_out_of_its_route()
             "{path}: {answer}"
         );
     }
+}
+
+/// Sends each path to a service that has `route` and whose region has `keys`, and checks which path
+/// the backend receives. `None` stands for a rejection with status 400.
+async fn check_paths(rig: &Rig, route: &str, keys: &str, paths: &[(&str, Option<&str>)]) {
+    let backend = Scripted::start().await;
+    let other = "\n  other: {routes: [{path_prefix: /other}], \
+                 backends: {r: {endpoints: ['http://127.0.0.1:1']}}}";
+    rig.configure(&regions(&[("r", backend.address, keys)], route, other));
+    let closing = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    for (path, expected) in paths {
+        let get = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
+        let (head, start) = match expected {
+            Some(expected) => (
+                exchange(rig, &backend, &get, closing).await.0,
+                format!("get {expected} http/1.1"),
+            ),
+            None => (rig.ask(&get).await, "HTTP/1.1 400 ".to_owned()),
+        };
+        assert!(head.starts_with(&start), "{route}, {path}: {head}");
+    }
+}
+
+#[tokio::test]
+async fn a_trusted_proxys_path_is_not_normalised_unless_the_file_says_so() {
+    let rig = behind_trusted_proxy();
+    let paths = ["/x/../a", "/./a", "/%2e/a", "/%61", "//a", "/b%2f%7e"];
+    let unchanged = paths.map(|path| (path, Some(path)));
+    let routes = "path_prefix: /}, {path_prefix: /b";
+    check_paths(&rig, routes, "", &unchanged).await;
+    check_paths(&rig, routes, "", &[("//b", Some("//b"))]).await;
+
+    let normalised = [("/x/../%61", Some("/a"))];
+    let explicit = "path_prefix: /, normalize_path: true";
+    check_paths(&rig, explicit, "", &normalised).await;
+    check_paths(&Rig::unconfigured(), routes, "", &normalised).await;
+}
+
+#[tokio::test]
+async fn a_trusted_proxys_path_is_rejected_if_it_could_reach_another_service_or_pass_a_rule() {
+    let rig = behind_trusted_proxy();
+    let paths = ["/x/../other", "/other/../x", "//other", "/%6fther"];
+    check_paths(&rig, "path_prefix: /", "", &paths.map(|path| (path, None))).await;
+
+    let guarded = "path_prefix: /, access: {deny: [127.0.0.0/8]}}, {path_prefix: /open";
+    let paths = [
+        ("/open/%61", Some("/open/%61")),
+        ("/%6fpen/a", None),
+        ("//open/a", None),
+        ("/a/../open", None),
+        ("/open/;/../a", None),
+    ];
+    check_paths(&rig, guarded, "", &paths).await;
+
+    let paths = [("/%61", Some("/v2/%61")), ("/%2e%2e/v1", None)];
+    check_paths(&rig, "path_prefix: /", ", path: /v2", &paths).await;
+
+    let auth = "path_prefix: /, access: {forward_auth: {url: 'http://127.0.0.1:1/'}}";
+    check_paths(&rig, auth, "", &[("/open/../a", None)]).await;
+}
+
+#[tokio::test]
+async fn a_rewrite_changes_only_the_matched_part_of_a_trusted_proxys_path() {
+    let rig = behind_trusted_proxy();
+    let paths = [
+        ("/v1/%61//b", Some("/%61//b")),
+        ("/v1/x/../a", None),
+        ("/v1//a", None),
+        ("/v1//a%2f", None),
+        ("//v1/a", None),
+        ("/%761/a", None),
+    ];
+    check_paths(&rig, "path_prefix: /v1, strip_prefix: true", "", &paths).await;
+
+    let route = "path_prefix: /%C3%A9, strip_prefix: true";
+    check_paths(&rig, route, "", &[("/%c3%a9/a", Some("/a"))]).await;
+
+    let paths = [
+        ("/f%61", Some("/public/%61")),
+        ("/f%2e%2e/a", None),
+        ("/fa//b", None),
+    ];
+    let route = "path_regex: '/f(.*)', path_rewrite: /public/$1";
+    check_paths(&rig, route, "", &paths).await;
+}
+
+#[tokio::test]
+async fn an_empty_header_cannot_hide_the_routing_header_from_a_trusted_proxy() {
+    let rig = behind_trusted_proxy();
+    let backend = Scripted::start().await;
+    let route = "path_prefix: /, headers: {x-service: s}";
+    rig.configure(&regions(&[("r", backend.address, "")], route, ""));
+    let get =
+        "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\nx-service:\r\nx-service: s\r\n\r\n";
+    let answer = rig.ask(get).await;
+    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
 }
 
 #[tokio::test]

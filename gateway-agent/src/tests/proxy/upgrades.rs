@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, field, within},
+    sharing::behind_trusted_proxy,
     steering::drill,
 };
 
@@ -271,6 +272,37 @@ async fn of_several_protocols_the_allowed_ones_pass() {
     assert_eq!(field(&head, "upgrade"), "chat, websocket");
     upstream.write(SWITCHED).await;
     assert_eq!(field(&client.head().await, "upgrade"), "chat");
+}
+
+#[tokio::test]
+async fn only_a_trusted_proxy_may_switch_to_websocket_by_default() {
+    let request = offer("upgrade: websocket\r\n").replace("Chat", "h2c, chat, WebSocket");
+    for (rig, settings, offered) in [
+        (behind_trusted_proxy(), "", Some("websocket")),
+        (behind_trusted_proxy(), "upgrades: [chat]", Some("chat")),
+        (behind_trusted_proxy(), "upgrades: []", None),
+        (Rig::unconfigured(), "", None),
+    ] {
+        let backend = Scripted::start().await;
+        rig.configure(&super::rig::fleet(&[("r", backend.address)], settings));
+        let mut client = rig.client().await;
+        client.write(&request).await;
+        let head = backend.accept().await.head().await;
+        let upgrade = head.lines().find_map(|line| line.strip_prefix("upgrade: "));
+        assert_eq!(upgrade, offered, "{settings}");
+    }
+}
+
+#[tokio::test]
+async fn an_http2_backend_gets_no_websocket_upgrade_by_default() {
+    let backend = Scripted::start().await;
+    let rig = behind_trusted_proxy();
+    let fleet = super::rig::fleet(&[("r", backend.address)], "protocol: http2");
+    rig.configure(&fleet);
+    let mut client = rig.client().await;
+    client.write(&offer("").replace("Chat", "websocket")).await;
+    let head = backend.accept().await.head().await;
+    assert!(head.starts_with("pri * http/2.0"), "{head}");
 }
 
 #[tokio::test]

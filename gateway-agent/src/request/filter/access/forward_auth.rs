@@ -228,9 +228,10 @@ fn keep_cookies(reply: &Reply, notes: &mut Notes) {
 fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, String)> {
     let client = &context.client;
     let parts = &asked.parts;
+    let path = context.destination.path_rule.for_filters(asked);
     let target = match parts.uri.query() {
-        Some(query) => format!("{}?{query}", asked.path()),
-        None => asked.path().to_owned(),
+        Some(query) => format!("{path}?{query}"),
+        None => path.into_owned(),
     };
     let url = format!(
         "{}://{}{target}",
