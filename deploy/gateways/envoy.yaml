@@ -9,10 +9,14 @@ static_resources:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: clients
                 use_remote_address: true
+                # Resolve dot segments and escapes such as %61 before any rule sees the path. Backends get the result.
+                normalize_path: true
+                upgrade_configs: [{upgrade_type: websocket}]
                 http_filters:
                   - name: router
                     typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router}
                 route_config:
+                  request_headers_to_remove: [x-forwarded-host, x-forwarded-port, x-forwarded-prefix, x-forwarded-server, x-real-ip]
                   virtual_hosts:
                     - name: all
                       domains: ["*"]

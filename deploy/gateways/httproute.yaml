@@ -8,7 +8,9 @@ spec:
     - matches: [{path: {type: PathPrefix, value: /payments}}]
       filters:
         - type: RequestHeaderModifier
-          requestHeaderModifier: {set: [{name: X-Service, value: payments}]}
+          requestHeaderModifier:
+            set: [{name: X-Service, value: payments}]
+            remove: [X-Forwarded-Host, X-Forwarded-Port, X-Forwarded-Prefix, X-Forwarded-Server, X-Real-IP]
       timeouts: {request: 70s}
       backendRefs:
         - {name: rampmeter-agent, port: 80, weight: 100}

@@ -1,5 +1,6 @@
 # Traefik in front of two agents. See docs/guides/existing-gateway.md.
 # Run `traefik --entrypoints.web.address=10.0.0.1:8000 --providers.file.filename=traefik-dynamic.yaml`.
+# Traefik itself passes on WebSocket upgrades, and replaces the X-Forwarded-* and X-Real-IP headers of its clients.
 http:
   routers:
     payments: {rule: "PathPrefix(`/payments`)", middlewares: [payments, retry], service: payments}

@@ -15,6 +15,21 @@ const CLIENT: &str = "127.0.0.99";
 /// The time that a gateway may take to start, or to react to its health checks, on a busy machine.
 const GATEWAY_REACTS: Duration = Duration::from_secs(90);
 
+/// The services' nginx configuration. Paths under `echo` report what the service received.
+const SERVICES: &str = "server {
+    listen 10.0.0.1:9000; listen 10.0.1.10:9000; listen 10.0.2.10:9000; listen 10.0.3.10:9000;
+    underscores_in_headers on;
+    location /search/error { return 503; }
+    location /search/large { add_header a LARGE; add_header b LARGE; return 200 large; }
+    location /search/draining { add_header x-envoy-immediate-health-check-fail true; return 200; }
+    location ~ /echo {
+        return 200 'at=$server_addr uri=$request_uri for=$http_x_forwarded_for upgrade=$http_upgrade \
+            claims=$http_forwarded$http_x_forwarded_host$http_x_forwarded_prefix$http_x_real_ip\
+            $http_x_forwarded_ssl$http_x_original_url$http_script_name';
+    }
+    location / { return 200 'at=$server_addr for=$http_x_forwarded_for via=$http_via'; }
+}";
+
 pub(super) fn example(name: &str) -> String {
     fs::read_to_string(format!("{EXAMPLES}/{name}")).expect(name)
 }
@@ -55,11 +70,9 @@ impl Scene {
         ] {
             site.write(name, on_loopback(&example(name), ports));
         }
-        let services = "server { listen 10.0.0.1:9000; listen 10.0.1.10:9000; listen 10.0.2.10:9000; \
-            listen 10.0.3.10:9000; location /search/error { return 503; } \
-            location / { return 200 'at=$server_addr for=$http_x_forwarded_for via=$http_via'; } }";
+        let services = SERVICES.replace("LARGE", &"x".repeat(3000));
         let mut scene = Self {
-            _services: site.nginx(ports[2], &on_loopback(services, ports)).await,
+            _services: site.nginx(ports[2], &on_loopback(&services, ports)).await,
             plane: site.control_plane("").await,
             agents: Vec::new(),
             site,
@@ -82,18 +95,68 @@ impl Scene {
     }
 
     async fn nginx(&self) -> Process {
-        let config = on_loopback(&example("nginx.conf"), self.ports);
+        // Two locations stand for a user's own: one loses the example's headers, and one gets
+        // responses whose headers exceed its buffer.
+        let own = "location /lost { proxy_set_header a b; proxy_pass http://payments; }
+            location /small { proxy_buffer_size 4k; proxy_pass http://search/search; }
+            location /search ";
+        let config = example("nginx.conf").replace("location /search ", own);
+        let config = on_loopback(&config, self.ports);
         self.site.nginx(self.ports[0], &config).await
     }
 
-    /// Requests `path` ten times with a forged `X-Service` header, and returns how often `part`
-    /// appears in the responses.
-    fn count(&self, path: &str, part: &str) -> usize {
+    /// Requests `path` from the gateway, and returns what curl prints.
+    fn get(&self, flags: &str, path: &str) -> String {
         let port = self.ports[0];
         let (Ok(text) | Err(text)) = self.site.curl(&format!(
-            "-i --interface {CLIENT} -H x-service:search 127.0.0.1:{port}{path}?[1-10]"
+            "--interface {CLIENT} --path-as-is {flags} 127.0.0.1:{port}{path}"
         ));
+        text
+    }
+
+    /// Requests `path` ten times, and returns how often `part` appears in the responses.
+    fn count(&self, path: &str, part: &str) -> usize {
+        let text = self.get("-i", &format!("{path}?[1-10]"));
         text.matches(part).count()
+    }
+
+    /// Returns the request targets that the service receives for some unusual paths.
+    fn targets(&self) -> [String; 5] {
+        [
+            "x/../echo",
+            "./echo",
+            "%2e/echo",
+            "/%65cho",
+            "echo/a%2fb?c=%7e|/../",
+        ]
+        .map(|path| {
+            let text = self.get("", &format!("/search/{path}"));
+            let target = text.split(' ').find(|word| word.starts_with("uri="));
+            target.expect(&text).to_owned()
+        })
+    }
+
+    fn check_headers(&self) {
+        let forged = "forwarded x-forwarded-host x-forwarded-prefix x-real-ip x-forwarded-ssl \
+                      x-original-url script-name script_name";
+        let forged = String::from_iter(forged.split(' ').map(|name| format!("-H {name}:forged ")));
+        let websocket = "-H connection:upgrade -H upgrade:websocket \
+                         -H sec-websocket-key:AAAAAAAAAAAAAAAAAAAAAA==";
+        for path in ["/payments/echo", "/search/echo"] {
+            let text = self.get(&forged, path);
+            assert!(
+                text.contains("claims=") && !text.contains("forged"),
+                "{text}"
+            );
+            let text = self.get(websocket, path);
+            assert!(text.contains("upgrade=websocket "), "{text}");
+            let text = self.get("-H connection:upgrade -H upgrade:h2c", path);
+            assert!(!text.contains("upgrade=h2c"), "{text}");
+            let text = self.get("-H connection:x-forwarded-for", path);
+            assert!(!text.contains("for=127.0.0.1 "), "{text}");
+        }
+        let text = self.get("-H x-service:search", "/payments");
+        assert!(!text.contains("at=127.0.2.10"), "{text}");
     }
 
     async fn until_all(&self, path: &str, part: &str) {
@@ -117,17 +180,23 @@ impl Scene {
         self.until_all("/search", &through_agent(2)).await;
         assert_eq!(self.count("/", &direct(3)), 10);
 
-        // Neither rejections nor a backend's errors make the gateway eject or bypass the agents.
+        self.check_headers();
+        let targets = self.targets();
+
+        // No rejection and no response of a backend makes the gateway eject or bypass the agents.
         let open = "override payments/us-east --mode FORCED_OPEN --for 9m --reason x --break-glass";
         self.rampctl(open).expect(open);
         self.until_all("/payments", "HTTP/1.1 429").await;
         assert_eq!(self.count("/search/error", "HTTP/1.1 503"), 10);
+        assert_eq!(self.count("/search/large", "HTTP/1.1 200"), 10);
+        assert_eq!(self.count("/search/draining", "HTTP/1.1 200"), 10);
         assert_eq!(self.count("/search", &through_agent(2)), 10);
 
         self.agents.pop();
         self.until_all("/search", &through_agent(2)).await;
         self.agents.pop();
         self.until_all("/search", &direct(2)).await;
+        assert_eq!(self.targets(), targets, "the agents changed a path");
         self.start_agent("127.0.0.11").await;
         self.until_all("/payments", "HTTP/1.1 429").await;
     }
@@ -144,6 +213,16 @@ async fn check_behind(command: &str) {
 async fn agents_work_behind_nginx() {
     let scene = Scene::start(&example("host.yaml")).await;
     let _gateway = scene.nginx().await;
+    for flags in [
+        "",
+        "-H x-service:search",
+        "-H x-service; -H x-service:search",
+    ] {
+        let text = scene.get(flags, "/lost");
+        assert!(text.contains("returned error: 40"), "{flags}: {text}");
+    }
+    assert_eq!(scene.count("/small/large", "HTTP/1.1 502"), 10);
+    assert_eq!(scene.count("/search", "via=1.1 rampmeter"), 10);
     scene.check().await;
 }
 
@@ -186,6 +265,24 @@ async fn a_gateway_that_is_not_trusted_is_named_in_the_log_and_in_the_status() {
     })
     .await;
     says(scene.rampctl("status"), "such as 127.0.0.1,");
+}
+
+#[test]
+fn the_examples_remove_every_header_that_agents_accept_only_from_trusted_proxies() {
+    let guide = include_str!("../../../../docs/guides/gateway.md").to_lowercase();
+    let (_, section) = guide.split_once("### forwarding headers").unwrap();
+    let (section, _) = section.split_once("### the client's address").unwrap();
+    let rows = section.lines().filter(|line| line.starts_with('|'));
+    let names = Vec::from_iter(rows.flat_map(|row| row.split('`').skip(1).step_by(2)));
+    assert!(names.contains(&"script-name") && names.contains(&"x-forwarded-host"));
+    for gateway in ["nginx.conf", "haproxy.cfg", "envoy.yaml", "httproute.yaml"] {
+        let files = (example(gateway) + &example("fleet.yaml")).to_lowercase();
+        let words = Vec::from_iter(files.split([' ', ',', '[', ']', '\n']));
+        // Every gateway sets `X-Forwarded-Proto` itself.
+        for name in names.iter().filter(|name| **name != "x-forwarded-proto") {
+            assert!(words.contains(name), "{gateway}: {name}");
+        }
+    }
 }
 
 #[test]
