@@ -10,7 +10,7 @@ defaults:
       x-original-uri, x-original-path, x-forwarded-uri, x-forwarded-path, x-request-uri, x-envoy-original-path,
       forwarded, x-original-host, x-host, x-http-host-override, x-forwarded-protocol, x-forwarded-scheme,
       x-forwarded-ssl, x-scheme, x-url-scheme, front-end-https, cf-visitor, cloudfront-forwarded-proto, fastly-ssl]
-  # Envoy would eject the agent that passed on this header from a backend.
+  # Envoy marks an agent as unhealthy if it passes on this header from a backend.
   response_headers: {remove: [x-envoy-immediate-health-check-fail]}
 services:
   payments:

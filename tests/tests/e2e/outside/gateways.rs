@@ -189,7 +189,7 @@ impl Scene {
         self.until_all("/payments", "HTTP/1.1 429").await;
         assert_eq!(self.count("/search/error", "HTTP/1.1 503"), 10);
         assert_eq!(self.count("/search/large", "HTTP/1.1 200"), 10);
-        assert_eq!(self.count("/search/draining", "HTTP/1.1 200"), 10);
+        assert_eq!(self.count("/search/draining", "x-envoy-immediate"), 0);
         assert_eq!(self.count("/search", &through_agent(2)), 10);
 
         self.agents.pop();
