@@ -5,8 +5,11 @@
 //! changes to the same service therefore conflict even if they touch different settings, because
 //! nobody has reviewed the combination.
 
+mod parsed;
+
 use std::collections::{BTreeSet, HashMap};
 
+pub use self::parsed::{Document, Edit, NotApplied};
 use crate::{
     model::Fleet,
     owners, rewrite,
@@ -53,19 +56,9 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
     let base_tree = read(base)?;
     let mut tree = read(preferred)?;
     let other_tree = read(other)?;
-    let mut merged = Merged {
-        text: preferred.to_owned(),
-        taken: Vec::new(),
-        conflicts: Vec::new(),
-    };
-    merged.merge_map("", &base_tree, &mut tree, &other_tree);
-    // Report a conflict if `other` reorders the services and the merged file has a different order.
-    // The order matters because the earlier service wins when two routes match a request equally
-    // well.
-    if is_reordered(&base_tree, &other_tree) && is_reordered(&tree, &other_tree) {
-        merged.conflicts.push("the order of services".to_owned());
-    }
+    let mut merged = Merged::of_trees(&base_tree, &mut tree, &other_tree);
     if merged.taken.is_empty() {
+        preferred.clone_into(&mut merged.text);
         return Ok(merged);
     }
     merged.text = rewrite::write(&tree).ok_or(MergeError::Invalid)?;
@@ -74,18 +67,24 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
     let result = parse(&merged.text)?;
     let preferred = parse(preferred)?;
     let other = parse(other)?;
-    if exceeds_rights([&base, &preferred], [&other, &result])
-        || exceeds_rights([&base, &other], [&preferred, &result])
-    {
+    if is_forbidden(&base, [&preferred, &other], &result) {
         return Err(MergeError::Forbidden);
     }
     Ok(merged)
 }
 
-/// Parses a fleet file for merging, and moves its top-level `owner` key into each service that has
-/// no owner of its own. `owner` is moved in the same way when several files are assembled into one.
 fn read(text: &str) -> Result<Value, MergeError> {
     let mut file = rewrite::read(text).ok_or(MergeError::Invalid)?;
+    normalise(&mut file);
+    Ok(file)
+}
+
+/// Prepares a fleet file for merging. Removes its `x-` keys, and moves its top-level `owner` key into
+/// each service that has no owner of its own, as happens when several files are assembled into one.
+fn normalise(file: &mut Value) {
+    if let Value::Map(entries) = file {
+        entries.retain(|entry| !entry.key.starts_with("x-"));
+    }
     let owner = file.entries().iter().find(|entry| entry.key == "owner");
     if let Some(owner) = owner.cloned() {
         file.remove("owner");
@@ -98,10 +97,26 @@ fn read(text: &str) -> Result<Value, MergeError> {
             }
         }
     }
-    Ok(file)
 }
 
 impl Merged {
+    /// Applies the changes from `base` to `other` to the file `target`. The result has no text.
+    fn of_trees(base: &Value, target: &mut Value, other: &Value) -> Self {
+        let mut merged = Self {
+            text: String::new(),
+            taken: Vec::new(),
+            conflicts: Vec::new(),
+        };
+        merged.merge_map("", base, target, other);
+        // Report a conflict if `other` reorders the services and the merged file has a different
+        // order. The order matters because the earlier service wins when two routes match a request
+        // equally well.
+        if is_reordered(base, other) && is_reordered(target, other) {
+            merged.conflicts.push("the order of services".to_owned());
+        }
+        merged
+    }
+
     /// Finds the entries that differ between the mappings `base` and `other`, and applies those
     /// changes to the mapping `target`. `prefix` is put before each key that is recorded as taken
     /// or conflicting, and is empty at the top level.
@@ -195,6 +210,12 @@ fn is_reordered(one: &Value, other: &Value) -> bool {
     services.is_some_and(|(one, other)| common(one, other) != common(other, one))
 }
 
+/// Returns whether `result`, the merge of two successors of `base`, lets either of them exceed a
+/// team's permissions.
+fn is_forbidden(base: &Fleet, [one, other]: [&Fleet; 2], result: &Fleet) -> bool {
+    exceeds_rights([base, one], [other, result]) || exceeds_rights([base, other], [one, result])
+}
+
 /// Returns whether merging would let a team exceed its permissions. `before` and `after` are the
 /// configurations before and after a change as it was originally made. `repeated` is the file into
 /// which that change is merged, before and after the merge.
@@ -207,8 +228,8 @@ fn exceeds_rights([before, after]: [&Fleet; 2], repeated: [&Fleet; 2]) -> bool {
     let teams: BTreeSet<_> = versions
         .filter_map(|service| service?.owner.clone())
         .collect();
-    owners::objections(before, after, &teams).is_empty()
-        && !owners::objections(repeated[0], repeated[1], &teams).is_empty()
+    !owners::objections(repeated[0], repeated[1], &teams).is_empty()
+        && owners::objections(before, after, &teams).is_empty()
 }
 
 #[cfg(test)]
@@ -233,6 +254,22 @@ mod tests {
     fn assert_means(merged: &Merged, expected: &str) {
         let [merged, expected] = [&merged.text, expected].map(|text| read(text).unwrap());
         assert!(is_same(Some(&merged), Some(&expected)), "{merged:?}");
+    }
+
+    /// Merges the files both as text and in parsed form, and checks that the results agree.
+    fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeError> {
+        let merged = super::merge(base, preferred, other);
+        let expected = match &merged {
+            Ok(merged) if !merged.conflicts.is_empty() => Err(NotApplied::Conflict),
+            Ok(merged) if merged.taken.is_empty() => Err(NotApplied::Contained),
+            Ok(merged) => Ok(merged.text.clone()),
+            Err(_) => Err(NotApplied::Conflict),
+        };
+        let [base, preferred, other] =
+            [base, preferred, other].map(|text| Document::parse(text).unwrap());
+        let parsed = preferred.apply(&Edit::between(&base, &other));
+        assert_eq!(parsed.map(|file| file.write().unwrap()), expected);
+        merged
     }
 
     const BASE: &str = "a:/a:1 b:/b:1";

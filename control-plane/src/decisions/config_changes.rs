@@ -10,6 +10,7 @@ mod impact;
 mod removed_services;
 pub(crate) mod required_features;
 pub(crate) mod undo;
+mod waiting;
 mod warnings;
 
 use fleet_config::{ConfigErrors, files::File};
@@ -27,6 +28,7 @@ pub(crate) use self::{
     candidate::not_judged,
     change::{Change, ChangeError},
     commit::Revision,
+    waiting::Patience,
 };
 pub use self::{file::ConfigFile, removed_services::InUse};
 

@@ -8,7 +8,9 @@
 //! A rollout and its fleet file are stored as two records in the journal that all replicas share,
 //! so any replica can continue the rollout.
 //!
+//! * `queue` decides when a change may start.
 //! * `plan` applies a rollout's change on top of other owners' changes.
+//! * `documents` keeps the parsed fleet files that the plans share.
 //! * `scope` determines how each affected service is evaluated.
 //! * `stage` decides which agents get which file.
 //! * `reports` collects the agents' reports.
@@ -17,8 +19,10 @@
 //! * `describe` describes rollouts for operators.
 
 mod describe;
+mod documents;
 mod drive;
 mod plan;
+pub(crate) mod queue;
 mod reports;
 mod scope;
 mod stage;
@@ -35,7 +39,10 @@ use rampmeter_api::{
 };
 use tokio::sync::MutexGuard;
 
-use self::plan::Plan;
+use self::{
+    plan::Plan,
+    queue::{Ticket, Wait},
+};
 use super::{
     DecisionContext,
     config_changes::{ApplyError, ChangeError, Revision},
@@ -61,9 +68,6 @@ pub(crate) use self::{
 /// The maximum length of a text field in a rollout record, in bytes. Records must stay small
 /// because agents keep a backup of all of them.
 const LONGEST: usize = 400;
-
-/// The maximum number of rollouts that run side by side.
-const MAX_RUNNING: usize = 8;
 
 /// Returns the rollouts that match `is_meant`, oldest first.
 fn all(journal: &Journal, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
@@ -109,10 +113,12 @@ pub(crate) async fn exclude_others<'p>(
     for other in all(ctx.journal(), |one| {
         one.is_open() && !belongs_to(one, owners)
     }) {
-        if Plan::on_top_of(ctx.journal(), &other, &next.file, &next.text)
-            .await
-            .is_err()
-        {
+        let file = ctx.journal().lock().staged_files.get(&other.id).cloned();
+        let survives = match file {
+            Some(file) => Plan::on_top_of(ctx, &other, file, &next.text).await.is_ok(),
+            None => false,
+        };
+        if !survives {
             return Err(ChangeError::Forbidden(vec![format!(
                 "this change would end rollout {}, which is not limited to your team's services: \
                  wait for the rollout to finish, or ask an admin",
@@ -123,37 +129,32 @@ pub(crate) async fn exclude_others<'p>(
     Ok(turn)
 }
 
-/// Returns the ID of a running rollout that must finish before the rollout of `next` can start.
-async fn blocker(
+/// Fails if the rollout of `next` must wait for running rollouts or for earlier changes.
+async fn admit(
     ctx: &dyn DecisionContext,
     live: &ActiveConfig,
     next: &Revision,
-) -> Option<String> {
-    let running = running(ctx);
-    let oldest = running.first()?;
-    let older_replicas = ctx
-        .shared_resources()
-        .of_others(|usage| (!usage.stage.is_empty() && usage.rollouts.is_empty()).then_some(()));
-    if running.len() >= MAX_RUNNING || !older_replicas.is_empty() {
-        return Some(oldest.id.clone());
-    }
+    ticket: &Ticket<'_>,
+) -> Result<(), Wait> {
     ctx.rollouts().follow(ctx).await;
     let (old, new) = (live.file.clone(), next.file.clone());
-    let reach = config::off_runtime(live.yaml.len(), move || Reach::of(&old, &new)).await;
-    let mut combined = next.text.clone();
-    for other in running {
+    let reach = config::off_runtime(next.text.len(), move || Reach::of(&old, &new)).await;
+    ticket.admit(reach, &next.input_digest)?;
+    let mut drafts = Vec::new();
+    for other in all(ctx.journal(), v1::Rollout::is_open) {
         let plan = ctx.rollouts().plan(&other.id).ok();
-        let Some(plan) = plan.filter(|plan| !plan.scope.overlaps(&reach)) else {
-            return Some(other.id);
-        };
-        if other.watch.is_none() {
-            match plan.add_to(combined).await {
-                Some(text) => combined = text,
-                None => return Some(other.id),
-            }
-        }
+        let draft = plan.and_then(|plan| plan.draft.clone());
+        drafts.push((other.id, draft.ok_or(Wait::Turn)?));
     }
-    None
+    let (documents, text) = (ctx.rollouts().documents.clone(), next.text.clone());
+    let conflict = config::off_runtime(text.len(), move || {
+        let mut combined = documents.parse(&text);
+        drafts.into_iter().find_map(|(id, draft)| {
+            combined = combined.take().and_then(|file| draft.add_to(file));
+            combined.is_none().then_some(id)
+        })
+    });
+    conflict.await.map_or(Ok(()), |id| Err(ticket.block(id)))
 }
 
 /// Starts a staged rollout of a new fleet file, or returns the rollout that is already in progress
@@ -166,11 +167,11 @@ pub(crate) async fn begin(
     teams: Option<BTreeSet<String>>,
     allow_rejections: bool,
     warnings: &[String],
+    ticket: &Ticket<'_>,
 ) -> Result<v1::Rollout, ChangeError> {
     let _turn = ctx.rollouts().turn.lock().await;
     while journal::exchange(ctx).await? {}
     let digest = config::digest(&next.text);
-    let now = ctx.clock().now();
     let tried = of_input(ctx, &next.input_digest)
         .filter(|last| next.is_on_disk() && !last.is_open() && last.state() != RolloutState::Done);
     if let Some(ended) = tried {
@@ -185,9 +186,9 @@ pub(crate) async fn begin(
         keep_file(ctx, &same, live, &next);
         return Ok(describe::with_summary(ctx, same));
     }
-    if let Some(other) = blocker(ctx, live, &next).await {
-        return Err(ChangeError::Busy(other));
-    }
+    admit(ctx, live, &next, ticket).await?;
+    ticket.begin_storing()?;
+    let now = ctx.clock().now();
     // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
     // file on their disks start the same rollout.
     let last = all(ctx.journal(), |_| true).pop().unwrap_or_default();
@@ -223,13 +224,10 @@ pub(crate) async fn begin(
         "rollout {} from {} started: {}{warned}",
         rollout.id, next.source, next.changes
     );
-    store(
-        ctx,
-        &rollout,
-        said,
-        (!next.is_on_disk()).then_some(&next.caller),
-    )
-    .await;
+    // The rollout loop tells the agents, so that no slow work delays the response from here on.
+    save(ctx, &rollout);
+    let caller = (!next.is_on_disk()).then_some(&next.caller);
+    publish(ctx, &rollout, said, caller).await;
     Ok(describe::with_summary(ctx, rollout))
 }
 
@@ -279,8 +277,8 @@ pub(crate) async fn finish(
     caller: Option<&Caller>,
 ) -> Result<v1::Rollout, ApplyError> {
     let live = ctx.config().ok_or(ApplyError::NothingLive)?;
-    let plan = Plan::of(ctx.journal(), &rollout, &live).await;
-    let plan = plan.map_err(|_| ApplyError::Conflict {
+    let next = plan::revision(ctx, &rollout, &live).await;
+    let next = next.map_err(|_| ApplyError::Conflict {
         current: live.revision,
         expected: rollout.revision.saturating_sub(1),
     })?;
@@ -288,14 +286,14 @@ pub(crate) async fn finish(
         // Store what the watch needs before the commit, so that another replica can take over.
         update_file(ctx, &rollout.id, |file| {
             file.base_yaml.clone_from(&live.yaml);
-            file.yaml.clone_from(&plan.next.text);
+            file.yaml.clone_from(&next.text);
             file.last_stage = Some(last_stage.encode_to_vec());
         });
         journal::exchange(ctx).await?;
-        rollout.watch = Some(watch::begin(ctx, plan.scope.settings()));
+        rollout.watch = Some(watch::begin(ctx, next.file.rollout.unwrap_or_default()));
     }
-    rollout.digest = config::digest(&plan.next.text);
-    rollout.revision = plan.next.commit(ctx, Some(&live), &[]).await?;
+    rollout.digest = config::digest(&next.text);
+    rollout.revision = next.commit(ctx, Some(&live), &[]).await?;
     Ok(set_state(ctx, rollout, RolloutState::Done, why, caller).await)
 }
 
@@ -345,17 +343,32 @@ pub(crate) async fn set_state(
 }
 
 /// Saves a changed rollout, notifies this replica's agents and the other replicas, and records an
-/// event. The event borrows one of the configuration event kinds, because already released API
-/// clients know no event kinds for rollouts.
+/// event.
 async fn store(
     ctx: &dyn DecisionContext,
     rollout: &v1::Rollout,
     said: String,
     caller: Option<&Caller>,
 ) {
+    save(ctx, rollout);
+    ctx.rollouts().follow(ctx).await;
+    publish(ctx, rollout, said, caller).await;
+}
+
+fn save(ctx: &dyn StateContext, rollout: &v1::Rollout) {
     ctx.journal().lock().rollouts.merge(rollout.clone());
     journal::announce(ctx);
-    ctx.rollouts().follow(ctx).await;
+}
+
+/// Notifies the other replicas of a saved rollout, and records an event. The event borrows one of
+/// the configuration event kinds, because already released API clients know no event kinds for
+/// rollouts.
+async fn publish(
+    ctx: &dyn StateContext,
+    rollout: &v1::Rollout,
+    said: String,
+    caller: Option<&Caller>,
+) {
     // Write the rollout record to the store. An error can be ignored, because the record stays in
     // memory until a later exchange with the store succeeds.
     let _ = journal::exchange(ctx).await;

@@ -95,9 +95,13 @@ type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Address<'f>
 
 impl Change<'_> {
     pub(super) fn shared_servers(&self) -> Vec<String> {
+        let after = self.conflicts(self.next);
+        if after.is_empty() {
+            return Vec::new();
+        }
         let before = self.conflicts(self.live);
         let mut objections = BTreeMap::new();
-        for (conflict, (name, server)) in self.conflicts(self.next) {
+        for (conflict, (name, server)) in after {
             if before.contains_key(&conflict) {
                 continue;
             }
@@ -120,6 +124,9 @@ impl Change<'_> {
     }
 
     fn conflicts<'f>(&self, fleet: &'f Fleet) -> Conflicts<'f> {
+        if fleet.routes().all(|entry| Guard::of(entry.route).is_none()) {
+            return Conflicts::new();
+        }
         let is_own = |service: &str| self.owns(fleet.service(service));
         let (own_backends, other_backends): (Vec<_>, Vec<_>) = fleet
             .backends()

@@ -4,12 +4,12 @@
 //! traffic. Where it cannot rule out an overlap, as between two regular expressions, it rejects the
 //! change.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::HashMap};
 
 use super::{Change, whose};
 use crate::{
     matcher::PathMatcher,
-    model::{HostPattern, PathMatch, Route, RouteEntry},
+    model::{Fleet, HostPattern, PathMatch, Route, RouteEntry},
     paths, pattern,
     references::or_any,
     ties::contradict,
@@ -43,7 +43,29 @@ pub(crate) fn overlap_without_headers(one: &Route, other: &Route) -> bool {
 }
 
 impl Change<'_> {
+    /// Returns the team's routes, each with the number of other owners' routes before it.
+    fn own_routes<'f>(&self, fleet: &'f Fleet) -> Vec<(RouteEntry<'f>, usize)> {
+        let own = fleet.routes().filter(|entry| self.owns(entry.service));
+        own.enumerate()
+            .map(|(nth, entry)| (entry, entry.number - nth))
+            .collect()
+    }
+
     pub(super) fn takeovers(&self) -> Vec<String> {
+        // A route that keeps its settings, and its position among the other owners' routes, wins
+        // only the requests that it won before.
+        let known: HashMap<_, _> = self
+            .own_routes(self.live)
+            .into_iter()
+            .map(|(entry, position)| ((entry.name, entry.index), (entry.route, position)))
+            .collect();
+        let mut changed = self.own_routes(self.next);
+        changed.retain(|(entry, position)| {
+            known.get(&(entry.name, entry.index)) != Some(&(entry.route, *position))
+        });
+        if changed.is_empty() {
+            return Vec::new();
+        }
         let is_own = |entry: &RouteEntry<'_>| self.owns(entry.service);
         let granted = self
             .grants()
@@ -63,7 +85,7 @@ impl Change<'_> {
         let others = Vec::from_iter(before.zip(after).flat_map(|(before, after)| {
             claims(after.route, after.number).map(move |claim| (before, claim))
         }));
-        let found = self.next.routes().filter(is_own).filter_map(|entry| {
+        let found = changed.into_iter().filter_map(|(entry, _)| {
             let (victim, _) = claims(entry.route, entry.number).find_map(|new| {
                 let covering = Vec::from_iter(held.iter().filter(|old| old.covers(&new)));
                 others.iter().find(|(before, other)| new.beats(other, other.number) && !covering.iter().any(|old| old.beats(other, before.number)) && new.overlaps(other))

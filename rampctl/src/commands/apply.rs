@@ -1,12 +1,17 @@
 //! Implements `rampctl apply` and `rampctl revert`, which change the configuration and follow any
 //! resulting rollout.
 
-use std::time::Duration;
+use std::{
+    hash::{BuildHasher, RandomState},
+    time::Duration,
+};
 
+use breaker_core::text::escape;
 use fleet_config::files::File;
 use rampmeter_api::v1::{
     ApplyConfigRequest, ChangeConfigRequest, ChangeConfigResponse, ConfigFile, RolloutState,
 };
+use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -22,9 +27,19 @@ use crate::{
     failure::Failure,
 };
 
-/// How long rampctl waits for other configuration rollouts to finish before it gives up on applying
-/// the user's change.
+/// How long rampctl waits for other changes without any progress before it gives up on applying the
+/// user's change.
 const PATIENCE: Duration = Duration::from_hours(1);
+
+/// The timeout for a call about a queued change. The control plane has responded by then, and may
+/// need longer than `--timeout` for a large file.
+const PROCESSED_WITHIN: Duration = Duration::from_mins(5);
+
+/// How long a queued change outlasts the loss of its control plane or of the store.
+const RETURNS_WITHIN: Duration = Duration::from_mins(1);
+
+/// The interval between the calls about a queued change.
+const ASK_EVERY: Duration = Duration::from_secs(1);
 
 struct Job<'a> {
     client: Client,
@@ -46,6 +61,8 @@ pub(super) async fn run(
     request.expected_revision = apply.expected_revision;
     request.staged = flags.staged;
     request.allow_rejections = flags.allow_rejections;
+    request.no_wait = flags.no_wait;
+    request.queue_key = RandomState::new().hash_one(std::process::id()).max(1);
     request.revision = match apply.revision {
         Some(0) => read_config(client, 0).await?.revision,
         revision => revision.unwrap_or_default(),
@@ -56,7 +73,7 @@ pub(super) async fn run(
         wire.text = file.text.clone();
         wire
     }));
-    let job = Job {
+    let mut job = Job {
         client: client.clone(),
         output,
         flags,
@@ -103,6 +120,18 @@ fn signed(client: &Client, break_glass: bool, by: By) -> ChangeConfigRequest {
     request
 }
 
+/// Returns whether a call failed because the control plane or its store is unreachable.
+fn is_outage(failure: &Failure) -> bool {
+    matches!(
+        failure,
+        Failure::Unreachable { .. }
+            | Failure::Server {
+                code: Code::Unavailable,
+                ..
+            }
+    )
+}
+
 impl Job<'_> {
     async fn apply(mut self, io: &mut Io<'_>) -> Result<(), Failure> {
         let mut answer = self.ask(io, false).await?;
@@ -134,31 +163,26 @@ impl Job<'_> {
     /// Returns whether a new dry run of the user's files still reports exactly the list `changes`.
     /// If so, the files are safe to apply again, because they cannot undo a change that someone
     /// else made in the meantime.
-    async fn is_unchanged(&self, changes: &[String], io: &mut Io<'_>) -> bool {
+    async fn is_unchanged(&mut self, changes: &[String], io: &mut Io<'_>) -> bool {
         self.ask(io, true)
             .await
             .is_ok_and(|now| now.changes == changes)
     }
 
-    /// Sends the configuration change to the control plane. If another rollout is running, waits
-    /// for that rollout to finish and retries, unless `--no-wait` is set.
+    /// Sends the configuration change to the control plane, and repeats the call while the change
+    /// has to wait.
     async fn ask(
-        &self,
+        &mut self,
         io: &mut Io<'_>,
         is_dry_run: bool,
     ) -> Result<ChangeConfigResponse, Failure> {
-        let client = &self.client;
-        let until = tokio::time::Instant::now() + PATIENCE;
+        let mut until = Instant::now() + PATIENCE;
+        let mut said = String::new();
+        let mut queued_at = None::<Instant>;
         loop {
-            let request = client.request(self.request.clone());
-            let mut configs = client.configs();
-            let answer = match (is_dry_run, self.files.is_empty()) {
-                (true, _) => configs.check_config(request).await,
-                (false, true) => configs.revert_config(request).await,
-                (false, false) => configs.change_config(request).await,
-            };
-            let status = match answer {
-                Ok(answer) => return Ok(answer.into_inner()),
+            let next_call = Instant::now() + ASK_EVERY;
+            let status = match self.call(is_dry_run, queued_at.is_some()).await {
+                Ok(answer) => return Ok(answer),
                 Err(status) if status.code() == Code::Unimplemented => {
                     return self.ask_older(is_dry_run).await;
                 }
@@ -167,16 +191,52 @@ impl Job<'_> {
             let is_busy = status
                 .get_details_error_info()
                 .is_some_and(|info| info.reason == "ROLLOUT_RUNNING");
-            if !is_busy || self.flags.no_wait {
-                return Err(self.failure(&status, is_dry_run));
+            if is_busy && status.get_details_retry_info().is_some() {
+                queued_at = Some(Instant::now());
+                if said != status.message() {
+                    status.message().clone_into(&mut said);
+                    writeln!(io.notes, "{}", escape(&said))?;
+                    until = Instant::now() + PATIENCE;
+                } else if Instant::now() > until {
+                    return Err(self.client.failure(&status));
+                }
+            } else if is_busy && !self.flags.no_wait {
+                // Older control planes have no queue.
+                let other = rollout::wait_for_other(&self.client, io, status.message());
+                let waited = tokio::time::timeout_at(until, other).await;
+                waited.map_err(|_| self.client.failure(&status))??;
+                continue;
+            } else {
+                // Repeating the call is safe, because a change that has started is recognised.
+                let failure = self.failure(&status, is_dry_run);
+                let may_return = queued_at.is_some_and(|at| at.elapsed() < RETURNS_WITHIN);
+                if !may_return || !is_outage(&failure) {
+                    return Err(failure);
+                }
+                if let Ok(other) = self.client.again().await {
+                    self.client = other;
+                }
             }
-            let waited = tokio::time::timeout_at(
-                until,
-                rollout::wait_for_other(client, io, status.message()),
-            )
-            .await;
-            waited.map_err(|_| client.failure(&status))??;
+            tokio::time::sleep_until(next_call).await;
         }
+    }
+
+    async fn call(
+        &self,
+        is_dry_run: bool,
+        is_queued: bool,
+    ) -> Result<ChangeConfigResponse, Status> {
+        let mut request = self.client.request(self.request.clone());
+        if is_queued {
+            request.set_timeout(PROCESSED_WITHIN);
+        }
+        let mut configs = self.client.configs();
+        let answer = match (is_dry_run, self.files.is_empty()) {
+            (true, _) => configs.check_config(request).await,
+            (false, true) => configs.revert_config(request).await,
+            (false, false) => configs.change_config(request).await,
+        };
+        answer.map(tonic::Response::into_inner)
     }
 
     /// Sends the configuration change through the API of older control planes, which accept only a

@@ -1,12 +1,17 @@
 //! Implements `ConfigService`, which checks, applies and reverts changes to the fleet file, and
 //! lists owners.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use breaker_core::text::escape;
 use fleet_config::{MAX_FILE_BYTES, files::File};
 use rampmeter_api::v1::{self, config_service_server::ConfigService};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
+use tonic_types::ErrorDetails;
 
 use super::operator::{
     configs::{apply_status, earlier, is_admin},
@@ -14,7 +19,7 @@ use super::operator::{
 };
 use crate::{
     auth::{OnlyOwners, OwnerRoles},
-    decisions::config_changes::{ApplyError, Change, ChangeError, undo},
+    decisions::config_changes::{ApplyError, Change, ChangeError, Patience, undo},
     grpc_errors,
     plane::Plane,
     reporting::unrouted,
@@ -27,6 +32,9 @@ use crate::{
 /// The maximum number of forbidden changes that the error message lists when a client lacks
 /// permission to apply a configuration.
 const NAMED: usize = 5;
+
+/// The interval at which the client of a queued change is asked to repeat its call.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) struct Configs(pub(super) Arc<Plane>);
 
@@ -136,6 +144,34 @@ fn check_not_a_rollback(live: &ActiveConfig, revision: u64) -> Result<(), Status
     })
 }
 
+/// Returns the time within which the client needs a response.
+fn timeout<T>(request: &Request<T>) -> Option<Duration> {
+    let text = request.metadata().get("grpc-timeout")?.to_str().ok()?;
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_hours(1),
+        "M" => Duration::from_mins(1),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(number.parse().ok()?)
+}
+
+/// Returns the error that asks a client to repeat its call. The reason is `ROLLOUT_RUNNING` whatever
+/// the change waits for, because older clients repeat their call only for that reason.
+fn queued(error: &ChangeError, position: usize) -> Status {
+    let mut details = ErrorDetails::with_retry_info(Some(RETRY_AFTER));
+    details.set_error_info("ROLLOUT_RUNNING", "rampmeter", HashMap::new());
+    let message = match position {
+        0 => error.to_string(),
+        _ => format!("{error} (number {} in the queue)", position + 1),
+    };
+    grpc_errors::with_details(Code::FailedPrecondition, message, details)
+}
+
 impl Configs {
     /// Undoes the last change of the teams in `only`, and keeps all other changes.
     async fn revert_team(
@@ -176,6 +212,7 @@ impl Configs {
     async fn change(&self, request: Request<v1::ChangeConfigRequest>, action: Action) -> Answer {
         let plane = &self.0;
         let from = fields::origin(&request);
+        let timeout = timeout(&request);
         let mut asked = request.into_inner();
         let only = from.only.clone();
         let mut caller = fields::caller_with_any_reason(&asked.actor, &asked.reason, from)?;
@@ -183,6 +220,17 @@ impl Configs {
         let is_dry_run = matches!(action, Action::Check);
         let is_team_revert = matches!(action, Action::RevertTeam(_));
         let is_earlier = is_team_revert || asked.revision > 0;
+        let staged = asked.staged.or(is_earlier.then_some(false));
+        // A revert is never told to call again, because by then it could mean another revision.
+        let patience = if is_earlier && staged == Some(false) && !is_dry_run {
+            Patience::default()
+        } else {
+            Patience {
+                timeout,
+                queue_key: asked.queue_key,
+                no_wait: asked.no_wait,
+            }
+        };
         let change = Change {
             files: match action {
                 Action::RevertTeam(file) => vec![file],
@@ -195,7 +243,8 @@ impl Configs {
             caller: caller.clone(),
             expected: asked.expected_revision,
             is_dry_run,
-            staged: asked.staged.or(is_earlier.then_some(false)),
+            staged,
+            patience,
             only: only.as_ref().map(|only| only.0.clone()),
         };
         let changed = change
@@ -205,6 +254,10 @@ impl Configs {
                 (ChangeError::Apply(error), _) => apply_status(error),
                 (ChangeError::Forbidden(all), Some(only)) => {
                     only.refusal(all[..all.len().min(NAMED)].join("; "))
+                }
+                (error @ ChangeError::Queued(_, position), _) => queued(&error, position),
+                (error @ ChangeError::TooSlow, _) => {
+                    grpc_errors::precondition("TIMEOUT_TOO_SHORT", error.to_string())
                 }
                 (error, _) => grpc_errors::precondition("ROLLOUT_RUNNING", error.to_string()),
             })?;

@@ -10,10 +10,16 @@ use fleet_config::{
 };
 use rampmeter_api::v1;
 
-use super::{Applied, ApplyError, InUse, Revision, impact, required_features, warnings};
+use super::{Applied, ApplyError, InUse, Patience, Revision, impact, required_features, warnings};
 use crate::{
     aggregation::{AggregationContext, route_usage},
-    decisions::{DecisionContext, rollouts},
+    decisions::{
+        DecisionContext,
+        rollouts::{
+            self,
+            queue::{Ticket, Wait},
+        },
+    },
     state::{
         StateContext,
         config::{self, ActiveConfig, in_words, merge, off_runtime, refresh},
@@ -49,6 +55,7 @@ pub(crate) struct Change {
     /// The owners (teams) whose services the client may change, or `None` if the client may change
     /// anything.
     pub(crate) only: Option<BTreeSet<String>>,
+    pub(crate) patience: Patience,
 }
 
 #[derive(Debug)]
@@ -66,6 +73,20 @@ pub(crate) enum ChangeError {
     Forbidden(Vec<String>),
     #[error("rollout {0} is still running: wait for it to finish, abort it, or skip the stages")]
     Busy(String),
+    /// The change has not been applied yet. The number of changes before it in the queue is given.
+    #[error("the change is waiting for {0}")]
+    Queued(Wait, usize),
+    #[error(
+        "the change was not applied, because the control plane could not process it within the \
+         client's timeout (rampctl: --timeout)"
+    )]
+    TooSlow,
+}
+
+impl From<Wait> for ChangeError {
+    fn from(wait: Wait) -> Self {
+        Self::Queued(wait, 0)
+    }
 }
 
 impl From<ConfigErrors> for ChangeError {
@@ -91,16 +112,19 @@ impl Change {
     /// Applies the configuration change. If the change consists of teams' partial files and another
     /// change is committed first, the files are merged with the new configuration and applied
     /// again.
-    pub(crate) async fn make(self, ctx: &dyn DecisionContext) -> Result<Changed, ChangeError> {
+    pub(super) async fn process(
+        self: &Arc<Self>,
+        ctx: &dyn DecisionContext,
+        ticket: &Ticket<'_>,
+    ) -> Result<Changed, ChangeError> {
         // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
         // their own lock, so they never delay real changes.
         let _turn = ctx.config_locks().changes[usize::from(self.is_dry_run)]
             .lock()
             .await;
-        let change = Arc::new(self);
-        let own = change.clone();
-        let files = Arc::new(off_runtime(change.size(), move || Files::parse(&own.files)).await?);
-        if let Some(only) = change.only.as_ref().filter(|_| !change.is_earlier) {
+        let own = self.clone();
+        let files = Arc::new(off_runtime(self.size(), move || Files::parse(&own.files)).await?);
+        if let Some(only) = self.only.as_ref().filter(|_| !self.is_earlier) {
             let why = match files.teams() {
                 Some(teams) => teams
                     .difference(only)
@@ -114,14 +138,19 @@ impl Change {
             };
             why.map_or(Ok(()), |why| Err(ChangeError::Forbidden(vec![why])))?;
         }
-        let mut left = if files.are_partial() && change.expected == 0 {
-            ATTEMPTS
-        } else {
-            0
-        };
+        if !files.are_partial() || self.expected != 0 {
+            return self.attempt(ctx, &files, ticket).await;
+        }
+        let mut left = ATTEMPTS;
         loop {
-            match change.attempt(ctx, &files).await {
+            match self.attempt(ctx, &files, ticket).await {
                 Err(ChangeError::Apply(ApplyError::Conflict { .. })) if left > 0 => left -= 1,
+                // Another replica keeps committing first. Its queue will run empty.
+                Err(ChangeError::Apply(ApplyError::Conflict { .. }))
+                    if self.patience.timeout.is_some() =>
+                {
+                    return Err(Wait::Turn.into());
+                }
                 done => return done,
             }
         }
@@ -135,6 +164,7 @@ impl Change {
         self: &Arc<Self>,
         ctx: &dyn DecisionContext,
         files: &Arc<Files>,
+        ticket: &Ticket<'_>,
     ) -> Result<Changed, ChangeError> {
         let refreshed = refresh(ctx).await;
         let live = ctx.config();
@@ -228,6 +258,7 @@ impl Change {
                         files.teams().or_else(|| self.only.clone()),
                         self.allow_rejections,
                         &applied.warnings,
+                        ticket,
                     )
                     .await?,
                 );
@@ -237,6 +268,7 @@ impl Change {
                     Some(owners) => Some(rollouts::exclude_others(ctx, owners, &next).await?),
                     None => None,
                 };
+                ticket.begin_storing()?;
                 applied.revision = next.commit(ctx, live.as_ref(), &applied.warnings).await?;
                 applied.applied = true;
             }
@@ -253,11 +285,12 @@ impl Change {
         live: Option<&ActiveConfig>,
         next: &Revision,
     ) -> Result<Option<String>, ConfigErrors> {
+        let has_run = self.is_earlier || live.is_some_and(|live| live.has_run(&next.input_digest));
         match files.check_empty_keys(live.map(|live| live.yaml.as_str())) {
             Err(errors) if live.is_none() && next.is_on_disk() => {
                 Ok(Some(errors.to_string().replace('\n', "; ")))
             }
-            Err(errors) if !self.is_earlier => Err(errors),
+            Err(errors) if !has_run => Err(errors),
             _ => Ok(None),
         }
     }

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::{
     all, describe, finish,
     plan::{NoPlan, Plan},
-    scope::Scope,
+    scope::{Scope, overlap},
     set_state,
     stage::{is_tested_by, takes_part},
     store, unfinished,
@@ -89,6 +89,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
             goes_on = pause(ctx.as_ref(), EVERY) => if !goes_on { return },
             _ = decisions.changed() => {}
             _ = configs.changed() => {}
+            () = ctx.rollouts().file_wanted.notified() => {}
         }
         let _turn = ctx.rollouts().turn.lock().await;
         let is_shared =
@@ -195,7 +196,7 @@ fn older_rival(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) 
     ids.take_while(|id| *id != rollout.id).find(|id| {
         ctx.rollouts()
             .plan(id)
-            .is_ok_and(|plan| plan.scope.overlaps(&scope.reach))
+            .is_ok_and(|plan| overlap(&plan.scope.reach, &scope.reach))
     })
 }
 
@@ -370,8 +371,7 @@ impl Driver {
             return self.next_stage(rollout).await;
         }
         rollout.notes.extend(plan.scope.note_on_new_services());
-        let needs_watch = plan.scope.watchable(&plan.next.file).next().is_some();
-        let last_stage = needs_watch.then(|| evidence.into());
+        let last_stage = plan.scope.needs_watch().then(|| evidence.into());
         let why = "its stages showed no regression".to_owned();
         // An error can be ignored, because the next iteration of the rollout loop tries again.
         let _ = finish(ctx, rollout, last_stage, why, None).await;

@@ -22,7 +22,7 @@ const LIMITS_APPLY_WITHIN: Duration = Duration::from_secs(15);
 pub(super) struct Scope {
     old: Arc<Fleet>,
     new: Arc<Fleet>,
-    pub(super) reach: Reach,
+    pub(super) reach: Arc<Reach>,
 }
 
 /// The changes to a service's settings that only the control plane applies, and that therefore take
@@ -72,10 +72,16 @@ fn preferred<'f>(fleet: &'f Fleet, pop: &str, service: &str) -> Option<&'f Backe
         .map(|backend| &backend.name)
 }
 
+/// Returns whether two changes must be rolled out one after the other. If both could affect the
+/// same service, harm to that service could not be traced to one of them.
+pub(super) fn overlap(one: &Reach, other: &Reach) -> bool {
+    one.shares_owner(other) || !one.affected.is_disjoint(&other.affected)
+}
+
 impl Scope {
     pub(super) fn new(old: Arc<Fleet>, new: Arc<Fleet>) -> Self {
         Self {
-            reach: Reach::of(&old, &new),
+            reach: Arc::new(Reach::of(&old, &new)),
             old,
             new,
         }
@@ -93,10 +99,9 @@ impl Scope {
         self.reach.affected.contains(service)
     }
 
-    /// Returns whether this change and another must be rolled out one after the other. If both
-    /// could affect the same service, harm to that service could not be traced to one of them.
-    pub(super) fn overlaps(&self, other: &Reach) -> bool {
-        self.reach.shares_owner(other) || !self.reach.affected.is_disjoint(&other.affected)
+    /// Returns whether the change has services that can be watched after its commit.
+    pub(super) fn needs_watch(&self) -> bool {
+        self.watchable(&self.new).next().is_some()
     }
 
     /// Returns the services that can be watched while `live` is active. A service that somebody has

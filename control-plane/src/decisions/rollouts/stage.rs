@@ -8,21 +8,34 @@ use breaker_core::{
     AgentId, PopId,
     rollout::{Counts, UNAFFECTED},
 };
-use fleet_config::{Kind, features};
+use fleet_config::{Kind, features, three_way::Document};
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{
     store::UsageRegister,
     v1::{self, RolloutState},
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use super::{
     describe::{is_in_background, stage_of},
-    plan::{NoPlan, Plan},
+    documents::Documents,
+    plan::{Draft, NoPlan, Plan},
+    queue::Queue,
     reports::Reports,
 };
-use crate::state::{StateContext, config::ActiveConfig, peers::Peers, sessions::Session};
+use crate::{
+    decisions::DecisionContext,
+    state::{
+        StateContext,
+        config::{ActiveConfig, off_runtime},
+        peers::Peers,
+        sessions::Session,
+    },
+};
 
 /// The approximate size of the control group at each replica: the agents that stay on the active
 /// fleet file and report their results for comparison with the new one.
@@ -35,6 +48,11 @@ pub(crate) struct Rollouts {
     pub(crate) turn: tokio::sync::Mutex<()>,
     /// Wakes the tasks that serve the agents' streams when an agent's part may have changed.
     pub(crate) changed: watch::Sender<()>,
+    /// The queue of real changes and that of dry runs, which therefore never delay each other.
+    pub(crate) queues: [Queue; 2],
+    pub(super) documents: Arc<Documents>,
+    /// Wakes the rollout loop when an agent waits for a fleet file that has not been built.
+    pub(super) file_wanted: Notify,
     state: Mutex<State>,
 }
 
@@ -49,9 +67,11 @@ struct State {
     stages: Vec<Stage>,
     /// The rollouts that cannot run, by ID.
     stalled: BTreeMap<String, NoPlan>,
-    /// The fleet files that combine the changes of several rollouts, by their IDs. The value is
-    /// `None` until [`Rollouts::follow`] has built the file.
+    /// The fleet files that add the changes of some rollouts to the active one, by their IDs. The
+    /// value is `None` until [`Rollouts::follow`] has built the file.
     combined: BTreeMap<Vec<String>, Option<String>>,
+    /// The combined file that was built last, with its parts. The next one usually adds one part.
+    last_combined: Option<(Vec<Arc<Draft>>, Arc<Document>)>,
 }
 
 #[derive(Debug)]
@@ -171,16 +191,42 @@ impl State {
     /// Returns the fleet file with the changes of the given rollouts, or `None` if the file still
     /// has to be built.
     fn file_for(&mut self, ids: Vec<String>) -> Option<String> {
-        match &ids[..] {
-            [id] => self.plan(id).map(|plan| plan.next.text.clone()),
-            _ => self.combined.entry(ids).or_default().clone(),
+        if let [id] = &ids[..]
+            && let Some(text) = self.draft(id)?.text()
+        {
+            return Some(text.to_owned());
         }
+        self.combined.entry(ids).or_default().clone()
+    }
+
+    fn draft(&self, id: &str) -> Option<Arc<Draft>> {
+        self.plan(id)?.draft.clone()
     }
 
     fn plan(&self, id: &str) -> Option<Arc<Plan>> {
         let stage = self.stages.iter().find(|stage| stage.rollout.id == id);
         stage.map(|stage| stage.plan.clone())
     }
+}
+
+/// Returns the fleet file with the changes of all `drafts`, or the index of the first draft that does
+/// not fit. `known` is a file that was combined earlier, with its parts.
+fn combine(
+    drafts: &[Arc<Draft>],
+    known: Option<(Vec<Arc<Draft>>, Arc<Document>)>,
+) -> Result<(Arc<Document>, String), usize> {
+    let known = known.filter(|(parts, _)| {
+        parts.len() <= drafts.len() && parts.iter().zip(drafts).all(|(a, b)| Arc::ptr_eq(a, b))
+    });
+    let (done, mut file) = match known {
+        Some((parts, file)) => (parts.len(), file),
+        None => (1, drafts[0].document.clone()),
+    };
+    for (at, draft) in drafts.iter().enumerate().skip(done) {
+        file = draft.add_to(file).ok_or(at)?;
+    }
+    let text = file.write().ok_or(drafts.len() - 1)?;
+    Ok((file, text))
 }
 
 impl Rollouts {
@@ -218,7 +264,7 @@ impl Rollouts {
 
     /// Updates this replica's stages from the shared rollout records, and notifies the agents'
     /// streams of any change. The calling code must hold [`Self::turn`].
-    pub(super) async fn follow(&self, ctx: &dyn StateContext) {
+    pub(super) async fn follow(&self, ctx: &dyn DecisionContext) {
         let Some(live) = ctx.config() else { return };
         let mut planned = Vec::new();
         let mut stalled = BTreeMap::new();
@@ -231,7 +277,7 @@ impl Rollouts {
                 planned.extend(reusable);
                 continue;
             }
-            match Plan::of(ctx.journal(), &rollout, &live).await {
+            match Plan::of(ctx, &rollout, &live).await {
                 Ok(plan) => planned.push((rollout, Arc::new(plan))),
                 Err(why) => {
                     stalled.insert(rollout.id, why);
@@ -241,6 +287,11 @@ impl Rollouts {
         self.state.lock().stalled = stalled;
         if self.state.lock().replace(live.yaml_hash, planned) {
             self.changed.send_replace(());
+        }
+        self.queues.iter().for_each(|queue| queue.follow(ctx));
+        if !self.has_stage() {
+            self.documents.clear();
+            self.state.lock().last_combined = None;
         }
         self.build_combined_files().await;
     }
@@ -257,22 +308,26 @@ impl Rollouts {
                 .map(|(ids, _)| ids.clone()),
         );
         for ids in wanted {
-            let mut file = None;
-            for id in &ids {
-                let Ok(plan) = self.plan(id) else { return };
-                file = match file {
-                    None => Some(plan.next.text.clone()),
-                    Some(text) => plan.add_to(text).await,
-                };
-                if file.is_none() {
-                    self.state
-                        .lock()
-                        .stalled
-                        .insert(id.clone(), NoPlan::Conflict);
+            let drafts = ids.iter().map(|id| self.state.lock().draft(id));
+            let Some(drafts) = drafts.collect::<Option<Vec<_>>>() else {
+                return;
+            };
+            let known = self.state.lock().last_combined.take();
+            let parts = drafts.clone();
+            let size = parts.first().map_or(0, |first| first.size());
+            let built = off_runtime(size, move || combine(&parts, known)).await;
+            let mut state = self.state.lock();
+            match built {
+                Ok((document, text)) => {
+                    state.last_combined = Some((drafts, document));
+                    state.combined.insert(ids, Some(text));
+                    state.changed_at = Some(Instant::now());
+                }
+                Err(at) => {
+                    state.stalled.insert(ids[at].clone(), NoPlan::Conflict);
                     return;
                 }
             }
-            self.state.lock().combined.insert(ids, file);
             self.changed.send_replace(());
         }
     }
@@ -332,7 +387,12 @@ impl Rollouts {
         }
         let needs_file = part.has_file && !(told.has_file && told.rollout == part.rollout);
         let yaml = if needs_file {
-            state.file_for(tested)?
+            let wanted = state.combined.len();
+            let file = state.file_for(tested);
+            if state.combined.len() > wanted {
+                self.file_wanted.notify_one();
+            }
+            file?
         } else {
             String::new()
         };
@@ -402,8 +462,10 @@ impl Rollouts {
         Some(register)
     }
 
-    /// Adds the totals that `gather` last computed to this replica's message for other replicas.
+    /// Adds the queued changes, and the totals that `gather` last computed, to this replica's message
+    /// for other replicas.
     pub(crate) fn share(&self, usage: &mut UsageRegister) {
+        self.queues[0].share(usage);
         let state = self.state.lock();
         usage
             .rollouts

@@ -21,7 +21,7 @@ use super::{
     LONGEST, all,
     describe::{self, is_in_background},
     drive::MOST_STAGE_TIMES,
-    plan::Plan,
+    plan::{Plan, staged_file},
     scope::{LimitChanges, has_capacity, not_verified},
     store, update_file,
 };
@@ -341,19 +341,11 @@ async fn undo_change(
     if unrecorded_rollback(rollout, &live).is_some() {
         return Ok(());
     }
-    let plan = Plan::of(ctx.journal(), rollout, &live).await;
-    let plan = plan.map_err(|_| ApplyError::Conflict {
+    let file = staged_file(ctx.journal(), rollout, &live).map_err(|_| ApplyError::Conflict {
         current: live.revision,
         expected: rollout.revision,
     })?;
-    undo::roll_back(
-        ctx,
-        &live,
-        [plan.base_yaml, plan.next.text],
-        &rollout.id,
-        caller,
-    )
-    .await
+    undo::roll_back(ctx, &live, [file.base_yaml, file.yaml], &rollout.id, caller).await
 }
 
 /// Changes the state of a watch, stores the rollout and records an event.

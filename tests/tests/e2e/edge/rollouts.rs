@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -13,6 +14,7 @@ use rampmeter_demo::{
 };
 use serde_json::{Value, json};
 use test_support::until;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -383,4 +385,38 @@ async fn what_an_urgent_change_breaks_is_shown_and_reverted() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queued_change_says_what_it_waits_for_and_is_then_applied() {
+    let site = Site::start(1, 1, None).await;
+    let first = site.with("services.pay.request_id", true.into());
+    assert_eq!(site.apply(&first, " --no-wait").await.0, 0);
+    let path = site.fleet.file.with_file_name("second.yaml");
+    fs::write(&path, site.with("services.flags.gzip", true.into())).unwrap();
+    let mut second = tokio::process::Command::new(e2e::binary("rampctl").unwrap())
+        .args(["--control-plane", &site.fleet.urls(0), "apply"])
+        .arg(path)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut notes = BufReader::new(second.stderr.take().unwrap()).lines();
+    for (start, command) in [
+        ("the change is waiting for rollout 2-", "abort"),
+        ("rollout 2-", "promote"),
+    ] {
+        while !notes
+            .next_line()
+            .await
+            .unwrap()
+            .expect(start)
+            .starts_with(start)
+        {}
+        let (code, said) = site.rampctl(&format!("rollout {command} --reason r")).await;
+        assert_eq!(code, 0, "{said}");
+    }
+    assert!(second.wait().await.unwrap().success());
+    assert!(site.rampctl("config").await.1.contains("gzip"));
 }
