@@ -70,6 +70,8 @@ struct Http2Stream {
     all: Rc<Streams>,
     /// Whether the stream's request has been sent and is still waiting for a response.
     waits: bool,
+    /// The number of streams that were open when this one was reserved, including itself.
+    nth: u32,
 }
 
 impl Drop for Http2Stream {
@@ -128,6 +130,18 @@ impl Connection {
     pub(crate) fn note_go_away(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.going_away.set(true);
+        }
+    }
+
+    /// Records that the endpoint refused this HTTP/2 stream. If the stream was in the upper half of
+    /// the endpoint's limit, the connection uses only the lower half from now on. Some gRPC servers
+    /// still count a call for a moment after its end, and so keep refusing streams near their limit.
+    pub(crate) fn note_refused_stream(&self) {
+        if let Kind::Http2 { stream, .. } = &self.kind {
+            let half = u32::try_from(stream.all.line.allows() / 2).unwrap_or(u32::MAX);
+            if stream.nth > half {
+                stream.all.most.update(|most| most.min(half));
+            }
         }
     }
 
@@ -219,8 +233,9 @@ struct Streams {
     /// ([`Received::reads`]) at that moment. The suspicion holds only while the read count is
     /// unchanged, so any new data clears it.
     silent: Cell<Option<u64>>,
-    /// The configured maximum number of concurrent streams on the connection.
-    most: u32,
+    /// The maximum number of concurrent streams on the connection: the configured number, or fewer
+    /// after a [refusal](Connection::note_refused_stream).
+    most: Cell<u32>,
     idle: Duration,
     /// The time at which the connection's most recent stream ended, from which the idle timeout is
     /// measured.
@@ -275,7 +290,7 @@ impl Multiplexed {
             going_away: Cell::new(false),
             asked: Cell::new(None),
             silent: Cell::new(None),
-            most: limits.max_streams,
+            most: Cell::new(limits.max_streams),
             idle: limits.idle_timeout,
             ended: Cell::new(Instant::now()),
         };
@@ -314,7 +329,7 @@ impl Multiplexed {
         match open.get() {
             _ if self.streams.is_silent() => false,
             0 => true,
-            open => open < *most && allowed(open),
+            open => open < most.get() && allowed(open),
         }
     }
 
@@ -334,6 +349,7 @@ impl Multiplexed {
             stream: Http2Stream {
                 all: self.streams.clone(),
                 waits: false,
+                nth: self.streams.open.get(),
             },
         };
         Connection {

@@ -258,6 +258,8 @@ fn judge(
             };
             if why.is_go_away() {
                 connection.note_go_away();
+            } else if why.is_refused_stream() {
+                connection.note_refused_stream();
             }
             Err(FailedSend { why, unsent })
         }

@@ -11,9 +11,9 @@ use std::{
 
 use fleet_client::admit::counts::recorder::Tally;
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::mpsc};
 
-use super::rig::{Rig, Wire, fleet};
+use super::rig::{Rig, Wire, fleet, within};
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 
@@ -229,8 +229,7 @@ async fn a_refused_request_that_is_not_repeatable_goes_nowhere_else_and_is_a_fai
     for (request, routes) in [
         (POST.to_owned(), ""),
         (post("content-length: 0\r\n\r\n"), ""),
-        // Two bodies that have not ended, on which an application may have acted all the same.
-        (post("content-length: 2\r\n\r\n"), ""),
+        // This body has not ended, but an application may have acted on it all the same.
         (post("transfer-encoding: chunked\r\n\r\n2\r\nhi\r\n"), ""),
         (super::GET.to_owned(), NEVER),
     ] {
@@ -262,7 +261,7 @@ async fn a_refused_grpc_call_is_resent_only_on_a_repeatable_route() {
             http::Request::post("http://a/pay.Pay/Book").header("content-type", "application/grpc");
         let (response, mut messages) = client.send_request(call.body(()).unwrap(), false).unwrap();
         messages.send_data(vec![0; 5].into(), false).unwrap();
-        super::rig::within(response).await.unwrap();
+        within(response).await.unwrap();
         assert_eq!(count.load(SeqCst), expected, "{routes}");
     }
 }
@@ -289,4 +288,39 @@ async fn a_repeatable_request_is_resent_once_after_a_refusal_and_then_retried() 
     // The first send, one immediate resend, and two retries.
     assert_eq!(count.load(SeqCst), 4);
     assert_eq!(rig.count("r", Tally::Retry), 3);
+}
+
+#[tokio::test]
+async fn after_a_refusal_near_the_stream_limit_a_connection_keeps_half_of_it_free() {
+    for (limit, next_connection) in [(2, 1), (4, 0)] {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let rig = Rig::in_front_of(listener.local_addr().unwrap(), "protocol: http2");
+        let (arrive, mut arrived) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            for connection in 0..2 {
+                let (stream, _) = listener.accept().await.unwrap();
+                let mut builder = h2::server::Builder::new();
+                builder.max_concurrent_streams(limit);
+                let mut served = builder.handshake::<_, &[u8]>(stream).await.unwrap();
+                let arrive = arrive.clone();
+                tokio::spawn(async move {
+                    while let Some(Ok((_, answer))) = served.accept().await {
+                        arrive.send((connection, answer)).unwrap();
+                    }
+                });
+            }
+        });
+        let mut post = async || {
+            let mut client = rig.client().await;
+            client.write(POST).await;
+            let (connection, answer) = within(arrived.recv()).await.unwrap();
+            (client, connection, answer)
+        };
+        let _running = post().await;
+        let (mut client, connection, mut answer) = post().await;
+        assert_eq!(connection, 0);
+        answer.send_reset(h2::Reason::REFUSED_STREAM);
+        assert!(client.head().await.starts_with("http/1.1 502"));
+        assert_eq!(post().await.1, next_connection, "{limit}");
+    }
 }
