@@ -137,7 +137,7 @@ impl Rig {
 
     async fn remove_service(&self) -> Result<(), ApplyError> {
         let (without, _) = FLEET.split_once("  pay:").expect("a service");
-        let applied = config_changes::apply(&*self.plane, without, "test", "", 0, false).await;
+        let applied = config_changes::apply(&*self.plane, without, "test", "ada", 0, false).await;
         applied.map(drop)
     }
 }
