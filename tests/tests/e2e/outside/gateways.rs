@@ -15,7 +15,8 @@ const CLIENT: &str = "127.0.0.99";
 /// The time that a gateway may take to start, or to react to its health checks, on a busy machine.
 const GATEWAY_REACTS: Duration = Duration::from_secs(90);
 
-/// The services' nginx configuration. Paths under `echo` report what the service received.
+/// The services' nginx configuration. Paths under `echo` report what the service received,
+/// and respond to a WebSocket upgrade with 418.
 const SERVICES: &str = "server {
     listen 10.0.0.1:9000; listen 10.0.1.10:9000; listen 10.0.2.10:9000; listen 10.0.3.10:9000;
     underscores_in_headers on;
@@ -23,6 +24,7 @@ const SERVICES: &str = "server {
     location /search/large { add_header a LARGE; add_header b LARGE; return 200 large; }
     location /search/draining { add_header x-envoy-immediate-health-check-fail true; return 200; }
     location ~ /echo {
+        if ($http_upgrade = websocket) { return 418; }
         return 200 'at=$server_addr uri=$request_uri for=$http_x_forwarded_for upgrade=$http_upgrade \
             claims=$http_forwarded$http_x_forwarded_host$http_x_forwarded_prefix$http_x_real_ip\
             $http_x_forwarded_ssl$http_x_original_url$http_script_name';
@@ -149,7 +151,7 @@ impl Scene {
                 "{text}"
             );
             let text = self.get(websocket, path);
-            assert!(text.contains("upgrade=websocket "), "{text}");
+            assert!(text.contains("error: 418"), "{text}");
             let text = self.get("-H connection:upgrade -H upgrade:h2c", path);
             assert!(!text.contains("upgrade=h2c"), "{text}");
             let text = self.get("-H connection:x-forwarded-for", path);
