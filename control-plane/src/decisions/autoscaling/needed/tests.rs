@@ -11,6 +11,7 @@ use crate::{
     housekeeping,
     plane::Plane,
     state::{
+        events::Caller,
         journal::{self, AnyTable},
         sessions::{AgentIdentity, DeliveryStatus, Session},
     },
@@ -137,7 +138,11 @@ impl Rig {
 
     async fn remove_service(&self) -> Result<(), ApplyError> {
         let (without, _) = FLEET.split_once("  pay:").expect("a service");
-        let applied = config_changes::apply(&*self.plane, without, "test", "ada", 0, false).await;
+        let caller = Caller {
+            actor: "ada".to_owned(),
+            ..Caller::default()
+        };
+        let applied = config_changes::apply(&*self.plane, without, "test", caller, 0, false).await;
         applied.map(drop)
     }
 }
