@@ -137,7 +137,40 @@ pub(crate) fn replaced<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::{
+        plane::Plane,
+        store::{ReplicaId, memory::MemoryStore},
+    };
+
+    #[tokio::test]
+    async fn a_commit_is_forgotten_when_the_agent_reconnects_because_it_may_be_older_now() {
+        let name = ReplicaId::new("one");
+        let plane = Plane::new(
+            name.clone(),
+            Arc::new(MemoryStore::new(name)),
+            String::new(),
+        );
+        let agent = AgentId::new("a").unwrap();
+        let commit = || {
+            plane
+                .journal()
+                .lock()
+                .hosts
+                .get("a")
+                .unwrap()
+                .commit
+                .clone()
+        };
+        let mut report = v1::HostReport::default();
+        report.commit = "9bbb8654ab".to_owned();
+        record(&plane, &agent, &report);
+        assert_eq!(commit(), "9bbb8654ab");
+        connected(&plane, &agent, None);
+        assert_eq!(commit(), "");
+    }
 
     #[test]
     fn each_new_agent_replaces_one_of_its_pop_that_was_lost_before() {
