@@ -43,10 +43,13 @@ pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
     while ctx.access().pki.is_some() && pause(ctx, journal::EVERY).await {
         drop_revoked(ctx).await;
         let before = std::mem::take(&mut waiting);
-        if !*ctx.store_up().borrow() || !ctx.journal().lock().is_read {
+        if !ctx.journal().lock().is_read {
             continue;
         }
         known_replicas::note_live(ctx);
+        if !*ctx.store_up().borrow() {
+            continue;
+        }
         let wait = if known_replicas::missing(ctx).is_empty() {
             journal::EVERY
         } else {

@@ -15,8 +15,8 @@ use crate::{
         DecisionContext,
         commit::{BackendRecord, ServiceRecord},
     },
-    state::{StateContext, shutdown::pause, store_calls},
-    store::SyncRequest,
+    state::{StateContext, config::ActiveConfig, shutdown::pause, store_calls},
+    store::{SyncReply, SyncRequest},
 };
 
 /// How long a starting replica waits for agents to connect before it treats an empty store as new.
@@ -117,6 +117,12 @@ async fn publish(ctx: &dyn DecisionContext, believe_empty: bool) -> bool {
     if empty && !believe_empty {
         return false;
     }
+    announce(ctx, &configured, reply);
+    true
+}
+
+/// Publishes the records in a reply of the store to agents and to the API.
+pub(super) fn announce(ctx: &dyn DecisionContext, configured: &ActiveConfig, reply: SyncReply) {
     for state in reply.backends {
         if let Some(policy) = configured.policy(&state.name) {
             BackendRecord::of(state).announce(ctx, policy);
@@ -125,7 +131,6 @@ async fn publish(ctx: &dyn DecisionContext, believe_empty: bool) -> bool {
     for state in reply.services {
         ServiceRecord::of(state).announce(ctx);
     }
-    true
 }
 
 /// Writes the fleet identity back to a store that has lost it. If the store already holds a

@@ -12,7 +12,7 @@ use fleet_config::model::Service;
 use crate::{
     auth,
     decisions::commit::{BackendRecord, ServiceRecord},
-    recovery::{RecoveryContext, approvals, overrides, presence, revoked_commands},
+    recovery::{RecoveryContext, approvals, overrides, presence, revoked_commands, startup},
     state::{StateContext, config, isolation::Isolation, journal, peers, store_calls},
     store::{Record, Store, StoreError, SyncRequest},
 };
@@ -58,8 +58,9 @@ pub(in crate::recovery) async fn attempt(
     for batch in services.chunks(BATCH) {
         writes.push(merge.prepare(batch).await?);
     }
+    let mut merged = Vec::new();
     for request in writes {
-        store_calls::write(ctx, "sync", ctx.store().sync(request)).await?;
+        merged.push(store_calls::write(ctx, "sync", ctx.store().sync(request)).await?);
     }
     let now = ctx.clock().now();
     let heartbeat = ctx.store().heartbeat(presence::own(ctx, now));
@@ -67,6 +68,10 @@ pub(in crate::recovery) async fn attempt(
     // A connecting agent may have raised the epoch, and agents would then ignore the store's.
     if isolation.store.epoch() != merge.epoch {
         return Err(StoreError::Repairing);
+    }
+    // Replace this replica's own breakers first, or it would plan for the whole fleet with them.
+    for reply in merged {
+        startup::announce(ctx, &fleet, reply);
     }
     store_calls::end_isolation(ctx, leads);
     ctx.peers().learn(replicas, now);
@@ -97,7 +102,7 @@ struct Merge<'a> {
 
 impl Merge<'_> {
     /// Compares some services and their backends in both stores, and returns the request that
-    /// updates the shared store.
+    /// updates the shared store and reads the result.
     async fn prepare(
         &self,
         services: &[(&ServiceName, &Service)],
@@ -114,9 +119,9 @@ impl Merge<'_> {
         }
         let stored =
             store_calls::read(self.ctx, "sync", self.ctx.store().sync(read.clone())).await?;
-        let own = self.isolation.store.sync(read).await?;
+        let own = self.isolation.store.sync(read.clone()).await?;
 
-        let mut write = SyncRequest::default();
+        let mut write = read;
         let held = Version {
             epoch: self.epoch,
             revision: 1,

@@ -1,13 +1,13 @@
 //! Tests commands that a replica without the store accepts from a credential that is revoked
 //! elsewhere. Each command passes the access checks, as it does on a connection.
 
-use breaker_core::{BackendName, Timestamp};
+use breaker_core::{BackendName, Circuit, Timestamp};
 use http::header::AUTHORIZATION;
 use identity::{Claims, PersonToken, Role};
 use rampmeter_api::v1::{
     self, endpoint_service_client::EndpointServiceClient,
     identity_service_client::IdentityServiceClient, operator_service_client::OperatorServiceClient,
-    split_service_client::SplitServiceClient,
+    rollout_service_client::RolloutServiceClient, split_service_client::SplitServiceClient,
 };
 use tempfile::TempDir;
 use tokio::time::sleep;
@@ -188,7 +188,7 @@ impl Person {
         };
         self.operator().drain_region(region).await.unwrap();
         let mut endpoint = v1::DrainEndpointRequest::default();
-        endpoint.endpoint = "http://a".to_owned();
+        endpoint.endpoint = "a:80".to_owned();
         (endpoint.reason, endpoint.expires_in) = (reason.clone(), expires_in);
         let mut endpoints = EndpointServiceClient::new(self.channel.clone());
         endpoints.drain_endpoint(endpoint).await.unwrap();
@@ -215,7 +215,7 @@ impl Person {
         };
         self.operator().clear_drain(region).await.unwrap();
         let mut endpoint = v1::ClearEndpointDrainRequest::default();
-        (endpoint.endpoint, endpoint.reason) = ("http://a".to_owned(), reason.clone());
+        (endpoint.endpoint, endpoint.reason) = ("a:80".to_owned(), reason.clone());
         let mut endpoints = EndpointServiceClient::new(self.channel.clone());
         endpoints.clear_endpoint_drain(endpoint).await.unwrap();
         let mut split = v1::ResumeSplitRequest::default();
@@ -382,6 +382,57 @@ async fn a_later_command_of_somebody_else_stands() {
     eve.clear_all().await;
     fleet.rejoin().await;
     assert_eq!(authors(&fleet.healthy).await[..3], ["ana"; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resumed_rollout_pauses_again_and_an_approval_is_not_repeated() {
+    let fleet = Fleet::start().await;
+    let (cut_off, healthy) = (fleet.cut_off.as_ref(), fleet.healthy.as_ref());
+    let mut rollout = v1::Rollout::default();
+    rollout.id = "2-a".to_owned();
+    rollout.set_state(v1::RolloutState::Paused);
+    rollout.update_time = Some(rampmeter_api::convert::timestamp(cut_off.clock.now()));
+    cut_off.journal.lock().rollouts.put(rollout);
+    fleet.isolate().await;
+    let mut resume = v1::ControlRolloutRequest::default();
+    (resume.id, resume.reason) = ("2-a".to_owned(), "a test".to_owned());
+    let mut rollouts = RolloutServiceClient::new(Person::at(&fleet.cut_off, "eve").channel);
+    rollouts.resume_rollout(resume).await.unwrap();
+
+    let call = find(cut_off, |_| true).remove(0);
+    let mut approval = Approval::default();
+    approval.service = "s".to_owned();
+    approval.routes.push("east,west>west".to_owned());
+    approval.time_ms = cut_off.clock.now().as_millis();
+    let approve = async { commands::put(cut_off, &mut cut_off.journal.lock(), approval) };
+    commands::attribute(call, approve).await;
+
+    revoke_in_store(healthy, "person/eve").await;
+    fleet.rejoin().await;
+    let tables = healthy.journal.lock();
+    let rollout = tables.rollouts.get("2-a").unwrap();
+    assert_eq!(rollout.state(), v1::RolloutState::Paused);
+    assert!(tables.approvals.get("s").unwrap().routes.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_breaker_that_a_dropped_override_opened_is_forgotten_at_the_merge() {
+    let fleet = Fleet::start().await;
+    fleet.isolate().await;
+    let over = v1::OverrideBackendRequest {
+        name: "s/east".to_owned(),
+        mode: v1::Mode::ForcedOpen.into(),
+        reason: "a test".to_owned(),
+        expires_in: an_hour(),
+        ..Default::default()
+    };
+    let mut operator = Person::at(&fleet.cut_off, "eve").operator();
+    operator.override_backend(over).await.unwrap();
+    revoke_in_store(&fleet.healthy, "person/eve").await;
+    fleet.rejoin().await;
+    let name = BackendName::parse("s/east").unwrap();
+    let seen = fleet.cut_off.board.get(&name).unwrap();
+    assert!(matches!(seen.breaker.fleet, Circuit::Closed { .. }));
 }
 
 #[tokio::test(start_paused = true)]

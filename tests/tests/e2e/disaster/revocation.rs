@@ -38,6 +38,7 @@ async fn revoking_works_at_an_isolated_replica_and_its_merge_drops_revoked_comma
         site.rampctl("https", at.port, &format!("--token {token} {arguments}"))
     };
     until_admin_reads(&site, &healthy, "status", "cut-off").await;
+    until_admin_reads(&site, &cut_off, "status", "healthy").await;
     cable.cut();
     until_admin_reads(&site, &cut_off, "status", "partial view").await;
 

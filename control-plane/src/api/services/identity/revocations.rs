@@ -93,7 +93,7 @@ impl Identities {
             warnings.extend(durability::check(plane).await);
         } else {
             warnings.push(format!(
-                "replica {} has applied the revocation, and stores it when the store returns",
+                "replica {} has applied the revocation, but could not write it to the store yet",
                 plane.name()
             ));
         }
