@@ -49,6 +49,8 @@ type Users<'a> = BTreeMap<Endpoint, Vec<&'a Addresses>>;
 #[derive(Debug)]
 struct Failing {
     since: Instant,
+    /// Whether the latest lookup reported that the name does not exist.
+    is_denied: bool,
     /// When DNS began to report that the name does not exist.
     missing_since: Option<Instant>,
     /// The time up to which responses from DNS have been applied.
@@ -63,11 +65,37 @@ impl Failing {
     fn new(now: Instant) -> Self {
         Self {
             since: now,
+            is_denied: false,
             missing_since: None,
             applied: SystemTime::now(),
             logged: None,
             is_urgent: false,
         }
+    }
+
+    /// Updates the addresses of `endpoint` from what DNS last said. That may be newer than the last
+    /// lookup's result, because the system's resolver also records a response after the timeout.
+    fn review(&mut self, endpoint: &Endpoint, users: &[&Addresses]) {
+        let now = Instant::now();
+        let last = last_good::recall(&endpoint.host);
+        let is_missing = last.as_ref().map_or(self.is_denied, |last| last.is_deleted);
+        let is_expired = last.as_ref().is_some_and(|last| !last.is_valid());
+        self.is_urgent = match self.doubt(is_missing, is_expired, now) {
+            Some(doubt) => {
+                let keeps_some = self.require_proof(endpoint, doubt, users);
+                doubt == Doubt::Missing || (doubt == Doubt::Deleted && keeps_some)
+            }
+            None => {
+                if let Some(late) = last.filter(|last| last.confirmed > self.applied) {
+                    self.applied = late.confirmed;
+                    confirm(endpoint, &late.addresses(endpoint.port), users);
+                }
+                use_last_good(endpoint, users);
+                // One lost packet must not leave a saved address in use until the next refresh.
+                now < self.since + GONE_AFTER
+                    && !users.iter().all(|user| user.was_confirmed(endpoint))
+            }
+        };
     }
 
     /// Returns why the name's addresses need proof, or `None` if DNS is merely down.
@@ -185,12 +213,11 @@ impl Names {
             let Ok(next) = timeout(SLOW_LOOKUP, lookups.next()).await else {
                 // While DNS is down, a name does not wait for its own turn to time out.
                 let is_down = answered.elapsed() >= SILENT_AFTER;
-                let is_due = |name: &&Endpoint| {
-                    is_down || name.scheme == Scheme::Https || self.failing.contains_key(*name)
-                };
+                let is_due = |name: &&Endpoint| is_down || name.scheme == Scheme::Https;
                 for name in waiting.extract_if(.., is_due) {
                     use_last_good(name, &users[name]);
                 }
+                self.review_all(users);
                 continue;
             };
             let Some((endpoint, resolved)) = next else {
@@ -218,7 +245,6 @@ impl Names {
     /// backends that use it.
     fn failed(&mut self, endpoint: &Endpoint, why: &LookupError, users: &[&Addresses]) {
         self.expiries.borrow_mut().remove(endpoint);
-        let now = Instant::now();
         let is_denied = matches!(why, LookupError::NoSuchName(_));
         if is_denied {
             last_good::mark_deleted(&endpoint.host);
@@ -229,28 +255,19 @@ impl Names {
             } else {
                 tracing::warn!(%endpoint, %why, "DNS lookup failed, keeping the previous addresses without confirmation");
             }
-            Failing::new(now)
+            Failing::new(Instant::now())
         });
-        // The system's resolver also records a response that arrives after the timeout.
-        let last = last_good::recall(&endpoint.host);
-        let is_missing = is_denied || last.as_ref().is_some_and(|last| last.is_deleted);
-        let is_expired = last.as_ref().is_some_and(|last| !last.is_valid());
-        state.is_urgent = match state.doubt(is_missing, is_expired, now) {
-            Some(doubt) => {
-                let keeps_some = state.require_proof(endpoint, doubt, users);
-                doubt == Doubt::Missing || (doubt == Doubt::Deleted && keeps_some)
+        state.is_denied = is_denied;
+        state.review(endpoint, users);
+    }
+
+    /// Updates the addresses of failing names without waiting for their next lookup to end.
+    fn review_all(&mut self, users: &Users<'_>) {
+        for (endpoint, state) in &mut self.failing {
+            if let Some(users) = users.get(endpoint) {
+                state.review(endpoint, users);
             }
-            None => {
-                if let Some(late) = last.filter(|last| last.confirmed > state.applied) {
-                    state.applied = late.confirmed;
-                    confirm(endpoint, &late.addresses(endpoint.port), users);
-                }
-                use_last_good(endpoint, users);
-                // One lost packet must not leave a saved address in use until the next refresh.
-                now < state.since + GONE_AFTER
-                    && !users.iter().all(|user| user.was_confirmed(endpoint))
-            }
-        };
+        }
     }
 
     /// Starts a background task that queries the TTLs of `names`. If the previous task is still

@@ -136,11 +136,10 @@ async fn a_response_that_arrives_after_the_timeout_still_counts() {
     let host = &agent.last().0.host;
     agent.resolve(100 * SECOND, failed).await;
     last_good::remember(host, [address(3).ip()]);
-    agent.resolve(100 * SECOND, failed).await;
-    assert_eq!(agent.address(), Some(address(3)));
+    let soon = || agent.during(SECOND, 100 * SECOND, failed);
+    assert_eq!(soon().await, Some(address(3)));
     last_good::mark_deleted(host);
-    agent.resolve(100 * SECOND, failed).await;
-    assert_eq!(agent.address(), None);
+    assert_eq!(soon().await, None);
 }
 
 #[test]
