@@ -59,8 +59,14 @@ impl Evidence {
     }
 
     fn has_confirmed_connection(&self) -> bool {
-        let oldest = self.open.values().next();
-        oldest.is_some_and(|since| Some(*since + DNS_LAG) <= self.confirmed)
+        let Some((oldest, confirmed)) = self.open.values().next().zip(self.confirmed) else {
+            return false;
+        };
+        // DNS servers sometimes deny a name for a moment, which must not stop a service that has
+        // shown no sign of having ended.
+        let is_unbroken = self.failed.is_none_or(|at| at + DNS_LAG <= confirmed);
+        let may_be_a_glitch = self.doubt == Some(Doubt::Missing) && is_unbroken;
+        *oldest + DNS_LAG <= confirmed || (may_be_a_glitch && *oldest <= confirmed)
     }
 }
 
@@ -283,8 +289,21 @@ mod tests {
             }
             let _to_the_next_server = backend.connect();
             backend.confirm_after(300 * SECOND);
-            assert!(!backend.survives(Doubt::Missing));
+            assert_eq!(backend.survives(Doubt::Missing), !notices_the_gap);
+            assert!(!backend.survives(Doubt::Deleted));
         }
+    }
+
+    #[test]
+    fn a_brief_denial_stops_nothing_while_an_earlier_connection_is_open() {
+        let mut backend = Backend::plain();
+        let earlier = backend.connect();
+        backend.confirm_after(SECOND);
+        assert!(backend.survives(Doubt::Missing));
+        backend.now += SECOND;
+        let _later = backend.connect();
+        drop(earlier);
+        assert!(!backend.survives(Doubt::Missing));
     }
 
     #[test]
