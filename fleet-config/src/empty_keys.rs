@@ -2,7 +2,8 @@
 //!
 //! Every version of the parser reads such a key as absent, and must continue to, so that stored
 //! files keep their meaning. Parsing therefore only warns. Where the absence removes a protection,
-//! a newly submitted file is rejected by a separate check.
+//! a newly submitted file is rejected by a separate check. The exception is a breaker's `mode`,
+//! which is read as SHADOW.
 
 use std::collections::HashSet;
 
@@ -33,8 +34,13 @@ struct EmptyKey<'a> {
 /// Warns about each key of a fleet or host file that should have a value and has none.
 pub(crate) fn warn(root: &At<'_>) {
     for key in find(root) {
+        let effect = if key.at.path.ends_with(".breaker.mode") {
+            "counts as SHADOW"
+        } else {
+            "is ignored"
+        };
         key.at.warn(format_args!(
-            "has no value and is ignored: {}, or remove the key",
+            "has no value and {effect}: {}, or remove the key",
             key.remedy.unwrap_or("give a value")
         ));
     }

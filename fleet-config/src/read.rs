@@ -237,6 +237,11 @@ impl<'a> Fields<'a> {
         given.then(|| child(&self.at, entry))
     }
 
+    /// Returns whether `key` is written, even without a value.
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.entries.iter().any(|entry| entry.key == key)
+    }
+
     /// Parses the value of `key` into `into`, which is left unchanged if the key is absent or
     /// invalid. Returns whether the key was present.
     pub(crate) fn read<T>(

@@ -86,7 +86,10 @@ impl Thresholds {
 
 pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds, tuning: &mut Tuning) {
     let policy = &mut out.policy;
-    fields.read("mode", &mut policy.mode, mode);
+    // The intended mode of an empty key is unknown, and SHADOW is the mode that harms nobody.
+    if !fields.read("mode", &mut policy.mode, mode) && fields.has("mode") {
+        policy.mode = Mode::Shadow;
+    }
     let threshold = &mut policy.failure_rate_threshold;
     if fields.read("failure_rate_threshold", threshold, positive_share) {
         out.alone.failure_rate_threshold = Some(*threshold);

@@ -247,7 +247,7 @@ fn rejects_empty_key(text: &str, active: Option<&str>) -> bool {
 }
 
 #[test]
-fn a_file_with_an_empty_key_keeps_its_meaning_but_cannot_be_submitted_if_that_is_unsafe() {
+fn a_file_with_an_empty_key_still_loads_but_cannot_be_submitted_if_that_is_unsafe() {
     let file = |route: &str, service: &str| {
         format!(
             "pops: {{p: {{region_order: [r]}}}}
@@ -288,7 +288,12 @@ services: {{s: {{routes: [{{path: /, {route}}}], backends: {{r: {{endpoints: ['h
     ] {
         let text = file(route, service);
         let fleet = parse(&text);
-        assert_eq!(fleet.services, parse(&plain).services, "{text}");
+        let meaning = if service.contains("mode") {
+            file("", "breaker: {mode: SHADOW}")
+        } else {
+            plain.clone()
+        };
+        assert_eq!(fleet.services, parse(&meaning).services, "{text}");
         assert_eq!(!fleet.warnings.is_empty(), has_warning, "{text}");
         assert_eq!(
             rejects_empty_key(&text, Some(&plain)),
