@@ -7,7 +7,10 @@ use breaker_core::Timestamp;
 use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
-    store::{Approval, FailedTrials, Loss, Order, OtherStore, OutageRecord, Peak, ShadowHour},
+    store::{
+        Approval, Command, FailedTrials, KnownReplica, Loss, Order, OtherStore, OutageRecord, Peak,
+        ShadowHour,
+    },
     v1::{self, RegionOutage},
 };
 
@@ -142,6 +145,50 @@ impl Record for Approval {
 
     fn key(&self) -> String {
         self.service.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for Command {
+    const KIND: &'static str = "command";
+    const MOST: usize = 20_000;
+    /// How long a command is kept. This is longer than the drain or override that it set.
+    const KEPT_FOR: Duration = Duration::from_hours(48);
+
+    /// The time is padded so that the commands for one target sort by time.
+    fn key(&self) -> String {
+        format!("{} {}@{:016}", self.kind, self.target, self.time_ms)
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+
+    fn merge_copy(&mut self, other: Self) {
+        let state = self.state.max(other.state);
+        let rank = |of: &Self| {
+            let mut stateless = of.clone();
+            stateless.state = 0;
+            (of.replaced_ms, stateless.encode_to_vec())
+        };
+        if rank(&other) > rank(self) {
+            *self = other;
+        }
+        self.state = state;
+    }
+}
+
+impl Record for KnownReplica {
+    const KIND: &'static str = "replica";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 200;
+    const KEPT_FOR: Duration = Duration::from_hours(24);
+
+    fn key(&self) -> String {
+        self.name.clone()
     }
 
     fn time(&self) -> Timestamp {
