@@ -59,8 +59,12 @@ pub fn read_argument_to_string(path: &Path, max_bytes: u64) -> io::Result<String
 }
 
 fn read_stream(path: &Path, max_bytes: u64, open_timeout: Duration) -> io::Result<Vec<u8>> {
-    worker::run(path, open_timeout, |path| File::open(path))
-        .and_then(|file| worker::run(path, WRITER_TIMEOUT, move |_| read_bounded(file, max_bytes)))
+    // A worker may wait for this pipe forever. Give it another key than `path`, which must stay
+    // readable if a regular file replaces the pipe.
+    let key = path.join("stream");
+    let path = path.to_owned();
+    worker::run(&key, open_timeout, move |_| File::open(path))
+        .and_then(|file| worker::run(&key, WRITER_TIMEOUT, move |_| read_bounded(file, max_bytes)))
         .map_err(|error| match error.kind() {
             ErrorKind::TimedOut => io::Error::new(
                 ErrorKind::TimedOut,
@@ -101,10 +105,15 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_without_a_writer_times_out() {
+    fn a_pipe_without_a_writer_times_out_and_can_be_replaced() {
         let folder = tempfile::tempdir().unwrap();
-        let error = read_stream(&pipe_in(folder.path()), 5, Duration::ZERO).unwrap_err();
+        let pipe = pipe_in(folder.path());
+        let error = read_stream(&pipe, 5, Duration::ZERO).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
+
+        fs::write(folder.path().join("new"), "file").unwrap();
+        fs::rename(folder.path().join("new"), &pipe).unwrap();
+        assert_eq!(read_argument(&pipe, 5).unwrap(), b"file");
     }
 
     #[test]

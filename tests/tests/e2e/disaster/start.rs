@@ -1,9 +1,9 @@
-//! Tests agents and `rampctl` that start during an outage.
+//! Tests programs that start during an outage, or with an invalid fleet file.
 
 use std::net::TcpListener;
 
 use rampmeter_demo::backend::ScriptedBackend;
-use test_support::{free_port, until};
+use test_support::{RedisServer, free_port, until};
 
 use crate::outside::{
     discovery::dnsmasq,
@@ -15,10 +15,11 @@ async fn a_new_agent_serves_its_bootstrap_file_until_a_control_plane_responds() 
     let site = Site::new();
     let early = ScriptedBackend::local("early").await.unwrap();
     let later = ScriptedBackend::local("later").await.unwrap();
+    let owners = "owners: {team: {routes: [{path_prefix: /pay}]}}";
     for (name, backend) in [("boot.yaml", &early), ("fleet.yaml", &later)] {
         site.write(
             name,
-            FLEET.replace("127.0.0.1:1", &backend.address().to_string()),
+            FLEET.replace("127.0.0.1:1", &backend.address().to_string()) + owners,
         );
     }
     let port = free_port();
@@ -30,13 +31,15 @@ async fn a_new_agent_serves_its_bootstrap_file_until_a_control_plane_responds() 
         "missing.yaml cannot be read",
     );
     site.spawn(&elsewhere)
-        .line("boot.yaml: this agent's POP")
+        .line("the bootstrap file was rejected: this agent's POP")
         .await
         .unwrap();
 
     let agent = site.agent(&format!("{flags} --pop p")).await;
     let get = || site.curl(&format!("127.0.0.1:{}", agent.port));
+    let pay = || site.curl(&format!("-i 127.0.0.1:{}/pay", agent.port));
     says(get(), "early");
+    refuses(pay(), "reason=unconfigured");
     let _plane = site.spawn(&format!(
         "control-plane --config fleet.yaml --listen 127.0.0.1:{port} --http 127.0.0.1:0"
     ));
@@ -44,6 +47,40 @@ async fn a_new_agent_serves_its_bootstrap_file_until_a_control_plane_responds() 
         get().is_ok_and(|body| body.contains("later"))
     })
     .await;
+    says(pay(), "later");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_typo_on_disk_is_reported_and_stops_only_a_control_plane_without_a_stored_revision() {
+    let site = Site::new();
+    let redis = RedisServer::start(&[]);
+    let store = format!("--store {}", redis.url());
+    let typo = format!("{FLEET}    acess: {{allow: [10.0.0.0/8]}}");
+    site.write("typo.yaml", &typo);
+    let start = "control-plane --config typo.yaml --listen 127.0.0.1:0 --http 127.0.0.1:0";
+    refuses(site.run(&format!("{start} {store}")), "acess");
+    site.spawn(&format!(
+        "{start} --store redis://127.0.0.1:{}",
+        free_port()
+    ))
+    .line("listening on")
+    .await
+    .unwrap();
+
+    drop(site.control_plane(&store).await);
+    site.write("fleet.yaml", typo);
+    let plane = site.control_plane(&store).await;
+    let flags = "--pop p --bootstrap-config typo.yaml --control-plane";
+    let _agent = site
+        .agent(&format!("{flags} http://127.0.0.1:{}", plane.port))
+        .await;
+    until("the status names both files", || {
+        let (Ok(status) | Err(status)) = site.rampctl("http", plane.port, "status");
+        status.contains("the fleet file fleet.yaml on")
+            && status.contains("bootstrap file was rejected")
+    })
+    .await;
+    assert_eq!(site.metric(&plane, "control_config_refused"), Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
