@@ -142,11 +142,14 @@ fn revoke_created_tokens(ctx: &dyn RecoveryContext) {
     let at = SystemTime::now();
     auth::change_here(ctx, |record| {
         for command in &created {
+            let mut all = command.credentials.iter();
+            let revoked = all.find(|one| credentials::is_revoked(record, one));
+            let creator = revoked.map_or(&command.author, |one| &one.subject);
             let revocation = Revocation {
                 at,
                 until: at + REVOKED_FOR,
                 actor: ctx.name().to_string(),
-                reason: format!("it was created by {}, who was revoked", command.author),
+                reason: format!("its creator {creator} was revoked"),
             };
             record.revocations.insert(subject(command), revocation);
         }
