@@ -285,7 +285,8 @@ mod tests {
             backend.confirm_after(DNS_LAG);
             drop(to_the_first_server);
             if notices_the_gap {
-                backend.addresses.refused(&backend.target());
+                let target = backend.target();
+                target.evidence.lock().connection_failed(backend.now);
             }
             let _to_the_next_server = backend.connect();
             backend.confirm_after(300 * SECOND);
