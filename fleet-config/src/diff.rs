@@ -17,7 +17,9 @@ impl Fleet {
     /// mean the same, however they are written. Secrets are hidden.
     pub(crate) fn diff(&self, new: &Self) -> Vec<String> {
         let mut lines = Vec::new();
-        compare("", &fleet(self), &fleet(new), &mut lines);
+        let changed = self.changed_services(new);
+        let [was, is] = [self, new].map(|of| fleet(of, |name| changed.contains(name)));
+        compare("", &was, &is, &mut lines);
         lines.extend(changed_order(self, new));
         secrets::hide_in_diff(&mut lines, [self, new]);
         lines
@@ -62,10 +64,15 @@ impl Fleet {
 
     /// Returns the services that `new` adds, removes or changes.
     pub fn changed_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
-        let names = self.services.keys().chain(new.services.keys());
-        names
-            .filter(|name| self.services.get(*name) != new.services.get(*name))
-            .collect()
+        let edited = self
+            .services
+            .iter()
+            .filter(|(name, service)| new.services.get(*name) != Some(service));
+        let added = new
+            .services
+            .iter()
+            .filter(|(name, _)| !self.services.contains_key(*name));
+        edited.chain(added).map(|(name, _)| name).collect()
     }
 
     /// Returns the services whose backends may get different requests, or be treated differently,
@@ -95,7 +102,7 @@ impl Fleet {
         for service in all.services.values_mut() {
             service.failover.get_or_insert_default();
         }
-        list_settings(&Shown::Branch(fleet(&all)))
+        list_settings(&Shown::Branch(fleet(&all, |_| true)))
     }
 }
 
@@ -238,7 +245,8 @@ pub(crate) fn list<T: ToString>(items: &[T]) -> String {
     format!("[{}]", items.join(", "))
 }
 
-fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
+/// Formats the settings of a fleet file, with only the services that `is_shown` selects.
+fn fleet(fleet: &Fleet, is_shown: impl Fn(&ServiceName) -> bool) -> BTreeMap<String, Shown> {
     let pops = fleet.pops.iter().map(|(name, pop)| {
         (
             name,
@@ -248,6 +256,7 @@ fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
     let services = fleet
         .services
         .iter()
+        .filter(|(name, _)| is_shown(name))
         .map(|(name, settings)| (name, service::show(settings)));
     let owners = fleet.owners.iter().map(|(name, owner)| {
         let routes = Vec::from_iter(owner.routes.iter().map(service::route_key));

@@ -96,12 +96,14 @@ struct Change<'f> {
     live: &'f Fleet,
     next: &'f Fleet,
     owners: &'f BTreeSet<String>,
+    /// The services that the change adds, removes or edits.
+    changed: BTreeSet<&'f ServiceName>,
 }
 
 /// Returns the reasons why the teams in `owners` may not change the fleet configuration from `live`
 /// to `next`. The list is empty if the change is allowed.
 pub fn objections(live: &Fleet, next: &Fleet, owners: &BTreeSet<String>) -> Vec<String> {
-    classes::objections(&Change { live, next, owners })
+    classes::objections(&Change::new(live, next, owners))
 }
 
 /// Returns the additional reasons to reject an owner's change in a fleet that has Envoys. An Envoy
@@ -112,7 +114,7 @@ pub fn objections_with_envoys(
     next: &Fleet,
     owners: &BTreeSet<String>,
 ) -> Vec<String> {
-    Change { live, next, owners }.implicit_clusters()
+    Change::new(live, next, owners).implicit_clusters()
 }
 
 /// Formats a service with its owner, for example `ledger (owner: finance)`.
@@ -132,7 +134,16 @@ fn grant_key(service: &Service, list: &str) -> String {
     )
 }
 
-impl Change<'_> {
+impl<'f> Change<'f> {
+    fn new(live: &'f Fleet, next: &'f Fleet, owners: &'f BTreeSet<String>) -> Self {
+        Self {
+            live,
+            next,
+            owners,
+            changed: live.changed_services(next),
+        }
+    }
+
     fn owns(&self, service: &Service) -> bool {
         service
             .owner
@@ -156,9 +167,10 @@ impl Change<'_> {
     /// Returns the services that this change adds or modifies and that belong to the teams making
     /// the change.
     fn own_changed(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
-        self.next.services.iter().filter(|(name, service)| {
-            self.owns(service) && self.live.services.get(*name) != Some(service)
-        })
+        self.changed
+            .iter()
+            .filter_map(|name| self.next.services.get_key_value(*name))
+            .filter(|(_, service)| self.owns(service))
     }
 
     /// Returns the active configuration's services that do not belong to the teams making this
@@ -173,8 +185,7 @@ impl Change<'_> {
     /// Returns a reason for rejection for each changed service that does not belong to the teams
     /// making the change. They must own the service both before and after the change.
     fn foreign_services(&self) -> Vec<String> {
-        let changed = self.live.changed_services(self.next).into_iter();
-        let found = changed.filter_map(|name| {
+        let found = self.changed.iter().filter_map(|&name| {
             let other = [self.live, self.next]
                 .into_iter()
                 .filter_map(|fleet| fleet.services.get(name))

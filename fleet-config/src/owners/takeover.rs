@@ -177,3 +177,31 @@ impl Claim<'_> {
             }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unchanged_route_cannot_take_requests_by_moving_up_in_the_file() {
+        let fleet = |names: [&str; 2]| {
+            let mut text = "pops: {p: {region_order: [r]}}\nservices:".to_owned();
+            text.extend(names.map(|name| {
+                format!(
+                    "
+  {name}:
+    owner: {name}
+    routes: [{{path_prefix: /, headers: {{x-{name}: 'on'}}}}]
+    backends: {{r: {{endpoints: ['http://{name}']}}}}"
+                )
+            }));
+            Fleet::parse_lenient(&text, "").unwrap()
+        };
+        let [second, first] = [["blue", "red"], ["red", "blue"]].map(fleet);
+        let red = ["red".to_owned()].into();
+        let takeovers = |live, next| Change::new(live, next, &red).takeovers().len();
+        assert_eq!(takeovers(&second, &first), 1);
+        assert_eq!(takeovers(&first, &second), 0);
+        assert_eq!(takeovers(&first, &first), 0);
+    }
+}

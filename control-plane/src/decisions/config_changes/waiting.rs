@@ -57,7 +57,9 @@ impl Change {
                 Some(Err(ChangeError::Queued(Wait::Turn, _)))
                     if turn_by.is_none_or(|time| Instant::now() < time) => {}
                 Some(Err(ChangeError::Queued(wait, _))) => break wait,
-                Some(Err(error @ ChangeError::Apply(ApplyError::Store(_)))) if polls => {
+                Some(Err(error @ ChangeError::Apply(ApplyError::Store(_))))
+                    if ticket.has_waited =>
+                {
                     ticket.keep();
                     return Err(error);
                 }

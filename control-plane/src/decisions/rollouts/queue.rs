@@ -103,6 +103,8 @@ pub(crate) struct Ticket<'c> {
     key: String,
     store_by: Option<Instant>,
     phase: Mutex<Phase>,
+    /// Whether an earlier call left the change in the queue.
+    pub(crate) has_waited: bool,
     is_kept: bool,
 }
 
@@ -213,7 +215,9 @@ impl Queue {
     ) -> Result<Ticket<'c>, Wait> {
         let (key, store_by) = (applicant.key.clone(), applicant.store_by);
         let mut entries = self.entries.lock();
-        if let Some(entry) = entries.iter_mut().find(|entry| entry.applicant.key == key) {
+        let known = entries.iter_mut().find(|entry| entry.applicant.key == key);
+        let has_waited = known.is_some();
+        if let Some(entry) = known {
             entry.calls += 1;
         } else {
             make_room(&mut entries, &applicant)?;
@@ -236,6 +240,7 @@ impl Queue {
             key,
             store_by,
             phase: Mutex::new(Phase::Waiting),
+            has_waited,
             is_kept: false,
         })
     }
