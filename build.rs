@@ -19,13 +19,14 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 14] = [
+const NEW_FILES: [&str; 15] = [
     "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
     "rampmeter/v1/rollout_service.proto",
     "rampmeter/v1/rollout_records.proto",
     "rampmeter/v1/backpressure.proto",
     "rampmeter/v1/backup.proto",
+    "rampmeter/v1/attempts.proto",
     "rampmeter/store/v1/journal.proto",
     "rampmeter/v1/history_service.proto",
     "rampmeter/v1/host_service.proto",
@@ -73,7 +74,7 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 /// The fields that were added to released messages, as (message, field). They exist on the wire and
 /// in reflection, but are left out of the generated structs, where they would break struct
 /// literals. `AgentMessage` and `PlaneMessage` have these fields instead.
-const NOT_IN_RUST: [(&str, &str); 12] = [
+const NOT_IN_RUST: [(&str, &str); 13] = [
     ("ConnectResponse", "replica_status"),
     ("ConnectResponse", "stage"),
     ("ConnectRequest", "diversions"),
@@ -81,6 +82,7 @@ const NOT_IN_RUST: [(&str, &str); 12] = [
     ("ConnectRequest", "usage"),
     ("ConnectRequest", "host"),
     ("ConnectRequest", "backup"),
+    ("ConnectRequest", "attempts"),
     ("ConnectResponse", "backup"),
     ("ConnectResponse", "backup_request"),
     ("ConnectResponse", "allowances"),

@@ -40,6 +40,9 @@ pub struct AgentMessage {
     /// it.
     #[prost(message, optional, boxed, tag = "11")]
     pub backup: Option<Box<v1::Backup>>,
+    /// The statistics by endpoint, and by route and method.
+    #[prost(message, repeated, tag = "12")]
+    pub attempts: Vec<v1::AttemptsReport>,
 }
 
 /// A message from the control plane to an agent, encoded as a `ConnectResponse`. It adds newer
@@ -132,7 +135,7 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 11);
+        assert_eq!(request.field.len(), 12);
         for field in &request.field {
             // Encode a message in which only this field is present, with a length of zero.
             let bytes = [(field.number() as u8) << 3 | 2, 0];

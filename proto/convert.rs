@@ -1,6 +1,7 @@
 //! Converts between protobuf messages and domain types. Conversions to protobuf cannot fail.
 //! Conversions from protobuf check every range here, so that later code need not check again.
 
+pub mod attempts;
 pub mod backend;
 mod backpressure;
 pub mod decision;

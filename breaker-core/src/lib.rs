@@ -48,6 +48,7 @@ pub mod step;
 pub mod text;
 pub mod throttle;
 pub mod time;
+pub mod traffic;
 pub mod trial;
 pub mod verdict;
 pub mod waits;

@@ -10,11 +10,12 @@ pub(crate) mod report_requests;
 pub(crate) mod route_usage;
 pub(crate) mod snapshots;
 pub(crate) mod statistics;
+pub(crate) mod traffic;
 
 use self::{
     evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
     report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
-    statistics::Statistics,
+    statistics::Statistics, traffic::FleetTraffic,
 };
 use crate::state::StateContext;
 
@@ -24,6 +25,8 @@ pub(crate) trait AggregationContext: StateContext {
     fn statistics(&self) -> &Statistics;
     /// The fleet-wide statistics and state of each backend and service, as last evaluated.
     fn snapshots(&self) -> &Snapshots;
+    /// The whole fleet's statistics by endpoint, and by route and method.
+    fn traffic(&self) -> &FleetTraffic;
     /// The routes that are in use.
     fn route_usage(&self) -> &RouteUsage;
     /// The recent request outcomes at Envoys and HAProxys.

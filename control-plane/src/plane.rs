@@ -18,7 +18,7 @@ use crate::{
     aggregation::{
         evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
         report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
-        statistics::Statistics,
+        statistics::Statistics, traffic::FleetTraffic,
     },
     auth::Access,
     decisions::{
@@ -122,6 +122,7 @@ pub struct Plane {
     config_locks: ConfigLocks,
     rollouts: Rollouts,
     route_usage: RouteUsage,
+    traffic: FleetTraffic,
     proxy_outcomes: RecentProxyOutcomes,
     concurrency_limits: ConcurrencyLimits,
     endpoints_needed: EndpointsNeeded,
@@ -176,6 +177,7 @@ impl Plane {
             config_locks: ConfigLocks::default(),
             rollouts: Rollouts::default(),
             route_usage: RouteUsage::default(),
+            traffic: FleetTraffic::default(),
             proxy_outcomes: RecentProxyOutcomes::default(),
             concurrency_limits: ConcurrencyLimits::default(),
             endpoints_needed: EndpointsNeeded::default(),

@@ -31,6 +31,7 @@ impl Call {
         if grpc && is_deadline(headers) && !self.permit.is_late(waited) {
             return None;
         }
+        self.permit.responded(status.as_u16());
         if !classify::is_served(grpc, status, headers, waited) {
             self.permit.answered_error(waited);
         }

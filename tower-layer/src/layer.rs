@@ -178,13 +178,15 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     inner: &mut S,
     route: &Route,
     (mut request, grpc): (Request<RequestBody>, bool),
-    permit: Permit,
+    mut permit: Permit,
     sent: Instant,
 ) -> ResponseFuture<S::Future, B> {
     let Some(endpoint) = route.pick(permit.backend(), sent) else {
         release(inner);
         return ResponseFuture::refused(Refusal::of(Denied::NoRegion, route.service.name.as_str()));
     };
+    let method = breaker_core::traffic::Method::of(request.method().as_str());
+    permit.sending(&endpoint.address, 0, method, sent);
     endpoint.point(request.uri_mut());
     request
         .extensions_mut()

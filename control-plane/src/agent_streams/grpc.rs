@@ -50,6 +50,8 @@ pub struct Inbound {
     pub(crate) diversions: Option<v1::DiversionsReport>,
     /// How long requests waited at each backend. Sent together with a report.
     pub(crate) waits: Vec<v1::WaitsReport>,
+    /// The statistics by endpoint, and by route and method.
+    pub(crate) attempts: Vec<v1::AttemptsReport>,
     /// The agent's report on how much of the fleet-wide limits it has used.
     pub(crate) usage: Option<v1::UsageReport>,
     /// The agent's description of its machine.
@@ -73,6 +75,7 @@ impl Inbound {
             message: hello.map(v1::connect_request::Message::Hello),
             diversions: None,
             waits: Vec::new(),
+            attempts: Vec::new(),
             usage: None,
             host: None,
             backup: first.backup,
@@ -88,6 +91,7 @@ impl Inbound {
             message: request.message,
             diversions: request.diversions,
             waits: request.waits,
+            attempts: request.attempts,
             usage: request.usage,
             host: request.host,
             backup: request.backup,
@@ -326,6 +330,7 @@ mod tests {
             message: None,
             diversions: None,
             waits: Vec::new(),
+            attempts: Vec::new(),
             usage: None,
             host: None,
             backup: None,

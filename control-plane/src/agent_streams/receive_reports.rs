@@ -133,7 +133,8 @@ pub(super) async fn run(
 impl Reader<'_> {
     fn take_in(&mut self, inbound: Inbound) -> Option<End> {
         let is_report = matches!(inbound.message, Some(Message::Report(_)));
-        let has_figures = inbound.diversions.is_some() || inbound.usage.is_some();
+        let has_figures =
+            inbound.diversions.is_some() || inbound.usage.is_some() || !inbound.attempts.is_empty();
         if (is_report || has_figures) && inbound.size > REPORT_LIMIT {
             let size = inbound.size;
             let allowed = format!("the report has {size} bytes, but the limit is {REPORT_LIMIT}");
@@ -148,6 +149,7 @@ impl Reader<'_> {
                 .shared_resources()
                 .record(self.ctx.as_ref(), self.session, report);
         }
+        self.attempts(inbound.attempts);
         if let Some(report) = &inbound.host {
             hosts::record(self.ctx.as_ref(), &self.session.who.agent, report);
         }
@@ -175,6 +177,18 @@ impl Reader<'_> {
             None => {}
         }
         None
+    }
+
+    fn attempts(&self, reports: Vec<v1::AttemptsReport>) {
+        let (ctx, who) = (self.ctx, &self.session.who);
+        if !reports.is_empty()
+            && let Some(fleet) = ctx.config()
+            && ctx
+                .traffic()
+                .record(&fleet, (&who.agent, &who.pop), reports, ctx.clock().now())
+        {
+            ctx.shared_resources().hurry();
+        }
     }
 
     fn acknowledge(&self, ack: v1::Acknowledge) {

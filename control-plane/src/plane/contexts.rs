@@ -12,7 +12,7 @@ use crate::{
     aggregation::{
         AggregationContext, evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
         report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
-        statistics::Statistics,
+        statistics::Statistics, traffic::FleetTraffic,
     },
     auth::{Access, AuthContext},
     decisions::{
@@ -158,6 +158,10 @@ impl AggregationContext for Plane {
 
     fn snapshots(&self) -> &Snapshots {
         &self.board
+    }
+
+    fn traffic(&self) -> &FleetTraffic {
+        &self.traffic
     }
 
     fn route_usage(&self) -> &RouteUsage {

@@ -45,10 +45,11 @@ use crate::{
         },
         outliers::{
             endpoints::FailedEndpoints,
-            samples::{Moved, OutcomeSamples, RecentRequests},
+            samples::{Moved, RecentRequests},
         },
         permit::Permit,
         rule::AdmissionRule,
+        samples::Samples,
         service::RequestInfo,
         shed_order::ByPriority,
     },
@@ -130,7 +131,7 @@ impl Backend {
                 waits: WaitCounts::default(),
                 shed_positions: ByPriority::default(),
                 baselines: Mutex::default(),
-                notes: OutcomeSamples::default(),
+                samples: Samples::marking(mark.clone()),
                 lately: RecentRequests::default(),
                 shared: shared.clone(),
             })
@@ -360,9 +361,8 @@ pub struct Shard {
     /// The baseline latency of each kind of request. The lock is practically uncontended, because
     /// only this core uses it until the background task clears the data of a removed backend.
     baselines: Mutex<Baselines>,
-    /// Recent request outcomes by URL and client, which are used to trace failures to a single URL
-    /// or client.
-    pub(crate) notes: OutcomeSamples,
+    /// The outcomes that the background task has not collected yet.
+    pub(crate) samples: Samples,
     pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
 }
@@ -449,7 +449,6 @@ impl Shard {
             let url = permit.info.kind.url;
             self.shared.moved.served(url, permit.admitted);
         }
-        self.notes.add(&permit.info, seen);
     }
 
     /// Counts a request against the backend's configured concurrency limit, or returns `false` if

@@ -17,6 +17,7 @@ pub mod ranking;
 pub mod rejection;
 pub mod routing;
 pub mod rule;
+pub(crate) mod samples;
 pub mod service;
 pub mod shed_order;
 pub mod snapshot;

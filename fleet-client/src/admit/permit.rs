@@ -2,6 +2,7 @@
 //! exactly once.
 
 pub(super) mod pending_outcome;
+pub(super) mod sampling;
 
 use std::{
     cell,
@@ -15,8 +16,10 @@ use breaker_core::{
     breaker::Version,
     outcome::{FailureKind, OutcomeClass},
     steering::Fault,
+    traffic::Method,
 };
 
+use self::sampling::{Counted, Sending};
 use crate::admit::{
     backend::{BackendIndex, Shard},
     backpressure::{endpoint_slots::EndpointSlot, learned_slots::Ending},
@@ -91,6 +94,10 @@ pub struct Admitted {
     /// and the reason for the move.
     pub moved_from: Option<MovedFrom>,
     pub(crate) failed_at: FailedAt,
+    /// The attempt that is in flight.
+    pub(crate) sending: cell::Cell<Option<Sending>>,
+    /// The key of the request's route, and the request's method.
+    pub(crate) route: (u64, Method),
     pub(crate) finished: bool,
     /// Whether a retry may follow, in which case the client may never see this attempt's failure.
     pub(crate) tentative: bool,
@@ -276,7 +283,7 @@ impl Permit {
 
     pub(crate) fn count_for_backend(&mut self, class: OutcomeClass) {
         if std::mem::replace(&mut self.counted, true) {
-            return;
+            return self.sample_end(class, Counted::default());
         }
         self.count_wait(class);
         let slow = match class {
@@ -295,11 +302,12 @@ impl Permit {
                     Tally::ClientGone
                 };
                 self.shard.recorder.count(tally);
+                self.sample_end(class, Counted::default());
                 abandoned
             }
             _ if self.is_straggler() => {
                 self.shard.recorder.count(Tally::Straggler);
-                return;
+                return self.sample_end(class, Counted::default());
             }
             _ => self.count(class),
         };
@@ -353,7 +361,8 @@ impl Permit {
             self.shard.shared.learned_slots.count_refusal(self.admitted);
         }
         let served = class == OutcomeClass::Success;
-        let slow = (!self.untimed && self.time(served)) || overdue;
+        let took_long = !self.untimed && self.time(served);
+        let slow = took_long || overdue;
         if overdue {
             recorder.count(Tally::Late);
         } else if slow {
@@ -372,6 +381,13 @@ impl Permit {
             late: one(overdue),
         };
         self.shard.note(self, seen);
+        self.sample_end(
+            class,
+            Counted {
+                seen,
+                slow: took_long,
+            },
+        );
         slow
     }
 

@@ -5,10 +5,13 @@ mod counts;
 mod leases;
 mod refresh;
 mod reports;
+mod samples;
 
 use std::{collections::VecDeque, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use breaker_core::{ByPriority, Timestamp, Tuning, breaker::StateName, queue::QueueState};
+use breaker_core::{
+    ByPriority, Timestamp, Tuning, breaker::StateName, queue::QueueState, traffic::Unreported,
+};
 use fleet_config::Service;
 use rampmeter_api::convert::decision::Decision;
 
@@ -21,7 +24,7 @@ use crate::{
             recorder::{Counters, Reading},
         },
         lease::Lease,
-        outliers::{counts::OutlierTracker, samples::OutcomeSample},
+        outliers::counts::OutlierTracker,
         rule::{AdmissionRule, Rule},
     },
     fleet::{
@@ -75,7 +78,9 @@ pub struct BackendState {
     /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
     /// offender does not open the breaker for all traffic.
     pub blame: OutlierTracker,
-    notes: Vec<OutcomeSample>,
+    /// The statistics by endpoint and route that have not been reported yet.
+    pub(crate) unreported: Unreported,
+    buffers: samples::Buffers,
     /// The leases that the control plane has granted. Each permits one trial request, which tests
     /// whether the backend has recovered.
     pub leases: Vec<Arc<Lease>>,
@@ -123,7 +128,8 @@ impl BackendState {
             local: Local::new(&service.breaker, now),
             pending: Pending::default(),
             blame: OutlierTracker::default(),
-            notes: Vec::new(),
+            unreported: Unreported::default(),
+            buffers: samples::Buffers::default(),
             leases: Vec::new(),
             state: StateName::Closed,
             changes: VecDeque::new(),
@@ -237,7 +243,11 @@ impl BackendState {
             .limit
             .as_ref()
             .is_some_and(|limit| limit.is_hot() || limit.is_busy());
-        failing || is_limited || !self.is_quiet() || self.pending.is_awake(now)
+        failing
+            || is_limited
+            || !self.is_quiet()
+            || self.pending.is_awake(now)
+            || self.unreported.is_awake(now)
     }
 
     /// Returns this agent's configured limit on requests in flight.

@@ -302,6 +302,8 @@ impl Control {
         self.status.last_error = None;
         for backend_state in self.backends.values_mut() {
             backend_state.local.rejoined();
+            // Rows that were collected without a stream would date old faults to the present.
+            backend_state.unreported = Default::default();
             if let Some(limit) = &mut backend_state.limit {
                 limit.begin_stream();
             }

@@ -7,6 +7,7 @@ use breaker_core::{
     BackendName, Timestamp,
     ids::ServiceName,
     reporting::{self, SteadyStateSchedule},
+    traffic,
 };
 use prost::Message;
 use rampmeter_api::{
@@ -36,8 +37,9 @@ pub const HOT: Duration = reporting::HOT;
 
 /// An upper bound, in bytes, on one backend's or service's entry in a report. The largest backend
 /// entry has 500 time slots of outcomes, 300 concurrency samples and a full latency histogram. The
-/// largest service entry has the quota usage of 256 clients.
-const LARGEST_PART: usize = 48 * 1024;
+/// largest service entry has the quota usage of 256 clients. The size of a backend's rows by endpoint
+/// and route is only estimated, so it counts twice.
+const LARGEST_PART: usize = 48 * 1024 + 2 * traffic::MAX_BYTES;
 
 /// The sending side of an established stream to the control plane.
 #[derive(Debug)]
@@ -174,33 +176,63 @@ impl Link {
                 sequence: self.sequence,
                 ..v1::Report::default()
             };
-            let mut waits = Vec::new();
+            let mut message = AgentMessage::default();
             let mut bytes = 0;
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(due) = due.next()
             {
-                bytes += sources.add(&due, &mut report, &mut waits, now, self.calm);
+                bytes += sources.add(&due, &mut report, &mut message, now, (self.calm, self.hot));
             }
             sent.reports += 1;
-            let mut message = wrap(Up::Report(report));
-            message.waits = waits;
+            message.message = Some(Up::Report(report));
             sent.bytes += message.encoded_len() as u64;
             self.up.send(message);
             self.told = now;
         }
         sent
     }
+
+    /// Queues the due rows by endpoint and route that no report has carried. A failed attempt is not
+    /// in any report if its retry succeeded, and an idle backend has no reports.
+    pub(super) fn attempts(
+        &self,
+        names: &[BackendName],
+        sources: &mut Sources<'_>,
+        now: Timestamp,
+    ) -> Sent {
+        let mut sent = Sent::default();
+        let mut names = names.iter().peekable();
+        while names.peek().is_some() && self.up.has_room() {
+            let mut message = AgentMessage::default();
+            let mut bytes = 0;
+            while bytes < MAX_REPORT_BYTES - LARGEST_PART
+                && let Some(name) = names.next()
+            {
+                let state = sources.backends.get_mut(name);
+                let rows = state.and_then(|state| state.report_attempts(now, self.hot, 0));
+                let rows = rows.filter(|_| !sources.stage.isolates(name.service()));
+                bytes += rows.as_ref().map_or(0, Message::encoded_len);
+                message.attempts.extend(rows);
+            }
+            if bytes > 0 && matches!(self.up, Outbox::Messages(_)) {
+                sent.bytes += message.encoded_len() as u64;
+                self.up.send(message);
+            }
+        }
+        sent
+    }
 }
 
 impl Sources<'_> {
-    /// Adds one backend's or service's entry to a report, and returns the entry's size in bytes.
+    /// Adds one backend's or service's entry to a report and to the message that will carry the
+    /// report. Returns the entry's size in bytes.
     fn add(
         &mut self,
         due: &Due,
         report: &mut v1::Report,
-        waits: &mut Vec<v1::WaitsReport>,
+        message: &mut AgentMessage,
         now: Timestamp,
-        calm: Duration,
+        (calm, hot): (Duration, Duration),
     ) -> usize {
         match due {
             Due::Backend(name) => {
@@ -209,12 +241,15 @@ impl Sources<'_> {
                 };
                 let part = backend_state.report(now, calm);
                 let its_waits = backend_state.report_waits(now);
+                let mut bytes = part.encoded_len() + its_waits.encoded_len();
+                let rows = backend_state.report_attempts(now, hot, bytes);
                 if self.stage.isolates(name.service()) {
                     return 0;
                 }
-                let bytes = part.encoded_len() + its_waits.encoded_len();
+                bytes += rows.as_ref().map_or(0, Message::encoded_len);
                 report.backends.push(part);
-                waits.push(its_waits);
+                message.waits.push(its_waits);
+                message.attempts.extend(rows);
                 bytes
             }
             Due::Service(name) => {

@@ -168,6 +168,11 @@ impl Pending {
         self.rhythm.asked(now);
     }
 
+    /// Returns whether the control plane's request for immediate reports still applies.
+    pub(super) fn is_prompt(&self, now: Timestamp) -> bool {
+        self.rhythm.is_prompt(now)
+    }
+
     /// Returns whether this backend should be reported to the control plane now, ahead of the
     /// periodic schedule.
     pub fn is_urgent(&self) -> bool {

@@ -13,8 +13,9 @@ use crate::{
         backpressure::{learned_slots, queue::Queue},
         counts::{clients::BusiestClients, responses},
         departure::Departure,
-        outliers::{endpoints::FailedEndpoints, samples::OutcomeSamples},
+        outliers::endpoints::FailedEndpoints,
         quota::Quota,
+        samples::Samples,
     },
     extension::ExtensionSlot,
 };
@@ -32,9 +33,9 @@ unwind_safe!(
     Departure,
     ExtensionSlot,
     FailedEndpoints,
-    OutcomeSamples,
     Queue,
     Quota,
+    Samples,
     learned_slots::Counts,
     responses::Counts,
 );

@@ -94,7 +94,7 @@ pub(crate) struct Again {
          allocation"
 )]
 pub(crate) fn forward(
-    permit: Permit,
+    mut permit: Permit,
     pool: Rc<Pool>,
     timeouts: Timeouts,
     request: Box<Request<Upload>>,
@@ -102,6 +102,8 @@ pub(crate) fn forward(
 ) -> impl Future<Output = Attempt> {
     async move {
         let load = pool.enter();
+        let started = Instant::now();
+        call.trip.sending(&mut permit, &pool, started.into_std());
         let progress = request.body().progress().clone();
         // Allow the request to be aborted if its upload stalls, unless the upload is already
         // complete or the request is a gRPC call. gRPC streams are exempt because they pause by
@@ -112,7 +114,6 @@ pub(crate) fn forward(
             let own = request.version() != http::Version::HTTP_2;
             SendingPermit::part(permit, progress.clone(), own, &load)
         };
-        let started = Instant::now();
         let cancelled = call.trip.deadline.map(|deadline| Cancelled {
             deadline,
             sending: &sending,
@@ -154,6 +155,7 @@ pub(crate) fn forward(
         match attempted {
             Ok(answered) => {
                 let status = answered.response.status();
+                permit.responded(status.as_u16());
                 let fields = answered.response.headers();
                 if !classify::is_served(call.grpc, status, fields, waited) {
                     permit.answered_error(waited);

@@ -31,6 +31,8 @@ pub(crate) struct Destination {
     pub(crate) route: Arc<str>,
     /// The route's index among all routes in the fleet file.
     pub(crate) number: usize,
+    /// The key that identifies the route in reports.
+    pub(crate) key: u64,
     /// The route's filters, or `None` if it has none.
     pub(crate) filters: Option<Filters>,
     /// Whether the route divides its traffic between versions of a service. If so, this
@@ -129,6 +131,7 @@ impl Builder<'_> {
         Some(Destination {
             service: self.snapshot.services.get(name)?.clone(),
             number: entry.number,
+            key: entry.route.key(),
             route: span_name(route),
             renames: renames || filters.as_ref().is_some_and(|all| all.rewrite().is_some()),
             filters,

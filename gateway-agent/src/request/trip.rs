@@ -5,6 +5,7 @@
 
 use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
+use breaker_core::traffic::Method;
 use fleet_client::admit::{
     backend::BackendIndex,
     backpressure::Waiter,
@@ -31,6 +32,7 @@ use crate::{
 pub(crate) struct Trip<'a> {
     context: &'a Context,
     pub(crate) info: RequestInfo,
+    method: Method,
     pub(crate) grpc: bool,
     /// Whether the request may be sent again even though a backend may already have processed it.
     pub(crate) is_repeatable: bool,
@@ -83,6 +85,7 @@ impl<'a> Trip<'a> {
                 .info(headers, asked.class(), idempotent, || {
                     client.address_key(headers)
                 }),
+            method: Method::of(asked.parts.method.as_str()),
             grpc,
             is_repeatable: retry::is_repeatable(context.destination.repeatable, &asked.parts),
             caller: asked.caller.clone(),
@@ -97,6 +100,11 @@ impl<'a> Trip<'a> {
 }
 
 impl Trip<'_> {
+    /// Records in `permit` that an attempt at the endpoint of `pool` begins.
+    pub(crate) fn sending(&self, permit: &mut Permit, pool: &Pool, now: Instant) {
+        permit.sending(pool.target(), self.destination.key, self.method, now);
+    }
+
     /// Admits the request to the region that the failover plan selects. The request must already
     /// have been charged to its quota.
     #[inline]

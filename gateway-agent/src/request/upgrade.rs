@@ -223,6 +223,7 @@ impl Upgrade {
         let progress = Rc::new(Progress::new(false));
         let request = self.outgoing(request.map(|_| Upload::none(progress.clone())));
         let started = Instant::now();
+        call.trip.sending(&mut permit, &pool, started.into_std());
         let answered = self.attempt(&pool, &timeouts, request, &progress).await;
         let waited = started.elapsed();
         let Answered {
@@ -236,6 +237,7 @@ impl Upgrade {
                 return Failed { why, again: None }.conclude(permit, &load, waited, call);
             }
         };
+        permit.responded(response.status().as_u16());
         permit.answered(waited);
         permit.connecting = connecting;
         if response.status() != StatusCode::TOO_MANY_REQUESTS {

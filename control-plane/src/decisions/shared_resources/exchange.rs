@@ -19,8 +19,8 @@ use crate::{
 
 /// The intervals at which usage data is exchanged with other replicas:
 ///
-/// * `QUICK` applies while concurrency limits are active, or requests pass through a traffic split
-///   or a quota.
+/// * `QUICK` applies while concurrency limits are active, requests pass through a traffic split or a
+///   quota, or agents report faults of endpoints.
 /// * `BUSY` applies while there is anything else to share.
 /// * `IDLE` applies the rest of the time.
 pub(crate) const QUICK: Duration = Duration::from_millis(100);
@@ -155,7 +155,9 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     own.region = ctx.region().to_owned();
     let is_limiting;
     (own.limits, is_limiting) = ctx.concurrency_limits().register();
-    let others = if ctx.peers().has_others(ctx.name()) {
+    let has_others = ctx.peers().has_others(ctx.name());
+    own.attempts = ctx.traffic().register(has_others, now);
+    let others = if has_others {
         store_calls::read(ctx, "usage", ctx.store().share_usage(own))
             .await
             .ok()
@@ -167,7 +169,11 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     }
     if let Some(others) = &others {
         ctx.concurrency_limits().learn(others, now);
+        if let Some(fleet) = ctx.config() {
+            ctx.traffic().learn(&fleet, others, ctx.clock().now());
+        }
     }
+    let is_quick = is_quick || (has_others && ctx.traffic().is_urgent(now));
     let state = &mut *ctx.shared_resources().state.lock();
     let is_read = others.is_some();
     state.learn(others, now);

@@ -300,6 +300,8 @@ impl Admission<'_> {
             fault: self.fault(shard),
             moved_from: None,
             failed_at: Default::default(),
+            sending: Default::default(),
+            route: Default::default(),
             finished: false,
             tentative: false,
             counted: false,

@@ -84,6 +84,7 @@ impl Permit {
         self.waited.set(Waited::TooLong);
         self.shard.recorder.count(Tally::Overdue);
         self.shard.note(self, OVERDUE);
+        self.sample_overdue(OVERDUE);
         self.shard.shared.wake.notify_one();
     }
 

@@ -1,10 +1,8 @@
 //! Records outcomes with their URL and client, so that one broken URL or client does not open the
 //! breaker for all other traffic.
 //!
-//! Recording happens only while some of a backend's requests fail; otherwise the cost is one atomic
-//! read per request. The background task evaluates the records (see
-//! [`blame`](crate::admit::blame)). A URL that fails only at this backend is sent to the next
-//! region.
+//! The background task evaluates the outcomes while some of a backend's requests fail. A URL that
+//! fails only at this backend is sent to the next region.
 
 use std::{
     sync::{
@@ -18,7 +16,6 @@ use std::{
 };
 
 use breaker_core::{Seen, Timestamp};
-use parking_lot::Mutex;
 
 use crate::admit::{
     outliers::counts::{GroupBy, Part},
@@ -27,10 +24,6 @@ use crate::admit::{
 
 #[doc(hidden)]
 pub use crate::released::admit_outliers_samples::*;
-
-/// The maximum number of outcomes that a core buffers between two runs of the background task,
-/// which are 20 ms apart. One core cannot serve more requests in that time.
-const MAX_NOTES: usize = 2048;
 
 /// The maximum number of a backend's URLs that are diverted to other regions at a time. If more
 /// URLs than this fail, the fault is assumed to affect the whole backend.
@@ -49,33 +42,6 @@ pub struct OutcomeSample {
     /// What this request adds to the breaker's counts of requests, failures, overloads and slow
     /// calls.
     pub seen: Seen,
-}
-
-/// The request outcomes that one CPU core has buffered for the background task. Requests never
-/// block on this lock, because they use `try_lock`, and the background task holds it only to swap
-/// two pointers.
-#[derive(Debug, Default)]
-pub(crate) struct OutcomeSamples(Mutex<Vec<OutcomeSample>>);
-
-impl OutcomeSamples {
-    pub(crate) fn add(&self, info: &RequestInfo, seen: Seen) {
-        let Some(mut notes) = self.0.try_lock() else {
-            return;
-        };
-        if notes.len() < MAX_NOTES {
-            notes.push(OutcomeSample {
-                url: info.kind.url,
-                caller: info.client,
-                seen,
-            });
-        }
-    }
-
-    /// Takes all buffered request outcomes by swapping buffers. The caller passes an empty vector
-    /// as `empty`, and finds the outcomes in it afterwards.
-    pub(crate) fn swap(&self, empty: &mut Vec<OutcomeSample>) {
-        std::mem::swap(&mut *self.0.lock(), empty);
-    }
 }
 
 /// The number of recent requests that a core remembers, to estimate a URL's or client's share of

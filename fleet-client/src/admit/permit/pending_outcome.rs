@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use breaker_core::outcome::OutcomeClass;
 
-use crate::{admit::permit::Permit, clock};
+use crate::{
+    admit::permit::{Permit, sampling::Counted},
+    clock,
+};
 
 /// A failed attempt that has not been counted yet, because the request may be retried. Dropping
 /// this value means that there is no retry. The failure is then counted both against the backend
@@ -90,6 +93,7 @@ impl Permit {
         self.tentative = true;
         let started = self.started;
         self.latency.get_or_insert_with(|| clock::elapsed(started));
+        self.sample_end(class, Counted::default());
         PendingOutcome {
             attempt: Some((self, class)),
             is_waiting: false,

@@ -23,7 +23,7 @@ impl BackendState {
     /// Collects the backend's new request counts from all CPU cores, and updates the queue estimate
     /// and concurrency limit. Returns whether any count had changed.
     pub fn drain(&mut self, now: Timestamp) -> bool {
-        let news = self.count(now);
+        let news = self.count(now) | self.drain_samples(now);
         let waiting = self.waiting();
         if let Some(queue) = &mut self.queue {
             queue.follow(&self.backend, waiting, now);
@@ -85,15 +85,6 @@ impl BackendState {
     /// this backend are diverted to other regions.
     fn blame(&mut self, now: Timestamp) {
         let shared = &self.backend.shared;
-        for shard in &self.backend.shards {
-            self.notes.clear();
-            shard.notes.swap(&mut self.notes);
-            self.blame.add(&self.notes, now, |by, hash| {
-                let shards = self.backend.shards.iter();
-                let parts = shards.map(|shard| shard.lately.part(by, hash));
-                parts.fold((0, 0), |(a, b), (x, y)| (a + x, b + y))
-            });
-        }
         self.blame.expire(now, self.local.reach(now));
         for url in self.blame.failing_alone(&self.local.configured) {
             if shared
@@ -111,10 +102,6 @@ impl BackendState {
             // and still uses them.
             if self.local.reach(now) <= self.local.configured.window {
                 self.blame = OutlierTracker::default();
-            }
-            self.notes = Vec::new();
-            for shard in &self.backend.shards {
-                shard.notes.swap(&mut Vec::new());
             }
         }
     }

@@ -70,10 +70,13 @@ impl Control {
                 .iter()
                 .filter_map(|name| services.get(name))
         };
-        let urgent = awake().any(|backend_state| backend_state.pending.is_urgent())
-            || awake_services().any(|service_state| service_state.is_urgent());
-        let urgent = urgent && self.pace.allow(now);
         let hot = link.hot;
+        let has_urgent_rows =
+            |backend_state: &BackendState| backend_state.unreported.is_urgent(now, hot);
+        let urgent = awake().any(|backend_state| {
+            backend_state.pending.is_urgent() || has_urgent_rows(backend_state)
+        }) || awake_services().any(|service_state| service_state.is_urgent());
+        let urgent = urgent && self.pace.allow(now);
         // Backends and services without problems all report at the same moment, so that their
         // reports fit into one message.
         let calm = if link.steady_schedule.due_at() <= now {
@@ -111,13 +114,24 @@ impl Control {
         if !due.is_empty() {
             link.steady_schedule.told(now, link.calm);
         }
+        let with_rows = awake().filter(|backend_state| {
+            (urgent && has_urgent_rows(backend_state))
+                || backend_state.unreported.is_left_over(now, hot)
+        });
+        let with_rows =
+            Vec::from_iter(with_rows.map(|backend_state| backend_state.backend.name.clone()));
         let mut sources = Sources {
             backends,
             services,
             stage: &self.stage,
         };
         let reported = link.report(due, &mut sources, now);
-        for sent in [reported, link.probes(&mut self.probing, &self.stage, now)] {
+        let rows = link.attempts(&with_rows, &mut sources, now);
+        for sent in [
+            reported,
+            rows,
+            link.probes(&mut self.probing, &self.stage, now),
+        ] {
             self.status.report_bytes += sent.bytes;
             self.status.reports += sent.reports;
         }

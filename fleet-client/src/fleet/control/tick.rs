@@ -37,6 +37,10 @@ impl Control {
             let Some(backend_state) = self.backends.get_mut(&name) else {
                 continue;
             };
+            let hot = self.link.as_ref().map(|link| link.hot);
+            if hot.is_some_and(|hot| backend_state.unreported.is_left_over(now, hot)) {
+                self.awake.insert(name.clone());
+            }
             if backend_state.drain(now) || !backend_state.is_quiet() {
                 self.refresh(&name, now);
             } else if backend_state.is_awake(now) {

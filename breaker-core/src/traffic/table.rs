@@ -1,0 +1,296 @@
+//! Holds a backend's recent statistics: by POP and second for decisions, and by minute for people.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use super::{Attempt, Fault, MAX_SUBJECTS, Method, Row, Subject, Summary, Tally};
+use crate::{PopId, Timestamp};
+
+/// How long a [`Record`] keeps its counts for each second.
+pub const WINDOW: Duration = Duration::from_secs(30);
+
+/// How long faults, status codes and latencies are kept.
+pub const HISTORY: Duration = Duration::from_secs(300);
+
+/// The number of faults that a [`Record`] keeps.
+pub const MAX_FAULTS: usize = 16;
+
+/// The maximum number of POPs whose statistics are kept for one subject.
+const MAX_POPS: usize = 1024;
+
+/// One backend's recent statistics. A subject without an entry is unknown, not healthy: it may have
+/// had no traffic, or only traffic from agents that are too old to report it.
+#[derive(Debug, Clone, Default)]
+pub struct Table(BTreeMap<Subject, Entry>);
+
+impl Table {
+    /// Adds an agent's own attempt to the record of its endpoint.
+    pub fn record(&mut self, pop: &PopId, attempt: &Attempt) {
+        let subject = Subject::Endpoint(attempt.endpoint);
+        let entry = self.entry(subject, attempt.is_fault(), attempt.at);
+        if let Some(record) = entry.and_then(|entry| entry.record(pop)) {
+            record.count(second(attempt.at), Tally::of(attempt, 1));
+            let to = Some((attempt.client, attempt.url));
+            record.note(attempt.served_at(), to, attempt.fault().as_slice());
+        }
+    }
+
+    /// Adds a row that an agent in `pop` has reported.
+    pub fn add(&mut self, pop: &PopId, row: &Row, now: Timestamp) {
+        if now.since(row.last) >= HISTORY {
+            return;
+        }
+        let has_faults = !row.faults.is_empty();
+        let Some(entry) = self.entry(row.subject, has_faults, row.last) else {
+            return;
+        };
+        entry.address = row.address.or(entry.address);
+        slot(&mut entry.minutes, minute(row.last), minute_count()).merge(&row.summary);
+        let matters = has_faults || now.since(row.last) < WINDOW || entry.pop(pop).is_some();
+        if matters && let Some(record) = entry.record(pop) {
+            record.spread(row, second(now - WINDOW));
+            record.note(row.last_served, row.served_to, &row.faults);
+        }
+    }
+
+    /// Returns the entry for a subject that had an attempt at `at`. In a full table, only a subject
+    /// with a fault gets an entry, which replaces the one that has been unused for longest.
+    fn entry(&mut self, subject: Subject, has_faults: bool, at: Timestamp) -> Option<&mut Entry> {
+        if self.0.len() >= MAX_SUBJECTS && !self.0.contains_key(&subject) {
+            let entries = has_faults.then(|| self.0.iter())?;
+            let (&stalest, _) = entries.min_by_key(|(_, entry)| entry.used)?;
+            self.0.remove(&stalest);
+        }
+        let entry = self.0.entry(subject).or_default();
+        entry.used = entry.used.max(at);
+        Some(entry)
+    }
+
+    /// Drops the statistics that are too old.
+    pub fn expire(&mut self, now: Timestamp) {
+        self.0.retain(|_, entry| {
+            entry.pops.retain_mut(|(_, record)| record.expire(now));
+            entry.minutes.retain(|(at, _)| *at >= minute(now - HISTORY));
+            now.since(entry.used) < HISTORY
+        });
+    }
+
+    /// Drops everything that is known about a subject.
+    pub fn forget(&mut self, subject: Subject) {
+        self.0.remove(&subject);
+    }
+
+    /// Returns whether nothing is known.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the statistics of a subject, or `None` if it is unknown.
+    pub fn get(&self, subject: Subject) -> Option<&Entry> {
+        self.0.get(&subject)
+    }
+
+    /// Returns the statistics of each endpoint, with the hash of its address.
+    pub fn endpoints(&self) -> impl Iterator<Item = (u64, &Entry)> + Clone {
+        self.0.iter().map_while(|(subject, entry)| match subject {
+            Subject::Endpoint(key) => Some((*key, entry)),
+            Subject::Route(..) => None,
+        })
+    }
+
+    /// Returns the statistics of each route and method.
+    pub fn routes(&self) -> impl Iterator<Item = ((u64, Method), &Entry)> + Clone {
+        self.0.iter().filter_map(|(subject, entry)| match subject {
+            Subject::Endpoint(_) => None,
+            Subject::Route(key, method) => Some(((*key, *method), entry)),
+        })
+    }
+}
+
+/// The statistics of one endpoint, or of one route and method.
+#[derive(Debug, Clone, Default)]
+pub struct Entry {
+    address: Option<SocketAddr>,
+    /// When the latest attempt ended.
+    used: Timestamp,
+    /// The record of each POP, sorted by name.
+    pops: Vec<(PopId, Record)>,
+    minutes: Vec<(u64, Summary)>,
+}
+
+impl Entry {
+    /// Returns the endpoint's address, if an agent has reported it.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// Returns the record of each POP that has recent attempts or faults.
+    pub fn pops(&self) -> impl Iterator<Item = (&PopId, &Record)> + Clone {
+        self.pops.iter().map(|(pop, record)| (pop, record))
+    }
+
+    /// Returns the record of one POP.
+    pub fn pop(&self, pop: &PopId) -> Option<&Record> {
+        Some(&self.pops[self.find(pop).ok()?].1)
+    }
+
+    /// Returns the sum of [`Record::since`] over all POPs.
+    pub fn since(&self, from: Timestamp) -> Tally {
+        let mut sum = Tally::default();
+        self.pops()
+            .for_each(|(_, record)| sum += record.since(from));
+        sum
+    }
+
+    /// Returns the outcomes, status codes and latencies that agents have reported, from the start
+    /// of the minute that contains `from`.
+    pub fn summary(&self, from: Timestamp) -> Summary {
+        let mut sum = Summary::default();
+        let minutes = self.minutes.iter().filter(|(at, _)| *at >= minute(from));
+        minutes.for_each(|(_, summary)| sum.merge(summary));
+        sum
+    }
+
+    fn find(&self, pop: &PopId) -> Result<usize, usize> {
+        self.pops.binary_search_by(|(known, _)| known.cmp(pop))
+    }
+
+    fn record(&mut self, pop: &PopId) -> Option<&mut Record> {
+        let at = match self.find(pop) {
+            Ok(at) => at,
+            Err(_) if self.pops.len() >= MAX_POPS => return None,
+            Err(at) => {
+                self.pops.insert(at, (pop.clone(), Record::default()));
+                at
+            }
+        };
+        Some(&mut self.pops[at].1)
+    }
+}
+
+/// The recent attempts for one subject, as one POP saw them.
+#[derive(Debug, Clone, Default)]
+pub struct Record {
+    seconds: Vec<(u64, Tally)>,
+    faults: Vec<Fault>,
+    last_served: Option<Timestamp>,
+    served_to: Option<(u64, u64)>,
+}
+
+impl Record {
+    /// Returns the counts from the start of the second that contains `from`, within [`WINDOW`].
+    pub fn since(&self, from: Timestamp) -> Tally {
+        let mut sum = Tally::default();
+        let seconds = self.seconds.iter().filter(|(at, _)| *at >= second(from));
+        seconds.for_each(|(_, tally)| sum += *tally);
+        sum
+    }
+
+    /// Returns the latest faults, oldest first.
+    pub fn faults(&self) -> &[Fault] {
+        &self.faults
+    }
+
+    /// Returns when the latest attempt that was served in time began.
+    pub fn last_served(&self) -> Option<Timestamp> {
+        self.last_served
+    }
+
+    /// Returns the client and URL of the latest attempt that was served in time, among those for
+    /// which they are known. Agents send them only in urgent rows.
+    pub fn served_to(&self) -> Option<(u64, u64)> {
+        self.served_to
+    }
+
+    fn count(&mut self, second: u64, tally: Tally) {
+        if tally != Tally::default() {
+            *slot(&mut self.seconds, second, WINDOW.as_secs() as usize + 1) += tally;
+        }
+    }
+
+    fn note(&mut self, served: Option<Timestamp>, to: Option<(u64, u64)>, faults: &[Fault]) {
+        if served.is_some() && (served >= self.last_served || self.served_to.is_none()) {
+            self.served_to = to.or(self.served_to);
+        }
+        self.last_served = self.last_served.max(served);
+        for fault in faults {
+            let at = self.faults.partition_point(|known| known.at <= fault.at);
+            self.faults.insert(at, *fault);
+            if self.faults.len() > MAX_FAULTS {
+                self.faults.remove(0);
+            }
+        }
+    }
+
+    /// Counts a row's attempts in the seconds from `oldest` on. Errors are reported at once, so
+    /// they belong to the row's last second. The other attempts may have been collected for a
+    /// minute, and are spread over that time, so that old successes do not hide new failures.
+    fn spread(&mut self, row: &Row, oldest: u64) {
+        let all = row.summary.tally;
+        let errors = Tally {
+            failed: all.failed,
+            refused: all.refused,
+            overdue: all.overdue,
+            late: all.late,
+            ..Tally::default()
+        };
+        let ends_in_error = errors != Tally::default() && all.slow == 0;
+        let until = row.last_served.filter(|_| ends_in_error);
+        let first = second(row.first);
+        let last = second(until.unwrap_or(row.last)).max(first);
+        for at in first.max(oldest)..=last {
+            let share = |count: u32| {
+                let before = |at: u64| u64::from(count) * (at - first) / (last + 1 - first);
+                (before(at + 1) - before(at)) as u32
+            };
+            let served = share(all.served);
+            let tally = Tally {
+                served,
+                client_errors: share(all.client_errors),
+                abandoned: share(all.abandoned),
+                slow: share(all.slow),
+                latency_us: (all.latency_us / u64::from(all.served.max(1))) * u64::from(served),
+                ..Tally::default()
+            };
+            self.count(at, tally);
+        }
+        if second(row.last) >= oldest {
+            self.count(second(row.last), errors);
+        }
+    }
+
+    /// Drops what is too old, and returns whether anything is left.
+    fn expire(&mut self, now: Timestamp) -> bool {
+        self.seconds.retain(|(at, _)| *at >= second(now - WINDOW));
+        self.faults.retain(|fault| now.since(fault.at) < HISTORY);
+        !self.seconds.is_empty() || !self.faults.is_empty()
+    }
+}
+
+/// Returns the slot with the given number in a sorted list, and adds it if it is missing. The oldest
+/// slot makes room if the list already has `most` slots.
+fn slot<T: Default>(slots: &mut Vec<(u64, T)>, number: u64, most: usize) -> &mut T {
+    let find = |slots: &[(u64, T)]| slots.iter().rposition(|(at, _)| *at <= number);
+    if let Some(at) = find(slots).filter(|at| slots[*at].0 == number) {
+        return &mut slots[at].1;
+    }
+    if slots.len() >= most {
+        slots.remove(0);
+    }
+    let at = find(slots).map_or(0, |before| before + 1);
+    // Most subjects of a large fleet have only one or two slots.
+    slots.reserve_exact(1);
+    slots.insert(at, (number, T::default()));
+    &mut slots[at].1
+}
+
+const fn second(at: Timestamp) -> u64 {
+    at.as_millis() / 1000
+}
+
+const fn minute(at: Timestamp) -> u64 {
+    second(at) / 60
+}
+
+const fn minute_count() -> usize {
+    HISTORY.as_secs() as usize / 60 + 1
+}

@@ -1,0 +1,180 @@
+//! Adds up the whole fleet's statistics by endpoint, and by route and method.
+//!
+//! Each replica passes its agents' reports on to the other replicas, which read them like those of
+//! their own agents. All replicas therefore have the same tables. Agents and replicas of older
+//! versions contribute nothing, so a missing entry means unknown, not healthy.
+
+mod forwarding;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use breaker_core::{
+    AgentId, BackendName, PopId, Timestamp,
+    shed::ShedKey,
+    traffic::{MAX_SUBJECTS, Subject, Table},
+};
+use parking_lot::Mutex;
+use prost::Message;
+use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
+use tokio::sync::Notify;
+
+use self::forwarding::Forwarding;
+use crate::{state::config::ActiveConfig, store::ReplicaId};
+
+/// The interval at which old statistics are dropped.
+const EXPIRED_EVERY: Duration = Duration::from_secs(10);
+
+/// How long replicas exchange reports quickly after an urgent one.
+const URGENT_FOR: Duration = Duration::from_secs(2);
+
+/// The recent statistics of all backends.
+#[derive(Debug, Default)]
+pub(crate) struct FleetTraffic {
+    state: Mutex<State>,
+    news: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    tables: BTreeMap<BackendName, Table>,
+    /// The backends with urgent reports that [`FleetTraffic::take_changed`] has not returned yet.
+    changed: BTreeSet<BackendName>,
+    forwarding: Forwarding,
+    urgent_until: Timestamp,
+    expired: Timestamp,
+}
+
+/// Who sent a report, and when it arrived.
+#[derive(Debug, Clone, Copy)]
+struct Origin<'a> {
+    pop: &'a PopId,
+    agent: u64,
+    at: Timestamp,
+}
+
+impl FleetTraffic {
+    /// Adds the reports of one of this replica's agents. Returns whether they are the first urgent
+    /// ones for a while, which the other replicas should get early.
+    pub(crate) fn record(
+        &self,
+        fleet: &ActiveConfig,
+        (agent, pop): (&AgentId, &PopId),
+        reports: Vec<v1::AttemptsReport>,
+        now: Timestamp,
+    ) -> bool {
+        let origin = Origin {
+            pop,
+            agent: ShedKey::of(agent.as_str().as_bytes()).bits(),
+            at: now,
+        };
+        let mut state = self.state.lock();
+        let was_urgent = now < state.urgent_until;
+        for report in reports {
+            if self.add(&mut state, fleet, origin, &report) {
+                state.forwarding.push(origin, report);
+            }
+        }
+        !was_urgent && now < state.urgent_until
+    }
+
+    /// Adds one report, and returns `false` if its backend is not in the fleet file.
+    fn add(
+        &self,
+        state: &mut State,
+        fleet: &ActiveConfig,
+        origin: Origin<'_>,
+        report: &v1::AttemptsReport,
+    ) -> bool {
+        let name = BackendName::parse(&report.backend).ok();
+        let Some(name) = name.filter(|name| fleet.backend(name).is_some()) else {
+            return false;
+        };
+        let table = state.tables.entry(name.clone()).or_default();
+        let rows = report.rows.iter().take(MAX_SUBJECTS);
+        for row in rows.filter_map(|row| attempts::from_row(row, origin.agent, origin.at)) {
+            let is_known = match row.subject {
+                Subject::Route(key, _) => key == 0 || fleet.route_keys.contains(&key),
+                Subject::Endpoint(_) => true,
+            };
+            if is_known {
+                table.add(origin.pop, &row, origin.at);
+            }
+        }
+        if report.urgent {
+            state.urgent_until = state.urgent_until.max(origin.at + URGENT_FOR);
+            state.changed.insert(name);
+            self.news.notify_one();
+        }
+        true
+    }
+
+    /// Calls `read` with a backend's statistics, or returns `None` if no agent has reported any.
+    /// Reports wait until `read` returns.
+    pub(crate) fn read<T>(
+        &self,
+        backend: &BackendName,
+        read: impl FnOnce(&Table) -> T,
+    ) -> Option<T> {
+        self.state.lock().tables.get(backend).map(read)
+    }
+
+    /// Returns the backends that have had faults, or rows that were asked for, since the last call.
+    pub(crate) fn take_changed(&self) -> BTreeSet<BackendName> {
+        std::mem::take(&mut self.state.lock().changed)
+    }
+
+    /// Waits until [`take_changed`](Self::take_changed) may have something to return.
+    pub(crate) async fn changed(&self) {
+        self.news.notified().await;
+    }
+
+    /// Returns whether there have been urgent reports lately, at any replica.
+    pub(crate) fn is_urgent(&self, now: Timestamp) -> bool {
+        now < self.state.lock().urgent_until
+    }
+
+    /// Drops old statistics, and returns the encoded reports for the other replicas, if there are
+    /// other replicas.
+    pub(crate) fn register(&self, has_others: bool, now: Timestamp) -> Vec<u8> {
+        let state = &mut *self.state.lock();
+        if now.since(state.expired) >= EXPIRED_EVERY {
+            state.expired = now;
+            state.tables.retain(|_, table| {
+                table.expire(now);
+                !table.is_empty()
+            });
+            state.changed.retain(|name| state.tables.contains_key(name));
+        }
+        state.forwarding.register(has_others, now)
+    }
+
+    /// Adds the reports that the other replicas have passed on since the last call.
+    pub(crate) fn learn(
+        &self,
+        fleet: &ActiveConfig,
+        others: &[(ReplicaId, UsageRegister)],
+        now: Timestamp,
+    ) {
+        let registers = others.iter().map(|(_, usage)| &usage.attempts[..]);
+        let registers = registers.filter(|bytes| !bytes.is_empty());
+        let registers = registers.filter_map(|bytes| v1::AttemptsRegister::decode(bytes).ok());
+        let registers = Vec::from_iter(registers);
+        let unread = self.state.lock().forwarding.learn(&registers, now);
+        for bytes in unread {
+            let Ok(forwarded) = v1::ForwardedAttempts::decode(bytes) else {
+                continue;
+            };
+            if let (Ok(pop), Some(report)) = (PopId::new(&forwarded.pop), &forwarded.report) {
+                let origin = Origin {
+                    pop: &pop,
+                    agent: forwarded.agent,
+                    at: Timestamp::from_millis(forwarded.time_ms).min(now),
+                };
+                self.add(&mut self.state.lock(), fleet, origin, report);
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Passes each report on to the other replicas once.
+//!
+//! A replica numbers its agents' reports, and repeats them in its snapshots until all other
+//! replicas have confirmed them in theirs. A reader skips the numbers that it has already read.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    hash::{BuildHasher, RandomState},
+    time::Duration,
+};
+
+use breaker_core::Timestamp;
+use prost::Message;
+use rampmeter_api::v1;
+
+use super::Origin;
+
+/// How long a report is repeated for a replica that does not confirm it.
+const REPEATED_FOR: Duration = Duration::from_secs(3);
+
+/// How long a replica remembers what it has read from a replica whose snapshot has disappeared.
+const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+
+/// The maximum size of the unconfirmed reports, in bytes. Reports that are not urgent may use only
+/// half of it, so that faults still find room.
+const MAX_BYTES: usize = 1 << 20;
+
+#[derive(Debug)]
+pub(super) struct Forwarding {
+    instance: u64,
+    has_others: bool,
+    /// The unconfirmed reports, encoded, each with the time at which it arrived.
+    reports: VecDeque<(Timestamp, Vec<u8>)>,
+    /// The number of the first entry in `reports`.
+    first: u64,
+    bytes: usize,
+    /// For each other replica's instance, the number of the next report to read, and when its
+    /// snapshot was last seen.
+    read: BTreeMap<u64, (u64, Timestamp)>,
+}
+
+impl Default for Forwarding {
+    fn default() -> Self {
+        Self {
+            instance: RandomState::new().hash_one(()),
+            has_others: false,
+            reports: VecDeque::new(),
+            first: 0,
+            bytes: 0,
+            read: BTreeMap::new(),
+        }
+    }
+}
+
+impl Forwarding {
+    pub(super) fn push(&mut self, origin: Origin<'_>, report: v1::AttemptsReport) {
+        let room = if report.urgent {
+            MAX_BYTES
+        } else {
+            MAX_BYTES / 2
+        };
+        if !self.has_others || self.bytes >= room {
+            return;
+        }
+        let mut forwarded = v1::ForwardedAttempts::default();
+        forwarded.pop = origin.pop.as_str().to_owned();
+        forwarded.agent = origin.agent;
+        forwarded.time_ms = origin.at.as_millis();
+        forwarded.report = Some(report);
+        let encoded = forwarded.encode_to_vec();
+        self.bytes += encoded.len();
+        self.reports.push_back((origin.at, encoded));
+    }
+
+    /// Returns this replica's encoded `AttemptsRegister`, or nothing if it is alone.
+    pub(super) fn register(&mut self, has_others: bool, now: Timestamp) -> Vec<u8> {
+        self.has_others = has_others;
+        self.drop_while(|_, at| now.since(at) >= REPEATED_FOR);
+        if !has_others {
+            return Vec::new();
+        }
+        let mut register = v1::AttemptsRegister::default();
+        register.instance = self.instance;
+        register.first = self.first;
+        register.reports = Vec::from_iter(self.reports.iter().map(|(_, bytes)| bytes.clone()));
+        let read = self.read.iter();
+        (register.read_instances, register.read_until) =
+            read.map(|(instance, (next, _))| (*instance, *next)).unzip();
+        register.encode_to_vec()
+    }
+
+    /// Drops the reports that all `others` have confirmed, and returns their reports that this
+    /// replica has not read yet.
+    pub(super) fn learn<'a>(
+        &mut self,
+        others: &'a [v1::AttemptsRegister],
+        now: Timestamp,
+    ) -> Vec<&'a [u8]> {
+        let confirmed = others.iter().map(|other| {
+            let mut read = other.read_instances.iter().zip(&other.read_until);
+            let own = read.find(|(instance, _)| **instance == self.instance);
+            own.map_or(0, |(_, next)| *next)
+        });
+        if let Some(confirmed) = confirmed.min() {
+            self.drop_while(|number, _| number < confirmed);
+        }
+        self.read
+            .retain(|_, (_, seen)| now.since(*seen) < REMEMBERED_FOR);
+        let mut unread = Vec::new();
+        for other in others {
+            let (next, seen) = self.read.entry(other.instance).or_default();
+            let known = next.saturating_sub(other.first) as usize;
+            unread.extend(other.reports.iter().skip(known).map(Vec::as_slice));
+            *next = (*next).max(other.first.saturating_add(other.reports.len() as u64));
+            *seen = now;
+        }
+        unread
+    }
+
+    fn drop_while(&mut self, is_done: impl Fn(u64, Timestamp) -> bool) {
+        while let Some((_, bytes)) = self
+            .reports
+            .pop_front_if(|(at, _)| is_done(self.first, *at))
+        {
+            self.bytes -= bytes.len();
+            self.first += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use breaker_core::PopId;
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::from_millis(1_000_000);
+
+    fn snapshot(replica: &mut Forwarding) -> v1::AttemptsRegister {
+        v1::AttemptsRegister::decode(&replica.register(true, NOW)[..]).expect("valid")
+    }
+
+    fn push(replica: &mut Forwarding, urgent: bool) {
+        let mut report = v1::AttemptsReport::default();
+        report.backend = "x".repeat(1000);
+        report.urgent = urgent;
+        let origin = Origin {
+            pop: &PopId::new("fra").expect("a name"),
+            agent: 1,
+            at: NOW,
+        };
+        replica.push(origin, report);
+    }
+
+    #[test]
+    fn each_report_is_read_once_and_repeated_until_all_have_confirmed_it() {
+        let [mut a, mut b, mut c] = [(); 3].map(|()| Forwarding::default());
+        snapshot(&mut a);
+        for _ in 0..2 {
+            push(&mut a, true);
+            assert_eq!(b.learn(&[snapshot(&mut a)], NOW).len(), 1);
+            assert!(b.learn(&[snapshot(&mut a)], NOW).is_empty());
+        }
+        a.learn(&[snapshot(&mut b), snapshot(&mut c)], NOW);
+        assert_eq!(c.learn(&[snapshot(&mut a)], NOW).len(), 2);
+        a.learn(&[snapshot(&mut b), snapshot(&mut c)], NOW);
+        assert!(snapshot(&mut a).reports.is_empty());
+        let mut restarted = Forwarding::default();
+        snapshot(&mut restarted);
+        push(&mut restarted, true);
+        assert_eq!(b.learn(&[snapshot(&mut restarted)], NOW).len(), 1);
+    }
+
+    #[test]
+    fn unconfirmed_reports_are_bounded_and_leave_room_for_faults() {
+        let mut replica = Forwarding::default();
+        snapshot(&mut replica);
+        (0..2000).for_each(|_| push(&mut replica, false));
+        let calm = replica.reports.len();
+        (0..2000).for_each(|_| push(&mut replica, true));
+        assert!(replica.reports.len() > calm && replica.bytes < MAX_BYTES + 2000);
+        replica.register(true, NOW + REPEATED_FOR);
+        assert_eq!(replica.bytes, 0);
+    }
+}
