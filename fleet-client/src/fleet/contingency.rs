@@ -7,7 +7,6 @@
 
 pub(super) mod limit;
 mod plan;
-pub(super) mod probe;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,8 +27,15 @@ impl Control {
         &self.lost_regions
     }
 
+    /// Records the time if a control plane that had counted the agents has stopped responding.
+    pub(super) fn note_silence(&mut self, now: Timestamp) {
+        if self.is_silent() && !self.replica.pops.is_empty() {
+            self.unguided_at = Some(now);
+        }
+    }
+
     /// Records which regions are lost, and recomputes the contingency plans.
-    fn set_lost_regions(&mut self, lost: BTreeSet<String>) {
+    pub(super) fn set_lost_regions(&mut self, lost: BTreeSet<String>) {
         if lost.is_empty() && self.lost_regions.is_empty() {
             return;
         }

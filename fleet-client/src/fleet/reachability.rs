@@ -1,103 +1,168 @@
-//! Checks whether this agent's regions are reachable, whenever the control plane stops responding
-//! or loses its store. The same outage may have taken a region down. An agent with little traffic
-//! would otherwise find that out only after several client requests had failed.
+//! Probes the regions while no control plane decides for this agent, because the same outage may
+//! have taken a region down. Requests would show the loss too late or never: an agent may have
+//! little traffic, and most agents send none to the lost region.
 //!
-//! A check opens a TCP connection without sending a request. A region that accepts no connection is
-//! avoided, as long as another region accepts one.
+//! A probe opens a TCP connection and sends nothing. The results have two uses:
+//!
+//! * A region that accepts no connection is lost, and the agent follows its contingency plans.
+//! * A preferred backend that accepts no connection is avoided, even if the rest of its region
+//!   works.
+//!
+//! Both require another region to be reachable. Otherwise this agent's own network is down.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use breaker_core::Timestamp;
-use fleet_config::Endpoint;
-use futures_util::future::{join_all, select_ok};
-use tokio::time::{Instant, sleep, timeout};
+use futures_util::future::{join, join_all};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
 
 use crate::{
-    admit::backend::Backend,
+    addresses::TargetAddress,
+    admit::service::Service,
     fleet::{control::Control, drive::Shared},
 };
 
-/// How often the agent checks whether it has lost the control plane, which triggers a round of
-/// connection tests to its regions. `AGAIN_AFTER` is the minimum time between two such rounds.
+/// How often the agent checks whether it has a control plane.
 const POLL_LINK_EVERY: Duration = Duration::from_millis(200);
-const AGAIN_AFTER: Duration = Duration::from_secs(30);
+/// The pause between two rounds of probes.
+const PROBE_EVERY: Duration = Duration::from_secs(2);
+/// The time in which a connection must be accepted. It allows for one retransmission.
+const CONNECT_WITHIN: Duration = Duration::from_millis(1500);
+/// The maximum number of addresses that one probe tries.
+const ADDRESSES: usize = 8;
 
-/// How often the agent retries connecting to a region that has failed a connection test.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-
-/// How long after its last request a service still counts as in use. When the control plane is
-/// lost, only the regions of services in use are tested for reachability.
-const USED_FOR: Duration = Duration::from_secs(300);
-
-/// The maximum number of services whose regions are tested for reachability when the control plane
-/// is lost. The most recently used services are chosen. Per service, up to `ENDPOINTS` endpoints
-/// are tried in the preferred region, and up to `ENDPOINTS` more across all other regions.
+/// The maximum number of services whose preferred backends are probed. The most recently used ones
+/// are chosen, among those that had a request within `USED_FOR`.
 const SERVICES: usize = 16;
-const ENDPOINTS: usize = 8;
+const USED_FOR: Duration = Duration::from_secs(300);
+/// The minimum time between two such choices, so that an unstable link causes few probes.
+const CHOOSE_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// The endpoints that the agent connects to in order to test whether one service's regions are
-/// reachable. `own` belongs to the preferred region, and `others` to the remaining regions.
-struct Check {
-    backend: Arc<Backend>,
-    own: Vec<Endpoint>,
-    others: Vec<Endpoint>,
-    within: Duration,
+type Targets = Vec<Arc<TargetAddress>>;
+
+/// A service whose preferred backend is probed until it accepts a connection.
+struct Suspect {
+    service: Arc<Service>,
+    has_failed: bool,
 }
 
-/// Tests whether this agent's regions accept connections each time the control plane is lost,
-/// because the same outage may have taken a region down. Runs until the future is dropped.
-pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
+/// Keeps the lost regions and the avoided backends current. Runs until the future is dropped.
+pub(super) async fn run(control: &Shared) -> Infallible {
     let mut was_guided = false;
-    let mut checked = None::<Instant>;
-    let mut failing = Vec::new();
+    let mut suspects = Vec::new();
+    let mut chosen_at = None::<Instant>;
+    let mut due = Instant::now();
     loop {
-        sleep(if failing.is_empty() {
-            POLL_LINK_EVERY
-        } else {
-            CHECK_EVERY
-        })
-        .await;
+        sleep(POLL_LINK_EVERY).await;
         let is_guided = control.lock().is_guided();
-        let is_lost = std::mem::replace(&mut was_guided, is_guided) && !is_guided;
-        let has_failed = !failing.is_empty();
-        if is_lost && !has_failed && checked.is_none_or(|at| at.elapsed() >= AGAIN_AFTER) {
-            checked = Some(Instant::now());
-            failing = control.lock().checks();
+        let is_newly_lost = std::mem::replace(&mut was_guided, is_guided) && !is_guided;
+        if is_guided {
+            suspects.clear();
+            control.lock().set_lost_regions(BTreeSet::new());
+            continue;
         }
-        let mut failed = join_all(failing.iter().map(|check| check.fails(control, has_failed)))
-            .await
-            .into_iter();
-        // Keep retesting only the regions that are still unreachable, and stop altogether once the
-        // control plane makes decisions again.
-        failing.retain(|_| failed.next() == Some(true) && !is_guided);
+        if is_newly_lost && chosen_at.is_none_or(|at| at.elapsed() >= CHOOSE_AGAIN_AFTER) {
+            chosen_at = Some(Instant::now());
+            suspects = control.lock().suspects();
+        }
+        if due <= Instant::now() {
+            suspects = probe(control, suspects).await;
+            due = Instant::now() + PROBE_EVERY;
+        }
     }
 }
 
-impl Check {
-    async fn fails(&self, control: &Shared, has_failed: bool) -> bool {
-        let avoid = &self.backend.shared.avoid;
-        let own = connects(&self.own, self.within).await;
-        // If no region is reachable, this agent's own network is down, and avoiding one region
-        // would not help.
-        let other = !own && connects(&self.others, self.within).await;
-        let now = control.lock().clock.now();
-        if own && has_failed {
-            avoid.end_resets(now);
-        } else if other && avoid.resets(now) {
-            tracing::warn!(backend = %self.backend.name, "backend accepts no connections; trying other regions first");
+/// Runs one round of probes and applies the results. Returns the suspects that still fail.
+async fn probe(control: &Shared, suspects: Vec<Suspect>) -> Vec<Suspect> {
+    let regions = control.lock().targets_by_region(&suspects);
+    let (names, regions): (Vec<_>, Vec<_>) = regions.into_iter().unzip();
+    let backends = suspects.iter().map(Suspect::targets);
+    let (regions, backends) = join(
+        join_all(regions.into_iter().map(accepts)),
+        join_all(backends.map(accepts)),
+    )
+    .await;
+    let mut reachable = BTreeSet::new();
+    let mut lost = BTreeSet::new();
+    for (name, accepted) in names.into_iter().zip(regions) {
+        if accepted {
+            reachable.insert(name);
+        } else {
+            lost.insert(name);
         }
-        !own
+    }
+
+    let mut control = control.lock();
+    if reachable.is_empty() || control.is_guided() {
+        lost.clear();
+    }
+    control.set_lost_regions(lost);
+    let now = control.clock.now();
+    let results = suspects.into_iter().zip(backends);
+    results
+        .filter_map(|(suspect, accepted)| suspect.apply(accepted, &reachable, now))
+        .collect()
+}
+
+impl Suspect {
+    fn targets(&self) -> Targets {
+        let preferred = &self.service.regions[0];
+        preferred.shared.addresses.undrained().to_vec()
+    }
+
+    /// Starts, extends or ends the avoidance of the preferred backend. Returns the suspect if it
+    /// needs another probe.
+    fn apply(self, accepted: bool, reachable: &BTreeSet<String>, now: Timestamp) -> Option<Self> {
+        let (preferred, others) = self.service.regions.split_first()?;
+        let avoid = &preferred.shared.avoid;
+        if accepted {
+            if self.has_failed {
+                avoid.end_resets(now);
+            }
+            return None;
+        }
+        let has_alternative = others
+            .iter()
+            .any(|other| reachable.contains(other.name.region()));
+        if has_alternative && avoid.resets(now) {
+            tracing::warn!(backend = %preferred.name, "backend accepts no connections; trying other regions first");
+        }
+        Some(Self {
+            has_failed: true,
+            ..self
+        })
     }
 }
 
-/// Returns whether any of the endpoints accepts a connection within the given time.
-async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
-    // The check sends nothing, so it may use remembered addresses as soon as DNS is slow.
-    let attempts = endpoints.iter().map(|e| {
-        let no_handshake = |_| std::future::ready(Ok(()));
-        Box::pin(network::connect_verified(&e.host, e.port, no_handshake))
-    });
-    !endpoints.is_empty() && matches!(timeout(within, select_ok(attempts)).await, Ok(Ok(_)))
+/// Returns whether one of the targets accepts a connection in time. The targets are tried in random
+/// order, so that no endpoint gets the whole fleet's probes.
+async fn accepts(mut targets: Targets) -> bool {
+    fastrand::shuffle(&mut targets);
+    let attempts = targets.into_iter().take(ADDRESSES).map(connect).collect();
+    let first = network::race(attempts, network::ATTEMPT_DELAY);
+    matches!(timeout(CONNECT_WITHIN, first).await, Ok(Ok(())))
+}
+
+async fn connect(target: Arc<TargetAddress>) -> io::Result<()> {
+    let endpoint = &target.endpoint;
+    if let Some(simulated) = crate::simulation::network() {
+        return simulated.connect(endpoint).await.map(drop);
+    }
+    if let Some(address) = target.address {
+        return TcpStream::connect(address).await.map(drop);
+    }
+    // A probe sends nothing, so it may use remembered addresses as soon as DNS is slow.
+    let no_handshake = |_| std::future::ready(Ok(()));
+    network::connect_verified(&endpoint.host, endpoint.port, no_handshake).await
 }
 
 impl Control {
@@ -106,49 +171,46 @@ impl Control {
         !self.is_silent() && self.replica_decides()
     }
 
-    fn checks(&self) -> Vec<Check> {
-        if crate::simulation::network().is_some() {
-            return Vec::new();
-        }
-        let table = self.table.load();
+    /// Chooses the most recently used services that have several regions.
+    fn suspects(&self) -> Vec<Suspect> {
         let now = self.clock.now();
-        let check = |regions: &[Arc<Backend>]| -> Option<(Timestamp, Check)> {
-            let (first, others) = regions
-                .split_first()
-                .filter(|(_, others)| !others.is_empty())?;
-            let used = self.backends.get(&first.name)?.last_wanted()?;
-            let configured = |backend: &Backend| table.config.as_ref()?.backend(&backend.name);
-            let (service, own) = configured(first)?;
-            let discovered = self
-                .discovery
-                .get(&first.name)
-                .and_then(|found| found.list.as_ref());
-            let others = others
-                .iter()
-                .filter_map(|other| configured(other)?.1.endpoints.first());
-            let check = Check {
-                backend: first.clone(),
-                own: discovered
-                    .unwrap_or(&own.endpoints)
-                    .iter()
-                    .take(ENDPOINTS)
-                    .cloned()
-                    .collect(),
-                others: others.take(ENDPOINTS).cloned().collect(),
-                within: service.timeouts.connect,
+        let last_used = |service: &Arc<Service>| {
+            let [preferred, _, ..] = &*service.regions else {
+                return None;
             };
-            (now.since(used) < USED_FOR).then_some((used, check))
+            let used = self.backends.get(&preferred.name)?.last_wanted()?;
+            (now.since(used) < USED_FOR).then(|| (used, service.clone()))
         };
-        let mut checks: Vec<_> = table
-            .services
-            .values()
-            .filter_map(|s| check(&s.regions))
-            .collect();
-        checks.sort_by_key(|(used, _)| std::cmp::Reverse(*used));
-        checks
-            .into_iter()
-            .take(SERVICES)
-            .map(|(_, check)| check)
-            .collect()
+        let services = self.services.values().map(|state| &state.service);
+        let mut in_use = Vec::from_iter(services.filter_map(last_used));
+        in_use.sort_by_key(|(used, _)| std::cmp::Reverse(*used));
+        let suspect = |(_, service)| Suspect {
+            service,
+            has_failed: false,
+        };
+        in_use.into_iter().take(SERVICES).map(suspect).collect()
+    }
+
+    /// Returns the addresses in each region of the suspects, and of the other services that have
+    /// demand and could fail over.
+    fn targets_by_region(&self, suspects: &[Suspect]) -> BTreeMap<String, Targets> {
+        let mut targets = BTreeMap::<_, Targets>::new();
+        for (name, state) in &self.services {
+            let plan = self
+                .steerings
+                .get(name.as_str())
+                .and_then(|held| held.decision.plan.as_ref());
+            let is_wanted = plan.is_some_and(|plan| plan.demand() > 0.0)
+                || suspects.iter().any(|suspect| suspect.service.name == *name);
+            if state.service.regions.len() < 2 || !is_wanted {
+                continue;
+            }
+            for backend in &state.service.regions {
+                let of_region = targets.entry(backend.name.region().to_owned()).or_default();
+                of_region.extend_from_slice(&backend.shared.addresses.undrained());
+            }
+        }
+        targets.retain(|_, addresses| !addresses.is_empty());
+        targets
     }
 }

@@ -31,7 +31,6 @@ use self::connection::{Connection, Upstream};
 use crate::{
     dice::uniform,
     fleet::{
-        contingency,
         drive::{Shared, stopped},
         link::{QUEUE, wrap},
         reachability,
@@ -106,7 +105,6 @@ impl Dialer {
             biased;
             () = self.keep_connected(stop) => {}
             never = reachability::run(&control) => match never {},
-            never = contingency::probe::run(&control) => match never {},
             never = resolving => match never {},
         }
     }

@@ -30,6 +30,7 @@ impl Control {
         if now.since(last_turn) > STOOD_STILL {
             self.stood_still = Some((now, last_turn));
         }
+        self.note_silence(now);
         self.follow_bootstrap(now);
         self.expire_endpoint_drains(now);
         self.wake_up();

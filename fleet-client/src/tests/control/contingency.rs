@@ -34,7 +34,7 @@ fn only_an_overload_that_no_replica_saw_begin_gets_a_contingency_limit() {
 
         if has_lost_its_replica {
             rig.control.disconnected(None);
-            rig.control.note_silence();
+            rig.pass(millis(20));
             rig.connect();
         }
         let limit = limit_after(&mut rig, 2, millis(1500), OutcomeClass::ClientGone);
