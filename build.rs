@@ -19,7 +19,8 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 15] = [
+const NEW_FILES: [&str; 16] = [
+    "rampmeter/v1/latency.proto",
     "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
     "rampmeter/v1/rollout_service.proto",

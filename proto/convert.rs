@@ -8,6 +8,7 @@ pub mod decision;
 pub mod event;
 pub mod explain;
 pub mod histogram;
+mod latency;
 mod replica;
 mod rollout;
 pub mod steering;

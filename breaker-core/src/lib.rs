@@ -24,6 +24,7 @@ pub mod health;
 pub mod heavy_clients;
 pub mod histogram;
 pub mod ids;
+pub mod latency;
 pub mod load;
 pub mod local;
 mod normal_load;

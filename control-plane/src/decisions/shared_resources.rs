@@ -4,6 +4,7 @@
 //! * fixed limits on concurrent requests, and rate quotas;
 //! * the heaviest clients of a service that sheds load;
 //! * the load that backends report, and their ready endpoints;
+//! * the normal latency of backends;
 //! * the connections that remain to a drained region;
 //! * the request outcomes of traffic splits.
 //!
@@ -15,6 +16,7 @@
 //! partitioned replica, and no other replica can hand over their shares. The replica therefore
 //! assumes an equal share of the concurrency limits and quotas for each of its agents.
 
+mod baselines;
 mod drains;
 mod endpoints;
 pub(super) mod exchange;
@@ -55,6 +57,7 @@ pub(super) type Others = [(ReplicaId, UsageRegister)];
 #[derive(Debug, Default)]
 pub(crate) struct SharedResources {
     state: Mutex<State>,
+    baselines: Mutex<baselines::Baselines>,
     /// The capacity, in requests per second, of each backend that sets `capacity_rps_per_endpoint`.
     /// It is recomputed from the number of ready endpoints after each exchange of usage data
     /// between replicas.
@@ -129,6 +132,13 @@ impl SharedResources {
         }
         for wire in &report.stages {
             ctx.rollouts().record(&fleet, session, wire);
+        }
+        for wire in &report.latencies {
+            let pop = &session.who.pop;
+            let news = self.baselines.lock().record(&fleet.file, pop, wire, now);
+            if let Some(baselines) = news {
+                session.allowances.put_baselines(baselines);
+            }
         }
         let mut state = self.state.lock();
         for wire in &report.slots {

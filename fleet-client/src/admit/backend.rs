@@ -18,7 +18,6 @@ use breaker_core::{
 };
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
@@ -36,13 +35,7 @@ use crate::{
             waits::WaitCounts,
         },
         departure::Departure,
-        latency::{
-            baseline::{Baselines, Judged, Usual},
-            request_class::RequestClass,
-            round_trip::RoundTrip,
-            stall::Stall,
-            streams::Streams,
-        },
+        latency::{baseline::Baselines, round_trip::RoundTrip, stall::Stall, streams::Streams},
         outliers::{
             endpoints::FailedEndpoints,
             samples::{Moved, RecentRequests},
@@ -110,6 +103,7 @@ impl Backend {
             queue: Queue::default(),
             stall: Stall::default(),
             streams: Streams::default(),
+            baselines: Baselines::default(),
             round_trip: RoundTrip::default(),
             failover: FailoverRoom(learned_slots.clone()),
             learned_slots,
@@ -130,7 +124,6 @@ impl Backend {
                 diversions: DiversionCounters::default(),
                 waits: WaitCounts::default(),
                 shed_positions: ByPriority::default(),
-                baselines: Mutex::default(),
                 samples: Samples::marking(mark.clone()),
                 lately: RecentRequests::default(),
                 shared: shared.clone(),
@@ -244,6 +237,7 @@ pub struct SharedState {
     pub queue: Queue,
     pub stall: Stall,
     streams: Streams,
+    pub(crate) baselines: Baselines,
     pub round_trip: RoundTrip,
     /// Gives access to the learned concurrency limit. This field exists only for compatibility with
     /// the released API.
@@ -358,9 +352,6 @@ pub struct Shard {
     /// load is shed. Other requests use the hash of their shed key (a value that identifies the
     /// user) instead.
     pub(crate) shed_positions: ByPriority,
-    /// The baseline latency of each kind of request. The lock is practically uncontended, because
-    /// only this core uses it until the background task clears the data of a removed backend.
-    baselines: Mutex<Baselines>,
     /// The outcomes that the background task has not collected yet.
     pub(crate) samples: Samples,
     pub(crate) lately: RecentRequests,
@@ -396,37 +387,6 @@ impl Shard {
             let is_moved = self.shared.moved.is_on(info.kind.url, now);
             is_moved.then_some(DiversionReason::FailingUrl)
         })
-    }
-
-    /// Returns the normal (baseline) latency that this core has learned for this kind of request,
-    /// or `None` if it is not known yet.
-    pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
-        self.baselines.try_lock()?.of(kind)
-    }
-
-    /// Returns the baseline latency for this kind of request, even if it is based on very few
-    /// responses.
-    pub(crate) fn baseline_so_far(&self, kind: &RequestClass) -> Option<Usual> {
-        self.baselines.try_lock()?.so_far(kind)
-    }
-
-    /// Compares a served request's latency (`took`) with the normal latency for its kind, to detect
-    /// a slow call. Also updates that normal latency (the baseline).
-    pub(crate) fn judge(
-        &self,
-        kind: &RequestClass,
-        took: Duration,
-        at: Timestamp,
-    ) -> Option<Judged> {
-        let (_, factor) = self.shared.slow_calls();
-        let mut baselines = self.baselines.try_lock()?;
-        Some(baselines.answered(kind, took, at, factor))
-    }
-
-    /// Discards the baseline latencies that this core has learned for the backend, to free their
-    /// memory.
-    pub(crate) fn forget_baselines(&self) {
-        *self.baselines.lock() = Baselines::default();
     }
 
     /// Records a request's outcome with its URL and client, so that failures can be traced to a

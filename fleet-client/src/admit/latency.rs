@@ -1,4 +1,4 @@
-//! Learns the baseline latency of requests, and detects the requests that take much longer.
+//! Detects the requests that take much longer than their baseline latency.
 
 pub(super) mod baseline;
 pub(super) mod deadline;

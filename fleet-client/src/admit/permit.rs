@@ -391,31 +391,13 @@ impl Permit {
         slow
     }
 
-    /// Records the request's latency, and returns whether the call was slow. Only served requests
-    /// update the baseline latency.
+    /// Records the request's latency, and returns whether the call was slow.
     fn time(&self, served: bool) -> bool {
         let latency = self.latency.unwrap_or_else(|| clock::elapsed(self.started));
         let at = self.admitted + latency;
         let latency = latency.saturating_sub(self.connecting);
         self.shard.recorder.latency(latency);
-        let (typed, factor) = self.shard.shared.slow_calls();
-        // Learn the baseline latency only from served requests without an injected fault, so that
-        // failure drills do not distort the baseline.
-        let learned = if served && self.fault.is_none() {
-            let judged = self.shard.judge(&self.info.kind, latency, at);
-            if let Some(usual) = judged.and_then(|judged| judged.usual) {
-                self.shard.recorder.took(latency, usual.mean_us);
-            }
-            judged.is_some_and(|judged| judged.slow)
-        } else {
-            let usual = self.shard.usual(&self.info.kind);
-            let from = usual.map(|usual| usual.slow_from_us(factor).into());
-            from.is_some_and(|from| latency.as_micros() >= from)
-        };
-        match typed {
-            Some(typed) => latency >= typed,
-            None => factor > 0.0 && learned,
-        }
+        self.is_slow_call(latency, served && self.fault.is_none(), at)
     }
 }
 

@@ -29,6 +29,7 @@ use crate::{
     },
     fleet::{
         apply::ReceivedDecision,
+        baselines::BackendBaselines,
         contingency::limit::ContingencyLimit,
         limit::{self, LocalLimit},
         local::{Identity, Local},
@@ -91,6 +92,7 @@ pub struct BackendState {
     pub changes: VecDeque<Change>,
     /// The tuning settings of the backend's service.
     pub(crate) tuning: Tuning,
+    pub(super) baselines: BackendBaselines,
     pub(super) limit: Option<Box<LocalLimit>>,
     pub(super) limit_settings: limit::Settings,
     /// This agent's part of the service's demand in the last failover plan, in requests per second.
@@ -134,6 +136,7 @@ impl BackendState {
             state: StateName::Closed,
             changes: VecDeque::new(),
             tuning: Tuning::default(),
+            baselines: BackendBaselines::default(),
             limit: None,
             planned_demand: None,
             contingency_limit: None,
@@ -179,9 +182,7 @@ impl BackendState {
             .store(Arc::new(AdmissionRule::pass()));
         self.backend.shared.learned_slots.set_limit(None);
         self.backend.shared.offer_room();
-        for shard in &self.backend.shards {
-            shard.forget_baselines();
-        }
+        self.backend.shared.baselines.publish(Default::default());
     }
 
     /// Returns the backend's counters since the agent started.

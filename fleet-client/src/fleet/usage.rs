@@ -18,7 +18,7 @@ use rampmeter_api::v1;
 use self::clients::callers;
 use crate::{
     admit::{backend::Backend, counts::recorder::Tally, service::Service, snapshot::Snapshot},
-    fleet::{control::Control, link::Link},
+    fleet::{baselines, control::Control, link::Link},
 };
 
 /// The minimum interval between two reports to the control plane of how many concurrent requests
@@ -37,6 +37,7 @@ pub(super) struct Usage {
     /// Whether the connected control plane grants this agent a share of the concurrency limits that
     /// are learned for backends.
     pub(super) grants_limits: bool,
+    pub(super) latency: baselines::Schedule,
     limited: Vec<Limited>,
     /// The latest grant for each backend, which says how many concurrent requests (slots) the
     /// control plane allows this agent. A grant may arrive before the configuration that defines
@@ -112,6 +113,7 @@ impl Control {
     /// Applies what the control plane has sent: this agent's share of each backend's concurrency
     /// slots and learned limit, and the list of clients that send the most requests.
     pub(super) fn allow(&mut self, allowances: v1::Allowances) {
+        self.take_baselines(&allowances.baselines, self.clock.now());
         for grant in allowances.slots {
             self.usage.grants.insert(grant.backend.clone(), grant);
         }
@@ -162,6 +164,7 @@ impl Control {
         }
         let mut report = v1::UsageReport::default();
         report.endpoints = self.endpoint_reports(now);
+        report.latencies = self.latency_reports(now);
         let (usage, Some(link)) = (&mut self.usage, &self.link) else {
             return;
         };

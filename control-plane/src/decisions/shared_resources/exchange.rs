@@ -153,6 +153,10 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
     own.unrouted = ctx.route_usage().unrouted(now).encode_to_vec();
     own.region = ctx.region().to_owned();
+    let (fleet, baselines) = (ctx.config(), &ctx.shared_resources().baselines);
+    if let Some(fleet) = &fleet {
+        own.latency = baselines.lock().register(&fleet.file, now);
+    }
     let is_limiting;
     (own.limits, is_limiting) = ctx.concurrency_limits().register();
     let has_others = ctx.peers().has_others(ctx.name());
@@ -169,6 +173,9 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     }
     if let Some(others) = &others {
         ctx.concurrency_limits().learn(others, now);
+        if let Some(fleet) = &fleet {
+            baselines.lock().learn(&fleet.file, others, now);
+        }
         if let Some(fleet) = ctx.config() {
             ctx.traffic().learn(&fleet, others, ctx.clock().now());
         }

@@ -52,6 +52,13 @@ impl AllowanceOutbox {
         self.filled.notify_one();
     }
 
+    pub(crate) fn put_baselines(&self, baselines: v1::Baselines) {
+        let all = &mut self.waiting.lock().baselines;
+        all.retain(|older| older.backend != baselines.backend);
+        all.push(baselines);
+        self.filled.notify_one();
+    }
+
     /// Waits until there may be new concurrency shares or lists of heavy clients to send to the
     /// agent. This method is cancel safe.
     pub(crate) async fn filled(&self) {

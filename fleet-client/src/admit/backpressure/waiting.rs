@@ -208,7 +208,7 @@ impl<'a> Queued<'a> {
         let for_slot = full.reason == RejectionReason::Limit;
         let usual = backend.shards[gate.core()]
             .baseline_so_far(&info.kind)
-            .map(|usual| Duration::from_micros(usual.mean_us.into()));
+            .map(|usual| Duration::from_micros(usual.mean_us().into()));
         // A stream uses the backend for longer than its latency shows.
         let streaming = shared
             .streams()

@@ -5,7 +5,10 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use crate::admit::{
     backend::Shard,
-    latency::{overdue::NOTICED, request_class::RequestClass},
+    latency::{
+        overdue::{NOTICED, Waited},
+        request_class::RequestClass,
+    },
     permit::Permit,
 };
 
@@ -40,10 +43,16 @@ impl Permit {
         })
     }
 
-    /// Returns whether the request has waited far longer than its baseline latency, or `None` if no
-    /// request of this kind has had a response yet.
+    /// Returns whether the request has waited far longer than its baseline latency, or `None` if
+    /// that is unknown. A kind that has had no response yet hangs once it is overdue by a borrowed
+    /// baseline.
     pub fn hangs(&self, waited: Duration) -> Option<bool> {
-        let usual = self.shard.baseline_so_far(&self.info.kind)?;
-        Some(waited.as_micros() >= usual.slow_from_us(HANGS_AFTER).into())
+        match self.shard.baseline_so_far(&self.info.kind) {
+            Some(normal) => Some(waited >= normal.slow_from(HANGS_AFTER)),
+            None => {
+                let is_learned = self.shard.shared.slow_calls().0.is_none();
+                (is_learned && self.waited.get() == Waited::TooLong).then_some(true)
+            }
+        }
     }
 }

@@ -4,7 +4,7 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use breaker_core::{Counts, Seen, Timestamp};
+use breaker_core::{Counts, Seen, Timestamp, latency::Source};
 
 use crate::{
     admit::{backend::Shard, counts::recorder::Tally, permit::Permit},
@@ -19,6 +19,11 @@ pub const NOTICED: Duration = Duration::from_secs(1);
 /// backend. A client that waited longer was probably on a long poll or an idle stream, because the
 /// agent's own timeouts would have caught a real failure by then.
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
+
+/// How often, and for how long, a request that has exceeded a borrowed baseline checks whether
+/// other kinds of request confirm that the backend is slow.
+const CONFIRM_EVERY: Duration = Duration::from_millis(250);
+const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 
 /// The minimum interval, in milliseconds, between updates of a backend's last-response timestamp.
 /// All cores read that timestamp, so writing it on every response would slow them down.
@@ -50,15 +55,6 @@ pub(crate) enum Waited {
     TooLong,
 }
 
-/// The latency threshold from which a call counts as slow.
-enum SlowFrom {
-    Known(Duration),
-    /// The latency that counts as slow is not known yet, because too few requests of this kind have
-    /// had a response.
-    Unknown,
-    Never,
-}
-
 impl Permit {
     /// Counts this request as a slow call if its response headers are overdue. `owed` is how long
     /// the request has waited so far, and is at least [`NOTICED`].
@@ -69,13 +65,31 @@ impl Permit {
         if self.waited.get() == Waited::TooLong || self.is_straggler() {
             return None;
         }
-        match self.shard.slow_from(self) {
-            SlowFrom::Known(from) if owed < from => return Some(from),
-            SlowFrom::Known(_) => self.count_overdue(),
-            SlowFrom::Unknown => self.waited.set(Waited::Long),
-            SlowFrom::Never => {}
+        match self.shard.shared.slow_calls() {
+            (Some(typed), _) if owed < typed => return Some(typed),
+            (Some(_), _) => self.count_overdue(),
+            (None, factor) if factor > 0.0 => return self.compare_wait(owed, factor),
+            (None, _) => {}
         }
         None
+    }
+
+    /// Does the work of [`Self::owed_for`] if the threshold comes from a baseline.
+    fn compare_wait(&self, owed: Duration, factor: f32) -> Option<Duration> {
+        let threshold = self.threshold(factor);
+        if threshold.is_none_or(|threshold| threshold.source != Source::Own) {
+            self.waited.set(Waited::Long);
+        }
+        let threshold = threshold?;
+        if owed < threshold.slow_from {
+            return Some(threshold.slow_from);
+        }
+        let now = self.admitted + clock::elapsed(self.started).max(owed);
+        if self.exceeded(threshold.source, now)? {
+            self.count_overdue();
+            return None;
+        }
+        (owed < threshold.slow_from + CONFIRM_WITHIN).then(|| owed + CONFIRM_EVERY)
     }
 
     /// Counts an overdue request as a slow call while it is still in flight, so that the breaker
@@ -107,21 +121,6 @@ impl Permit {
 }
 
 impl Shard {
-    fn slow_from(&self, permit: &Permit) -> SlowFrom {
-        let (typed, factor) = self.shared.slow_calls();
-        match typed {
-            Some(typed) => SlowFrom::Known(typed),
-            None if factor <= 0.0 => SlowFrom::Never,
-            None => match self.usual(&permit.info.kind) {
-                Some(usual) => {
-                    let from = usual.slow_from_us(factor);
-                    SlowFrom::Known(Duration::from_micros(from.into()))
-                }
-                None => SlowFrom::Unknown,
-            },
-        }
-    }
-
     /// Records that the backend responded at the time `at`. The timestamp is used to tell whether
     /// the backend served other requests while one request was waiting.
     pub fn answered(&self, at: Timestamp) {

@@ -2,7 +2,11 @@
 //! defined by the method and the path, with identifiers removed. Only hashes are kept, so
 //! classifying a request does not allocate.
 
-use breaker_core::shed::ShedKey;
+use breaker_core::{
+    latency::{Keys, SlowKind, Source},
+    shed::ShedKey,
+    traffic::Method,
+};
 
 /// The maximum number of path segments that are hashed to classify a request. Deeper segments are
 /// ignored because they rarely select a different API endpoint.
@@ -22,7 +26,10 @@ const LONGEST_WORD: usize = 60;
 const SMALL_BODY: u64 = 64 * 1024;
 
 /// The hash multiplier: 2^64 divided by the golden ratio, which is odd and has well-mixed bits.
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The multiplier that undoes [`SPREAD`].
+const UNSPREAD: u64 = 0xf1de_83e1_9937_733d;
 
 /// Identifies a kind of request by its method, path and body size. Requests of one kind have
 /// similar latency and tend to fail together.
@@ -78,10 +85,22 @@ impl RequestClass {
         joined(self.url, u64::from(self.size))
     }
 
-    /// Returns the key of the baseline latency that is shared by all URLs with the same parent path
-    /// as this one.
-    pub(crate) fn timed_with_neighbours(&self) -> u64 {
-        joined(self.folder, u64::from(self.size))
+    /// Returns the keys of the baselines that a request of this kind on `route` may use.
+    pub(crate) fn keys(&self, route: u64, method: Method) -> Keys {
+        let size = u64::from(self.size);
+        let route = joined(joined(route, method as u64 + 1), size);
+        let last_segment = joined(route, self.last_segment());
+        Keys::new(self.timed(), joined(self.folder, size), last_segment, route)
+    }
+
+    pub(crate) fn slow_kind(&self, source: Source) -> SlowKind {
+        let last_segment = joined(0, self.last_segment());
+        SlowKind::new(source, self.url, self.folder, last_segment)
+    }
+
+    /// Returns the hash of the path's last segment, in which `url` and `folder` differ.
+    fn last_segment(&self) -> u64 {
+        self.url.wrapping_mul(UNSPREAD) ^ self.folder.wrapping_mul(UNSPREAD)
     }
 }
 
@@ -212,6 +231,8 @@ mod tests {
         assert_eq!(paris.folder, rome.folder);
         assert_ne!(paris.folder, kind("/wiki").url);
         assert_ne!(paris.folder, kind("/wiki/").url);
+        assert_eq!(paris.last_segment(), kind("/maps/fr/Paris").last_segment());
+        assert_ne!(paris.last_segment(), rome.last_segment());
     }
 
     #[test]

@@ -52,6 +52,7 @@ impl BackendState {
     /// Hands the samples of all cores, oldest first, to each learner.
     fn learn(&mut self, samples: &[Sample], now: Timestamp) {
         self.collect_rows(samples);
+        self.baselines.learn(&self.backend.shared, samples, now);
         self.trace_failures(samples, now);
     }
 
@@ -110,3 +111,6 @@ impl BackendState {
         attempts::report(self.backend.name.as_str(), &rows, urgent, now)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,6 +2,7 @@
 
 mod alone;
 mod avoided;
+mod baselines;
 mod contingency;
 mod cut_off;
 mod fleets;

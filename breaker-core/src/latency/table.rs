@@ -1,0 +1,108 @@
+//! The read-only copy of a backend's baselines, by which requests are judged.
+
+use std::time::Duration;
+
+use super::{
+    history::Basis,
+    keys::{Key, Keys},
+    normal::NormalLatency,
+};
+
+/// The baselines of one backend at one moment.
+#[derive(Debug, Default)]
+pub struct Table(Vec<(Key, NormalLatency, Basis)>);
+
+/// Whose baseline a request is compared with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Source {
+    /// That of its own kind.
+    Own,
+    /// That of the paths with the same parent path or last segment.
+    Neighbours,
+    /// That of its route, or of the whole backend.
+    Wider,
+}
+
+/// The latencies that separate normal and slow calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Threshold {
+    /// A quicker response shows that the backend works normally.
+    pub normal_below: Duration,
+    /// The latency from which a call is slow. It is higher than `normal_below` if the request
+    /// borrows a baseline, and the few responses to its own kind have taken long.
+    pub slow_from: Duration,
+    /// Whose baseline applies.
+    pub source: Source,
+    /// The mean latency in microseconds, if it is known for this kind of request.
+    pub mean_us: Option<u32>,
+}
+
+impl Table {
+    pub(super) fn new(entries: impl Iterator<Item = (Key, NormalLatency, Basis)>) -> Self {
+        let mut entries = Vec::from_iter(entries);
+        entries.sort_unstable_by_key(|entry| entry.0);
+        Self(entries)
+    }
+
+    /// Returns the number of entries.
+    pub fn size(&self) -> usize {
+        self.0.len()
+    }
+
+    fn get(&self, key: Key, is_wanted: fn(Basis) -> bool) -> Option<NormalLatency> {
+        let (normal, basis) = self.entry(key)?;
+        is_wanted(basis).then_some(normal)
+    }
+
+    fn entry(&self, key: Key) -> Option<(NormalLatency, Basis)> {
+        let index = self.0.binary_search_by_key(&key, |entry| entry.0).ok()?;
+        Some((self.0[index].1, self.0[index].2))
+    }
+
+    /// Returns the baseline of a kind of request, if it is known for this agent.
+    pub fn baseline(&self, kind: Key) -> Option<NormalLatency> {
+        self.get(kind, |basis| {
+            matches!(basis, Basis::Adopted | Basis::Learned)
+        })
+    }
+
+    /// Returns the baseline of a kind of request, even if it rests on very few responses.
+    pub fn so_far(&self, kind: Key) -> Option<NormalLatency> {
+        self.get(kind, |basis| basis != Basis::Distant)
+    }
+
+    /// Returns the threshold for a request, or `None` if nothing is known about the backend.
+    /// `factor` is the service's `slow_call_factor`.
+    pub fn threshold(&self, keys: &Keys, factor: f32) -> Option<Threshold> {
+        let own = self.entry(keys.kind);
+        if let Some((normal, basis)) = own.filter(|(_, basis)| *basis != Basis::Few) {
+            let slow_from = normal.slow_from(factor);
+            return Some(Threshold {
+                normal_below: slow_from,
+                slow_from,
+                source: Source::Own,
+                mean_us: (basis != Basis::Distant).then(|| normal.mean_us()),
+            });
+        }
+        let known = |key| Some(self.get(key, |b| b != Basis::Few)?.slow_from(factor));
+        let seen = |key| Some(self.entry(key)?.0.times(factor));
+        let highest = |[one, other]: [Option<Duration>; 2]| one.max(other);
+        let mut longest_seen = own.map(|(normal, _)| normal.times(factor));
+        let (normal_below, source) = match highest(keys.neighbours.map(known)) {
+            Some(from) => (from, Source::Neighbours),
+            None => {
+                longest_seen = longest_seen.max(highest(keys.neighbours.map(seen)));
+                let from = known(keys.route).or_else(|| known(Key::BACKEND))?;
+                (from, Source::Wider)
+            }
+        };
+        Some(Threshold {
+            normal_below,
+            slow_from: normal_below.max(longest_seen.unwrap_or_default()),
+            source,
+            mean_us: None,
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! Learns each backend's normal latency from samples of all agents' responses, and hands the
+//! baselines to the agents that use the backend.
+//!
+//! Replicas forward the samples to each other, so each learns from the whole fleet. They also pass
+//! on their baselines, so that a replica that starts during a slowdown knows what is normal.
+
+use std::{collections::BTreeMap, ops::Bound, time::Duration};
+
+use breaker_core::{BackendName, PopId, Timestamp, latency::Learner, shed::ShedKey};
+use fleet_config::model::Fleet;
+use prost::Message;
+use rampmeter_api::v1;
+
+use super::Others;
+use crate::store::ReplicaId;
+
+/// How long a snapshot stays unchanged, so that every other replica reads it at least once.
+const SHARED_FOR: Duration = Duration::from_secs(2);
+
+/// The bytes of reports, and of baselines, after which a snapshot is full.
+const MAX_FORWARDED: usize = 8 * 1024;
+const MAX_PASSED_ON: usize = 16 * 1024;
+
+/// How often a backend's baselines are checked for changes.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The minimum interval between two versions of a backend's baselines, unless their number has
+/// grown by more than one part in `GROWTH`. Every version is sent to every agent of the backend.
+const VERSION_LASTS: Duration = Duration::from_secs(60);
+const GROWTH: usize = 8;
+
+/// How long after first hearing of a backend a replica accepts agents' own baselines for it.
+const ADOPTS_FOR: Duration = Duration::from_secs(60);
+
+/// The fleet's baselines, as this replica knows them.
+#[derive(Debug, Default)]
+pub(super) struct Baselines {
+    backends: BTreeMap<BackendName, Backend>,
+    unforwarded: Vec<v1::LatencyReport>,
+    unforwarded_bytes: usize,
+    /// The encoded snapshot for the other replicas, and when it was made.
+    shared: (Vec<u8>, Timestamp),
+    /// The last backend whose baselines were in a snapshot.
+    passed_on: Option<BackendName>,
+    /// The last snapshot of each other replica, so that none counts twice.
+    read: BTreeMap<ReplicaId, Vec<u8>>,
+}
+
+#[derive(Debug)]
+struct Backend {
+    learner: Learner,
+    created: Timestamp,
+    published: v1::Baselines,
+    published_at: Timestamp,
+    check_at: Timestamp,
+}
+
+impl Backend {
+    fn learn(&mut self, pop: &PopId, report: &v1::LatencyReport, factor: f32, now: Timestamp) {
+        for response in report.responses() {
+            self.learner.add_from(pop, &response, factor, now);
+        }
+    }
+
+    /// Returns the baselines for agents, which change only if the learner's have changed notably.
+    fn published(&mut self, now: Timestamp) -> &v1::Baselines {
+        if now < self.check_at && self.published.version != 0 {
+            return &self.published;
+        }
+        self.check_at = now + CHECK_EVERY;
+        let (old, new) = (self.published.list(), self.learner.baselines());
+        let has_grown = new.len() > old.len() + old.len() / GROWTH;
+        let mut pairs = old.iter().zip(&new);
+        let differs = old.len() != new.len()
+            || pairs.any(|(old, new)| old.0 != new.0 || old.1.differs_from(new.1));
+        if has_grown || (differs && now.since(self.published_at) >= VERSION_LASTS) {
+            let mut wire = v1::Baselines::of(&new);
+            wire.version = (ShedKey::of(&wire.encode_to_vec()).bits() as u32).max(1);
+            wire.backend = std::mem::take(&mut self.published.backend);
+            (self.published, self.published_at) = (wire, now);
+        }
+        &self.published
+    }
+}
+
+impl Baselines {
+    /// Returns a configured backend's state, and its `slow_call_factor`.
+    fn backend(
+        &mut self,
+        fleet: &Fleet,
+        name: &str,
+        now: Timestamp,
+    ) -> Option<(&mut Backend, f32)> {
+        let name = BackendName::parse(name).ok()?;
+        fleet.backend(&name)?;
+        let factor = fleet.service(name.service()).breaker.slow_call_factor;
+        let backend = self.backends.entry(name).or_insert_with_key(|name| {
+            let mut published = v1::Baselines::default();
+            published.backend = name.to_string();
+            Backend {
+                learner: Learner::default(),
+                created: now,
+                published,
+                published_at: now,
+                check_at: now,
+            }
+        });
+        Some((backend, factor as f32))
+    }
+
+    /// Learns from an agent's report. Returns the baselines if the agent has another version.
+    pub(super) fn record(
+        &mut self,
+        fleet: &Fleet,
+        pop: &PopId,
+        report: &v1::LatencyReport,
+        now: Timestamp,
+    ) -> Option<v1::Baselines> {
+        let (backend, factor) = self.backend(fleet, &report.backend, now)?;
+        if let Some(learned) = &report.learned
+            && now.since(backend.created) < ADOPTS_FOR
+        {
+            backend.learner.adopt(&learned.list(), now);
+        }
+        backend.learn(pop, report, factor, now);
+        let published = backend.published(now);
+        let news = (published.version != report.version).then(|| published.clone());
+        if self.unforwarded_bytes < MAX_FORWARDED && !report.latencies.is_empty() {
+            let mut forwarded = v1::LatencyReport::default();
+            forwarded.backend.clone_from(&report.backend);
+            forwarded.pop = pop.to_string();
+            report.responses().for_each(|one| forwarded.push(one));
+            self.unforwarded_bytes += forwarded.encoded_len();
+            self.unforwarded.push(forwarded);
+        }
+        news
+    }
+
+    /// Returns the encoded snapshot for the other replicas, and forgets removed backends.
+    pub(super) fn register(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<u8> {
+        if now.since(self.shared.1) >= SHARED_FOR {
+            self.backends
+                .retain(|name, _| fleet.backend(name).is_some());
+            let mut register = v1::LatencyRegister::default();
+            register.reports = std::mem::take(&mut self.unforwarded);
+            self.unforwarded_bytes = 0;
+            register.baselines = self.next_to_pass_on(now);
+            self.shared = (register.encode_to_vec(), now);
+        }
+        self.shared.0.clone()
+    }
+
+    fn next_to_pass_on(&mut self, now: Timestamp) -> Vec<v1::Baselines> {
+        let after = self.passed_on.take();
+        let rest = (
+            after.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        );
+        let (mut list, mut bytes) = (Vec::new(), 0);
+        for (name, backend) in self.backends.range_mut(rest) {
+            let published = backend.published(now);
+            if published.version != 0 {
+                bytes += published.encoded_len();
+                list.push(published.clone());
+            }
+            if bytes >= MAX_PASSED_ON {
+                self.passed_on = Some(name.clone());
+                break;
+            }
+        }
+        list
+    }
+
+    /// Learns from the other replicas' snapshots that are new.
+    pub(super) fn learn(&mut self, fleet: &Fleet, others: &Others, now: Timestamp) {
+        self.read
+            .retain(|replica, _| others.iter().any(|(other, _)| other == replica));
+        for (replica, usage) in others {
+            if self.read.get(replica) == Some(&usage.latency) {
+                continue;
+            }
+            self.read.insert(replica.clone(), usage.latency.clone());
+            let register = v1::LatencyRegister::decode(&*usage.latency).unwrap_or_default();
+            for baselines in &register.baselines {
+                if let Some((backend, _)) = self.backend(fleet, &baselines.backend, now) {
+                    backend.learner.adopt(&baselines.list(), now);
+                }
+            }
+            for report in &register.reports {
+                if let Ok(pop) = PopId::new(&report.pop)
+                    && let Some((backend, factor)) = self.backend(fleet, &report.backend, now)
+                {
+                    backend.learn(&pop, report, factor, now);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
