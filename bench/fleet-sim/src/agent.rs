@@ -32,6 +32,8 @@ pub(crate) struct Load {
     pub(crate) active: usize,
     /// The agent's total requests per second, across all its services.
     pub(crate) requests: f64,
+    /// The number of endpoints of each backend.
+    pub(crate) endpoints: u16,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,8 @@ pub(crate) struct Agent {
     /// The requests that are waiting for a response, ordered by the time of the response.
     pending: VecDeque<Pending>,
     results: Vec<v1::TrialResult>,
+    /// The rows by endpoint and route that go with the next report.
+    pub(crate) attempts: Vec<v1::AttemptsReport>,
     sequence: u64,
     noted: Noted,
 }
@@ -67,11 +71,17 @@ impl Agent {
         }
         let rate = load.requests / used.len() as f64;
         let indexes = Vec::from_iter(used);
-        let services = indexes.iter().copied();
+        let services = indexes.iter().map(|&index| {
+            let mut service = Service::new(index, rate, index == 0);
+            for counts in &mut service.regions {
+                counts.endpoints = load.endpoints;
+            }
+            service
+        });
         Self {
             id: format!("agent-{index:05}"),
             pop: names.pops[index % names.pops.len()].clone(),
-            services: services.map(|i| Service::new(i, rate, i == 0)).collect(),
+            services: services.collect(),
             indexes,
             ticks: Ticks::new(&mut chance),
             chance,
@@ -82,6 +92,7 @@ impl Agent {
             wants_turn: false,
             pending: VecDeque::new(),
             results: Vec::new(),
+            attempts: Vec::new(),
             sequence: 0,
             noted: Noted::default(),
         }
@@ -289,7 +300,13 @@ impl Agent {
             for (region, _) in due[..2].iter().enumerate().filter(|(_, due)| **due) {
                 let name = &names.backends[service.index * REGIONS.len() + region];
                 let counts = &mut service.regions[region];
-                report.backends.push(counts.report(name, now));
+                let part = counts.report(name, now);
+                self.attempts.extend(counts.report_attempts(
+                    &part,
+                    self.schedule.hot,
+                    timestamp(now),
+                ));
+                report.backends.push(part);
                 counts.rhythm.told(timestamp(now));
             }
             if due[2] {
@@ -390,6 +407,7 @@ mod tests {
             let load = Load {
                 active: 1,
                 requests: 100.0,
+                endpoints: 6,
             };
             let mut agent = Agent::new(0, &names, load, Chance::new(1, 1));
             agent.expect(&phases, 0);

@@ -1,12 +1,21 @@
 //! The statistics that a simulated agent collects about one backend between two reports.
 
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
 use breaker_core::{
-    Timestamp,
+    FailureKind, Timestamp,
     admission::{Limits, RejectionReason},
     histogram::bucket,
     reporting::{self, ReportSchedule},
+    traffic::{Attempt, End, Method, Subject, Unreported},
 };
-use rampmeter_api::{convert::histogram, v1};
+use rampmeter_api::{
+    convert::{attempts, histogram},
+    v1,
+};
 
 use crate::{
     schedule::TICK,
@@ -35,6 +44,9 @@ pub(crate) struct Counts {
     latencies_told: Micros,
     took: Micros,
     timed: u64,
+    /// The number of endpoints that the requests are spread over.
+    pub(crate) endpoints: u16,
+    unreported: Unreported,
 }
 
 /// The request outcomes within one reporting tick.
@@ -60,6 +72,8 @@ impl Default for Counts {
             latencies_told: 0,
             took: 0,
             timed: 0,
+            endpoints: 1,
+            unreported: Unreported::default(),
         }
     }
 }
@@ -130,6 +144,7 @@ impl Counts {
 
     /// Records a response. `failed` is the kind of error, if the request failed.
     pub(crate) fn answered(&mut self, at: Micros, failed: Option<Answer>, took: Micros) {
+        self.attempted(at, failed, took);
         let start = at / TICK * TICK;
         if self.slots.last().is_none_or(|slot| slot.start < start) {
             self.slots.push(Slot {
@@ -155,6 +170,53 @@ impl Counts {
             self.took += took;
             self.timed += 1;
         }
+    }
+
+    /// Counts a response for its endpoint, whose number is derived from the time.
+    fn attempted(&mut self, at: Micros, failed: Option<Answer>, took: Micros) {
+        let (status, end) = match failed {
+            None => (200, End::Served),
+            Some(Answer::Error) => (500, End::Failed(FailureKind::Http5xx)),
+            Some(Answer::Overload) => (503, End::Refused),
+        };
+        let attempt = Attempt {
+            endpoint: at % u64::from(self.endpoints),
+            route: 0,
+            method: Method::Get,
+            status,
+            end,
+            began: timestamp(at.saturating_sub(took)),
+            at: timestamp(at),
+            latency: Some(Duration::from_micros(took)),
+            slow: false,
+            was_overdue: false,
+            url: at % 7,
+            client: at,
+        };
+        self.unreported.add(&attempt, 1);
+    }
+
+    /// Builds the report of the due rows by endpoint and route, to go with `beside`.
+    pub(crate) fn report_attempts(
+        &mut self,
+        beside: &v1::BackendReport,
+        hot: Duration,
+        now: Timestamp,
+    ) -> Option<v1::AttemptsReport> {
+        if self.rhythm.is_prompt(now) {
+            self.unreported.asked(now);
+        }
+        let urgent = self.unreported.is_urgent(now, hot);
+        let mut rows = self
+            .unreported
+            .take(now, hot, prost::Message::encoded_len(beside));
+        for row in &mut rows {
+            if let Subject::Endpoint(number) = row.subject {
+                let ip = Ipv4Addr::from_bits(10 << 24 | number as u32);
+                row.address = Some(SocketAddr::from((ip, 80)));
+            }
+        }
+        attempts::report(&beside.backend, &rows, urgent, now)
     }
 
     /// Builds a report of everything counted since the last report, and resets the counts.

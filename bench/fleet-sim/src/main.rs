@@ -149,12 +149,14 @@ async fn connect(lab: &Lab) -> Section {
         agents,
         active,
         requests,
+        endpoints,
         seed,
         ..
     } = lab.options;
     let load = Load {
         active: active as usize,
         requests,
+        endpoints,
     };
     for index in 0..agents as usize {
         let stream = |part: u64| Chance::new(seed, 2 * index as u64 + part);

@@ -54,6 +54,10 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=10_000))]
     pub(crate) active: u32,
 
+    /// The number of endpoints of each backend
+    #[arg(long, default_value_t = 6, value_parser = value_parser!(u16).range(1..=1024))]
+    pub(crate) endpoints: u16,
+
     /// Requests per second from each agent, in total across its backends
     #[arg(long, value_name = "RATE", default_value_t = 2.0, value_parser = rate)]
     pub(crate) requests: f64,

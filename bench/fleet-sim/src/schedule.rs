@@ -21,7 +21,7 @@ pub(crate) const TICK: Micros = SLOT.as_micros() as Micros;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Schedule {
     calm: Duration,
-    hot: Duration,
+    pub(crate) hot: Duration,
     calm_round: SteadyStateSchedule,
 }
 

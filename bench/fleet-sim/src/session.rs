@@ -252,9 +252,12 @@ impl Session {
             }
             for message in up.drain(..) {
                 let is_report = matches!(message, Up::Report(_));
-                let message = v1::ConnectRequest {
+                let mut message = rampmeter_api::AgentMessage::from(v1::ConnectRequest {
                     message: Some(message),
-                };
+                });
+                if is_report {
+                    message.attempts = std::mem::take(&mut self.agent.attempts);
+                }
                 // Sending fails only if the stream has closed, and `receive` below returns the
                 // reason.
                 if let Ok(size) = stream.send(&message) {

@@ -105,7 +105,7 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if the stream has closed.
-    pub(crate) fn send(&mut self, message: &v1::ConnectRequest) -> Result<usize, String> {
+    pub(crate) fn send(&mut self, message: &impl prost::Message) -> Result<usize, String> {
         let size = message.encoded_len();
         let mut frame = BytesMut::with_capacity(PREFIX + size);
         begin_frame(&mut frame, size);
