@@ -19,7 +19,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 16] = [
+const NEW_FILES: [&str; 17] = [
     "rampmeter/v1/latency.proto",
     "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
@@ -27,6 +27,7 @@ const NEW_FILES: [&str; 16] = [
     "rampmeter/v1/rollout_records.proto",
     "rampmeter/v1/backpressure.proto",
     "rampmeter/v1/backup.proto",
+    "rampmeter/v1/ejection.proto",
     "rampmeter/v1/attempts.proto",
     "rampmeter/store/v1/journal.proto",
     "rampmeter/v1/history_service.proto",
@@ -75,9 +76,10 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 /// The fields that were added to released messages, as (message, field). They exist on the wire and
 /// in reflection, but are left out of the generated structs, where they would break struct
 /// literals. `AgentMessage` and `PlaneMessage` have these fields instead.
-const NOT_IN_RUST: [(&str, &str); 13] = [
+const NOT_IN_RUST: [(&str, &str); 14] = [
     ("ConnectResponse", "replica_status"),
     ("ConnectResponse", "stage"),
+    ("ConnectResponse", "ejections"),
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),
     ("ConnectRequest", "usage"),

@@ -82,6 +82,9 @@ pub struct PlaneMessage {
     /// The status of the replica that serves the stream.
     #[prost(message, optional, boxed, tag = "16")]
     pub replica_status: Option<Box<v1::ReplicaStatus>>,
+    /// The endpoints that the fleet has ejected, as far as they concern this agent.
+    #[prost(message, optional, tag = "17")]
+    pub ejections: Option<v1::Ejections>,
 }
 
 impl AgentMessage {

@@ -9,6 +9,8 @@ pub mod choice;
 pub mod comparison;
 pub mod cost;
 pub mod ejection;
+pub mod fleet;
+pub mod outliers;
 pub mod peak_ewma;
 pub mod resets;
 

@@ -12,6 +12,7 @@ pub(crate) mod concurrency_limits;
 pub(crate) mod config_changes;
 pub(crate) mod coordinator;
 pub(crate) mod drills;
+pub(crate) mod ejections;
 pub(crate) mod health_checks;
 pub(crate) mod published;
 pub(crate) mod quotas;
@@ -23,8 +24,9 @@ use tokio::sync::watch;
 
 use self::{
     autoscaling::needed::EndpointsNeeded, candidate::Candidates,
-    concurrency_limits::ConcurrencyLimits, published::PublishedDecisions, quotas::Quotas,
-    rollouts::Rollouts, shared_resources::SharedResources,
+    concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
+    published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
+    shared_resources::SharedResources,
 };
 use crate::{aggregation::AggregationContext, store::FileStanding};
 
@@ -36,6 +38,8 @@ pub(crate) trait DecisionContext: AggregationContext {
     fn settled(&self) -> &watch::Sender<bool>;
     /// The learned concurrency limits.
     fn concurrency_limits(&self) -> &ConcurrencyLimits;
+    /// The endpoints that the fleet has ejected.
+    fn ejections(&self) -> &FleetEjections;
     /// The agents' use of the resources that the whole fleet shares.
     fn shared_resources(&self) -> &SharedResources;
     /// The demand on each quota.

@@ -23,7 +23,7 @@ use crate::{
     auth::{self, Access},
     decisions::{
         autoscaling::needed, concurrency_limits, config_changes, coordinator::Coordinator,
-        health_checks, quotas, rollouts, shared_resources,
+        ejections, health_checks, quotas, rollouts, shared_resources,
     },
     housekeeping,
     plane::Plane,
@@ -255,6 +255,7 @@ pub(crate) fn spawn(
     tasks.spawn(quotas::run(of(plane)));
     tasks.spawn(shared_resources::run(of(plane)));
     tasks.spawn(concurrency_limits::run(of(plane)));
+    tasks.spawn(ejections::run(of(plane)));
 }
 
 fn grpc(

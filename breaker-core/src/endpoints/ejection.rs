@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The longest ejection, as a multiple of `base_ejection_time`. The cap ensures that a recovered
 /// endpoint is used again within minutes.
-const MAX_TIMES: u32 = 10;
+pub(super) const MAX_TIMES: u32 = 10;
 
 /// The minimum time that an endpoint stays ejected before it may be restored early to make room for
 /// another ejection. This is enough time for a restart. Room is needed only when the maximum number
@@ -49,6 +49,8 @@ pub enum EjectionReason {
     /// The endpoint returns overload responses clearly more often than the backend's other
     /// endpoints.
     RefusesMoreOften,
+    /// The endpoint hangs or responds slowly clearly more often than the backend's other endpoints.
+    SlowerThanSiblings,
 }
 
 impl EjectionReason {
@@ -58,7 +60,19 @@ impl EjectionReason {
             Self::FailuresInARow => "failures_in_a_row",
             Self::FailsMoreOften => "fails_more_than_siblings",
             Self::RefusesMoreOften => "refuses_more_than_siblings",
+            Self::SlowerThanSiblings => "slower_than_siblings",
         }
+    }
+
+    /// Returns the reason with this name. A name from a newer version counts as failing.
+    pub fn named(name: &str) -> Self {
+        let all = [
+            Self::FailuresInARow,
+            Self::RefusesMoreOften,
+            Self::SlowerThanSiblings,
+        ];
+        let known = all.into_iter().find(|reason| reason.as_str() == name);
+        known.unwrap_or(Self::FailsMoreOften)
     }
 }
 
@@ -183,7 +197,7 @@ impl EjectionRecord {
 
 /// Returns whether another endpoint may be ejected. At most `share` of all endpoints may be
 /// ejected, but always at least one.
-fn may_eject(ejected: usize, all: usize, share: f64) -> bool {
+pub(super) fn may_eject(ejected: usize, all: usize, share: f64) -> bool {
     let allowed = (all as f64 * share) as usize;
     ejected < allowed.max(1)
 }

@@ -85,6 +85,8 @@ pub(crate) struct Writer {
     /// The stage of a gradual configuration rollout that was last sent to the agent, kept so that
     /// only changes are sent.
     stage: v1::Stage,
+    /// The sequence number of the last ejections that were sent.
+    ejections_sent: u64,
     nonce: u64,
 }
 
@@ -147,6 +149,7 @@ impl Writer {
             config_sent: (0, 0),
             config_hash: accepted.config_hash,
             stage: v1::Stage::default(),
+            ejections_sent: 0,
             nonce: OUR_NONCES,
         };
         writer
@@ -169,6 +172,7 @@ impl Writer {
             Trigger::Quotas => self.session.quotas.take(now).map(Message::QuotaGrant),
             Trigger::Allowances => return self.send_allowances(),
             Trigger::DrainedEndpoints => return self.send_drained_endpoints(),
+            Trigger::Ejections => return self.send_ejections(),
             Trigger::ReplicaStatus => return self.send_replica_status(),
             Trigger::Rollbacks => return self.send_rollbacks(),
             Trigger::Backup(Step::Send(message)) => return self.waiting.push_back(message),
@@ -326,6 +330,18 @@ impl Writer {
         let mut message = PlaneMessage::default();
         message.drained_endpoints = Some(endpoint_drains::for_agents(self.ctx.as_ref()));
         self.waiting.push_back(message.encode_to_vec().into());
+    }
+
+    fn send_ejections(&mut self) {
+        let (who, now) = (&self.session.who, self.ctx.clock().now());
+        let mut message = PlaneMessage::default();
+        message.ejections = self
+            .ctx
+            .ejections()
+            .news(who, &mut self.ejections_sent, now);
+        if message.ejections.is_some() {
+            self.waiting.push_back(message.encode_to_vec().into());
+        }
     }
 
     fn send_rollbacks(&mut self) {

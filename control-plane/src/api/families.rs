@@ -1,6 +1,7 @@
 //! Collects all metrics of a replica, for `/metrics` and for OTLP export.
 
 mod changes;
+mod ejections;
 mod limits;
 mod regions;
 mod services;
@@ -30,6 +31,7 @@ pub fn all(plane: &Plane) -> Families {
     replica(plane, &mut all);
     backends(plane, &mut all);
     limits::add(plane, &mut all);
+    ejections::add(plane, &mut all);
     add_outages(plane, &mut all);
     changes::add(plane, &mut all);
     regions::add(plane, &mut all);

@@ -17,8 +17,9 @@ use crate::{
     auth::{Access, AuthContext},
     decisions::{
         DecisionContext, autoscaling::needed::EndpointsNeeded, candidate::Candidates,
-        concurrency_limits::ConcurrencyLimits, published::PublishedDecisions, quotas::Quotas,
-        rollouts::Rollouts, shared_resources::SharedResources,
+        concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
+        published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
+        shared_resources::SharedResources,
     },
     recovery::{RecoveryContext, backup::Backups},
     reporting::{ReportingContext, graphs::Graphs, incidents::Incidents, what_if::WhatIf},
@@ -192,6 +193,10 @@ impl DecisionContext for Plane {
 
     fn concurrency_limits(&self) -> &ConcurrencyLimits {
         &self.concurrency_limits
+    }
+
+    fn ejections(&self) -> &FleetEjections {
+        &self.ejections
     }
 
     fn shared_resources(&self) -> &SharedResources {

@@ -53,6 +53,8 @@ pub(super) enum Trigger {
     /// The list of traffic splits that were rolled back was loaded or has changed, and must be sent
     /// to the agent.
     Rollbacks,
+    /// The fleet's ejections have changed, or must be confirmed.
+    Ejections,
     Backup(Step),
     /// The status of this replica was loaded or has changed.
     ReplicaStatus,
@@ -117,6 +119,9 @@ pub(super) fn all(
         rollbacks.map(|_| Trigger::Rollbacks).boxed(),
         WatchStream::new(ctx.replica_status().subscribe())
             .map(|_| Trigger::ReplicaStatus)
+            .boxed(),
+        WatchStream::new(ctx.ejections().watch())
+            .map(|_| Trigger::Ejections)
             .boxed(),
         asks.boxed(),
         timer(ctx.clone(), session.clone()),

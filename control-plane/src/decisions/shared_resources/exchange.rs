@@ -157,6 +157,8 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     if let Some(fleet) = &fleet {
         own.latency = baselines.lock().register(&fleet.file, now);
     }
+    let has_agents = ctx.sessions().count() > 0;
+    own.ejections = ctx.ejections().register(has_agents);
     let is_limiting;
     (own.limits, is_limiting) = ctx.concurrency_limits().register();
     let has_others = ctx.peers().has_others(ctx.name());
@@ -173,6 +175,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     }
     if let Some(others) = &others {
         ctx.concurrency_limits().learn(others, now);
+        ctx.ejections().learn(ctx.name(), has_agents, others, now);
         if let Some(fleet) = &fleet {
             baselines.lock().learn(&fleet.file, others, now);
         }

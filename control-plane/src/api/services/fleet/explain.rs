@@ -132,6 +132,7 @@ pub(super) async fn explain(
     text.push_str(&would_have_refused(breaker, policy, wanted, now));
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
+    text.push_str(&plane.ejections().explain(name, now));
     text.push_str(&endpoint_drains::sentences(plane, name));
     text.push_str(&weights::sentences(plane, fleet, name));
     Ok(v1::ExplainBackendResponse {

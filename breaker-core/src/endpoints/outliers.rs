@@ -1,0 +1,295 @@
+//! Finds the endpoints that fail, reject requests, hang or are slow clearly more often than their
+//! siblings. An agent applies this rule to its own requests, and the control plane to the fleet's.
+//!
+//! An endpoint and its siblings are compared over the same period, which begins at one of the
+//! endpoint's faults. A fault that all endpoints share therefore has no effect, and the same few
+//! faults suffice at any request rate.
+
+pub(super) mod counts;
+mod review;
+mod significance;
+
+use std::{cmp::Reverse, collections::BTreeSet, fmt, time::Duration};
+
+use self::counts::Seen;
+use super::{
+    MORE_OFTEN,
+    ejection::{Ejection, EjectionReason},
+};
+use crate::{
+    PopId, Timestamp,
+    comparison::Share,
+    traffic::{End, Fault, Table, WINDOW},
+};
+
+/// The lowest share of faults for which an endpoint is ejected. Below it, losing the endpoint's
+/// capacity would do more harm than its faults.
+pub(super) const LEAST_SHARE: f64 = 0.1;
+
+/// The lowest share of slow requests for which an endpoint is ejected. It is higher than
+/// `LEAST_SHARE`, because a slow request is still served.
+const LEAST_SLOW_SHARE: f64 = 0.5;
+
+/// The number of faults in a row after which an endpoint counts as serving nothing.
+const NOTHING_AFTER: u32 = 16;
+
+/// The most endpoints, and the most periods for each, that one evaluation compares with all
+/// siblings. The worst come first, and the others follow once those are ejected.
+const MAX_COMPARED: usize = 8;
+const MAX_PERIODS: usize = 3;
+
+/// The number of clients that shows that rejections are not the rate limits of a few clients, unless
+/// `consecutive_failures` is lower. More would not fit among an endpoint's remembered faults.
+const MAX_CLIENTS_NEEDED: usize = 8;
+
+/// This many faults within `BURST` raise a suspicion, although they cannot eject the endpoint yet.
+/// At such a rate, the faults that can will arrive before the agents have answered.
+const BURST_FAULTS: usize = 2;
+const BURST: Duration = Duration::from_secs(1);
+
+/// An endpoint that is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Member {
+    /// The hash of the endpoint's address.
+    pub key: u64,
+    /// The end of the endpoint's last ejection. Earlier faults are ignored.
+    pub since: Timestamp,
+}
+
+/// A backend's endpoints, and what is known about their requests.
+#[derive(Debug, Clone, Copy)]
+pub struct Peers<'a> {
+    /// The recent requests by endpoint.
+    pub table: &'a Table,
+    /// The endpoints to compare.
+    pub members: &'a [Member],
+    /// The service's `ejection` settings.
+    pub settings: &'a Ejection,
+    /// Whether session affinity keeps each client at one endpoint.
+    pub has_affinity: bool,
+    /// The backend's requests in flight, or 0 if they are unknown.
+    pub in_flight: u64,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// An endpoint that does clearly worse than its siblings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outlier {
+    /// The hash of the endpoint's address.
+    pub key: u64,
+    /// The most common kind of fault.
+    pub reason: EjectionReason,
+    /// The start of the period in which the endpoints were compared.
+    pub onset: Timestamp,
+    /// The end of that period.
+    pub at: Timestamp,
+    /// The endpoint's faults and requests in that period.
+    pub own: (u32, u32),
+    /// The faults and requests of its siblings, without those that are as bad.
+    pub siblings: (u32, u32),
+    /// The number of faults since the endpoint last served a request.
+    pub in_a_row: u32,
+    /// The mean latency of the requests that the endpoint served, if it served any.
+    pub latency: Option<Duration>,
+}
+
+impl Outlier {
+    /// Describes an endpoint that was ejected at `now` because it failed every request.
+    pub const fn dead(key: u64, now: Timestamp) -> Self {
+        Self {
+            key,
+            reason: EjectionReason::FailuresInARow,
+            onset: now,
+            at: now,
+            own: (1, 1),
+            siblings: (0, 0),
+            in_a_row: 1,
+            latency: None,
+        }
+    }
+
+    /// Returns whether the endpoint may still serve requests, if only late. Such an endpoint can
+    /// pass a health check while it is faulty, and is better than overloaded siblings.
+    pub fn serves_some(&self) -> bool {
+        self.latency.is_some() || self.reason == EjectionReason::SlowerThanSiblings
+    }
+
+    /// Returns whether the endpoint has failed so many requests in a row that it cannot relieve its
+    /// siblings.
+    pub const fn serves_nothing(&self) -> bool {
+        self.in_a_row >= NOTHING_AFTER
+    }
+
+    /// Returns whether every request in the compared period had a fault.
+    pub(super) const fn is_total(&self) -> bool {
+        self.own.0 == self.own.1
+    }
+}
+
+impl fmt::Display for Outlier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ((own, of), (others, of_others)) = (self.own, self.siblings);
+        write!(
+            f,
+            "{own} of {of} requests, compared with {others} of {of_others} at the other endpoints"
+        )
+    }
+}
+
+/// Says whether the table has all successful requests. Faults always arrive first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Successes {
+    Known,
+    /// The rule can only name suspects, for which the successes are worth asking.
+    Missing,
+}
+
+/// One endpoint's requests from `onset` on.
+#[derive(Clone, Copy)]
+struct Period {
+    onset: Timestamp,
+    own: Share,
+    /// How unlikely the endpoint's faults are at the backend's overall rate of faults.
+    surprise: f64,
+}
+
+impl<'a> Peers<'a> {
+    /// Returns the endpoints that should be ejected, worst first.
+    pub fn outliers(&self) -> Vec<Outlier> {
+        self.outliers_at(&|_| true, Successes::Known)
+    }
+
+    /// Describes an endpoint that was ejected for failures in a row, which needs no comparison.
+    pub fn measure(&self, key: u64) -> Outlier {
+        let dead = Outlier::dead(key, self.now);
+        let since = self.now - WINDOW;
+        let seen = Seen::of(self.table, Member { key, since }, &|_| true, self.now);
+        let measured = seen.and_then(|seen| {
+            let onset = seen.first_fault()?;
+            let own = seen.at_best(onset);
+            (own.rate() >= LEAST_SHARE).then(|| Outlier {
+                onset,
+                own: whole(own),
+                in_a_row: seen.in_a_row(),
+                latency: seen.latency(onset),
+                ..dead
+            })
+        });
+        measured.unwrap_or(dead)
+    }
+
+    /// Returns the outliers according to the requests from the POPs that `is_counted` accepts.
+    pub(super) fn outliers_at(
+        &self,
+        is_counted: &dyn Fn(&PopId) -> bool,
+        successes: Successes,
+    ) -> Vec<Outlier> {
+        if self.settings.consecutive_failures == 0 {
+            return Vec::new();
+        }
+        let all = self.seen(is_counted);
+        let usual = significance::usual_share(&all);
+        let periods = all.iter().map(|seen| self.periods(seen, usual, successes));
+        let mut worst = Vec::from_iter(all.iter().zip(periods).filter(|(_, p)| !p.is_empty()));
+        worst.sort_by(|(_, a), (_, b)| b[0].surprise.total_cmp(&a[0].surprise));
+        worst.truncate(MAX_COMPARED);
+        let outliers = worst.into_iter().filter_map(|(own, periods)| {
+            // An address may exist at some POPs only, whose own faults must not count against it.
+            let siblings = all.iter().filter(|other| other.key != own.key);
+            let siblings = Vec::from_iter(siblings.filter_map(|other| other.at_pops_of(own)));
+            let compare = |period| self.compare(own, period, &siblings, successes);
+            periods.into_iter().find_map(compare)
+        });
+        outliers.collect()
+    }
+
+    pub(super) fn seen(&self, is_counted: &dyn Fn(&PopId) -> bool) -> Vec<Seen<'a>> {
+        let seen = |member: &Member| Seen::of(self.table, *member, is_counted, self.now);
+        self.members.iter().filter_map(seen).collect()
+    }
+
+    /// Returns the periods in which the endpoint had enough faults to be ejected, worst first.
+    fn periods(&self, seen: &Seen<'_>, usual: f64, successes: Successes) -> Vec<Period> {
+        let needed = self.settings.consecutive_failures as usize;
+        let is_burst = successes == Successes::Missing
+            && seen.faults_from(self.now - BURST).len() >= BURST_FAULTS;
+        let needed = if is_burst {
+            needed.min(BURST_FAULTS)
+        } else {
+            needed
+        };
+        let periods = seen.onsets(needed).into_iter().filter_map(|onset| {
+            let own = seen.at_best(onset);
+            let least = match reason_for(seen.faults_from(onset)) {
+                EjectionReason::SlowerThanSiblings => LEAST_SLOW_SHARE,
+                _ => LEAST_SHARE,
+            };
+            (own.bad >= needed as f64 && own.rate() >= least).then(|| Period {
+                onset,
+                own,
+                surprise: significance::surprise(own, usual),
+            })
+        });
+        let mut periods = Vec::from_iter(periods);
+        periods.sort_by(|a, b| b.surprise.total_cmp(&a.surprise));
+        periods.truncate(MAX_PERIODS);
+        periods
+    }
+
+    fn compare(
+        &self,
+        seen: &Seen<'_>,
+        Period { onset, own, .. }: Period,
+        siblings: &[Seen<'_>],
+        successes: Successes,
+    ) -> Option<Outlier> {
+        let faults = seen.faults_from(onset);
+        let reason = reason_for(faults);
+        // All requests of a client over its rate limit go to one endpoint if there is affinity.
+        if self.has_affinity && reason == EjectionReason::RefusesMoreOften {
+            let clients = BTreeSet::from_iter(faults.iter().map(|fault| fault.client));
+            let needed = self.settings.consecutive_failures as usize;
+            if clients.len() < needed.min(MAX_CLIENTS_NEEDED) {
+                return None;
+            }
+        }
+        let rest = significance::better_siblings(seen, own, siblings, onset, successes)?;
+        Some(Outlier {
+            key: seen.key,
+            reason,
+            onset,
+            at: self.now,
+            own: whole(own),
+            siblings: whole(rest),
+            in_a_row: seen.in_a_row(),
+            latency: seen.latency(onset),
+        })
+    }
+}
+
+/// Returns whether `own` has clearly more faults than `others`, which serve requests.
+fn is_clearly_worse(own: Share, others: Share) -> bool {
+    others.all > others.bad && own.rate() > MORE_OFTEN * others.rate()
+}
+
+const fn whole(share: Share) -> (u32, u32) {
+    (share.bad as u32, share.all as u32)
+}
+
+fn reason_for(faults: &[Fault]) -> EjectionReason {
+    let reason = |fault: &Fault| match fault.end {
+        End::Failed(_) => EjectionReason::FailsMoreOften,
+        End::Refused => EjectionReason::RefusesMoreOften,
+        _ => EjectionReason::SlowerThanSiblings,
+    };
+    let reasons = [
+        EjectionReason::FailsMoreOften,
+        EjectionReason::RefusesMoreOften,
+        EjectionReason::SlowerThanSiblings,
+    ];
+    let count = |one: &EjectionReason| faults.iter().filter(|f| reason(f) == *one).count();
+    let most = reasons.into_iter().min_by_key(|one| Reverse(count(one)));
+    most.unwrap_or(EjectionReason::FailsMoreOften)
+}

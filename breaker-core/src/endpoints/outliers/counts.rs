@@ -1,0 +1,228 @@
+//! Counts one endpoint's requests from a given moment on.
+//!
+//! The table has the exact times of the latest faults and of the latest success, but counts the
+//! other requests by the second. A count therefore has two bounds. A suspected endpoint is taken at
+//! its best and its siblings at their worst, so that rounding never ejects an endpoint.
+
+use std::{cmp::Reverse, iter, time::Duration};
+
+use super::Member;
+use crate::{
+    PopId, Timestamp,
+    comparison::Share,
+    traffic::{FAULTS_PER_ROW, Fault, Record, Subject, Table, Tally, WINDOW},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Periods also begin this many whole seconds before the current one. Their counts are exact, and
+/// they reach further back than a busy endpoint's list of faults.
+const WHOLE_SECONDS: [u32; 4] = [0, 1, 4, 16];
+
+/// One endpoint as some POPs see it.
+pub(in crate::endpoints) struct Seen<'a> {
+    pub(in crate::endpoints) key: u64,
+    since: Timestamp,
+    now: Timestamp,
+    records: Vec<(&'a PopId, &'a Record)>,
+    /// The listed faults, starting with the request that began last.
+    faults: Vec<Fault>,
+    last_served: Option<Timestamp>,
+}
+
+impl<'a> Seen<'a> {
+    /// Returns `None` if no accepted POP has tried the endpoint.
+    pub(in crate::endpoints) fn of(
+        table: &'a Table,
+        member: Member,
+        is_counted: &dyn Fn(&PopId) -> bool,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let pops = table.get(Subject::Endpoint(member.key))?.pops();
+        Self::new(
+            member,
+            pops.filter(|(pop, _)| is_counted(pop)).collect(),
+            now,
+        )
+    }
+
+    fn new(member: Member, records: Vec<(&'a PopId, &'a Record)>, now: Timestamp) -> Option<Self> {
+        records.first()?;
+        let listed = records
+            .iter()
+            .flat_map(|(_, record)| record.faults().iter().copied());
+        let mut faults = Vec::from_iter(listed.filter(|fault| fault.began >= member.since));
+        faults.sort_by_key(|fault| Reverse(fault.began));
+        Some(Self {
+            key: member.key,
+            since: member.since,
+            now,
+            last_served: records.iter().filter_map(|(_, r)| r.last_served()).max(),
+            records,
+            faults,
+        })
+    }
+
+    /// Returns this endpoint as seen by those POPs that `is_counted` accepts.
+    pub(in crate::endpoints) fn at(&self, is_counted: impl Fn(&PopId) -> bool) -> Option<Self> {
+        let records = self.records.iter().filter(|(pop, _)| is_counted(pop));
+        let member = Member {
+            key: self.key,
+            since: self.since,
+        };
+        Self::new(member, records.copied().collect(), self.now)
+    }
+
+    pub(super) fn at_pops_of(&self, other: &Self) -> Option<Self> {
+        self.at(|pop| other.pops().any(|tried| tried == pop))
+    }
+
+    pub(in crate::endpoints) fn pops(&self) -> impl Iterator<Item = &'a PopId> {
+        self.records.iter().map(|(pop, _)| *pop)
+    }
+
+    /// Returns the listed faults of the requests that began at `onset` or later, latest first.
+    pub(in crate::endpoints) fn faults_from(&self, onset: Timestamp) -> &[Fault] {
+        &self.faults[..self.faults.partition_point(|fault| fault.began >= onset)]
+    }
+
+    /// Returns the client and URL of the latest request that each POP had served.
+    pub(in crate::endpoints) fn served_to(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.records
+            .iter()
+            .filter_map(|(_, record)| record.served_to())
+    }
+
+    /// Returns a few moments at which a series of at least `needed` faults may have begun.
+    pub(super) fn onsets(&self, needed: usize) -> Vec<Timestamp> {
+        let listed = self.faults.len();
+        if listed < needed.min(FAULTS_PER_ROW) {
+            return Vec::new();
+        }
+        let in_a_row = self.faults_from(self.unserved_from()).len();
+        let growing = iter::successors(Some(needed), |count| Some(count + count.div_ceil(2)));
+        let counts = growing.take_while(|count| *count < listed);
+        let counts = counts.chain([in_a_row, listed]).filter(|count| *count > 0);
+        let mut onsets = Vec::from_iter(counts.map(|count| self.faults[count - 1].began));
+        let whole = WHOLE_SECONDS.map(|seconds| second_of(self.now - SECOND * seconds));
+        onsets.extend(whole.into_iter().filter(|onset| *onset >= self.since));
+        onsets.sort_unstable();
+        onsets.dedup();
+        onsets
+    }
+
+    /// Returns the fewest faults and the most other requests that the endpoint can have had.
+    pub(in crate::endpoints) fn at_best(&self, onset: Timestamp) -> Share {
+        let within = self.tally(second_from(onset));
+        let bad = f64::from(within.faults()).max(self.faults_from(onset).len() as f64);
+        let good = if self.last_served >= Some(onset) {
+            (good_in(&self.tally(onset)) * self.stretch(onset)).max(1.0)
+        } else {
+            f64::from(within.client_errors) * self.stretch(onset)
+        };
+        share(bad, good)
+    }
+
+    /// Returns the most faults and the fewest other requests that the endpoint can have had.
+    /// Requests that clients abandoned count as faults.
+    pub(in crate::endpoints) fn at_worst(&self, onset: Timestamp) -> Share {
+        let within = self.tally(second_from(onset));
+        let listed = self.faults_from(onset).len();
+        // A report lists only some of its faults, so a long list may have gaps.
+        let counted = if listed < FAULTS_PER_ROW {
+            f64::from(within.faults())
+        } else {
+            f64::from(self.tally(onset).faults())
+        };
+        let serving = self
+            .records
+            .iter()
+            .filter(|(_, r)| r.last_served() >= Some(onset));
+        let good = match serving.count() {
+            0 => f64::from(within.client_errors),
+            serving => good_in(&within).max(serving as f64),
+        };
+        let bad = counted.max(listed as f64) + f64::from(within.abandoned);
+        share(bad, good * self.stretch(onset))
+    }
+
+    /// Returns the faults and requests of the whole window, without the faults before the
+    /// endpoint's return from an ejection.
+    pub(super) fn lately(&self) -> Share {
+        let tally = self.tally((self.now - WINDOW).max(second_from(self.since)));
+        let bad = f64::from(tally.faults()).max(self.faults.len() as f64);
+        share(bad, good_in(&tally))
+    }
+
+    /// Returns whether the endpoint had a request since `onset` or within the window. The table
+    /// remembers an endpoint for a while after its removal.
+    pub(in crate::endpoints) fn is_active(&self, onset: Timestamp) -> bool {
+        let from = onset.min(self.now - WINDOW);
+        self.last_served >= Some(from)
+            || !self.faults_from(from).is_empty()
+            || self.tally(from).requests() > 0
+    }
+
+    /// Returns the start of the oldest listed fault's request.
+    pub(super) fn first_fault(&self) -> Option<Timestamp> {
+        self.faults.last().map(|fault| fault.began)
+    }
+
+    pub(super) fn in_a_row(&self) -> u32 {
+        self.at_best(self.unserved_from()).bad as u32
+    }
+
+    /// Returns the mean latency, if the endpoint served a request that began from `onset` on.
+    pub(super) fn latency(&self, onset: Timestamp) -> Option<Duration> {
+        let mean = || self.tally(onset).mean_latency().unwrap_or_default();
+        (self.last_served >= Some(onset)).then(mean)
+    }
+
+    /// Adds up the requests from the start of the second that contains `from`.
+    pub(in crate::endpoints) fn tally(&self, from: Timestamp) -> Tally {
+        let mut sum = Tally::default();
+        for (_, record) in &self.records {
+            sum += record.since(from);
+        }
+        sum
+    }
+
+    fn unserved_from(&self) -> Timestamp {
+        let next = self.last_served.map(|at| at + Duration::from_millis(1));
+        next.unwrap_or_default().max(self.since)
+    }
+
+    /// Returns the factor that extends the window's successes to the time since `onset`. Faults are
+    /// remembered for longer than successes.
+    fn stretch(&self, onset: Timestamp) -> f64 {
+        self.now.since(onset).div_duration_f64(WINDOW).max(1.0)
+    }
+}
+
+pub(super) fn good_in(tally: &Tally) -> f64 {
+    let late = tally.slow.saturating_add(tally.overdue);
+    f64::from(tally.served.saturating_sub(late)) + f64::from(tally.client_errors)
+}
+
+pub(super) fn share(bad: f64, good: f64) -> Share {
+    Share {
+        bad,
+        all: bad + good,
+    }
+}
+
+pub(in crate::endpoints) fn sum(shares: impl IntoIterator<Item = Share>) -> Share {
+    shares.into_iter().fold(share(0.0, 0.0), |sum, one| Share {
+        bad: sum.bad + one.bad,
+        all: sum.all + one.all,
+    })
+}
+
+/// Returns the start of the first whole second from `at` on.
+const fn second_from(at: Timestamp) -> Timestamp {
+    Timestamp::from_millis(at.as_millis().div_ceil(1000) * 1000)
+}
+
+const fn second_of(at: Timestamp) -> Timestamp {
+    Timestamp::from_millis(at.as_millis() / 1000 * 1000)
+}
