@@ -30,6 +30,7 @@ use crate::{
         backend_state::BackendState,
         backup::ReceivedBackup,
         discovery::Discovery,
+        ejections::ReceivedEjections,
         endpoint_drains::EndpointDrains,
         link::{Connected, Link, LinkStatus},
         local::Identity,
@@ -102,6 +103,7 @@ pub struct Control {
     pub attachment: Attachment,
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
+    pub(super) ejections: ReceivedEjections,
     pub splits: Splits,
     pub(super) stage: Stage,
     pub(super) traffic: Traffic,
@@ -112,7 +114,7 @@ pub struct Control {
     /// The backends that the background task must evaluate on every run, because they have
     /// requests, failures, a decision that changes over time, or something to report.
     /// `awake_services` lists such services.
-    awake: BTreeSet<BackendName>,
+    pub(super) awake: BTreeSet<BackendName>,
     awake_services: BTreeSet<ServiceName>,
     /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
@@ -201,6 +203,7 @@ impl Control {
             probing: Findings::new(clock.now()),
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
+            ejections: ReceivedEjections::default(),
             splits: Splits::default(),
             stage: Stage::default(),
             traffic: Traffic::default(),
