@@ -5,6 +5,7 @@
 //! versions contribute nothing, so a missing entry means unknown, not healthy.
 
 mod forwarding;
+mod traced;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ use prost::Message;
 use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
 use tokio::sync::Notify;
 
-use self::forwarding::Forwarding;
+use self::{forwarding::Forwarding, traced::Traced};
 use crate::{state::config::ActiveConfig, store::ReplicaId};
 
 /// The interval at which old statistics are dropped.
@@ -43,6 +44,7 @@ struct State {
     /// The backends with urgent reports that [`FleetTraffic::take_changed`] has not returned yet.
     changed: BTreeSet<BackendName>,
     forwarding: Forwarding,
+    traced: BTreeMap<BackendName, Traced>,
     urgent_until: Timestamp,
     expired: Timestamp,
 }
@@ -92,6 +94,7 @@ impl FleetTraffic {
         let Some(name) = name.filter(|name| fleet.backend(name).is_some()) else {
             return false;
         };
+        traced::add(&mut state.traced, &name, origin.agent, report);
         let table = state.tables.entry(name.clone()).or_default();
         let rows = report.rows.iter().take(MAX_SUBJECTS);
         for row in rows.filter_map(|row| attempts::from_row(row, origin.agent, origin.at)) {
@@ -124,6 +127,11 @@ impl FleetTraffic {
     /// Returns the backends that have had faults, or rows that were asked for, since the last call.
     pub(crate) fn take_changed(&self) -> BTreeSet<BackendName> {
         std::mem::take(&mut self.state.lock().changed)
+    }
+
+    /// Returns the failures and sampled outcomes that have arrived since the last call.
+    pub(crate) fn take_traced(&self) -> BTreeMap<BackendName, Traced> {
+        std::mem::take(&mut self.state.lock().traced)
     }
 
     /// Waits until [`take_changed`](Self::take_changed) may have something to return.
@@ -178,3 +186,6 @@ impl FleetTraffic {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -101,9 +101,9 @@ impl Forwarding {
             let own = read.find(|(instance, _)| **instance == self.instance);
             own.map_or(0, |(_, next)| *next)
         });
-        if let Some(confirmed) = confirmed.min() {
-            self.drop_while(|number, _| number < confirmed);
-        }
+        // Replicas of older versions read no reports, so nothing is kept for them.
+        let confirmed = confirmed.min().unwrap_or(u64::MAX);
+        self.drop_while(|number, _| number < confirmed);
         self.read
             .retain(|_, (_, seen)| now.since(*seen) < REMEMBERED_FOR);
         let mut unread = Vec::new();
