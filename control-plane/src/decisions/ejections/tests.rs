@@ -46,7 +46,7 @@ fn with_ejection() -> FleetEjections {
 fn shared_by(replica: &str, copy: Vec<u8>) -> [(ReplicaId, UsageRegister); 1] {
     let mut usage = UsageRegister::default();
     usage.ejections = copy;
-    [(ReplicaId::new(replica).expect("a name"), usage)]
+    [(ReplicaId::new(replica), usage)]
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn an_ejection_is_sent_again_before_it_expires() {
 #[test]
 fn a_restarted_leader_continues_from_the_copy_of_another_replica() {
     let (other, restarted) = (with_ejection(), FleetEjections::default());
-    let me = ReplicaId::new("r1").expect("a name");
+    let me = ReplicaId::new("r1");
     restarted.learn(&me, true, &shared_by("r2", other.register(true)), NOW);
     let state = restarted.state.lock();
     assert_eq!(state.backends, other.state.lock().backends);
@@ -92,7 +92,7 @@ fn a_restarted_leader_continues_from_the_copy_of_another_replica() {
 fn the_first_replica_with_agents_decides_unless_it_is_too_old() {
     let follows = |has_agents, replica, copy| {
         let all = FleetEjections::default();
-        let me = ReplicaId::new("r2").expect("a name");
+        let me = ReplicaId::new("r2");
         all.learn(&me, has_agents, &shared_by(replica, copy), NOW);
         all.state.lock().follows_until > NOW
     };
