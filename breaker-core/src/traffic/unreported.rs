@@ -125,6 +125,12 @@ impl Unreported {
         self.hurry(ASKED_WITHIN, now);
     }
 
+    /// Makes all rows urgent, because the control plane suspects an endpoint and must not overlook
+    /// any of its successes.
+    pub fn suspected(&mut self, now: Timestamp) {
+        self.hurry(Duration::MAX, now);
+    }
+
     fn hurry(&mut self, within: Duration, now: Timestamp) {
         for collected in self.rows.values_mut() {
             if now.since(collected.row.last) <= within {

@@ -28,6 +28,9 @@ use crate::{state::sessions::AgentIdentity, store::ReplicaId};
 const VALID_FOR: Duration = Duration::from_secs(30);
 const CONFIRMED_EVERY: Duration = Duration::from_secs(10);
 
+/// How long a question waits for an agent's stream that is busy.
+const ASKED_FOR: Duration = Duration::from_secs(1);
+
 /// How long a replica that cannot read the others' copies waits before it decides for itself.
 const LEADER_COUNTS_FOR: Duration = Duration::from_millis(2500);
 
@@ -42,6 +45,8 @@ pub(crate) struct FleetEjections {
 #[derive(Debug, Default)]
 struct State {
     backends: BTreeMap<BackendName, Decided>,
+    /// The backends about which agents were asked lately, with the sequence number and the time.
+    suspected: BTreeMap<BackendName, (u64, Timestamp)>,
     /// The time until which another replica is known to decide.
     follows_until: Timestamp,
 }
@@ -112,7 +117,18 @@ impl FleetEjections {
             wire.endpoints = decided.for_agent(who, now);
             message.backends.push(wire);
         }
-        (!message.backends.is_empty()).then_some(message)
+        let suspected = state.suspected.iter().filter(|(_, (at, _))| *at > since);
+        message.suspected = suspected.map(|(name, _)| name.to_string()).collect();
+        (!message.backends.is_empty() || !message.suspected.is_empty()).then_some(message)
+    }
+
+    /// Asks this replica's agents for all their attempts at a backend.
+    fn ask(&self, name: &BackendName, now: Timestamp) {
+        let state = &mut *self.state.lock();
+        self.news.send_modify(|sequence| {
+            *sequence += 1;
+            state.suspected.insert(name.clone(), (*sequence, now));
+        });
     }
 
     /// Returns the number of a backend's endpoints that at least one POP avoids.
@@ -170,6 +186,7 @@ impl FleetEjections {
     /// backends that have ejected or recently returned endpoints.
     fn confirm(&self, is_known: impl Fn(&BackendName) -> bool, now: Timestamp) -> Vec<BackendName> {
         let state = &mut *self.state.lock();
+        state.suspected.retain(|_, (_, at)| now < *at + ASKED_FOR);
         // An empty list is kept until every agent has received it, or has let its own expire.
         state.backends.retain(|name, one| {
             is_known(name) && (!one.addresses.is_empty() || now < one.changed + VALID_FOR)

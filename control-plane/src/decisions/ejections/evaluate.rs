@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    slice,
     sync::Arc,
     time::Duration,
 };
@@ -166,19 +165,16 @@ fn inquire(
 ) {
     let now = peers.now;
     let suspects = decided.ejections.suspects(peers);
-    let sessions = || {
-        let connected = ctx.sessions().connected().into_iter();
-        connected.filter(|session| takes_part(&session.who.version))
-    };
     let wait = || {
-        let round_trip = sessions().map(|session| session.round_trip()).max();
+        let sessions = ctx.sessions().connected();
+        let round_trip = sessions.iter().map(|session| session.round_trip()).max();
         let via_replica = VIA_REPLICA * u32::from(ctx.peers().has_others(ctx.name()));
         LONGEST_WAIT.min(ANSWERED_WITHIN + round_trip.unwrap_or_default() + via_replica)
     };
     // A backend's only endpoint is asked about once, to learn whether it has siblings.
     let may_ask = peers.table.endpoints().nth(1).is_some() || watched.inquiry.is_idle(now);
     if may_ask && watched.inquiry.ask(&suspects, wait, now) {
-        sessions().for_each(|session| session.asking.put(slice::from_ref(name)));
+        ctx.ejections().ask(name, now);
     }
     let records = peers.table.endpoints().flat_map(|(_, entry)| entry.pops());
     let faults: usize = records.map(|(_, record)| record.faults().len()).sum();
@@ -219,10 +215,6 @@ fn decide(
     changes
 }
 
-fn takes_part(version: &str) -> bool {
-    features::level_of(version) >= EJECTION_LEVEL
-}
-
 /// Returns the agents that could send a trial request: all of this replica's that have traffic, and
 /// the busiest of the others.
 fn candidates(ctx: &dyn DecisionContext, name: &BackendName) -> Vec<TrialCandidate> {
@@ -231,7 +223,7 @@ fn candidates(ctx: &dyn DecisionContext, name: &BackendName) -> Vec<TrialCandida
         all.extend(seen.figures.candidates.iter().cloned());
     }
     let known = ctx.peers().agents().into_iter().map(|(_, agent)| agent);
-    let unable = known.filter(|agent| !takes_part(&agent.version));
+    let unable = known.filter(|agent| features::level_of(&agent.version) < EJECTION_LEVEL);
     let unable = BTreeSet::from_iter(unable.map(|agent| agent.agent));
     all.retain(|one| !unable.contains(&one.agent));
     all
