@@ -6,7 +6,6 @@
 //! [`Timestamp`](crate::Timestamp) cannot represent. A `roll` is 64 random bits.
 
 pub mod choice;
-pub mod comparison;
 pub mod cost;
 pub mod ejection;
 pub mod fleet;
@@ -16,10 +15,12 @@ pub mod resets;
 
 use std::net::{IpAddr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::released::endpoints::*;
 use crate::shed::ShedKey;
 
 /// The factor by which an endpoint's error rate must exceed another's to count as clearly worse.
-const MORE_OFTEN: f64 = 2.0;
+pub(crate) const MORE_OFTEN: f64 = 2.0;
 
 /// The factor by which an endpoint's latency must exceed another's to count as much slower.
 const SLOWER: f64 = 3.0;
@@ -49,7 +50,7 @@ impl Ending {
     }
 
     /// Returns whether the request failed, was rejected or was abandoned.
-    const fn is_lost(self) -> bool {
+    pub(crate) const fn is_lost(self) -> bool {
         self.is_error() || matches!(self, Self::Abandoned)
     }
 }

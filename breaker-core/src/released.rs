@@ -4,6 +4,7 @@
 //! re-exports them with one hidden glob import.
 
 mod failover_limit;
+mod first_comparison;
 mod first_limiter;
 
 pub(crate) mod root {
@@ -61,6 +62,13 @@ pub(crate) mod breaker {
 
 pub(crate) mod controller {
     pub use crate::controller::Evaluation as Look;
+}
+
+pub(crate) mod endpoints {
+    #[doc(hidden)]
+    pub mod comparison {
+        pub use crate::released::first_comparison::{Comparison, Review, Totals};
+    }
 }
 
 pub(crate) mod plan {
