@@ -29,6 +29,14 @@ const FOR_GOOD: Duration = Duration::from_secs(600);
 /// How long a group must go unused before its baseline may be discarded to make room for another.
 const UNUSED: Duration = Duration::from_secs(600);
 
+/// For this long, a new history may have been learned from a slowdown, because the fleet's
+/// baselines may arrive after the first responses.
+const YOUNG_FOR: Duration = Duration::from_secs(30);
+
+/// The multiple of the baseline at which a call is slow if the service has disabled slow calls.
+/// Slowdowns must still be recognised, to keep them out of the baseline.
+pub(super) const DEFAULT_FACTOR: f32 = 3.0;
+
 /// Where a baseline comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Basis {
@@ -49,6 +57,7 @@ pub(super) struct History {
     basis: Basis,
     /// When the baseline was last computed from responses.
     confirmed: Timestamp,
+    created: Timestamp,
     known: Times,
     /// The latencies that have not been merged into `known` yet. While the backend is slow, this
     /// histogram covers the whole slowdown.
@@ -68,6 +77,7 @@ impl History {
             normal: None,
             basis: Basis::Few,
             confirmed: at,
+            created: at,
             known: Times::default(),
             lately: Times::default(),
             responses: 0,
@@ -105,7 +115,10 @@ impl History {
 
     /// Takes over another learner's baseline, unless recent responses have confirmed this one.
     pub(super) fn adopt(&mut self, normal: NormalLatency, basis: Basis, now: Timestamp) {
+        let is_slow = |own: NormalLatency| own.times(1.0) >= normal.slow_from(DEFAULT_FACTOR);
+        let is_doubtful = now.since(self.created) < YOUNG_FOR && self.normal.is_some_and(is_slow);
         match self.basis {
+            Basis::Learned if is_doubtful => *self = Self::new(now),
             Basis::Learned if now.since(self.confirmed) < FOR_GOOD => return,
             Basis::Learned => self.known = Times::default(),
             // Nothing has checked these responses, so they may belong to a slowdown.

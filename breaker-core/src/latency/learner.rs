@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use super::{
-    history::{Basis, History},
+    history::{Basis, DEFAULT_FACTOR, History},
     keys::{Key, Keys, Scope},
     normal::{NormalLatency, bucket_of, time_of},
     table::Table,
@@ -17,10 +17,6 @@ const KIND_SETS: Range<usize> = 0..32;
 const NEIGHBOUR_SETS: Range<usize> = 32..48;
 const WIDE_SETS: Range<usize> = 48..56;
 const POP_SETS: Range<usize> = 56..64;
-
-/// The multiple of the baseline at which a call is slow if the service has disabled slow calls.
-/// Slowdowns must still be recognised, to keep them out of the baseline.
-const DEFAULT_FACTOR: f32 = 3.0;
 
 /// The most, in microseconds, that a POP's distance from a backend is assumed to add to a latency.
 const FARTHEST_US: u32 = 400_000;

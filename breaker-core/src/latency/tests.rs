@@ -288,6 +288,10 @@ fn pop(name: &str) -> PopId {
 /// Returns a new agent in `at` with the baselines of a fleet in which `/pay` takes 20 ms from the
 /// POP `near`, and 170 ms from the POP `far`, which has little traffic.
 fn newcomer(at: &str) -> Agent {
+    connect(Agent::new(), at)
+}
+
+fn connect(mut agent: Agent, at: &str) -> Agent {
     let mut fleet = Learner::default();
     for nth in 0..1000 {
         let (from, took) = if nth % 40 == 1 {
@@ -300,7 +304,6 @@ fn newcomer(at: &str) -> Agent {
         let now = Timestamp::from_millis(nth * 100);
         fleet.add_from(&pop(from), &Response::from_bits(keys, latency), 3.0, now);
     }
-    let mut agent = Agent::new();
     agent
         .learner
         .adopt_at(&pop(at), &fleet.baselines(), agent.now());
@@ -330,6 +333,15 @@ fn an_agent_that_starts_during_a_slowdown_takes_it_for_normal_only_after_ten_min
     assert_eq!(agent.steady(590, 3000).share(), 1.0);
     agent.steady(30, 3000);
     assert_eq!(agent.steady(60, 3000).slow, 0);
+}
+
+#[test]
+fn the_fleets_baseline_corrects_a_new_agents_but_not_an_experienced_ones() {
+    for (seconds, is_slow) in [(2, true), (60, false)] {
+        let mut agent = Agent::new();
+        agent.steady(seconds, 300);
+        assert_eq!(connect(agent, "near").call(&url("/pay"), 300 * MS), is_slow);
+    }
 }
 
 #[test]
