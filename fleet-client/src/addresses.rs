@@ -4,7 +4,8 @@
 //!
 //! All cores share this state. A dead endpoint therefore costs a few failed requests once, instead
 //! of once per core, and operators see one consistent state. Requests read a few rarely written
-//! values, and write only after an error or once per health check.
+//! values. They write only an address's [`Balance`], and the rest after an error or once per health
+//! check.
 
 use std::{
     collections::BTreeSet,
@@ -25,15 +26,21 @@ use fleet_config::{Ejection, Endpoint};
 use parking_lot::Mutex;
 
 use crate::{clock, health::Unhealthy};
+pub use balance::{Balance, CountedTunnel, Work};
 use discovered::Lists;
 use ejections::Ejections;
+use fleet::FleetEjections;
+pub use fleet::Trial;
 use newcomers::Newcomer;
 use unconfirmed::Evidence;
 pub use unconfirmed::{Doubt, Established};
 
+mod balance;
 mod discovered;
 mod ejections;
+pub(crate) mod fleet;
 mod health;
+pub(crate) mod judge;
 mod newcomers;
 mod unconfirmed;
 
@@ -70,6 +77,7 @@ pub struct Addresses {
     /// first. Requests never take this lock.
     absent: Mutex<Vec<(Arc<TargetAddress>, Instant)>>,
     ejection: ArcSwap<Ejection>,
+    fleet: ArcSwap<FleetEjections>,
     /// Held while a failing address is ejected (taken out of traffic), so that concurrent ejections
     /// cannot exceed the limit on ejected addresses. Requests use `try_lock`: if the lock is busy,
     /// the ejection is left to the next failure.
@@ -87,6 +95,8 @@ pub struct TargetAddress {
     pub endpoint: Endpoint,
     /// The socket address, or `None` if the endpoint's DNS name has not been resolved yet.
     pub address: Option<SocketAddr>,
+    salt: ShedKey,
+    balance: Balance,
     /// The number of open connections to this address, over all cores.
     connections: AtomicU32,
     /// The number of requests that hold a slot under `limits.endpoint_concurrency`, over all cores.
@@ -111,9 +121,12 @@ pub struct TargetAddress {
 
 impl TargetAddress {
     fn new(endpoint: Endpoint, address: Option<SocketAddr>, newcomer: Newcomer) -> Arc<Self> {
+        let of_name = || ShedKey::of(endpoint.authority().as_bytes());
         Arc::new(Self {
+            salt: address.map_or_else(of_name, key_of),
             endpoint,
             address,
+            balance: Balance::default(),
             connections: AtomicU32::new(0),
             requests: AtomicU32::new(0),
             ejections: Ejections::default(),
@@ -129,8 +142,7 @@ impl TargetAddress {
 
     /// Returns a hash that identifies this address and is the same at every agent.
     pub fn salt(&self) -> ShedKey {
-        self.address
-            .map_or_else(|| ShedKey::of(self.endpoint.host.as_bytes()), key_of)
+        self.salt
     }
 
     /// Returns whether DNS has stopped returning this address, which may still reappear.
@@ -185,6 +197,7 @@ impl Default for Addresses {
             lists: Mutex::default(),
             absent: Mutex::default(),
             ejection: ArcSwap::from_pointee(Ejection::default()),
+            fleet: ArcSwap::default(),
             ejecting: Mutex::new(()),
             has_health_check: AtomicBool::new(false),
             start: clock::instant(),

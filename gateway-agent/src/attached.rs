@@ -13,13 +13,16 @@ use fleet_client::{
     fleet::control::Control,
 };
 use fleet_config::{Backend, Scheme, Service};
+use parking_lot::Mutex;
 
 use crate::{
-    backend::tls::Tls, config::external::External, serve::connection_limit::ConnectionLimit,
+    backend::{retry::Budget, tls::Tls},
+    config::external::External,
+    serve::connection_limit::ConnectionLimit,
     telemetry::setup::Telemetry,
 };
 
-/// The settings for opening connections to one backend.
+/// What all cores share for sending requests to one backend.
 #[derive(Debug, Default)]
 pub(crate) struct Dialing {
     /// The TLS settings, or `None` if no endpoint of the backend uses HTTPS.
@@ -28,6 +31,9 @@ pub(crate) struct Dialing {
     pub(crate) keeps_case: AtomicBool,
     /// The maximum number of connections to each endpoint, across all cores.
     pub(crate) max_connections: AtomicU32,
+    /// The whole agent's recent retries, if this is the first backend of its service. Only a retry
+    /// takes this lock.
+    pub(crate) retries: Arc<Mutex<Budget>>,
 }
 
 impl Dialing {

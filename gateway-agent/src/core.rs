@@ -25,11 +25,12 @@ use fleet_client::{
     dice::Dice,
 };
 use fleet_config::{HostLimits, Retry, Router, UpstreamProtocol, model::Service};
+use parking_lot::Mutex;
 use response_cache::flight::Flights;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    attached::Proxy,
+    attached::{Dialing, Proxy},
     backend::{
         connections::Connections,
         discovery,
@@ -131,7 +132,8 @@ pub(crate) struct Retries {
     pub(crate) configured: bool,
     /// Whether the service has more than one region.
     pub(crate) regions: bool,
-    cores: usize,
+    /// The retries of all cores.
+    of_agent: Arc<Mutex<Budget>>,
     /// The retry budget, which limits retries to a share of the recent requests. It is allocated
     /// only when the first request arrives, because many services get no requests.
     budget: RefCell<Option<Box<Budget>>>,
@@ -165,12 +167,14 @@ impl Retries {
     /// Takes one retry from the service's retry budget, and returns whether one was available.
     pub(crate) fn take(&self, second: u64) -> bool {
         let percent = self.settings.budget_percent;
-        self.budget().take(second, percent, self.cores)
+        self.budget()
+            .take(second, percent, &mut self.of_agent.lock())
     }
 
     /// Refunds a retry that was taken from the budget in `second` but never sent.
     pub(crate) fn give_back(&self, second: u64) {
         self.budget().give_back(second);
+        self.of_agent.lock().give_back(second);
     }
 }
 
@@ -288,12 +292,7 @@ fn upstreams(
     let retries: HashMap<_, _> = fleet
         .services
         .iter()
-        .map(|(name, service)| {
-            (
-                name.clone(),
-                retries(service, name, connections.share.cores, before),
-            )
-        })
+        .map(|(name, service)| (name.clone(), retries(service, name, snapshot, before)))
         .collect();
     let upstream = |shared: &Arc<Backend>| {
         let service = fleet.service(shared.name.service());
@@ -322,7 +321,7 @@ fn upstreams(
 fn retries(
     service: &Service,
     name: &ServiceName,
-    cores: usize,
+    snapshot: &Snapshot,
     before: Option<&Table>,
 ) -> Option<Rc<Retries>> {
     let regions = service.backends.len() > 1;
@@ -336,11 +335,16 @@ fn retries(
         let retries = table.upstream(region.index)?.retries.as_ref()?;
         retries.budget.borrow().clone()
     });
+    let first = snapshot
+        .services
+        .get(name)
+        .and_then(|service| service.regions.first());
+    let of_agent = first.map(|backend| Dialing::of(&backend.shared).retries.clone());
     Some(Rc::new(Retries {
         settings,
         configured: service.retry.is_some(),
         regions,
-        cores,
+        of_agent: of_agent.unwrap_or_default(),
         budget: RefCell::new(budget),
     }))
 }
@@ -368,7 +372,7 @@ impl Upstream {
             Err(AgentError::Reset) => return self.note_reset(core, pool),
             Err(_) => return,
         };
-        pool.resets().update(Resets::answered);
+        pool.balance().update_resets(Resets::answered);
         self.shared
             .note_answer(grpc, answer.status(), answer.headers(), || core.gate.now());
     }

@@ -4,9 +4,9 @@
 use std::{sync::Arc, time::Instant};
 
 use arc_swap::ArcSwap;
-use breaker_core::shed::ShedKey;
+use breaker_core::{endpoints::fleet::returning_share, shed::ShedKey};
 use fleet_client::{
-    addresses::TargetAddress,
+    addresses::{TargetAddress, Trial},
     admit::{
         backend::{Backend, BackendIndex},
         latency::request_class::RequestClass,
@@ -39,6 +39,8 @@ struct Endpoints {
     /// rebuilt when the backend's current count differs.
     changes: u64,
     list: Vec<Arc<Endpoint>>,
+    /// The ejected endpoints that the control plane has asked this agent to test.
+    trials: Vec<(Arc<Endpoint>, Arc<Trial>)>,
 }
 
 /// An endpoint to which a call can be sent.
@@ -78,13 +80,17 @@ impl Route {
             request.body().size_hint().exact()
         };
         let kind = RequestClass::of(request.method().as_str(), request.uri().path(), size);
+        let kind = kind.on_route(
+            0,
+            breaker_core::traffic::Method::of(request.method().as_str()),
+        );
         let idempotent = request.method().is_idempotent();
         self.ranking
             .info(request.headers(), kind, idempotent, || self.caller)
     }
 
     /// Picks a random endpoint of the backend `index`. Endpoints that were temporarily ejected for
-    /// failing are used only if all endpoints are ejected.
+    /// failing are used only for the control plane's trials, or if all endpoints are ejected.
     pub(crate) fn pick(&self, index: BackendIndex, now: Instant) -> Option<Arc<Endpoint>> {
         let mut regions = self.service.regions.iter().zip(&self.endpoints);
         let (backend, known) = regions.find(|(backend, _)| backend.index == index)?;
@@ -94,17 +100,27 @@ impl Route {
             known.store(Arc::new(Endpoints::of(&self.service, backend)));
             endpoints = known.load();
         }
-        let is_in =
-            |endpoint: &&Arc<Endpoint>| addresses.ejected_for(&endpoint.address, now).is_none();
+        // The layer never resends a call, so there is no reason to wait for a repeatable one.
+        let mut trials = endpoints.trials.iter();
+        if let Some((endpoint, _)) =
+            trials.find(|(_, trial)| trial.is_open_to(true, now) && trial.take())
+        {
+            return Some(endpoint.clone());
+        }
+        let is_in = |endpoint: &&Arc<Endpoint>| !addresses.is_ejected(&endpoint.address, now);
+        let has_its_turn = |endpoint: &&Arc<Endpoint>| {
+            let until = addresses.returns_until(&endpoint.address);
+            let left = until.and_then(|until| until.checked_duration_since(now));
+            is_in(endpoint) && left.is_none_or(|left| fastrand::f64() < returning_share(left))
+        };
+        let any = |is_wanted: &dyn Fn(&&Arc<Endpoint>) -> bool| {
+            fastrand::choice(Vec::from_iter(endpoints.list.iter().filter(is_wanted)))
+        };
         let first = fastrand::choice(&endpoints.list)?;
-        let other = || fastrand::choice(Vec::from_iter(endpoints.list.iter().filter(is_in)));
-        Some(
-            Some(first)
-                .filter(is_in)
-                .or_else(other)
-                .unwrap_or(first)
-                .clone(),
-        )
+        let picked = Some(first)
+            .filter(has_its_turn)
+            .or_else(|| any(&has_its_turn));
+        Some(picked.or_else(|| any(&is_in)).unwrap_or(first).clone())
     }
 }
 
@@ -132,9 +148,12 @@ impl Endpoints {
                 origin: uri.scheme.zip(uri.authority)?,
             }))
         };
+        let list = Vec::from_iter(usable.into_iter().filter_map(endpoint));
+        let trial = |one: &Arc<Endpoint>| Some((one.clone(), addresses.trial(&one.address)?));
         Self {
             changes,
-            list: usable.into_iter().filter_map(endpoint).collect(),
+            trials: list.iter().filter_map(trial).collect(),
+            list,
         }
     }
 }

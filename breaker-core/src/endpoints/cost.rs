@@ -21,6 +21,10 @@ const BUSIER: f64 = 6.0;
 /// averaged.
 const LATELY: f64 = 8.0;
 
+/// The rate of unsuccessful requests below which an endpoint counts as having none. Its record then
+/// stops changing, so successful requests need not write it.
+const NEGLIGIBLE: f64 = 1.0 / 1024.0;
+
 /// The time over which a new endpoint ramps up to its full share of traffic. This is long enough
 /// for a JVM to compile its hot paths and for caches to fill.
 pub const SLOW_START: Duration = Duration::from_secs(30);
@@ -49,8 +53,7 @@ impl Misses {
                 in_a_row: 0,
                 errors_in_a_row: 0,
                 rejections_in_a_row: 0,
-                // Round tiny values to zero, because arithmetic on subnormal numbers is slow.
-                share: if kept < f64::EPSILON { 0.0 } else { kept },
+                share: if kept < NEGLIGIBLE { 0.0 } else { kept },
             },
             _ => Self {
                 in_a_row: self.in_a_row.saturating_add(1),
@@ -65,6 +68,31 @@ impl Misses {
                 },
                 share: kept + 1.0 / LATELY,
             },
+        }
+    }
+
+    /// Packs these counts into one integer, so that threads can share them without a lock.
+    #[inline]
+    pub const fn to_bits(self) -> u64 {
+        let counts = [
+            self.in_a_row,
+            self.errors_in_a_row,
+            self.rejections_in_a_row,
+            0,
+        ];
+        (u32::from_le_bytes(counts) as u64) << 32 | (self.share as f32).to_bits() as u64
+    }
+
+    /// Unpacks the result of [`Self::to_bits`]. Zero gives the default value.
+    #[inline]
+    pub const fn from_bits(bits: u64) -> Self {
+        let [in_a_row, errors_in_a_row, rejections_in_a_row, _] =
+            ((bits >> 32) as u32).to_le_bytes();
+        Self {
+            in_a_row,
+            errors_in_a_row,
+            rejections_in_a_row,
+            share: f32::from_bits(bits as u32) as f64,
         }
     }
 

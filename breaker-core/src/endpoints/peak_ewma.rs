@@ -31,6 +31,19 @@ pub struct PeakEwma {
 }
 
 impl PeakEwma {
+    /// Returns the average in seconds and the time of the last measurement, so that threads can
+    /// share them without a lock.
+    #[inline]
+    pub const fn into_parts(self) -> (f64, Duration) {
+        (self.seconds, self.at)
+    }
+
+    /// Reverses [`Self::into_parts`].
+    #[inline]
+    pub const fn from_parts(seconds: f64, at: Duration) -> Self {
+        Self { seconds, at }
+    }
+
     /// Updates the endpoint's average latency with a successful response. The response's headers
     /// arrived at time `at`, with a latency of `waited`. The response is ignored if a later one was
     /// already recorded.

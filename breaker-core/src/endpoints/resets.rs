@@ -51,6 +51,21 @@ impl Resets {
         self
     }
 
+    /// Packs this record into one integer, so that threads can share it without a lock.
+    #[inline]
+    pub const fn to_bits(self) -> u64 {
+        (self.since.as_millis() as u64) << 8 | self.responses_due as u64
+    }
+
+    /// Unpacks the result of [`Self::to_bits`]. Zero gives the default value.
+    #[inline]
+    pub const fn from_bits(bits: u64) -> Self {
+        Self {
+            responses_due: bits as u8,
+            since: Duration::from_millis(bits >> 8),
+        }
+    }
+
     fn first(self) -> Option<Duration> {
         (self.responses_due > 0).then_some(self.since)
     }

@@ -1,8 +1,12 @@
 //! Counts each address's consecutive failures, and tracks which addresses are ejected (temporarily
-//! taken out of load balancing).
+//! taken out of load balancing). An address is ejected while either the agent or the control plane
+//! says so.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -12,10 +16,11 @@ use fleet_config::Ejection;
 use super::{Addresses, TargetAddress};
 
 /// All ejection reasons. [`Ejections::reason`] is an index into this array.
-const REASONS: [EjectionReason; 3] = [
+const REASONS: [EjectionReason; 4] = [
     EjectionReason::FailuresInARow,
     EjectionReason::FailsMoreOften,
     EjectionReason::RefusesMoreOften,
+    EjectionReason::SlowerThanSiblings,
 ];
 
 /// Tracks one address's failures, and whether the address is ejected (temporarily taken out of load
@@ -32,6 +37,8 @@ pub(super) struct Ejections {
     since_ms: AtomicU64,
     until_ms: AtomicU64,
     times: AtomicU32,
+    /// The time at which the control plane's last ejection of the address ends or ended.
+    fleet_until_ms: AtomicU64,
     /// The time until which this address is considered indispensable, because the backend's other
     /// addresses could not take over its traffic.
     needed_until_ms: AtomicU64,
@@ -61,7 +68,7 @@ impl Ejections {
 }
 
 impl TargetAddress {
-    /// Returns the reason for this address's last ejection.
+    /// Returns the reason for the agent's own last ejection of this address.
     pub fn ejection_reason(&self) -> EjectionReason {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
     }
@@ -90,6 +97,16 @@ impl TargetAddress {
     /// times it has been ejected.
     pub fn ejection_record(&self) -> EjectionRecord {
         self.ejections.record()
+    }
+
+    /// Returns when this address's last ejection ended, whoever decided on it.
+    pub(super) fn returned_at(&self) -> Option<Duration> {
+        let own = &self.ejections;
+        let millis = own
+            .until_ms
+            .load(Relaxed)
+            .max(own.fleet_until_ms.load(Relaxed));
+        (millis > 0).then(|| Duration::from_millis(millis))
     }
 }
 
@@ -154,7 +171,12 @@ impl Addresses {
         let settings = self.ejection();
         let targets = self.targets.load();
         let time = self.since_start(now);
-        let room = settings.room(targets.as_slice(), |t| t.ejections.record(), time)?;
+        // The control plane's ejections count towards the limit, but are never old enough to end.
+        let record = |other: &Arc<TargetAddress>| match self.fleet_ejection(other, now) {
+            Some((left, _)) => EjectionRecord::new(time, time + left, 1),
+            None => other.ejections.record(),
+        };
+        let room = settings.room(targets.as_slice(), record, time)?;
         if let Some(other) = room.restore {
             self.take_back(other, now);
         }
@@ -168,15 +190,23 @@ impl Addresses {
         own.failed_ms.store(0, Relaxed);
         let record = own.record().ejected(time, &settings);
         own.set_record(record);
+        target.balance.forget_misses();
         self.changed();
         record.left(time)
     }
 
-    /// Returns an ejected address to load balancing early, because ejecting it has not helped. The
+    /// Records that the control plane's ejection of `target` lasts `until` the given time.
+    pub(super) fn note_fleet_ejection(&self, target: &TargetAddress, until: Instant) {
+        let until = millis(self.since_start(until));
+        target.ejections.fleet_until_ms.store(until, Relaxed);
+        target.balance.forget_misses();
+    }
+
+    /// Ends the agent's own ejection of an address early, because ejecting it has not helped. The
     /// address skips the usual probation, during which one failure would eject it again. The result
     /// says whether the address was still ejected.
     pub fn end_ejection(&self, target: &TargetAddress, now: Instant) -> bool {
-        let lasts = self.ejected_for(target, now).is_some();
+        let lasts = self.is_ejected_here(target, now);
         if lasts {
             target.ejections.failures.store(0, Relaxed);
             self.take_back(target, now);
@@ -225,14 +255,35 @@ impl Addresses {
         })
     }
 
-    /// Returns the endpoints that have an ejected address.
+    /// Returns the endpoints with an address that this agent has ejected by itself.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
-        self.those(|target| self.ejected_for(target, now).is_some())
+        self.those(|target| self.is_ejected_here(target, now))
+    }
+
+    fn is_ejected_here(&self, target: &TargetAddress, now: Instant) -> bool {
+        target.ejections.record().is_ejected(self.since_start(now))
+    }
+
+    /// Returns whether the agent or the control plane has ejected `target`.
+    pub fn is_ejected(&self, target: &TargetAddress, now: Instant) -> bool {
+        self.ejected_for(target, now).is_some()
     }
 
     /// Returns the remaining ejection time of `target`, or `None` if it is not ejected.
     pub fn ejected_for(&self, target: &TargetAddress, now: Instant) -> Option<Duration> {
-        target.ejections.record().left(self.since_start(now))
+        let own = target.ejections.record().left(self.since_start(now));
+        own.max(self.fleet_ejection(target, now).map(|(left, _)| left))
+    }
+
+    /// Returns why `target` is ejected, or `None` if it is not.
+    pub fn ejected_because(&self, target: &TargetAddress, now: Instant) -> Option<EjectionReason> {
+        let own = || {
+            self.is_ejected_here(target, now)
+                .then(|| target.ejection_reason())
+        };
+        self.fleet_ejection(target, now)
+            .map(|(_, reason)| reason)
+            .or_else(own)
     }
 }
 

@@ -2,6 +2,7 @@
 //! unreported counts. The backend's admission rule is computed from this state.
 
 mod counts;
+mod ejections;
 mod leases;
 mod refresh;
 mod reports;
@@ -17,6 +18,7 @@ use rampmeter_api::convert::decision::Decision;
 
 use self::counts::total;
 use crate::{
+    addresses::judge::Judge,
     admit::{
         backend::Backend,
         counts::{
@@ -79,9 +81,12 @@ pub struct BackendState {
     /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
     /// offender does not open the breaker for all traffic.
     pub blame: OutlierTracker,
+    pub(super) kinds: super::kinds::Kinds,
     /// The statistics by endpoint and route that have not been reported yet.
     pub(crate) unreported: Unreported,
     buffers: samples::Buffers,
+    /// The evidence by which this agent ejects endpoints by itself.
+    judge: Judge,
     /// The leases that the control plane has granted. Each permits one trial request, which tests
     /// whether the backend has recovered.
     pub leases: Vec<Arc<Lease>>,
@@ -130,8 +135,10 @@ impl BackendState {
             local: Local::new(&service.breaker, now),
             pending: Pending::default(),
             blame: OutlierTracker::default(),
+            kinds: Default::default(),
             unreported: Unreported::default(),
             buffers: samples::Buffers::default(),
+            judge: Judge::default(),
             leases: Vec::new(),
             state: StateName::Closed,
             changes: VecDeque::new(),
@@ -245,6 +252,7 @@ impl BackendState {
             .as_ref()
             .is_some_and(|limit| limit.is_hot() || limit.is_busy());
         failing
+            || self.kinds.is_busy()
             || is_limited
             || !self.is_quiet()
             || self.pending.is_awake(now)

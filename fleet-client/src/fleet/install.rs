@@ -177,6 +177,7 @@ impl Control {
         self.table.store(Arc::new(next));
         self.configure_probes(now);
         self.apply_endpoint_drains(now);
+        self.apply_ejections(now);
         // Reapply the endpoint lists from service discovery, because a backend that was removed and
         // added again may still have an outdated list.
         for name in Vec::from_iter(self.backends.keys().cloned()) {

@@ -272,6 +272,11 @@ impl<'a> Session<'a> {
             let now = control.clock.now();
             control.take_drained_endpoints(list, now);
         }
+        if let Some(ejections) = &message.ejections {
+            let mut control = self.control.lock();
+            let now = control.clock.now();
+            control.take_ejections(ejections, now);
+        }
         if let Some(list) = message.rolled_back_splits {
             let mut control = self.control.lock();
             control.unsaved.decisions |= control.splits.take_rollbacks(list);

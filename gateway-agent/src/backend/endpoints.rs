@@ -16,7 +16,7 @@ use breaker_core::{
     shed::ShedKey,
 };
 use fleet_client::{
-    addresses::{REMEMBERED, TargetAddress},
+    addresses::{REMEMBERED, TargetAddress, Trial, Work},
     admit::backend::SharedState,
     clock,
 };
@@ -24,7 +24,7 @@ use fleet_client::{
 use crate::backend::{
     connections::Connections,
     pinned::Tie,
-    pool::{Pool, Siblings},
+    pool::Pool,
     stalled::{Search, Wanted},
 };
 
@@ -58,7 +58,6 @@ pub(crate) struct Endpoints {
     connections: Rc<Connections>,
     /// The number of connections that this core has open to all of the backend's endpoints.
     open: Rc<Cell<u32>>,
-    siblings: Rc<Siblings>,
     search: Search,
     /// The value of the counter `SharedState::missed` at the previous periodic cleanup. The counter
     /// rises whenever a request on any core finds no free concurrency slot. If it has risen, this
@@ -85,6 +84,18 @@ struct View {
     resting: Vec<(Rc<Pool>, Instant)>,
     /// The indexes of the `pools` that may receive requests.
     usable: Vec<usize>,
+    /// The ejected endpoints that the control plane has asked this agent to test.
+    trials: Vec<(Rc<Pool>, Arc<Trial>)>,
+}
+
+impl View {
+    #[inline]
+    fn take_trial(&self, is_repeatable: bool, accepts: impl Fn(&Pool) -> bool) -> Option<Rc<Pool>> {
+        let (pool, _) = self.trials.iter().find(|(pool, trial)| {
+            trial.is_open_to(is_repeatable, clock::instant()) && accepts(pool) && trial.take()
+        })?;
+        Some(pool.clone())
+    }
 }
 
 impl Endpoints {
@@ -93,15 +104,25 @@ impl Endpoints {
             shared,
             connections,
             open: Rc::default(),
-            siblings: Rc::default(),
             search: Search::default(),
             missed: Cell::new(0),
             view: RefCell::default(),
         })
     }
 
-    /// Picks two usable endpoints at random and returns the one with the lower load-balancing cost.
-    pub(crate) fn pick(&self, roll: u64) -> Option<Rc<Pool>> {
+    /// Returns an ejected endpoint if the request is to be its trial, and `accepts` agrees.
+    #[inline]
+    pub(crate) fn pick_trial(
+        &self,
+        is_repeatable: bool,
+        accepts: impl Fn(&Pool) -> bool,
+    ) -> Option<Rc<Pool>> {
+        self.refresh();
+        self.view.borrow().take_trial(is_repeatable, accepts)
+    }
+
+    /// Picks two usable endpoints at random and returns the one with the lower cost for `work`.
+    pub(crate) fn pick(&self, work: Work, roll: u64) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
         let at = match view.usable.as_slice() {
@@ -109,7 +130,7 @@ impl Endpoints {
             [only] => only,
             usable => {
                 let now = self.shared.addresses.since_start(clock::instant());
-                choice::cheaper_of_two(usable, |at| view.pools[*at].cost(now), roll)?
+                choice::cheaper_of_two(usable, |at| view.pools[*at].cost(work, now), roll)?
             }
         };
         view.pools.get(*at).cloned()
@@ -119,6 +140,7 @@ impl Endpoints {
     /// `tried` are left out.
     pub(crate) fn pick_accepted(
         &self,
+        work: Work,
         roll: u64,
         tried: &[Rc<Pool>],
         accepts: impl Fn(&Pool) -> bool,
@@ -130,8 +152,11 @@ impl Endpoints {
         let mut left = Vec::from_iter(usable.filter(|pool| !is_among(pool, tried)));
         let positions = Vec::from_iter(0..left.len());
         loop {
-            let at =
-                choice::cheaper_of_two(&positions[..left.len()], |at| left[*at].cost(now), roll)?;
+            let at = choice::cheaper_of_two(
+                &positions[..left.len()],
+                |at| left[*at].cost(work, now),
+                roll,
+            )?;
             let pool = left.swap_remove(*at);
             if accepts(pool) {
                 return Some(pool.clone());
@@ -161,13 +186,22 @@ impl Endpoints {
         let view = self.view.borrow();
         let salt = |at: &usize| view.pools[*at].target().salt();
         let first = choice::for_key(&view.usable, salt, key);
-        let at = first
-            .into_iter()
-            .chain(&view.usable)
-            .find(|at| is_wanted(salt(at)))?;
-        let pool = view.pools.get(*at)?;
+        // Only a client that belongs to an ejected endpoint may test it.
+        let is_own = |pool: &Pool| {
+            let own = pool.target().salt();
+            let both = [own, first.map_or(own, salt)];
+            is_wanted(own) && choice::for_key(&both, |salt| *salt, key) == Some(&own)
+        };
+        let usual = || {
+            let at = first
+                .into_iter()
+                .chain(&view.usable)
+                .find(|at| is_wanted(salt(at)))?;
+            view.pools.get(*at).cloned()
+        };
+        let pool = view.take_trial(false, is_own).or_else(usual)?;
         pool.picked_for(key);
-        Some(pool.clone())
+        Some(pool)
     }
 
     /// Picks an endpoint for a retry, in this order of preference:
@@ -182,7 +216,7 @@ impl Endpoints {
         let was_tried = |pool: &Rc<Pool>| is_among(pool, tried);
         let other = choice::untried(&view.pools, &view.usable, was_tried, roll).cloned();
         drop(view);
-        other.or_else(|| self.pick(roll))
+        other.or_else(|| self.pick(Work::Requests, roll))
     }
 
     /// Picks a usable endpoint that is not in `tried` and is not repeatedly rejecting requests.
@@ -211,10 +245,13 @@ impl Endpoints {
     /// usable endpoints keep breaking.
     pub(crate) fn count_reset(&self, pool: &Pool) -> bool {
         let now = self.shared.addresses.since_start(clock::instant());
-        pool.resets().update(|resets| resets.broke(now));
+        pool.balance().update_resets(|resets| resets.broke(now));
         self.refresh();
         let view = self.view.borrow();
-        let usable = view.usable.iter().map(|at| view.pools[*at].resets().get());
+        let usable = view
+            .usable
+            .iter()
+            .map(|at| view.pools[*at].balance().resets());
         resets::keep_breaking(usable, now)
     }
 
@@ -336,8 +373,7 @@ impl Endpoints {
 
     fn pool(&self, target: &Arc<TargetAddress>) -> Rc<Pool> {
         let connections = (self.connections.clone(), self.open.clone());
-        let siblings = self.siblings.clone();
-        Pool::new(target.clone(), self.shared.clone(), connections, siblings)
+        Pool::new(target.clone(), self.shared.clone(), connections)
     }
 
     /// Recomputes which endpoints are usable, based on health checks and ejections.
@@ -352,6 +388,14 @@ impl Endpoints {
         );
         view.until = usable.holds_for.map(|left| now + left);
         view.usable = usable.indexes;
+        view.trials.clear();
+        for pool in &view.pools {
+            let until = addresses.returns_until(pool.target());
+            pool.returns_until
+                .set(addresses.since_start(until.unwrap_or(now)));
+            let trial = addresses.trial(pool.target());
+            view.trials.extend(trial.map(|trial| (pool.clone(), trial)));
+        }
     }
 }
 
@@ -408,7 +452,7 @@ mod tests {
         };
         let crowded = core(0);
         let other = core(1);
-        let pool = crowded.pick(0).expect("a pool");
+        let pool = crowded.pick(Work::Requests, 0).expect("a pool");
         let clients = [0, 1, 2].map(|_| Rc::new(StalledRequest(Instant::now(), Cell::new(false))));
         for client in &clients {
             pool.standing.add(Rc::downgrade(client) as _);
@@ -491,6 +535,37 @@ mod tests {
         pool.note_reached(addresses.targets()[1].clone());
         assert!(Rc::ptr_eq(&pool, &first_pool_among(2)));
         assert!(!Rc::ptr_eq(&pool, &first_pool_among(1)));
+    }
+
+    #[tokio::test]
+    async fn requests_are_balanced_by_those_of_all_cores_and_tunnels_by_tunnels() {
+        let name = BackendName::parse("pay/r").expect("a name");
+        let backend = Backend::new(name, BackendIndex(0), 2, Arc::default(), Mark::default());
+        let endpoints = [1, 2].map(|port| Endpoint {
+            scheme: Scheme::Http,
+            host: "127.0.0.1".to_owned(),
+            port,
+        });
+        let addresses = &backend.shared.addresses;
+        addresses.configure(&endpoints, Ejection::default(), false);
+        let [one, other] = [0, 1].map(|core| {
+            let connections =
+                Connections::new(Share { core, cores: 2 }, SharedHost::default(), None);
+            Endpoints::new(backend.shared.clone(), connections)
+        });
+        let ports =
+            |work| [0, 1].map(|roll| other.pick(work, roll).expect("a pool").endpoint().port);
+        let [first, second] = [0, 1].map(|roll| one.pick(Work::Requests, roll).expect("a pool"));
+        let _tunnels = [first.enter_tunnel(), first.enter_tunnel()];
+        assert_eq!(
+            (ports(Work::Requests), ports(Work::Tunnels)),
+            ([1, 2], [2, 2])
+        );
+        let _request = second.enter();
+        assert_eq!(
+            (ports(Work::Requests), ports(Work::Tunnels)),
+            ([1, 1], [2, 2])
+        );
     }
 
     #[test]

@@ -90,7 +90,7 @@ pub(super) fn poll_first(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<Next
 /// has a first-byte timeout. The client has received nothing yet, so the attempt can still fail.
 pub(super) async fn hold(
     mut answered: Answered,
-    pool: &Pool,
+    pool: &Rc<Pool>,
     timeouts: &Timeouts,
     (started, progress): (Instant, &Rc<Progress>),
     (call, sending): (&Call<'_>, &SendingPermit),

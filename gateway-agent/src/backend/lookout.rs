@@ -1,7 +1,7 @@
 //! Monitors a request while it waits for response headers, and records the outcome if a gRPC client
 //! cancels it at its deadline.
 
-use std::{ops::ControlFlow, time::Duration};
+use std::{ops::ControlFlow, rc::Rc, time::Duration};
 
 use breaker_core::outcome::{FailureKind, OutcomeClass};
 use fleet_client::admit::latency::overdue::NOTICED;
@@ -25,11 +25,11 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
 /// connection has stopped receiving data, the connection is flagged for replacement. If the breaker
-/// of the request's region has opened, or its endpoint is unhealthy, the request is moved.
+/// of the request's region has opened, or its endpoint seems to be at fault, the request is moved.
 #[derive(Debug)]
 pub(crate) struct Lookout<'a> {
     sending: &'a SendingPermit,
-    pool: &'a Pool,
+    pool: &'a Rc<Pool>,
     connection: &'a Connection,
     call: &'a Call<'a>,
     /// A copy of the request to send elsewhere, or `None` if the request may not be moved.
@@ -40,7 +40,7 @@ pub(crate) struct Lookout<'a> {
 impl<'a> Lookout<'a> {
     pub(crate) fn new(
         sending: &'a SendingPermit,
-        pool: &'a Pool,
+        pool: &'a Rc<Pool>,
         connection: &'a Connection,
         call: &'a Call<'a>,
         spare: Option<&'a RetryCopy>,
@@ -75,6 +75,7 @@ impl<'a> Lookout<'a> {
         let hangs = self.sending.with(|permit| permit.hangs(owed));
         if hangs == Some(true) {
             self.connection.note_overdue();
+            self.pool.balance().waited_at_least(owed, self.pool.now());
         }
         if let Some(spare) = self.spare {
             let Call { trip, refused, .. } = *self.call;
@@ -86,7 +87,8 @@ impl<'a> Lookout<'a> {
                     trip.leave_paid(permit, refused, &mut self.shut)
                         .map(NextTry::Elsewhere)
                 } else {
-                    trip.leave_endpoint(permit, self.pool).map(NextTry::Here)
+                    trip.leave_endpoint(permit, self.pool, owed)
+                        .map(NextTry::Here)
                 }
             });
             if other.is_some() {

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use breaker_core::shed::ShedKey;
 use fleet_client::{addresses::TargetAddress, admit::backend::SharedState};
 use fleet_config::Endpoint;
 use http::HeaderValue;
@@ -25,14 +26,11 @@ use crate::backend::{
 
 mod connecting;
 mod load;
-mod record;
 mod recovery;
 
 use connecting::Connecting;
 pub(crate) use connecting::{ConnectError, Open, Switched, http1_builder};
-pub(crate) use load::Load;
-use record::Record;
-pub(crate) use record::Siblings;
+pub(crate) use load::{Load, TunnelLoad};
 use recovery::Recovery;
 pub(crate) use recovery::wait_for_turn;
 
@@ -62,13 +60,18 @@ pub(crate) struct Pool {
     pub(crate) connections: Rc<Connections>,
     /// The number of connections in all of this backend's pools on this core.
     of_backend: Rc<Cell<u32>>,
-    record: Record,
-    siblings: Rc<Siblings>,
+    /// The client for which session affinity has just picked this endpoint. The value is passed on
+    /// to that client's request when it starts.
+    next_client: Cell<Option<ShedKey>>,
+    /// When the endpoint gets its full traffic again after an ejection, measured from the backend's
+    /// creation.
+    pub(crate) returns_until: Cell<Duration>,
     /// The time at which a TLS failure was last logged for this endpoint, used to limit how often
     /// such failures are logged.
     tls_logged: Cell<Option<Instant>>,
     open: Cell<u32>,
-    in_flight: Cell<u32>,
+    /// The number of requests that are using this pool.
+    users: Cell<u32>,
     /// Whether the endpoint was removed from the configuration. If so, its connections are closed
     /// after use instead of being kept for reuse.
     retired: Cell<bool>,
@@ -97,7 +100,6 @@ impl Pool {
         target: Arc<TargetAddress>,
         shared: Arc<SharedState>,
         (connections, of_backend): (Rc<Connections>, Rc<Cell<u32>>),
-        siblings: Rc<Siblings>,
     ) -> Rc<Self> {
         let authority = HeaderValue::try_from(target.endpoint.authority());
         let pool = Rc::new(Self {
@@ -107,11 +109,11 @@ impl Pool {
             shared,
             connections,
             of_backend,
-            record: Record::default(),
-            siblings,
+            next_client: Cell::new(None),
+            returns_until: Cell::default(),
             tls_logged: Cell::new(None),
             open: Cell::new(0),
-            in_flight: Cell::new(0),
+            users: Cell::new(0),
             retired: Cell::new(false),
             idle: RefCell::default(),
             standing: Clients::default(),

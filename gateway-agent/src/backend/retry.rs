@@ -28,6 +28,7 @@ const WINDOW_SECONDS: usize = 10;
 /// The retry budget is otherwise a percentage of the requests, which would round to zero for a
 /// service with very little traffic.
 const FLOOR_PER_SECOND: usize = 3;
+const FLOOR: u64 = (FLOOR_PER_SECOND * WINDOW_SECONDS) as u64;
 
 /// Returns whether a request is safe to send again even though a backend may have acted on it. The
 /// response status is not considered, because no status can prove that the backend did nothing. For
@@ -98,8 +99,11 @@ pub(crate) fn backoff(settings: &Retry, nth: u32, roll: f64) -> Duration {
         .mul_f64(roll)
 }
 
-/// One core's retry budget for one service. It limits retries to a share of the recent requests, so
-/// that retries cannot turn a brief fault into an outage.
+/// A retry budget for one service. It limits retries to a share of the recent requests, so that
+/// retries cannot turn a brief fault into an outage.
+///
+/// Each core counts its own requests. All cores also count their retries in one budget of the whole
+/// agent, which grants the minimum, because a small minimum cannot be divided fairly.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Budget {
     seconds: [Second; WINDOW_SECONDS],
@@ -122,11 +126,21 @@ impl Budget {
         self.second(now).requests += 1;
     }
 
-    /// Takes one retry from the retry budget, and returns whether one was available. The budget is
-    /// `percent` percent of the requests in the sliding window. With little traffic, the budget is
-    /// instead this core's share of a fixed minimum that is divided among all `cores`.
-    pub(crate) fn take(&mut self, now: u64, percent: f64, cores: usize) -> bool {
-        self.second(now);
+    /// Takes one retry from this core's budget, and returns whether one was available. The budget is
+    /// `percent` percent of the core's recent requests, or what the `agent` has left of its minimum.
+    pub(crate) fn take(&mut self, now: u64, percent: f64, agent: &mut Self) -> bool {
+        let (requests, retries) = self.recent(now);
+        let share = (requests as f64 * percent / 100.0) as u64;
+        let left = retries < share || agent.recent(now).1 < FLOOR;
+        if left {
+            self.second(now).retries += 1;
+            agent.second(now).retries += 1;
+        }
+        left
+    }
+
+    /// Returns the numbers of requests and retries in the sliding window.
+    fn recent(&self, now: u64) -> (u64, u64) {
         let mut requests = 0;
         let mut retries = 0;
         for second in &self.seconds {
@@ -135,12 +149,7 @@ impl Budget {
                 retries += second.retries;
             }
         }
-        let share = (requests as f64 * percent / 100.0) as u64;
-        let left = retries < share.max(floor(cores));
-        if left {
-            self.second(now).retries += 1;
-        }
-        left
+        (requests, retries)
     }
 
     /// Returns an unused retry to the retry budget. `paid` is the second in which the retry was
@@ -162,12 +171,6 @@ impl Budget {
         }
         second
     }
-}
-
-/// Returns the minimum number of retries that one core may send per sliding window, however little
-/// traffic there is. The agent's minimum is divided among the `cores`, and each gets at least 1.
-fn floor(cores: usize) -> u64 {
-    (FLOOR_PER_SECOND * WINDOW_SECONDS / cores.max(1)).max(1) as u64
 }
 
 #[cfg(test)]
@@ -224,28 +227,29 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_service_may_always_have_its_part_of_three_a_second() {
-        for (cores, allowed) in [(1, 30), (2, 15), (8, 3), (64, 1)] {
-            let mut budget = Budget::default();
-            let taken = (0..100).filter(|_| budget.take(7, 20.0, cores)).count();
-            assert_eq!(taken, allowed, "{cores} cores");
+    fn a_quiet_service_may_always_have_three_a_second_on_any_of_its_cores() {
+        for cores in [1, 2, 8, 64] {
+            let mut agent = Budget::default();
+            let mut budgets = vec![Budget::default(); cores];
+            let taken = (0..100).filter(|nth| budgets[nth % cores].take(7, 20.0, &mut agent));
+            assert_eq!(taken.count(), 30, "{cores} cores");
         }
     }
 
     #[test]
     fn what_nobody_had_room_for_leaves_others_their_retries() {
-        let mut budget = Budget::default();
+        let [mut budget, mut agent] = <[Budget; 2]>::default();
         for second in 7..107 {
-            assert!(budget.take(second, 20.0, 1));
+            assert!(budget.take(second, 20.0, &mut agent));
             // After a backoff, the next retry falls into a later second.
-            assert!(budget.take(second + 1, 20.0, 1));
-            budget.give_back(second);
-            budget.give_back(second + 1);
+            assert!(budget.take(second + 1, 20.0, &mut agent));
+            agent.give_back(second);
+            agent.give_back(second + 1);
         }
-        assert!((0..30).all(|_| budget.take(107, 20.0, 1)));
+        assert!((0..30).all(|_| budget.take(107, 20.0, &mut agent)));
         // A refund for a second that has left the window has no effect.
-        budget.give_back(97);
-        assert!(!budget.take(107, 20.0, 1));
+        agent.give_back(97);
+        assert!(!budget.take(107, 20.0, &mut agent));
     }
 
     #[test]
@@ -256,37 +260,40 @@ mod tests {
                 budget.request(second);
             }
         }
-        let taken = (0..10_000).filter(|_| budget.take(3600, 20.0, 1)).count();
+        let mut agent = Budget::default();
+        let taken = (0..10_000)
+            .filter(|_| budget.take(3600, 20.0, &mut agent))
+            .count();
         assert_eq!(taken, 180, "20 % of the last nine seconds");
     }
 
     proptest! {
-            /// Compares the budget with a model that stores every event.
-            #[test]
-            fn retries_never_exceed_their_share_of_any_window(
-                events in prop::collection::vec((0..3u64, any::<bool>()), 1..2000),
-                percent in 1.0..100.0f64, cores in 1..9usize,
-            ) {
-                let mut budget = Budget::default();
-    let mut now = 5u64;
-                let mut requests = Vec::new();
-    let mut retries = Vec::new();
-                for (step, retry) in events {
-                    now += step / 2;
-                    let recent = |all: &[u64]| all.iter().filter(|at| now - **at < 10).count() as u64;
-                    if retry {
-                        let allowed = (recent(&requests) as f64 * percent / 100.0) as u64;
-                        let allowed = allowed.max((30 / cores as u64).max(1));
-                        let taken = budget.take(now, percent, cores);
-                        prop_assert_eq!(taken, recent(&retries) < allowed);
-                        if taken {
-                            retries.push(now);
-                        }
-                    } else {
-                        budget.request(now);
-                        requests.push(now);
+        /// Compares the budget with a model that stores every event.
+        #[test]
+        fn retries_never_exceed_their_share_of_any_window(
+            events in prop::collection::vec((0..3u64, any::<bool>()), 1..2000),
+            percent in 1.0..100.0f64,
+        ) {
+            let [mut budget, mut agent] = <[Budget; 2]>::default();
+            let mut now = 5u64;
+            let mut requests = Vec::new();
+            let mut retries = Vec::new();
+            for (step, retry) in events {
+                now += step / 2;
+                let recent = |all: &[u64]| all.iter().filter(|at| now - **at < 10).count() as u64;
+                if retry {
+                    let allowed = (recent(&requests) as f64 * percent / 100.0) as u64;
+                    let allowed = allowed.max(30);
+                    let taken = budget.take(now, percent, &mut agent);
+                    prop_assert_eq!(taken, recent(&retries) < allowed);
+                    if taken {
+                        retries.push(now);
                     }
+                } else {
+                    budget.request(now);
+                    requests.push(now);
                 }
             }
         }
+    }
 }

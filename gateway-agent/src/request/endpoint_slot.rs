@@ -34,8 +34,11 @@ impl Trip<'_> {
             Eligible::AllBut(tried) => {
                 let takes_own = |pool: &Pool| permit.has_own_slot_at(pool.target()) && takes(pool);
                 let roll = self.core.dice.roll();
-                let own = upstream.endpoints.pick_accepted(roll, tried, takes_own);
-                own.or_else(|| upstream.endpoints.pick_accepted(roll, tried, takes))
+                let endpoints = &upstream.endpoints;
+                let is_trial = |pool: &Pool| tried.is_empty() && takes(pool);
+                (endpoints.pick_trial(self.may_leave_trial(), is_trial))
+                    .or_else(|| endpoints.pick_accepted(self.work, roll, tried, takes_own))
+                    .or_else(|| endpoints.pick_accepted(self.work, roll, tried, takes))
             }
         };
         let wait = permit.wait_for_endpoint_slot(matches!(eligible, Eligible::Only(_)), take);

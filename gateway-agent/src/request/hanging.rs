@@ -1,12 +1,19 @@
-//! Moves a repeatable request that is still waiting for its response, when its endpoint fails its
-//! health checks or the circuit breaker of its region opens. The request keeps waiting where it is
-//! until it has somewhere else to go.
+//! Moves a repeatable request that is still waiting for its response, when its endpoint seems to be
+//! at fault or the circuit breaker of its region opens. The request keeps waiting where it is until
+//! it has somewhere else to go.
 
 use std::{rc::Rc, time::Duration};
 
 use breaker_core::Timestamp;
-use fleet_client::admit::{
-    backend::BackendIndex, counts::diversion::DiversionReason, permit::Permit,
+use fleet_client::{
+    addresses::Work,
+    admit::{
+        backend::BackendIndex,
+        counts::{diversion::DiversionReason, responses::Delivery},
+        latency::overdue::NOTICED,
+        permit::Permit,
+    },
+    clock,
 };
 
 use crate::{backend::pool::Pool, request::trip::Trip};
@@ -15,6 +22,10 @@ use crate::{backend::pool::Pool, request::trip::Trip};
 /// another region. The delay avoids pointless moves: if the other regions lack capacity, the fleet
 /// closes the breaker again within this time.
 const SHUT_FOR: Duration = Duration::from_secs(1);
+
+/// How many times faster than a hanging request another endpoint must have served a newer one, to
+/// show that the wait is the fault of the request's own endpoint.
+const QUICKER: u32 = 3;
 
 /// Tracks how long a region's breaker has been open while a request waits for a response from that
 /// region, in order to decide when to move the request elsewhere.
@@ -49,19 +60,60 @@ impl ShutWatch {
 }
 
 impl Trip<'_> {
-    /// Picks a healthy endpoint of the same backend for a request that hangs at `pool`. Returns
-    /// `None` if that endpoint is healthy itself. The move is charged to the retry budget.
-    pub(crate) fn leave_endpoint(&self, permit: &Permit, pool: &Pool) -> Option<Rc<Pool>> {
+    /// Returns whether the request could go elsewhere if it were sent as the trial of an ejected
+    /// endpoint, and hung there.
+    #[inline]
+    pub(crate) fn may_leave_trial(&self) -> bool {
+        self.is_repeatable && self.work == Work::Requests
+    }
+
+    /// Picks another endpoint of the same backend for a request that has waited for `owed` at
+    /// `pool`, or returns `None` if the request should stay. The move is charged to the retry budget.
+    pub(crate) fn leave_endpoint(
+        &self,
+        permit: &Permit,
+        pool: &Rc<Pool>,
+        owed: Duration,
+    ) -> Option<Rc<Pool>> {
         let addresses = &permit.shard.shared.addresses;
-        if addresses.is_healthy(pool.target()) {
+        let is_ejected = |pool: &Pool| addresses.is_ejected(pool.target(), clock::instant());
+        let sent = pool.now().saturating_sub(owed);
+        let is_out = !addresses.is_healthy(pool.target()) || (owed >= NOTICED && is_ejected(pool));
+        if !is_out && !self.is_let_down(permit, pool, sent, owed) {
             return None;
         }
         let upstream = self.table.upstream(permit.backend())?;
-        let other = upstream.endpoints.pick(self.core.dice.roll())?;
-        let moves = addresses.is_healthy(other.target())
-            && self.core.gate.may_go_on(self.service(), permit)
+        let is_in = |other: &Pool| addresses.is_healthy(other.target()) && !is_ejected(other);
+        let responds = |other: &Pool| {
+            let latency = other.balance().served_since(sent);
+            is_in(other) && latency.is_some_and(|latency| latency * QUICKER < owed)
+        };
+        let pick = |accepts: &dyn Fn(&Pool) -> bool| {
+            let (roll, tried) = (self.core.dice.roll(), std::slice::from_ref(pool));
+            upstream
+                .endpoints
+                .pick_accepted(Work::Requests, roll, tried, accepts)
+        };
+        let other = pick(&responds).or_else(|| is_out.then(|| pick(&is_in))?)?;
+        let moves = self.core.gate.may_go_on(self.service(), permit)
             && upstream.retries.as_ref()?.take(self.core.second());
         moves.then_some(other)
+    }
+
+    /// Returns whether a request that was `sent` to `pool` should leave it for a sibling that
+    /// responds, although the endpoint is still in use.
+    ///
+    /// A move repeats the request's work, so this is strict. Requests of this kind must be known to
+    /// be quick, and the endpoint must have served no newer request. A request may still be slow by
+    /// its nature, so only its first attempt moves.
+    fn is_let_down(&self, permit: &Permit, pool: &Pool, sent: Duration, owed: Duration) -> bool {
+        let is_pinned = self.tie.is_some() || self.destination.affinity.is_some();
+        owed >= NOTICED
+            && !is_pinned
+            && self.delivery.get() != Delivery::Retried
+            && !permit.shard.shared.has_learned_limit()
+            && pool.balance().served_since(sent).is_none()
+            && permit.hangs(owed) == Some(true)
     }
 
     /// Tries to get a permit from another region for a request that is hanging in the region of

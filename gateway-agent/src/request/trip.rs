@@ -6,12 +6,15 @@
 use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
 use breaker_core::traffic::Method;
-use fleet_client::admit::{
-    backend::BackendIndex,
-    backpressure::Waiter,
-    permit::Permit,
-    rejection::{Denied, RejectionReason},
-    service::RequestInfo,
+use fleet_client::{
+    addresses::Work,
+    admit::{
+        backend::BackendIndex,
+        backpressure::Waiter,
+        permit::Permit,
+        rejection::{Denied, RejectionReason},
+        service::RequestInfo,
+    },
 };
 use fleet_config::Repeatable;
 use http::HeaderMap;
@@ -36,6 +39,8 @@ pub(crate) struct Trip<'a> {
     pub(crate) grpc: bool,
     /// Whether the request may be sent again even though a backend may already have processed it.
     pub(crate) is_repeatable: bool,
+    /// Whether the request is an ordinary one or opens a tunnel.
+    pub(crate) work: Work,
     pub(crate) caller: Caller,
     /// The deadline set by a gRPC client, after which the client abandons the call.
     pub(crate) deadline: Option<&'a Deadline>,
@@ -77,17 +82,22 @@ impl<'a> Trip<'a> {
         let grpc = asked.is_call();
         let headers = &asked.parts.headers;
         let idempotent = asked.parts.method.is_idempotent() && !grpc;
+        let method = Method::of(asked.parts.method.as_str());
+        let class = asked.class().on_route(context.destination.key, method);
         Self {
             context,
             info: context
                 .destination
                 .ranking
-                .info(headers, asked.class(), idempotent, || {
-                    client.address_key(headers)
-                }),
-            method: Method::of(asked.parts.method.as_str()),
+                .info(headers, class, idempotent, || client.address_key(headers)),
+            method,
             grpc,
             is_repeatable: retry::is_repeatable(context.destination.repeatable, &asked.parts),
+            work: if asked.upgrade.is_some() {
+                Work::Tunnels
+            } else {
+                Work::Requests
+            },
             caller: asked.caller.clone(),
             deadline,
             tie: client.ties.of(&asked.parts.headers),

@@ -218,6 +218,7 @@ impl Upgrade {
         call: Call<'_>,
     ) -> Attempt {
         let load = pool.enter();
+        let tunnel_load = pool.enter_tunnel();
         // Never mark the request's upload as complete, so that the backend connection is not
         // returned to the connection pool for reuse.
         let progress = Rc::new(Progress::new(false));
@@ -256,7 +257,7 @@ impl Upgrade {
             }
             Then::Switched(switched, protocol) => (switched, protocol),
         };
-        load.judge(OutcomeClass::Success);
+        load.judge_attempt(OutcomeClass::Success, &mut permit);
         let Switched {
             backend,
             early,
@@ -268,7 +269,7 @@ impl Upgrade {
             early,
             websocket: protocol == WEBSOCKET,
             client: self.client,
-            held: (permit.switched(), load, open),
+            held: (permit.switched(), tunnel_load, open),
         };
         let body = Body::Tunnel(Box::new(tunnel));
         Attempt {

@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use crate::{
-    backend::pool::{Load, Open},
+    backend::pool::{Open, TunnelLoad},
     serve::{activity::RunningRequest, drain::Drain, websocket, websocket::Frames},
 };
 
@@ -58,9 +58,9 @@ pub(crate) struct Tunnel {
     pub(crate) websocket: bool,
     /// The client's side of the tunnel. Used only if the client is an HTTP/2 stream.
     pub(crate) client: OnUpgrade,
-    /// Guards that keep the tunnel counted until it closes: in the backend's concurrency limit, in
-    /// the endpoint's load, and as an open connection.
-    pub(crate) held: (UpgradeSlot, Load, Open),
+    /// Guards that keep the tunnel counted until it closes: in the backend's concurrency limit,
+    /// among the endpoint's tunnels, and as an open connection.
+    pub(crate) held: (UpgradeSlot, TunnelLoad, Open),
 }
 
 impl fmt::Debug for Tunnel {
@@ -91,7 +91,7 @@ impl Tunnel {
             leaving: false,
         };
         joined
-            .run(drain, departure::due(self.held.1.shared().clone()))
+            .run(drain, departure::due(self.held.1.shared.clone()))
             .await;
         drop(self.held);
     }

@@ -52,8 +52,13 @@ impl BackendState {
     /// Hands the samples of all cores, oldest first, to each learner.
     fn learn(&mut self, samples: &[Sample], now: Timestamp) {
         self.collect_rows(samples);
+        let attempts = samples.iter().filter_map(|sample| sample.attempt.as_ref());
+        let in_flight = self.waiting().into();
+        self.judge
+            .learn(&self.backend.shared, attempts, in_flight, now);
         self.baselines.learn(&self.backend.shared, samples, now);
         self.trace_failures(samples, now);
+        self.kinds.add(samples, &self.backend.shared.moved, now);
     }
 
     fn collect_rows(&mut self, samples: &[Sample]) {
@@ -80,7 +85,7 @@ impl BackendState {
                 caller: sample.client,
                 seen: sample.seen,
             };
-            self.blame.add(&[outcome], now, part);
+            self.blame.count(&outcome, now, &part);
         }
     }
 

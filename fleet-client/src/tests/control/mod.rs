@@ -5,6 +5,7 @@ mod avoided;
 mod baselines;
 mod contingency;
 mod cut_off;
+mod ejections;
 mod fleets;
 mod gate;
 mod leases;

@@ -361,7 +361,7 @@ impl Pool {
 
     fn count_unreachable(&self, target: &Arc<TargetAddress>) {
         self.shared.addresses.refused(target);
-        self.count_failure(target);
+        self.shared.count_failure(target);
     }
 
     /// Counts a new backend connection towards this core's connection limit. If the limit is

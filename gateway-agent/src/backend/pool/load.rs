@@ -1,5 +1,5 @@
 //! Tracks each request's contribution to an endpoint's load. However the request ends, the
-//! endpoint's statistics are updated exactly once.
+//! endpoint's statistics are updated exactly once. All cores share those statistics.
 
 use std::{
     cell::Cell,
@@ -8,12 +8,24 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{FailureKind, OutcomeClass, endpoints::Ending};
-use fleet_client::admit::{backend::SharedState, permit::Permit};
+use breaker_core::{
+    FailureKind, OutcomeClass,
+    endpoints::{
+        Ending,
+        cost::{Cost, SLOW_START},
+        fleet::returning_share,
+    },
+    shed::ShedKey,
+};
+use fleet_client::{
+    addresses::{Balance, CountedTunnel, Work},
+    admit::{backend::SharedState, permit::Permit},
+    clock,
+};
 use fleet_config::Endpoint;
 use tokio::time::Instant;
 
-use super::{Pool, record::Caller};
+use super::Pool;
 use crate::backend::stalled::Stands;
 
 /// A guard that counts one request in an endpoint's load. If it is dropped before response headers
@@ -24,37 +36,89 @@ pub(crate) struct Load {
     /// How long the endpoint took to send successful response headers, and when they arrived. Kept
     /// so that the endpoint's latency estimate can be updated once the request has succeeded.
     header: Cell<Option<(Duration, Duration)>>,
-    caller: Caller,
-    /// The request's sequence number among this core's requests to the backend. It shows whether
-    /// the request started before or after an endpoint's first error or ejection.
+    /// The client, if session affinity chose the endpoint.
+    client: Option<ShedKey>,
+    /// The request's sequence number among the agent's requests to the endpoint.
     number: u64,
     judged: Cell<bool>,
 }
 
+/// A guard that counts one tunnel at an endpoint.
+#[derive(Debug)]
+pub(crate) struct TunnelLoad {
+    pub(crate) shared: Arc<SharedState>,
+    _counted: CountedTunnel,
+}
+
 impl Pool {
+    /// Returns the agent's statistics about the endpoint.
+    #[inline]
+    pub(crate) fn balance(&self) -> &Balance {
+        self.target.balance()
+    }
+
+    /// Returns the endpoint's cost for more of `work`. `now` is the time since the backend was
+    /// created.
+    pub(crate) fn cost(&self, work: Work, now: Duration) -> Cost {
+        let mut slow_start = self.target.slow_start_left(now);
+        if now < self.returns_until.get() {
+            let share = returning_share(self.returns_until.get() - now);
+            slow_start = slow_start.max(SLOW_START.mul_f64(1.0 - share));
+        }
+        // A cold endpoint serves clients better than the queue of an overloaded backend does.
+        if !slow_start.is_zero() && self.shared.has_learned_limit() {
+            slow_start = Duration::ZERO;
+        }
+        let cost = self.balance().cost(work);
+        cost.starting(slow_start).needed(self.target.is_needed(now))
+    }
+
+    /// Returns whether the endpoint is rejecting requests as overloaded. Requests that other
+    /// endpoints rejected are not retried at such an endpoint.
+    pub(crate) fn keeps_refusing(&self) -> bool {
+        self.balance().keeps_refusing(self.now())
+    }
+
+    /// Returns the time since the backend was created.
+    pub(crate) fn now(&self) -> Duration {
+        self.shared.addresses.since_start(clock::instant())
+    }
+
+    /// Notes that session affinity chose this endpoint for the next request, which is from `client`.
+    pub(crate) fn picked_for(&self, client: ShedKey) {
+        self.next_client.set(Some(client));
+    }
+
     /// Counts a new request as in flight at the endpoint until the returned guard is dropped.
     pub(crate) fn enter(self: &Rc<Self>) -> Load {
-        self.in_flight.update(|n| n + 1);
-        Load {
-            pool: self.clone(),
-            header: Cell::new(None),
-            caller: self.take_caller(),
-            number: self.siblings.begin(),
-            judged: Cell::new(false),
-        }
+        self.load(self.next_client.take())
     }
 
     /// Counts a request that the agent has stopped waiting for as still in flight at the endpoint,
     /// until the returned guard is dropped. The request's outcome has already been recorded, so the
     /// guard does not record one.
     pub(crate) fn occupy(self: &Rc<Self>) -> Load {
-        self.in_flight.update(|n| n + 1);
+        let load = self.load(None);
+        load.judged.set(true);
+        load
+    }
+
+    fn load(self: &Rc<Self>, client: Option<ShedKey>) -> Load {
+        self.users.update(|n| n + 1);
         Load {
             pool: self.clone(),
             header: Cell::new(None),
-            caller: Caller::default(),
-            number: 0,
-            judged: Cell::new(true),
+            client,
+            number: self.balance().enter(),
+            judged: Cell::new(false),
+        }
+    }
+
+    /// Counts a tunnel to the endpoint until the returned guard is dropped.
+    pub(crate) fn enter_tunnel(&self) -> TunnelLoad {
+        TunnelLoad {
+            shared: self.shared.clone(),
+            _counted: self.target.count_tunnel(),
         }
     }
 }
@@ -84,55 +148,69 @@ impl Load {
     /// errors with status 200.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         let at = self.pool.shared.addresses.since_start(now.into_std());
-        self.pool.waited_at_least(waited, at);
+        self.pool.balance().waited_at_least(waited, at);
         self.header.set(Some((waited, at)));
     }
 
     /// Records the outcome of one attempt to send the request in the statistics of the endpoint
     /// that was tried. The backend-wide outcome is recorded later, through `permit`.
     pub(crate) fn judge_attempt(&self, class: OutcomeClass, permit: &mut Permit) {
-        permit.attempted(&self.pool.target, class);
-        self.judge(class);
-    }
-
-    /// Updates the endpoint's statistics with the request's outcome.
-    pub(crate) fn judge(&self, class: OutcomeClass) {
         let pool = &self.pool;
+        permit.attempted(&pool.target, class);
         let ending = match class {
             OutcomeClass::Success => {
                 pool.shared.addresses.succeeded(&pool.target);
                 self.served().unwrap_or(Ending::ClientError)
             }
-            OutcomeClass::Failure(_) => Ending::Failed,
-            OutcomeClass::Overload => pool.refusal_of(self.caller),
+            // A failure to connect was counted against its address while connecting.
+            OutcomeClass::Failure(FailureKind::Connect) => Ending::Failed,
+            OutcomeClass::Failure(_) => {
+                pool.shared.count_failure(&pool.target);
+                Ending::Failed
+            }
+            OutcomeClass::Overload if pool.balance().count_refusal(self.client, pool.now()) => {
+                Ending::Refused
+            }
+            OutcomeClass::Overload => {
+                permit.excuse_endpoint();
+                Ending::ClientError
+            }
             OutcomeClass::ClientGone => return,
         };
+        self.end(ending);
+    }
+
+    fn end(&self, ending: Ending) {
         self.judged.set(true);
-        // Skip failures to connect, because they were already counted against the endpoint's
-        // address while connecting.
-        if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
-            pool.count_failure(&pool.target);
+        let pool = &self.pool;
+        // An ejected endpoint returns without a penalty for the errors of its last requests.
+        let is_ejected = || {
+            let addresses = &pool.shared.addresses;
+            addresses.is_ejected(&pool.target, clock::instant())
+        };
+        if !(ending.is_error() && is_ejected()) {
+            pool.balance().record(self.number, ending);
         }
-        pool.ended(self.number, ending);
     }
 
     /// If successful response headers arrived, adds their latency to the endpoint's estimate and
     /// returns `Ending::Served`.
     fn served(&self) -> Option<Ending> {
         let (waited, at) = self.header.get()?;
-        self.pool.answered(waited, at);
+        self.pool.balance().served(waited, at);
         Some(Ending::Served(waited))
     }
 }
 
 impl Drop for Load {
     fn drop(&mut self) {
-        let pool = &self.pool;
         if !self.judged.get() {
-            pool.ended(self.number, self.served().unwrap_or(Ending::Abandoned));
+            self.end(self.served().unwrap_or(Ending::Abandoned));
         }
-        pool.in_flight.update(|n| n - 1);
-        if pool.retired.get() && pool.in_flight.get() == 0 {
+        let pool = &self.pool;
+        pool.balance().leave();
+        pool.users.update(|n| n - 1);
+        if pool.retired.get() && pool.users.get() == 0 {
             pool.retire();
         }
     }

@@ -82,6 +82,7 @@ pub(super) async fn ask(rig: &Rig, requests: usize) -> usize {
             "ok"
         };
         client.until(end).await;
+        rig.collect();
     }
     good
 }

@@ -1,4 +1,4 @@
-//! Tests of requests that are hanging when their breaker opens or their endpoint becomes unhealthy.
+//! Tests of requests that are hanging when their breaker opens or their endpoint is at fault.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use fleet_client::admit::{
 use super::{
     GET, OK,
     backpressure::{sent, serves},
+    endpoints::{Same, ask},
     retries::endpoints,
     rig::{Rig, Scripted, Wire, fleet},
 };
@@ -120,6 +121,44 @@ async fn a_get_leaves_an_unhealthy_endpoint_and_a_post_stays() {
     post.until("ok").await;
     assert_eq!(rig.count("r", Tally::Retry), 1);
     assert_eq!(rig.served(Tally::Failed), 0);
+}
+
+#[tokio::test]
+async fn a_get_leaves_an_endpoint_that_is_ejected_or_whose_sibling_responds() {
+    let moves = async |is_ejected: bool, sibling_responds: bool| {
+        let silent = Scripted::start().await;
+        let good = Same::start(http::StatusCode::OK).await;
+        let rig = Rig::start(&endpoints(&[silent.address, good.address], ""));
+        let shared = &rig.backend("r").shared;
+        let targets = shared.addresses.targets();
+        let use_only = |only: Option<usize>| {
+            for (at, target) in targets.iter().enumerate() {
+                shared
+                    .addresses
+                    .set_failing(target, only.is_some_and(|only| only != at));
+            }
+        };
+        use_only(Some(1));
+        ask(&rig, 30).await;
+        use_only(Some(0));
+        let mut client = sent(&rig, GET).await;
+        let _hung = silent.accept().await;
+        use_only(None);
+        if is_ejected {
+            (0..5).for_each(|_| shared.count_failure(&targets[0]));
+        }
+        if sibling_responds {
+            ask(&rig, 1).await;
+        }
+        let wait = Duration::from_secs(if is_ejected || sibling_responds {
+            10
+        } else {
+            2
+        });
+        tokio::time::timeout(wait, client.until("ok")).await.is_ok()
+    };
+    let moved = tokio::join!(moves(true, false), moves(false, true), moves(false, false));
+    assert_eq!(moved, (true, true, false));
 }
 
 #[tokio::test]

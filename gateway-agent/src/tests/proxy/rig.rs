@@ -258,6 +258,15 @@ impl Rig {
             .expect("it has the POP");
     }
 
+    /// Lets the background task learn from the requests so far, without changing any breaker.
+    pub(super) fn collect(&self) {
+        let mut control = self.control.lock();
+        let now = control.clock.now();
+        for backend_state in control.backends.values_mut() {
+            backend_state.drain(now);
+        }
+    }
+
     /// Returns the TLS settings used to verify the endpoints of region `r`.
     pub(super) fn trust(&self) -> Arc<Tls> {
         let tls = crate::attached::Dialing::of(&self.backend("r").shared)

@@ -61,6 +61,7 @@ fn rig(endpoints: &[String], settings: &str) -> Rig {
 
 /// Returns the ejected endpoints, each with the reason for its ejection.
 pub(super) fn ejected(rig: &Rig) -> Vec<(String, EjectionReason)> {
+    rig.collect();
     let addresses = &rig.backend("r").shared.addresses;
     let targets = addresses.targets();
     let now = clock::instant();
@@ -151,7 +152,7 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
         let refuses = overloaded.clone();
         let sibling = endpoint(move |_, _| if refuses.load(SeqCst) { 503 } else { 200 }).await;
         let bad = endpoint(|_, _| 500).await;
-        let rig = rig(&[bad.clone(), sibling], settings);
+        let rig = Rig::start(&fleet(&[bad.clone(), sibling], settings));
         ask(&rig, 600).await;
         assert_eq!(ejected(&rig), [(bad, FailuresInARow)]);
         overloaded.store(true, SeqCst);
