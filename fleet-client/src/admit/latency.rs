@@ -1,6 +1,8 @@
 //! Detects the requests that take much longer than their baseline latency.
 
 pub(super) mod baseline;
+#[doc(hidden)]
+pub mod bodies;
 pub(super) mod deadline;
 pub mod overdue;
 pub mod request_class;

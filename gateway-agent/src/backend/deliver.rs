@@ -14,7 +14,7 @@ use crate::{
         exchange::Exchange,
         first_byte::{Measure, NextFrame},
         forward::{Again, Attempt, Call},
-        relay::{Patience, Relay, streamed},
+        relay::{Patience, Relay, silence::Silence, streamed},
         retry,
         retry_copy::RetryCopy,
         watchdog::Watchdog,
@@ -111,8 +111,11 @@ pub(crate) fn deliver(
         exchange.complete(classify::at_end(grpc, parts.status, None));
         Body::Empty
     } else {
-        let sized = body.size_hint().exact().is_some();
-        let patience = patience(&parts.headers, sized, left, call);
+        let length = body.size_hint().exact();
+        let sized = length.is_some();
+        let mut patience = patience(&parts.headers, length, (waited, left), call);
+        // During an upload, a silent backend may be waiting for the client.
+        patience.silence.take_if(|_| !exchange.is_sent());
         if until_close {
             parts.extensions.insert(UntilClose);
         }
@@ -184,7 +187,13 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
 /// Chooses the timeouts for a response body. gRPC and server-sent event streams pause by design, so
 /// they get `stream_idle_timeout` instead of `body_idle_timeout`. By default, any body of unknown
 /// length also gets `stream_idle_timeout`, because it may be a stream too, such as JSON lines.
-fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call<'_>) -> Patience {
+fn patience(
+    headers: &HeaderMap,
+    length: Option<u64>,
+    (waited, left): (Duration, Option<Duration>),
+    call: Call<'_>,
+) -> Patience {
+    let sized = length.is_some();
     let streams = call.grpc || is_event_stream(headers);
     let limits = call.trip.limits();
     let may_pause = streams || !(sized || limits.body_idle_ends_streams);
@@ -193,7 +202,11 @@ fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call
     } else {
         (limits.body_idle_timeout, "limits.body_idle_timeout")
     };
+    let is_declared_silent = !sized && call.trip.destination.first_byte == Some(Duration::ZERO);
+    let total = left.map(|left| waited + left);
+    let silence = || Silence::of(call.trip.info.kind.url, headers, length, total);
     Patience {
+        silence: (!streams && !is_declared_silent).then(silence),
         watchdog: Watchdog::new(idle, left.filter(|_| !streams)),
         pause,
         sized,

@@ -78,6 +78,11 @@ impl Exchange {
         !self.upload.ended() && self.upload.waits_for_client()
     }
 
+    /// Returns whether the whole request has been sent to the backend.
+    pub(crate) fn is_sent(&self) -> bool {
+        self.upload.ended()
+    }
+
     /// Records a broken connection as a backend failure. Nothing is recorded against the backend if
     /// a problem with the client's upload caused the break.
     pub(crate) fn broke(mut self, kind: FailureKind) {

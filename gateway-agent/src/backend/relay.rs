@@ -2,8 +2,9 @@
 //!
 //! The `Relay` holds the request's permit (its admission to the backend) and records the request's
 //! outcome exactly once: when the body ends, breaks or stalls. A `Relay` that is dropped before
-//! then records a client disconnect.
+//! then records a client disconnect, unless the client gave up on a stalled body.
 
+pub(super) mod silence;
 pub(super) mod streamed;
 
 use std::{
@@ -25,7 +26,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use self::streamed::Streamed;
+use self::{silence::Silence, streamed::Streamed};
 use crate::{
     backend::{
         exchange::Exchange,
@@ -104,6 +105,8 @@ pub(crate) struct Patience {
     /// Whether the body has a known length, in which case a stall counts as a backend failure. A
     /// body of unknown length may be a stream that pauses by design.
     pub(crate) sized: bool,
+    /// How a shorter silence is judged, or `None` if the body may pause by design.
+    pub(crate) silence: Option<Silence>,
 }
 
 /// The deadline that a gRPC client set for its call. The agent ends the response at this time.
@@ -252,6 +255,9 @@ impl Relay {
             }
         };
         self.patience.watchdog.fed();
+        if matches!(next, Some(Ok(_))) {
+            self.learn_pace(false);
+        }
         if self.streamed.is_some() {
             self.note_frame(&next);
         }
@@ -288,14 +294,22 @@ impl Relay {
         let too_long = self.patience.watchdog.is_spent();
         if self.patience.sized && !too_long {
             self.fail(FailureKind::Timeout);
-        } else if let Some(exchange) = self.exchange.take() {
-            exchange.give_up();
         }
+        self.cut_off();
         Broken::Stalled(if too_long {
             "timeouts.total"
         } else {
             self.patience.pause
         })
+    }
+
+    /// Abandons the request, which counts as a failure only if the backend has stalled.
+    fn cut_off(&mut self) {
+        if self.has_stalled() {
+            self.fail(FailureKind::Timeout);
+        } else if let Some(exchange) = self.exchange.take() {
+            exchange.give_up();
+        }
     }
 
     /// Arranges for the response to end at the client's deadline, `at`. `trailers` says whether the
@@ -352,10 +366,8 @@ impl Relay {
     /// Ends the response because the client's deadline has passed. A client that can receive
     /// trailers gets a gRPC status; for any other client, the response is aborted.
     fn expire(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
+        self.cut_off();
         self.body = Source::Expired;
-        if let Some(exchange) = self.exchange.take() {
-            exchange.give_up();
-        }
         let trailers = self.expiry.take().is_some_and(|expiry| expiry.trailers);
         Poll::Ready(Some(if trailers {
             Ok(Frame::trailers(deadline::trailers()))
@@ -371,6 +383,9 @@ impl Relay {
     }
 
     fn end(&mut self, trailers: Option<&HeaderMap>) {
+        if self.status.is_success() {
+            self.learn_pace(true);
+        }
         if self.streamed.is_some() {
             self.note_end();
         }
@@ -450,6 +465,9 @@ impl Drop for Relay {
         }
         if self.streamed.is_some() {
             self.note_drop();
+        }
+        if self.has_stalled() {
+            self.fail(FailureKind::Timeout);
         }
     }
 }

@@ -59,6 +59,12 @@ impl Watchdog {
         self.waited
     }
 
+    /// Returns how long the wait that is in progress has lasted, or zero if there is none.
+    pub(crate) fn silent_for(&self) -> Duration {
+        self.waiting_since
+            .map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Resets the total time spent waiting for body data, so that the limit on that total starts
     /// afresh.
     pub(crate) fn renew(&mut self) {
@@ -68,7 +74,7 @@ impl Watchdog {
     /// Returns whether the total time spent waiting for body data has reached its limit. This
     /// distinguishes a body that is too slow overall from one that paused too long once.
     pub(crate) fn is_spent(&self) -> bool {
-        let waited = self.waited + self.waiting_since.map_or(Duration::ZERO, |s| s.elapsed());
+        let waited = self.waited + self.silent_for();
         self.budget.is_some_and(|budget| waited >= budget)
     }
 

@@ -335,6 +335,7 @@ fn tracked(response: Response<Body>, runs: RunningRequest, grpc: bool) -> Respon
     // response with that header cannot have trailers.
     let trailers = grpc && !response.headers().contains_key(header::CONTENT_LENGTH);
     response.map(|body| Tracked {
+        broken: None,
         body,
         runs,
         trailers,
@@ -383,6 +384,8 @@ struct Tracked {
     runs: RunningRequest,
     /// Whether an error in the body can be reported to the client in gRPC trailers.
     trailers: bool,
+    /// The error that ends the body at the next poll.
+    broken: Option<Box<Broken>>,
 }
 
 impl http_body::Body for Tracked {
@@ -393,6 +396,9 @@ impl http_body::Body for Tracked {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
+        if let Some(broken) = self.broken.take() {
+            return Poll::Ready(Some(Err(*broken)));
+        }
         let mut polled = contained(|| Pin::new(&mut self.body).poll_frame(cx));
         if let Poll::Ready(Some(Err(broken))) = &polled {
             let trailers = broken_call::trailers(broken).filter(|_| self.trailers);
@@ -408,11 +414,18 @@ impl http_body::Body for Tracked {
             Poll::Ready(Some(Ok(frame))) => Some(frame.data_ref().map_or(0, Bytes::len)),
             Poll::Ready(_) => Some(0),
         });
+        // hyper discards what it has buffered when a body fails, so let it send the headers first.
+        // A proxy in front that got no response at all would repeat the request elsewhere.
+        if let Poll::Ready(Some(Err(broken))) = polled {
+            self.broken = Some(Box::new(broken));
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.broken.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

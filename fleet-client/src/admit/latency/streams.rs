@@ -18,7 +18,10 @@ use std::{
 use breaker_core::shed::ShedKey;
 use http::{HeaderMap, header::CONTENT_TYPE};
 
-use crate::admit::{latency::overdue::NOTICED, permit::Permit};
+use crate::admit::{
+    latency::{bodies::Bodies, overdue::NOTICED},
+    permit::Permit,
+};
 
 /// The size of the table, which works like a set-associative cache and takes 2 KiB.
 const SETS: usize = 64;
@@ -96,9 +99,15 @@ impl Entry {
 
 /// What one backend's streamed responses have shown. The table is allocated on first use.
 #[derive(Debug, Default)]
-pub struct Streams(OnceLock<Box<[[AtomicU64; ENTRIES]]>>);
+pub struct Streams(OnceLock<Box<[[AtomicU64; ENTRIES]]>>, Bodies);
 
 impl Streams {
+    /// Returns what is known about how quickly the backend's response bodies end.
+    #[doc(hidden)]
+    pub fn bodies(&self) -> &Bodies {
+        &self.1
+    }
+
     /// Returns whether the backend normally finishes streams of this kind.
     pub fn is_work(&self, kind: StreamKind) -> bool {
         self.find(kind)

@@ -173,6 +173,11 @@ impl Streamed {
         true
     }
 
+    /// Returns whether the request still counts as waiting for the backend.
+    pub(super) fn is_awaited(&self) -> bool {
+        matches!(self.phase, Phase::Awaited(_))
+    }
+
     fn enter(&mut self, phase: Phase) {
         if let Phase::Awaited(Some(waker)) = std::mem::replace(&mut self.phase, phase) {
             waker.wake();

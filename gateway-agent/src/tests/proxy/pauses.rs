@@ -9,7 +9,7 @@ use fleet_config::HostLimits;
 
 use super::{
     GET,
-    rig::{Rig, Scripted, fleet, local},
+    rig::{Rig, Scripted, Wire, fleet, local},
 };
 use crate::{config::host::Host, core::Edge};
 
@@ -73,21 +73,98 @@ async fn a_file_that_sets_the_idle_time_means_streams_too_and_that_is_no_failure
     rig.settled(Tally::ClientGone).await;
 }
 
+/// Starts an agent whose clock stands still.
+async fn held(settings: &str) -> (Rig, Scripted) {
+    let backend = Scripted::start().await;
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], settings));
+    (rig, backend)
+}
+
+/// Sends a request, and waits until the client has the beginning of `response`.
+async fn begun(rig: &Rig, backend: &Scripted, response: &str) -> (Wire, Wire) {
+    let mut client = rig.client().await;
+    client.write(GET).await;
+    let mut upstream = backend.accept().await;
+    upstream.head().await;
+    let response = response.replacen("\r\n", "\r\nconnection: close\r\n", 1);
+    upstream.write(&response).await;
+    client.until("\nok").await;
+    (client, upstream)
+}
+
+/// Lets the backend finish three responses that begin like `response`.
+async fn teach(rig: &Rig, backend: &Scripted, response: &str) {
+    for served in 1..=3 {
+        let (_client, mut upstream) = begun(rig, backend, response).await;
+        upstream.write("0\r\n\r\n").await;
+        rig.counted("r", Tally::Success, served).await;
+    }
+}
+
 #[tokio::test]
 async fn a_total_that_a_file_sets_ends_a_body_that_comes_on_and_that_is_no_failure() {
-    for response in [CHUNKED, SIZED] {
-        let backend = Scripted::start().await;
-        let rig = Rig::with_held_clock(&fleet(
-            &[("r", backend.address)],
-            "timeouts: {total: 100ms}",
-        ));
-        let mut client = rig.client().await;
-        client.write(GET).await;
-        let mut upstream = backend.accept().await;
-        upstream.head().await;
-        upstream.write(response).await;
-        client.until("\nok").await;
+    for (response, more) in [(CHUNKED, "1\r\n!\r\n"), (SIZED, "!")] {
+        let (rig, backend) = held("timeouts: {total: 3s}").await;
+        let (mut client, mut upstream) = begun(&rig, &backend, response).await;
+        for _ in 0..3 {
+            rig.advance(Duration::from_millis(600)).await;
+            upstream.write(more).await;
+            client.until("!").await;
+        }
         rig.while_time_passes(client.rest()).await;
         rig.settled(Tally::ClientGone).await;
+    }
+}
+
+#[tokio::test]
+async fn a_silent_body_fails_under_a_short_total_if_such_bodies_end_quickly() {
+    let events = CHUNKED.replacen("\r\n", "\r\ncontent-type: text/event-stream\r\n", 1);
+    let download = SIZED.replace('9', "9000000");
+    for (response, is_taught, tally) in [
+        (SIZED, false, Tally::Timeout),
+        (CHUNKED, true, Tally::Timeout),
+        (CHUNKED, false, Tally::ClientGone),
+        (&download, false, Tally::ClientGone),
+        (&events, true, Tally::ClientGone),
+    ] {
+        let (rig, backend) = held("timeouts: {total: 100ms}").await;
+        if is_taught {
+            teach(&rig, &backend, response).await;
+        }
+        let (mut client, _upstream) = begun(&rig, &backend, response).await;
+        rig.while_time_passes(client.rest()).await;
+        rig.counted("r", tally, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_gives_up_shows_a_stall_unless_such_bodies_pause() {
+    let (rig, backend) = held("").await;
+    teach(&rig, &backend, CHUNKED).await;
+    let pause = Duration::from_secs(2);
+    let (stalled, _upstream) = begun(&rig, &backend, SIZED).await;
+    let (left, _other) = begun(&rig, &backend, CHUNKED).await;
+    let (mut poll, mut events) = begun(&rig, &backend, CHUNKED).await;
+    rig.advance(pause).await;
+    drop(stalled);
+    rig.counted("r", Tally::Timeout, 1).await;
+    events.write("1\r\n!\r\n").await;
+    poll.until("!").await;
+    drop(left);
+    rig.counted("r", Tally::ClientGone, 1).await;
+}
+
+#[tokio::test]
+async fn the_client_gets_the_headers_of_a_response_that_breaks_off_at_once() {
+    for rest in [
+        "content-length: 9\r\n\r\n",
+        "transfer-encoding: chunked\r\n\r\nx\r\n",
+    ] {
+        let (_rig, mut client, mut upstream) = Rig::with_request("", GET).await;
+        upstream.write(&format!("HTTP/1.1 200 OK\r\n{rest}")).await;
+        drop(upstream);
+        let received = client.rest().await.to_lowercase();
+        assert!(received.starts_with("http/1.1 200"), "{received}");
+        assert!(!received.ends_with("\r\n0\r\n\r\n"), "{received}");
     }
 }
