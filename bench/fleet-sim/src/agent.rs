@@ -8,6 +8,7 @@ use std::{
 
 use breaker_core::{Mode, PopId, admission::Limits, reporting::Pace};
 use rampmeter_api::{
+    AgentMessage,
     convert::decision::from_decision,
     v1::{self, connect_request::Message as Up},
 };
@@ -24,6 +25,9 @@ use crate::{
 /// The time within which a request must claim a trial lease. A lease is valid for this long plus
 /// the duration of the longest request.
 const CLAIMED_WITHIN: Micros = SECOND;
+
+/// The interval between reports about normal latency, as a multiple of the hot report interval.
+const LATENCY_EVERY: Micros = 50;
 
 /// The traffic that one agent sends.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +62,7 @@ pub(crate) struct Agent {
     results: Vec<v1::TrialResult>,
     /// The rows by endpoint and route that go with the next report.
     pub(crate) attempts: Vec<v1::AttemptsReport>,
+    latency_reported: Micros,
     sequence: u64,
     noted: Noted,
 }
@@ -93,6 +98,7 @@ impl Agent {
             pending: VecDeque::new(),
             results: Vec::new(),
             attempts: Vec::new(),
+            latency_reported: 0,
             sequence: 0,
             noted: Noted::default(),
         }
@@ -323,6 +329,35 @@ impl Agent {
         self.sequence += 1;
         report.sequence = self.sequence;
         up.push(Up::Report(report));
+    }
+
+    /// Builds the message about normal latency, if it is due.
+    pub(crate) fn report_latency(&mut self, names: &Names, now: Micros) -> Option<AgentMessage> {
+        if now < self.latency_reported + LATENCY_EVERY * self.schedule.hot.as_micros() as Micros {
+            return None;
+        }
+        self.latency_reported = now;
+        let mut message = AgentMessage::default();
+        let usage = message.usage.insert(v1::UsageReport::default());
+        for service in &mut self.services {
+            let backends = &names.backends[service.index * REGIONS.len()..];
+            let regions = service.regions.iter_mut().zip(backends);
+            usage
+                .latencies
+                .extend(regions.filter_map(|(counts, name)| counts.report_latency(name)));
+        }
+        Some(message)
+    }
+
+    /// Remembers which versions of the fleet's baselines the agent has received.
+    pub(crate) fn take_baselines(&mut self, all: &[v1::Baselines], names: &Names) {
+        for baselines in all {
+            if let Some((index, region)) = names.find(&baselines.backend)
+                && let Some(position) = self.position(index)
+            {
+                self.services[position].regions[region].baselines = baselines.version;
+            }
+        }
     }
 
     fn position(&self, index: usize) -> Option<usize> {

@@ -9,7 +9,9 @@ use breaker_core::{
     FailureKind, Timestamp,
     admission::{Limits, RejectionReason},
     histogram::bucket,
+    latency::{Keys, Response},
     reporting::{self, ReportSchedule},
+    shed::ShedKey,
     traffic::{Attempt, End, Method, Subject, Unreported},
 };
 use rampmeter_api::{
@@ -47,6 +49,10 @@ pub(crate) struct Counts {
     /// The number of endpoints that the requests are spread over.
     pub(crate) endpoints: u16,
     unreported: Unreported,
+    /// The responses for the next report about normal latency.
+    responses: Vec<Response>,
+    /// The version of the fleet's baselines that the agent has.
+    pub(crate) baselines: u32,
 }
 
 /// The request outcomes within one reporting tick.
@@ -74,6 +80,8 @@ impl Default for Counts {
             timed: 0,
             endpoints: 1,
             unreported: Unreported::default(),
+            responses: Vec::new(),
+            baselines: 0,
         }
     }
 }
@@ -194,6 +202,25 @@ impl Counts {
             client: at,
         };
         self.unreported.add(&attempt, 1);
+        if failed.is_none() && self.responses.len() < v1::LatencyReport::MAX_RESPONSES {
+            let hash = |number: u64| ShedKey::of(&number.to_le_bytes()).bits();
+            let [kind, parent, last, route] = [attempt.url, 100, 200 + attempt.url, 300].map(hash);
+            let keys = Keys::new(kind, parent, last, route);
+            self.responses
+                .push(Response::new(keys, Duration::from_micros(took), false));
+        }
+    }
+
+    /// Builds the report from which the fleet learns normal latency, if there were responses.
+    pub(crate) fn report_latency(&mut self, backend: &str) -> Option<v1::LatencyReport> {
+        self.responses.first()?;
+        let mut report = v1::LatencyReport::default();
+        report.backend = backend.to_owned();
+        report.version = self.baselines;
+        for response in std::mem::take(&mut self.responses) {
+            report.push(response);
+        }
+        Some(report)
     }
 
     /// Builds the report of the due rows by endpoint and route, to go with `beside`.

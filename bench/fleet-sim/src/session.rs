@@ -268,6 +268,12 @@ impl Session {
                     }
                 }
             }
+            if reported == now
+                && let Some(message) = self.agent.report_latency(&world.names, now)
+                && let Ok(size) = stream.send(&message)
+            {
+                world.sums.sent.add(size);
+            }
             let wake = self.agent.next_turn().min(beat);
             let wake = wake.min(self.acknowledge_at);
             let deadline = world.instant(wake).into();
@@ -297,6 +303,10 @@ impl Session {
             world.sums.received.add(size);
             heard = world.now();
             unanswered = 0;
+            if let Some(allowances) = &message.allowances {
+                self.agent
+                    .take_baselines(&allowances.baselines, &world.names);
+            }
             match &message.message {
                 Some(Down::Heartbeat(beat)) if (first_nonce..nonce).contains(&beat.nonce) => {}
                 Some(Down::Heartbeat(beat)) => up.push(Up::Heartbeat(*beat)),
