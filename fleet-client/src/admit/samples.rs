@@ -30,7 +30,6 @@ pub(crate) struct Sample {
     pub(crate) client: u64,
     pub(crate) route: u64,
     pub(crate) method: Method,
-    pub(crate) admitted: Timestamp,
     /// What the breaker counted. Zero for an attempt that may be retried, for a request from before
     /// the breaker opened, and for a client that left.
     pub(crate) seen: Seen,

@@ -136,7 +136,6 @@ impl Permit {
             client: self.info.client,
             route,
             method,
-            admitted: self.admitted,
             seen,
             took: latency(elapsed).filter(|_| is_served && self.fault.is_none()),
             at,
