@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The longest ejection, as a multiple of `base_ejection_time`. The cap ensures that a recovered
 /// endpoint is used again within minutes.
-pub(super) const MAX_TIMES: u32 = 10;
+const MAX_TIMES: u32 = 10;
 
 /// The minimum time that an endpoint stays ejected before it may be restored early to make room for
 /// another ejection. This is enough time for a restart. Room is needed only when the maximum number

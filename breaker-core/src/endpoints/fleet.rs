@@ -16,12 +16,12 @@ pub use self::{
     trials::{Trial, Trials},
 };
 use super::{
-    ejection::{Ejection, MAX_TIMES, may_eject},
+    ejection::{Ejection, EjectionRecord, may_eject},
     outliers::{Member, Outlier, Peers, Successes},
 };
 use crate::{
     PopId, Timestamp,
-    traffic::{Subject, Table},
+    traffic::{HISTORY, Subject, Table},
     trial::TrialCandidate,
 };
 
@@ -109,6 +109,12 @@ impl Ejected {
     pub fn returns_in(&self, now: Timestamp) -> Option<Duration> {
         let left = now.until(self.returned? + RETURN_TIME);
         (!self.is_needed && !left.is_zero()).then_some(left)
+    }
+
+    fn next_times(&self, peers: &Peers<'_>) -> u32 {
+        let until = self.returned.unwrap_or(peers.now) + RETURN_TIME;
+        let record = EjectionRecord::new(Duration::ZERO, Duration::ZERO, self.times);
+        record.ejected(peers.now.since(until), peers.settings).times
     }
 
     fn is_helping(&self, peers: &Peers<'_>) -> bool {
@@ -200,9 +206,9 @@ impl Ejections {
         peers: &Peers<'_>,
         candidates: &dyn Fn() -> Vec<TrialCandidate>,
     ) -> Vec<(u64, Change)> {
-        let base = peers.settings.base_ejection_time;
+        // The table must forget the faults first, or they would eject the endpoint again.
         self.endpoints.retain(|_, one| {
-            let is_recent = |at| peers.now < at + RETURN_TIME + base * one.times;
+            let is_recent = |at| peers.now < at + HISTORY;
             peers.settings.consecutive_failures > 0 && one.returned.is_none_or(is_recent)
         });
         let mut changes = Vec::new();
@@ -254,7 +260,7 @@ impl Ejections {
         {
             return None;
         }
-        let times = known.map_or(1, |one| MAX_TIMES.min(one.times + 1));
+        let times = known.map_or(1, |one| one.next_times(peers));
         if let Some(one) = self
             .endpoints
             .get_mut(&outlier.key)

@@ -9,7 +9,7 @@ pub(super) mod counts;
 mod review;
 mod significance;
 
-use std::{cmp::Reverse, collections::BTreeSet, fmt, time::Duration};
+use std::{cell::LazyCell, cmp::Reverse, collections::BTreeSet, fmt, time::Duration};
 
 use self::counts::Seen;
 use super::{
@@ -29,6 +29,10 @@ pub(super) const LEAST_SHARE: f64 = 0.1;
 /// The lowest share of slow requests for which an endpoint is ejected. It is higher than
 /// `LEAST_SHARE`, because a slow request is still served.
 const LEAST_SLOW_SHARE: f64 = 0.5;
+
+/// An endpoint has recovered if it has been without a fault for as many requests as used to bring
+/// this many faults.
+const RECOVERED_AFTER: f64 = 5.0;
 
 /// The number of faults in a row after which an endpoint counts as serving nothing.
 const NOTHING_AFTER: u32 = 16;
@@ -220,13 +224,15 @@ impl<'a> Peers<'a> {
         } else {
             needed
         };
+        let served_since = LazyCell::new(|| seen.served_since_last_fault());
         let periods = seen.onsets(needed).into_iter().filter_map(|onset| {
             let own = seen.at_best(onset);
             let least = match reason_for(seen.faults_from(onset)) {
                 EjectionReason::SlowerThanSiblings => LEAST_SLOW_SHARE,
                 _ => LEAST_SHARE,
             };
-            (own.bad >= needed as f64 && own.rate() >= least).then(|| Period {
+            let is_bad = own.bad >= needed as f64 && own.rate() >= least;
+            (is_bad && *served_since * own.rate() < RECOVERED_AFTER).then(|| Period {
                 onset,
                 own,
                 surprise: significance::surprise(own, usual),

@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, Timestamp,
     endpoints::fleet::{Ejected, Ejections},
+    traffic::HISTORY,
 };
 use parking_lot::Mutex;
 use prost::Message;
@@ -183,7 +184,7 @@ impl FleetEjections {
     }
 
     /// Confirms the lasting ejections to agents, and forgets what is no longer needed. Returns the
-    /// backends that have ejected or recently returned endpoints.
+    /// backends that have an ejection to test or to forget.
     fn confirm(&self, is_known: impl Fn(&BackendName) -> bool, now: Timestamp) -> Vec<BackendName> {
         let state = &mut *self.state.lock();
         state.suspected.retain(|_, (_, at)| now < *at + ASKED_FOR);
@@ -199,7 +200,10 @@ impl FleetEjections {
             self.publish(state, name, one, now);
         }
         let used = state.backends.iter();
-        let used = used.filter(|(_, one)| !one.addresses.is_empty());
+        let used = used.filter(|(_, one)| {
+            one.out().next().is_some()
+                || (!one.addresses.is_empty() && now >= one.changed + HISTORY)
+        });
         used.map(|(name, _)| name.clone()).collect()
     }
 }

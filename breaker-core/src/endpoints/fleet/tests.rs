@@ -314,8 +314,21 @@ fn single_trials_test_an_ejected_endpoint_until_it_returns_gradually() {
     assert_eq!(fleet.trials.len(), 6);
     let left = fleet.ejections.endpoints[&0].returns_in(fleet.now);
     assert!((FIRST_SHARE..1.0).contains(&returning_share(left.expect("it is returning"))));
-    fleet.run(60, |_| End::Served);
+    fleet.gap = Duration::from_millis(500);
+    fleet.run(310, |_| End::Served);
     assert_eq!(fleet.ejections, Ejections::default());
+    assert_eq!(fleet.changes.last(), Some(&(0, returned)));
+}
+
+#[test]
+fn faults_that_have_stopped_eject_nothing_later() {
+    let mut fleet = Fleet::new(6, 10);
+    fleet.settings.consecutive_failures = 0;
+    fleet.run(3, fails_if(|r| r.endpoint == 0));
+    fleet.run(4, |_| End::Served);
+    fleet.settings = Ejection::default();
+    fleet.decide();
+    assert_eq!(fleet.changes, []);
 }
 
 #[test]
@@ -342,14 +355,14 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
 #[test]
 fn a_healthy_day_with_errors_and_deployments_ejects_nothing() {
     let mut fleet = Fleet::new(10, 9);
-    fleet.gap = Duration::from_millis(250);
+    fleet.gap = Duration::from_millis(100);
     for minute in 0..24 * 60 {
         if minute % 120 < 10 {
             fleet.endpoints[minute % 120] += 10;
         }
         fleet.run(60, fails_if(|r| r.luck < 0.01));
     }
-    assert!(fleet.faults > 3000);
+    assert!(fleet.faults > 8000);
     assert_eq!(fleet.changes, []);
 }
 

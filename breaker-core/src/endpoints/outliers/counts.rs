@@ -168,6 +168,12 @@ impl<'a> Seen<'a> {
         self.faults.last().map(|fault| fault.began)
     }
 
+    pub(super) fn served_since_last_fault(&self) -> f64 {
+        let last = self.faults.iter().map(|fault| fault.at).max();
+        let since = self.at_worst(last.unwrap_or(self.since));
+        since.all - since.bad
+    }
+
     pub(super) fn in_a_row(&self) -> u32 {
         self.at_best(self.unserved_from()).bad as u32
     }

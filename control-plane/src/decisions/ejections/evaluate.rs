@@ -182,8 +182,7 @@ fn inquire(
     if let Some(answered) = watched.inquiry.answered_at(now) {
         watched.earliest = answered;
         watched.evaluate_by(answered);
-    } else if (may_ask && watched.inquiry.is_open(&suspects, now)) || !decided.addresses.is_empty()
-    {
+    } else if may_ask && watched.inquiry.is_open(&suspects, now) {
         watched.evaluate_by(now + WATCHFUL);
     }
 }
