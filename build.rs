@@ -19,7 +19,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 17] = [
+const NEW_FILES: [&str; 18] = [
     "rampmeter/v1/latency.proto",
     "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
@@ -27,6 +27,7 @@ const NEW_FILES: [&str; 17] = [
     "rampmeter/v1/rollout_records.proto",
     "rampmeter/v1/backpressure.proto",
     "rampmeter/v1/backup.proto",
+    "rampmeter/v1/kinds.proto",
     "rampmeter/v1/ejection.proto",
     "rampmeter/v1/attempts.proto",
     "rampmeter/store/v1/journal.proto",

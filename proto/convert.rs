@@ -8,6 +8,7 @@ pub mod decision;
 pub mod event;
 pub mod explain;
 pub mod histogram;
+pub mod kinds;
 mod latency;
 mod replica;
 mod rollout;

@@ -24,6 +24,7 @@ pub mod health;
 pub mod heavy_clients;
 pub mod histogram;
 pub mod ids;
+pub mod kinds;
 pub mod latency;
 pub mod load;
 pub mod local;

@@ -14,6 +14,7 @@ pub(crate) mod coordinator;
 pub(crate) mod drills;
 pub(crate) mod ejections;
 pub(crate) mod health_checks;
+pub(crate) mod kinds;
 pub(crate) mod published;
 pub(crate) mod quotas;
 pub(crate) mod rollouts;

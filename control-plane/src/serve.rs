@@ -254,6 +254,7 @@ pub(crate) fn spawn(
     tasks.spawn(async move { auth::run(shared.as_ref()).await });
     tasks.spawn(quotas::run(of(plane)));
     tasks.spawn(shared_resources::run(of(plane)));
+    tasks.spawn(crate::decisions::kinds::run(of(plane)));
     tasks.spawn(concurrency_limits::run(of(plane)));
     tasks.spawn(ejections::run(of(plane)));
 }

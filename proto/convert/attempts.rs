@@ -43,6 +43,7 @@ pub fn report(
         backend: backend.to_owned(),
         rows: rows.iter().map(|row| to_row(row, now)).collect(),
         urgent,
+        traced: Vec::new(),
     })
 }
 

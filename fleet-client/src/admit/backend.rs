@@ -369,8 +369,7 @@ impl Shard {
     /// Returns whether this request should try other regions before this backend. In SHADOW
     /// (dry-run) mode, that is only the case if the backend fails its health checks.
     pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
-        let has_reason =
-            self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now);
+        let has_reason = self.shared.avoid.is_on(now) || self.shared.moved.has(&info.kind, now);
         has_reason
             && (!self.shared.stance.load().shadow
                 || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
@@ -384,7 +383,7 @@ impl Shard {
         now: Timestamp,
     ) -> Option<DiversionReason> {
         self.shared.avoid.reasons(now).next().or_else(|| {
-            let is_moved = self.shared.moved.is_on(info.kind.url, now);
+            let is_moved = self.shared.moved.has(&info.kind, now);
             is_moved.then_some(DiversionReason::FailingUrl)
         })
     }
@@ -406,8 +405,9 @@ impl Shard {
             self.shared.failing.store(true, Relaxed);
         }
         if !bad && seen.overdue == 0 {
-            let url = permit.info.kind.url;
-            self.shared.moved.served(url, permit.admitted);
+            for kind in permit.info.kind.kinds() {
+                self.shared.moved.served(kind, permit.admitted);
+            }
         }
     }
 

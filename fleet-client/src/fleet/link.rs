@@ -160,6 +160,15 @@ impl Link {
         self.up.send(message);
     }
 
+    /// Queues a sample of one backend's outcomes. It is dropped if the queue is full.
+    pub(super) fn traced(&self, report: v1::AttemptsReport) {
+        if matches!(self.up, Outbox::Messages(_)) {
+            let mut message = AgentMessage::default();
+            message.attempts.push(report);
+            self.up.send(message);
+        }
+    }
+
     /// Queues reports to the control plane for the backends and services in `due`, split over as
     /// many messages as needed. Stops early if the outgoing queue is full.
     pub(crate) fn report(

@@ -113,6 +113,7 @@ impl Control {
     /// Applies what the control plane has sent: this agent's share of each backend's concurrency
     /// slots and learned limit, and the list of clients that send the most requests.
     pub(super) fn allow(&mut self, allowances: v1::Allowances) {
+        self.take_moved_kinds(&allowances.moved_kinds, self.clock.now());
         self.take_baselines(&allowances.baselines, self.clock.now());
         for grant in allowances.slots {
             self.usage.grants.insert(grant.backend.clone(), grant);

@@ -45,6 +45,13 @@ impl AllowanceOutbox {
         self.filled.notify_one();
     }
 
+    pub(crate) fn put_moved_kinds(&self, kinds: v1::MovedKinds) {
+        let moved = &mut self.waiting.lock().moved_kinds;
+        moved.retain(|older| older.backend != kinds.backend);
+        moved.push(kinds);
+        self.filled.notify_one();
+    }
+
     pub(crate) fn put_heavy(&self, callers: v1::HeavyCallers) {
         let heavy = &mut self.waiting.lock().heavy;
         heavy.retain(|older| older.service != callers.service);

@@ -278,7 +278,9 @@ impl Admission<'_> {
     ) -> Permit {
         shard.start_wait(self.now);
         shard.take_learned_slot(self.info.priority, self.now);
-        shard.shared.moved.sent(self.info.kind.url, self.now);
+        for kind in self.info.kind.kinds() {
+            shard.shared.moved.sent(kind, self.now);
+        }
         Permit(Box::new(Admitted {
             waits: true,
             slot_taken_at: Some(self.now).into(),

@@ -3,6 +3,7 @@
 //! classifying a request does not allocate.
 
 use breaker_core::{
+    kinds::group_of,
     latency::{Keys, SlowKind, Source},
     shed::ShedKey,
     traffic::Method,
@@ -30,6 +31,9 @@ pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The multiplier that undoes [`SPREAD`].
 const UNSPREAD: u64 = 0xf1de_83e1_9937_733d;
+
+/// The bits of [`RequestClass::folder`] that always come from the parent path.
+const PARENT: u64 = 0xffff_ffff;
 
 /// Identifies a kind of request by its method, path and body size. Requests of one kind have
 /// similar latency and tend to fail together.
@@ -80,6 +84,25 @@ impl RequestClass {
         }
     }
 
+    /// Adds the key of the request's route, which is 0 without routes. The request's group takes
+    /// the high half of `folder`, because this released struct can have no further field.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_route(self, route: u64, method: Method) -> Self {
+        let folder = self.folder & PARENT | u64::from(group_of(route, method)) << 32;
+        Self { folder, ..self }
+    }
+
+    /// Returns the group of all requests with this method and route, once the route has been added.
+    pub(crate) fn group(&self) -> u32 {
+        (self.folder >> 32) as u32
+    }
+
+    /// Returns the two kinds that can move to another region: the request's URL and its group.
+    pub(crate) fn kinds(&self) -> [u64; 2] {
+        [self.url, self.group().into()]
+    }
+
     /// Returns the key under which the baseline latency for this URL and body size is stored.
     pub(crate) fn timed(&self) -> u64 {
         joined(self.url, u64::from(self.size))
@@ -95,12 +118,12 @@ impl RequestClass {
 
     pub(crate) fn slow_kind(&self, source: Source) -> SlowKind {
         let last_segment = joined(0, self.last_segment());
-        SlowKind::new(source, self.url, self.folder, last_segment)
+        SlowKind::new(source, self.url, joined(0, self.folder), last_segment)
     }
 
     /// Returns the hash of the path's last segment, in which `url` and `folder` differ.
     fn last_segment(&self) -> u64 {
-        self.url.wrapping_mul(UNSPREAD) ^ self.folder.wrapping_mul(UNSPREAD)
+        (self.url.wrapping_mul(UNSPREAD) ^ self.folder.wrapping_mul(UNSPREAD)) & PARENT
     }
 }
 
@@ -232,6 +255,10 @@ mod tests {
         assert_ne!(paris.folder, kind("/wiki").url);
         assert_ne!(paris.folder, kind("/wiki/").url);
         assert_eq!(paris.last_segment(), kind("/maps/fr/Paris").last_segment());
+        assert_eq!(
+            paris.last_segment(),
+            paris.on_route(7, Method::Get).last_segment()
+        );
         assert_ne!(paris.last_segment(), rome.last_segment());
     }
 

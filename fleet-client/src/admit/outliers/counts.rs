@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BreakerPolicy, OutlierKind, Seen, Timestamp, Window};
+use breaker_core::{BreakerPolicy, OutlierKind, Seen, Timestamp, Window, kinds};
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::OutcomeSample};
 
@@ -22,14 +22,6 @@ const MAX_REPORTED: usize = 4;
 /// The minimum time for which a URL or client is tracked after a single failed request. After this
 /// time, another failing URL or client may take its place in the table.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
-
-/// The minimum number of requests to other URLs that must have finished before one URL can be
-/// singled out as the only failing one.
-const LEAST_OTHERS: u64 = 5;
-/// The failure ratio (1 in `WELL`) up to which a backend's other URLs count as healthy. One URL is
-/// singled out as failing only if at most this ratio of the requests to other URLs failed or were
-/// slow.
-const WELL: u64 = 10;
 
 /// The property by which failing requests are grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -59,16 +51,8 @@ pub struct CandidateCounts {
     pub share_of: u64,
     unreported: Window,
     failed_at: Timestamp,
-    /// The outcomes of this URL's or client's own requests, which are compared with those of all
-    /// other requests. Counting starts at the first failed or slow request, and restarts when the
-    /// URL is diverted to another region.
+    /// The outcomes of this URL's or client's requests, from the first failed or slow one.
     own: Seen,
-    /// The outcomes of all requests except those of this URL or client, for comparison with its
-    /// own. They cover only the time up to its last failure. Later outcomes go into `others_later`,
-    /// so that a recovery of the whole backend does not make this URL or client look like the only
-    /// one that failed.
-    others: Seen,
-    others_later: Seen,
 }
 
 /// Tracks which URLs, clients and endpoints of one backend are failing, so that the backend's
@@ -77,6 +61,8 @@ pub struct CandidateCounts {
 pub struct OutlierTracker {
     accused: Vec<CandidateCounts>,
     pub(crate) endpoints: EndpointFailures,
+    /// The evidence for the released [`Self::failing_alone`], which the agent itself does not call.
+    kinds: kinds::Evidence,
 }
 
 /// A URL's or client's share of the traffic, as two counts: its own requests, then all requests.
@@ -103,9 +89,28 @@ impl OutlierTracker {
         part: impl Fn(GroupBy, u64) -> Part,
     ) {
         for note in notes {
-            for (by, hash) in [(GroupBy::Url, note.url), (GroupBy::Caller, note.caller)] {
-                self.add_one(by, hash, note.seen, now, &part);
+            self.count(note, now, &part);
+            if let Some(end) = kinds::End::of(note.seen) {
+                let outcome = kinds::Outcome {
+                    url: note.url,
+                    client: note.caller,
+                    end,
+                    ..Default::default()
+                };
+                self.kinds.add(&outcome, now);
             }
+        }
+    }
+
+    /// Adds one outcome to the statistics of its URL and its client.
+    pub(crate) fn count(
+        &mut self,
+        note: &OutcomeSample,
+        now: Timestamp,
+        part: &impl Fn(GroupBy, u64) -> Part,
+    ) {
+        for (by, hash) in [(GroupBy::Url, note.url), (GroupBy::Caller, note.caller)] {
+            self.add_one(by, hash, note.seen, now, part);
         }
     }
 
@@ -117,16 +122,10 @@ impl OutlierTracker {
         now: Timestamp,
         part: &impl Fn(GroupBy, u64) -> Part,
     ) {
-        let mut known = false;
-        for accused in self.accused.iter_mut().filter(|accused| accused.by == by) {
-            if accused.hash != hash {
-                accused.others_later += seen;
-                continue;
-            }
-            known = true;
+        let mut all = self.accused.iter_mut();
+        if let Some(accused) = all.find(|accused| (accused.by, accused.hash) == (by, hash)) {
             accused.add(seen, now);
-        }
-        if !known && bad(seen) > 0 && self.has_room_to_track(by, now) {
+        } else if bad(seen) > 0 && self.has_room_to_track(by, now) {
             let (own, all) = part(by, hash);
             let mut accused = CandidateCounts {
                 by,
@@ -137,8 +136,6 @@ impl OutlierTracker {
                 unreported: Window::default(),
                 failed_at: now,
                 own: Seen::default(),
-                others: Seen::default(),
-                others_later: Seen::default(),
             };
             accused.add(seen, now);
             self.accused.push(accused);
@@ -174,13 +171,13 @@ impl OutlierTracker {
     /// Returns the URLs that keep failing while the backend serves all other URLs. The counts of
     /// each returned URL are reset, so it is returned again only if it keeps failing.
     pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
-        let urls = self.accused.iter_mut().filter(|a| a.by == GroupBy::Url);
-        let alone = urls.filter(|accused| accused.fails_alone(policy));
-        let named = alone.map(|accused| {
-            (accused.own, accused.others, accused.others_later) = Default::default();
-            accused.hash
-        });
-        named.collect()
+        let rule = kinds::Rule {
+            policy,
+            elsewhere: &[],
+            fleet: None,
+        };
+        let failing = self.kinds.take_failing(&rule);
+        failing.iter().map(|failing| failing.kind).collect()
     }
 
     /// Returns the worst-failing URLs and clients for a report to the control plane, and marks
@@ -233,26 +230,12 @@ impl CandidateCounts {
         if bad(seen) > 0 {
             self.failed_at = now;
         }
-        if seen.counts.failures > 0 {
-            self.others += std::mem::take(&mut self.others_later);
-        }
     }
 
     /// Returns how many recent requests of this URL or client failed or were slow. The count is
     /// used to pick the worst offenders for a report.
     fn weight(&self) -> u64 {
         bad(self.outcomes.seen_since(Timestamp::default()))
-    }
-
-    fn fails_alone(&self, policy: &BreakerPolicy) -> bool {
-        let own = self.own.counts;
-        let others = self.others.as_slow();
-        let others_bad = bad(self.others);
-        let often = own.failures >= u64::from(policy.min_request_volume);
-        let mostly = own.failures as f64 >= policy.failure_rate_threshold * own.requests as f64;
-        let others_are_well =
-            others.requests >= LEAST_OTHERS && others_bad * WELL <= others.requests;
-        often && mostly && others_are_well
     }
 }
 

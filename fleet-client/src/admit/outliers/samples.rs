@@ -15,19 +15,16 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Seen, Timestamp};
+use breaker_core::{Seen, Timestamp, kinds::MAX_MOVED};
 
 use crate::admit::{
+    latency::request_class::RequestClass,
     outliers::counts::{GroupBy, Part},
     service::RequestInfo,
 };
 
 #[doc(hidden)]
 pub use crate::released::admit_outliers_samples::*;
-
-/// The maximum number of a backend's URLs that are diverted to other regions at a time. If more
-/// URLs than this fail, the fault is assumed to affect the whole backend.
-const MAX_MOVED: usize = 8;
 
 /// The outcome of one request together with its URL and client, recorded so that failures can be
 /// traced to a single URL or client.
@@ -92,7 +89,7 @@ impl RecentRequests {
 }
 
 /// The URLs that fail only at this backend, and are therefore sent to the next region with spare
-/// capacity.
+/// capacity. A [group of requests](breaker_core::kinds::group_of) is stored like a URL.
 #[derive(Debug, Default)]
 pub struct Moved {
     /// Whether any URL is currently diverted from this backend to another region. While this is
@@ -118,6 +115,36 @@ struct MovedUrl {
 }
 
 impl Moved {
+    /// Returns whether a request should go to another region, because of its URL or its group.
+    pub(crate) fn has(&self, class: &RequestClass, now: Timestamp) -> bool {
+        class.kinds().iter().any(|kind| self.is_on(*kind, now))
+    }
+
+    /// Returns whether `url` is diverted, even if its test request is due.
+    pub(crate) fn contains(&self, url: u64) -> bool {
+        self.any.load(Relaxed) && self.find(url).is_some()
+    }
+
+    /// Returns the diverted URLs.
+    pub(crate) fn kinds(&self) -> impl Iterator<Item = u64> {
+        let urls = self.urls().iter().map(|moved| moved.url.load(Relaxed));
+        urls.filter(|url| *url != 0)
+    }
+
+    /// Sets the time of the next test request for `url`. Only the background task calls this.
+    pub(crate) fn test_at(&self, url: u64, at: Timestamp) {
+        if let Some(moved) = self.find(url) {
+            moved.until_ms.store(at.as_millis(), Release);
+        }
+    }
+
+    /// Stops diverting `url`. Only the background task calls this.
+    pub(crate) fn remove(&self, url: u64) {
+        if let Some(moved) = self.find(url) {
+            moved.url.store(0, Release);
+        }
+    }
+
     /// Returns whether a request for this URL should go to another region, because the URL fails at
     /// this backend. Periodically, one request is let through to test whether it still fails;
     /// [`Self::sent`] then restarts the timer.
@@ -145,7 +172,7 @@ impl Moved {
     /// Stops diverting `url` to another region, because a request for it has succeeded at this
     /// backend. A success is ignored if its request was admitted before the diversion began.
     pub(crate) fn served(&self, url: u64, admitted: Timestamp) {
-        if let Some(moved) = self.find(url) {
+        if let Some(moved) = self.any.load(Relaxed).then(|| self.find(url)).flatten() {
             let pause = moved.pause_ms.load(Relaxed);
             let since = moved.until_ms.load(Acquire).saturating_sub(pause);
             if admitted.as_millis() >= since {
@@ -193,8 +220,7 @@ impl Moved {
     /// Returns the number of URLs whose requests are diverted to another region because they fail
     /// at this backend.
     pub fn count(&self) -> usize {
-        let urls = self.urls().iter();
-        urls.filter(|moved| moved.url.load(Relaxed) != 0).count()
+        self.kinds().count()
     }
 
     fn urls(&self) -> &[MovedUrl] {
@@ -258,7 +284,7 @@ mod tests {
     #[test]
     fn there_are_only_so_many_and_those_that_nobody_asks_for_are_forgotten() {
         let moved = Moved::default();
-        for url in 0..20 {
+        for url in 0..50 {
             let fits = (1..=MAX_MOVED as u64).contains(&url);
             assert_eq!(moved.add(url, at(0), PAUSE), fits, "{url}");
         }

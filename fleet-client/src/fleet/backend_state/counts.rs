@@ -81,20 +81,10 @@ impl BackendState {
         true
     }
 
-    /// Updates the outcomes per URL and client while requests are failing. URLs that fail only at
-    /// this backend are diverted to other regions.
+    /// Expires the outcomes per URL and client, and the diversions of URLs that get no requests.
     fn blame(&mut self, now: Timestamp) {
         let shared = &self.backend.shared;
         self.blame.expire(now, self.local.reach(now));
-        for url in self.blame.failing_alone(&self.local.configured) {
-            if shared
-                .moved
-                .add(url, now, self.local.configured.open_duration)
-            {
-                let url = format_args!("{url:016x}");
-                tracing::info!(backend = %shared.name, %url, "one URL fails while others succeed; trying other regions first for that URL");
-            }
-        }
         if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
             shared.failing.store(false, Relaxed);
             // Discard the per-URL and per-client failure counts only if the breaker no longer needs

@@ -63,6 +63,7 @@ impl Control {
                 self.steer(&name, now);
             }
         }
+        self.move_kinds(now);
         self.flush(now);
         self.report_usage(now);
         self.watch_splits(now);

@@ -104,3 +104,30 @@ fn a_moved_url_comes_back_where_a_request_is_sent_and_is_forgotten_where_none_is
     rig.pass(secs(10));
     assert_eq!(shared(&rig, "c").moved.count(), 0);
 }
+
+#[test]
+fn the_fleet_s_move_takes_a_whole_group_and_expires_without_a_control_plane() {
+    use breaker_core::traffic::Method;
+
+    use crate::admit::latency::request_class::RequestClass;
+
+    let request = |method: Method, path| RequestInfo {
+        kind: RequestClass::of(method.as_str(), path, Some(0)).on_route(7, method),
+        ..RequestInfo::default()
+    };
+    let mut kind = v1::MovedKind::default();
+    kind.kind = request(Method::Post, "/orders").kind.group().into();
+    kind.test_in = Some(prost(secs(60)));
+    let mut message = v1::MovedKinds::default();
+    message.backend = "pay/a".to_owned();
+    message.kinds = vec![kind];
+    message.valid_for = Some(prost(secs(3)));
+    let mut rig = rig();
+    let now = rig.now();
+    rig.control.take_moved_kinds(&[message], now);
+    rig.pass(secs(2));
+    assert_eq!(rig.send(10, &request(Method::Post, "/a/b")), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &request(Method::Get, "/a/b")), [10, 0, 0, 0]);
+    rig.pass(secs(2));
+    assert_eq!(rig.send(10, &request(Method::Post, "/a/b")), [10, 0, 0, 0]);
+}
