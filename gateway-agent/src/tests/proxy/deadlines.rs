@@ -52,6 +52,7 @@ async fn call(rig: &Rig, client: &mut SendRequest<Sent>, takes: u64, deadline: u
     let response = within(client.send_request(request(takes, deadline, 0)));
     let response = rig.while_time_passes(response).await;
     let status = response.expect("an answer").headers()["grpc-status"].clone();
+    rig.collect();
     status.to_str().expect("text").to_owned()
 }
 
