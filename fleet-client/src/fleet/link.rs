@@ -81,6 +81,8 @@ impl Outbox {
     fn send(&self, message: AgentMessage) -> bool {
         match self {
             Self::Messages(up) => up.try_send(message).is_ok(),
+            // A `ConnectRequest` cannot carry a message that has only newer fields.
+            Self::Requests(_) if message.message.is_none() => true,
             Self::Requests(up) => {
                 let message = message.message;
                 up.try_send(v1::ConnectRequest { message }).is_ok()
@@ -223,7 +225,7 @@ impl Link {
                 bytes += rows.as_ref().map_or(0, Message::encoded_len);
                 message.attempts.extend(rows);
             }
-            if bytes > 0 && matches!(self.up, Outbox::Messages(_)) {
+            if bytes > 0 {
                 sent.bytes += message.encoded_len() as u64;
                 self.up.send(message);
             }
