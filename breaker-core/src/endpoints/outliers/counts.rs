@@ -96,7 +96,7 @@ impl<'a> Seen<'a> {
     /// Returns a few moments at which a series of at least `needed` faults may have begun.
     pub(super) fn onsets(&self, needed: usize) -> Vec<Timestamp> {
         let listed = self.faults.len();
-        if listed < needed.min(FAULTS_PER_ROW) {
+        if listed < needed.min(FAULTS_PER_ROW) || !self.has_recent_fault() {
             return Vec::new();
         }
         let in_a_row = self.faults_from(self.unserved_from()).len();
@@ -196,6 +196,19 @@ impl<'a> Seen<'a> {
     fn unserved_from(&self) -> Timestamp {
         let next = self.last_served.map(|at| at + Duration::from_millis(1));
         next.unwrap_or_default().max(self.since)
+    }
+
+    /// Returns whether all successes since `onset` are within the window. Older ones are estimated
+    /// from the window, which is wrong if the endpoint's traffic has changed.
+    pub(super) fn is_counted(&self, onset: Timestamp) -> bool {
+        self.now.since(onset) <= WINDOW || self.last_served < Some(onset)
+    }
+
+    /// Returns whether the endpoint had a fault within the window. One without may be gone.
+    fn has_recent_fault(&self) -> bool {
+        self.faults
+            .iter()
+            .any(|fault| self.now.since(fault.at) <= WINDOW)
     }
 
     /// Returns the factor that extends the window's successes to the time since `onset`. Faults are

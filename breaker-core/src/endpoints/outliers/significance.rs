@@ -31,6 +31,8 @@ const SUSPECTED_EARLIER_BY: f64 = 10.0;
 struct Part {
     period: Share,
     lately: Share,
+    /// Whether the successes in `period` are counted, and not estimated.
+    is_counted: bool,
 }
 
 /// The sum of several endpoints.
@@ -38,6 +40,7 @@ struct Group {
     size: f64,
     period: Share,
     lately: Share,
+    is_counted: bool,
 }
 
 impl Group {
@@ -46,6 +49,7 @@ impl Group {
             size: parts.len() as f64,
             period: counts::sum(parts.iter().map(|part| part.period)),
             lately: counts::sum(parts.iter().map(|part| part.lately)),
+            is_counted: parts.iter().all(|part| part.is_counted),
         }
     }
 
@@ -63,7 +67,10 @@ impl Group {
             bad: self.period.bad,
             all: self.period.bad + rest.period.bad,
         };
-        surprise(gathered, traffic).max(self.period.evidence(rest.period, 0.0))
+        let by_shares = self
+            .is_counted
+            .then(|| self.period.evidence(rest.period, 0.0));
+        surprise(gathered, traffic).max(by_shares.unwrap_or_default())
     }
 
     /// Returns the evidence that is needed against this group of siblings.
@@ -92,10 +99,12 @@ pub(super) fn better_siblings(
     let mut parts = vec![Part {
         period: own,
         lately: seen.lately(),
+        is_counted: seen.is_counted(onset),
     }];
     parts.extend(siblings.map(|one| Part {
         period: one.at_worst(onset),
         lately: one.lately(),
+        is_counted: one.is_counted(onset),
     }));
     if parts.len() == 1 {
         // The siblings may exist, but have not been reported yet.
