@@ -232,7 +232,11 @@ impl<'a> Peers<'a> {
                 _ => LEAST_SHARE,
             };
             let is_bad = own.bad >= needed as f64 && own.rate() >= least;
-            (is_bad && *served_since * own.rate() < RECOVERED_AFTER).then(|| Period {
+            let has_recovered = || {
+                let rate_before = own.bad / (own.all - *served_since).max(own.bad);
+                *served_since * rate_before >= RECOVERED_AFTER
+            };
+            (is_bad && !has_recovered()).then(|| Period {
                 onset,
                 own,
                 surprise: significance::surprise(own, usual),

@@ -316,6 +316,7 @@ fn single_trials_test_an_ejected_endpoint_until_it_returns_gradually() {
     assert!((FIRST_SHARE..1.0).contains(&returning_share(left.expect("it is returning"))));
     fleet.gap = Duration::from_millis(500);
     fleet.run(310, |_| End::Served);
+    fleet.decide();
     assert_eq!(fleet.ejections, Ejections::default());
     assert_eq!(fleet.changes.last(), Some(&(0, returned)));
 }
