@@ -19,9 +19,11 @@ use std::{
 };
 
 use breaker_core::Timestamp;
+use fleet_config::Endpoint;
 use futures_util::future::{join, join_all};
 use tokio::{
     net::TcpStream,
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 
@@ -154,8 +156,8 @@ async fn accepts(mut targets: Targets) -> bool {
 
 async fn connect(target: Arc<TargetAddress>) -> io::Result<()> {
     let endpoint = &target.endpoint;
-    if let Some(simulated) = crate::simulation::network() {
-        return simulated.connect(endpoint).await.map(drop);
+    if let Some(mut task) = connect_simulated(endpoint) {
+        return task.join_next().await.ok_or(io::ErrorKind::NotFound)??;
     }
     if let Some(address) = target.address {
         return TcpStream::connect(address).await.map(drop);
@@ -163,6 +165,16 @@ async fn connect(target: Arc<TargetAddress>) -> io::Result<()> {
     // A probe sends nothing, so it may use remembered addresses as soon as DNS is slow.
     let no_handshake = |_| std::future::ready(Ok(()));
     network::connect_verified(&endpoint.host, endpoint.port, no_handshake).await
+}
+
+/// In a simulation, connects in a local task, because the simulated network is not `Send`. Dropping
+/// the result cancels the task.
+fn connect_simulated(endpoint: &Endpoint) -> Option<JoinSet<io::Result<()>>> {
+    let simulated = crate::simulation::network()?;
+    let endpoint = endpoint.clone();
+    let mut task = JoinSet::new();
+    task.spawn_local(async move { simulated.connect(&endpoint).await.map(drop) });
+    Some(task)
 }
 
 impl Control {
