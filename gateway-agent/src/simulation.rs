@@ -2,7 +2,7 @@
 //! provides. With tokio's clock paused, the agent runs in virtual time. With `fastrand` seeded, a
 //! simulation is reproducible.
 
-use std::{io, net::IpAddr, rc::Rc};
+use std::{io, net::IpAddr, num::NonZeroUsize, rc::Rc};
 
 pub use fleet_client::simulation::Network;
 use fleet_client::{
@@ -30,52 +30,68 @@ use crate::{
     serve::{client_body::ClientBody, opening, server},
 };
 
-/// A simulated agent with one core. The agent does nothing until [`run`](Self::run) is polled.
+/// A simulated agent. Each of its cores has its own state, but all of them run on the calling
+/// thread. The agent does nothing until [`run`](Self::run) is polled.
 pub struct Agent {
     network: Rc<dyn Network>,
     tasks: LocalSet,
-    core: Rc<Core>,
+    cores: Vec<Rc<Core>>,
     /// Dropping this sender stops the agent's tasks.
     _stop: watch::Sender<bool>,
 }
 
 impl Agent {
-    /// Creates an agent that starts from a saved fleet file (the fleet-wide configuration), given
-    /// as a revision and YAML text. The agent connects to the control plane over `network`.
+    /// Creates an agent with one core that starts from a saved fleet file (the fleet-wide
+    /// configuration), given as a revision and YAML text. The agent connects to the control plane
+    /// over `network`.
     ///
     /// # Errors
     ///
     /// Fails if the fleet file is invalid or does not contain the agent's point of presence (POP).
     pub fn new(
         identity: Identity,
-        (revision, yaml): (u64, String),
+        file: (u64, String),
         network: Rc<dyn Network>,
     ) -> Result<Self, String> {
+        Self::with_cores(identity, file, network, NonZeroUsize::MIN)
+    }
+
+    /// Like [`Self::new`], but with the given number of cores.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`Self::new`].
+    pub fn with_cores(
+        identity: Identity,
+        (revision, yaml): (u64, String),
+        network: Rc<dyn Network>,
+        cores: NonZeroUsize,
+    ) -> Result<Self, String> {
+        let count = cores.get();
         let edge = Edge {
             agent: Some(identity.agent.clone()),
             ..Edge::default()
         };
-        let mut control = NETWORK.sync_scope(network.clone(), || Control::new(identity, 1));
+        let mut control = NETWORK.sync_scope(network.clone(), || Control::new(identity, count));
         let now = control.clock.now();
         control.install_text(ConfigSource::Disk, FleetText::read(revision, yaml), now)?;
-        let core = Core::new(control.gates().remove(0), 1, edge);
+        let gates = control.gates().into_iter();
+        let cores = Vec::from_iter(gates.map(|gate| Core::new(gate, count, edge.clone())));
         let control = Shared::new(control);
         let planes = vec![ControlPlane::new("http://control-plane.invalid:7700")?];
         let dialer = Dialer::new(control.clone(), planes, ([127, 0, 0, 1], 0).into());
         let (stop, stopped) = watch::channel(false);
         let tasks = LocalSet::new();
         tasks.spawn_local(drive::run(control.clone(), stopped.clone()));
-        tasks.spawn_local(prober::run(
-            control,
-            core.edge.host.clone(),
-            stopped.clone(),
-        ));
+        tasks.spawn_local(prober::run(control, edge.host, stopped.clone()));
         tasks.spawn_local(dialer.run(stopped));
-        tasks.spawn_local(server::sweep(core.clone()));
+        for core in &cores {
+            tasks.spawn_local(server::sweep(core.clone()));
+        }
         Ok(Self {
             network,
             tasks,
-            core,
+            cores,
             _stop: stop,
         })
     }
@@ -94,7 +110,17 @@ impl Agent {
         client: IpAddr,
         request: Request<()>,
     ) -> JoinHandle<io::Result<Response<()>>> {
-        let core = self.core.clone();
+        self.serve_on(0, client, request)
+    }
+
+    /// Like [`Self::serve`], but on the core with this number, modulo the number of cores.
+    pub fn serve_on(
+        &self,
+        core: usize,
+        client: IpAddr,
+        request: Request<()>,
+    ) -> JoinHandle<io::Result<Response<()>>> {
+        let core = self.cores[core % self.cores.len()].clone();
         self.tasks.spawn_local(async move {
             let client = opening::client(client, "http", core.edge.host.load_full())?;
             let asked = ClientRequest::of_parts(

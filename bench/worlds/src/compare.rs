@@ -81,7 +81,8 @@ pub(crate) fn scores(worlds: &[World], side: Side) -> anyhow::Result<Vec<Score>>
     each(worlds, run, |_| {})
 }
 
-fn each<T: Send>(
+/// Calls `run` with every scenario, and returns the results in the order of `worlds`.
+pub(crate) fn each<T: Send>(
     worlds: &[World],
     run: impl Fn(&World) -> anyhow::Result<T> + Sync,
     done: impl Fn(usize) + Sync,

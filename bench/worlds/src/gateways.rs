@@ -87,7 +87,8 @@ impl Side {
                 }
                 Ok(tokio::try_join!(
                     callers::run(&backends, fleet.clone()),
-                    fleet.restart(&backends)
+                    fleet.restart(&backends),
+                    fleet.deploy(&backends)
                 )?
                 .0)
             }

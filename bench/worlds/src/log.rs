@@ -26,6 +26,9 @@ use crate::model::Clock;
 /// name.
 pub(crate) const AGENT: &str = "agent";
 
+/// The start of a line that quotes `rampctl explain`.
+pub(crate) const EXPLAIN: &str = "explain: ";
+
 /// The log fields that are omitted because they do not help someone reading a single run.
 const LEFT_OUT: [&str; 5] = ["epoch", "revision", "kind", "instance", "address"];
 
@@ -38,6 +41,13 @@ pub(crate) struct Line {
     pub(crate) message: String,
     /// The line's fields, each formatted as ` key=value`.
     pub(crate) fields: String,
+}
+
+impl Line {
+    /// Returns whether the simulator wrote this line, to quote `rampctl explain`.
+    pub(crate) fn is_explanation(&self) -> bool {
+        self.message.starts_with(EXPLAIN)
+    }
 }
 
 /// The log lines of one run, starting at its first request.

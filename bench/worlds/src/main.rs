@@ -10,6 +10,7 @@ mod log;
 mod model;
 mod report;
 mod score;
+mod sizes;
 #[cfg(test)]
 mod tests;
 mod world;
@@ -28,6 +29,7 @@ use crate::{
     gateways::{Side, processes},
     log::Log,
     model::Stage,
+    sizes::{Harm, Size},
     world::{
         AgentKind, World,
         named::{NAMED, TABLE},
@@ -82,6 +84,23 @@ enum Command {
         /// The number of seeds, starting at 1
         #[arg(long, default_value_t = 21, value_parser = value_parser!(u32).range(1..=100_000))]
         seeds: u32,
+    },
+    /// Send one named scenario's requests through fleets of different sizes, and count the requests
+    /// that failed, those that failed or took over 1.5 s (hurt), and the control plane's ejections
+    #[command(after_help = World::KEYS)]
+    Sizes {
+        /// Scenario names from `list` joined by +, followed by settings
+        #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
+        world: Vec<String>,
+        /// The fleets, each as AGENTSxCORES
+        #[arg(long, value_delimiter = ',', default_value = "2x1,12x16")]
+        fleets: Vec<Size>,
+        /// The number of seeds, whose counts are added up
+        #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100_000))]
+        seeds: u32,
+        /// The first seed
+        #[arg(long, default_value_t = 1)]
+        first: u32,
     },
     /// Print a table of results for common scenarios
     Table {
@@ -172,6 +191,20 @@ impl Command {
             }
             Self::Repeat { world, seeds } => {
                 report::seeds(out, &compare(&with_seeds(&world, seeds)?)?)?;
+            }
+            Self::Sizes {
+                world,
+                fleets,
+                seeds,
+                first,
+            } => {
+                let seeds = (u64::from(first)..).take(seeds as usize);
+                let worlds = seeds.map(|seed| World::parse(&world, seed));
+                let worlds = worlds.collect::<anyhow::Result<Vec<_>>>()?;
+                let rows = fleets
+                    .into_iter()
+                    .map(|size| Ok((size, Harm::of(&worlds, size)?)));
+                report::sizes(out, &rows.collect::<anyhow::Result<Vec<_>>>()?)?;
             }
             Self::Table { seeds } => {
                 let mut worlds = Vec::new();

@@ -13,6 +13,7 @@ use crate::{
     log::Line,
     model::{Stage, callers::Run},
     score::{Score, quantile},
+    sizes::{Harm, Size},
     world::{AgentKind, World},
 };
 
@@ -56,6 +57,28 @@ pub(crate) fn scores(out: &mut impl Write, rows: &[(&str, Score)]) -> io::Result
         }
     }
     writeln!(out)
+}
+
+/// Prints a table with the harm in each fleet.
+pub(crate) fn sizes(out: &mut impl Write, rows: &[(Size, Harm)]) -> io::Result<()> {
+    writeln!(
+        out,
+        "fleet       requests      failed        hurt to the dead   ejections"
+    )?;
+    for (size, harm) in rows {
+        let Harm {
+            requests,
+            failed,
+            hurt,
+            reached_dead,
+            ejections,
+        } = harm;
+        writeln!(
+            out,
+            "{size:8}{requests:12}{failed:12}{hurt:12}{reached_dead:12}{ejections:12}"
+        )?;
+    }
+    Ok(())
 }
 
 /// Returns the minimum, median and maximum of one statistic for one gateway.

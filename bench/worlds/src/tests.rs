@@ -8,6 +8,7 @@ mod overload;
 mod quiet;
 mod rules;
 mod sharing;
+mod site;
 
 use std::sync::Arc;
 

@@ -3,9 +3,12 @@
 //! are in requests per second.
 
 pub(crate) mod calls;
+pub(crate) mod deployment;
 mod draw;
 pub(crate) mod map;
 pub(crate) mod named;
+pub(crate) mod partial;
+mod paths;
 mod settings;
 pub(crate) mod trouble;
 
@@ -15,6 +18,7 @@ use anyhow::Context;
 
 use self::{
     calls::Profile,
+    deployment::Phase,
     map::{Layout, Map},
     trouble::{Fault, Trouble},
 };
@@ -38,6 +42,7 @@ pub(crate) struct Place {
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) agents: usize,
+    pub(crate) cores: usize,
     pub(crate) kind: AgentKind,
     pub(crate) pops: usize,
     pub(crate) regions: usize,
@@ -70,6 +75,10 @@ pub(crate) struct World {
     /// Whether an endpoint sends its response headers before it queues a request.
     pub(crate) streams: bool,
     pub(crate) profile: Profile,
+    /// The number of fixed paths, or 0 if each kind of request has its own path.
+    pub(crate) paths: usize,
+    /// The share of requests whose path contains a name.
+    pub(crate) names: f64,
     pub(crate) scale: f64,
     pub(crate) rate: f64,
     pub(crate) deadline: f64,
@@ -98,6 +107,7 @@ impl Default for World {
         Self {
             seed: 1,
             agents: 4,
+            cores: 1,
             kind: AgentKind::Gateway,
             pops: 2,
             regions: 1,
@@ -122,6 +132,8 @@ impl Default for World {
             unequal: 1.0,
             streams: false,
             profile: Profile::Web,
+            paths: 0,
+            names: 0.0,
             scale: 1.0,
             rate: 30.0,
             deadline: 3.0,
@@ -224,6 +236,22 @@ impl World {
         fewer.fold(self.endpoints, usize::min)
     }
 
+    /// Returns an endpoint's part in the scenario's deployments at `now`.
+    pub(crate) fn phase(&self, place: Place, now: f64) -> Phase {
+        let mut troubles = self.troubles_in(place.region, now);
+        let phase = troubles.find_map(|(trouble, age)| match trouble.fault {
+            Fault::Deployments { every } => Some(deployment::phase(place.endpoint, every, age)),
+            _ => None,
+        });
+        phase.unwrap_or(Phase::Serving)
+    }
+
+    /// Returns whether the scenario has rolling deployments.
+    pub(crate) fn deploys(&self) -> bool {
+        let mut faults = self.troubles.iter().map(|trouble| &trouble.fault);
+        faults.any(|fault| matches!(fault, Fault::Deployments { .. }))
+    }
+
     /// Returns the endpoints of all regions, in the order of [`index`](Self::index).
     pub(crate) fn all_places(&self) -> impl Iterator<Item = Place> {
         (0..self.regions).flat_map(|region| self.places(region))
@@ -255,6 +283,7 @@ impl World {
             let urls: Vec<_> = self
                 .places(region)
                 .take(self.endpoints_at(now))
+                .filter(|place| self.phase(*place, now) != Phase::Absent)
                 .map(url)
                 .collect();
             let _ = writeln!(text, "      {name}:\n        endpoints: {urls:?}");

@@ -66,8 +66,8 @@ pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
         "{rate:.0} requests a second: at most {MOST_RATE} run in real time"
     );
     ensure!(
-        !world.streams && world.endpoints_at(0.0) == world.endpoints,
-        "streams=1 and scaleout run only in virtual time"
+        !world.streams && world.endpoints_at(0.0) == world.endpoints && !world.deploys(),
+        "streams=1, scaleout and deployments run only in virtual time"
     );
     let folder = tempfile::tempdir()?;
     let runtime = Builder::new_current_thread().enable_all().build()?;

@@ -1,7 +1,7 @@
 //! Runs the real code of the control plane and the agents in the simulation, from request routing
 //! to the store. Client connections, TLS and the gRPC transport are left out.
 
-use std::{cell::RefCell, io, rc::Rc, sync::Arc};
+use std::{cell::RefCell, io, num::NonZeroUsize, rc::Rc, sync::Arc};
 
 use anyhow::{Context, anyhow};
 use breaker_core::{AgentId, PopId, Timestamp};
@@ -25,7 +25,7 @@ use tracing::Instrument;
 
 use super::links::Links;
 use crate::{
-    log::AGENT,
+    log::{AGENT, EXPLAIN},
     model::{
         backends::Backends,
         callers::{Answer, Gateways},
@@ -98,6 +98,24 @@ impl Fleet {
         Ok(())
     }
 
+    /// Updates the fleet file whenever a deployment has removed or added endpoints.
+    pub(super) async fn deploy(&self, backends: &Backends) -> anyhow::Result<()> {
+        let world = &backends.stage.world;
+        if !world.deploys() {
+            return Ok(());
+        }
+        let mut applied = fleet_file(backends);
+        for second in 0..world.end as u32 {
+            backends.clock.get().reach(second.into()).await;
+            let file = fleet_file(backends);
+            if file != applied {
+                self.links.replica().apply(&file).await?;
+                applied = file;
+            }
+        }
+        Ok(())
+    }
+
     /// Starts the agents at random times within one second, so that they report at different times.
     fn start_agents(
         backends: &Rc<Backends>,
@@ -111,6 +129,7 @@ impl Fleet {
             .replica()
             .fleet()
             .context("the fleet file is not in force")?;
+        let cores = NonZeroUsize::new(world.cores).context("an agent needs a core")?;
         let mut agents = Vec::new();
         for number in 0..world.agents {
             let identity = Identity {
@@ -124,7 +143,8 @@ impl Fleet {
             });
             let span = tracing::info_span!(AGENT, name = %identity.agent);
             let file = (config.revision, config.yaml.clone());
-            let agent = Agent::new(identity, file, network).map_err(|error| anyhow!(error))?;
+            let agent = Agent::with_cores(identity, file, network, cores)
+                .map_err(|error| anyhow!(error))?;
             let agent = Rc::new(agent);
             agents.push(agent.clone());
             let at = start + fastrand::f64();
@@ -150,7 +170,7 @@ impl Fleet {
                     let name = format!("{SERVICE}/{region}");
                     let request = tonic::Request::new(v1::ExplainBackendRequest { name });
                     if let Ok(explained) = links.replica().reader().explain_backend(request).await {
-                        tracing::info!("explain: {}", explained.get_ref().summary);
+                        tracing::info!("{EXPLAIN}{}", explained.get_ref().summary);
                     }
                 }
                 at += EXPLAINED_EVERY;
@@ -164,7 +184,9 @@ impl Gateways for Fleet {
         let Ok(request) = http::request(call) else {
             return Answer::Broken;
         };
-        let served = self.agents.borrow()[call.agent].serve(call.address().into(), request);
+        // Requests go to random agents, so their numbers select random cores.
+        let agent = self.agents.borrow()[call.agent].clone();
+        let served = agent.serve_on(call.number, call.address().into(), request);
         let _connection = Connection(served.abort_handle());
         let Ok(Ok(response)) = served.await else {
             return Answer::Broken;

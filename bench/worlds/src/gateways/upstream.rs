@@ -74,6 +74,8 @@ impl Upstream {
                 idle.update(|count| count + 1);
                 Ok(status)
             }
+            // The headers have gone to the client, which waits for the body until its deadline.
+            Ok(Ok(Reply::Stalled)) => std::future::pending().await,
             _ => Err(Failure::Sent),
         }
     }

@@ -17,6 +17,8 @@ use crate::{
     world::{
         Place,
         calls::{CACHE_HITS, Call, Caller, Profile},
+        deployment::{COLD_TIMES, Phase},
+        partial::{SLOW_BY, Symptom},
         trouble::{Fault, PAUSES_EVERY, Who},
     },
 };
@@ -48,6 +50,8 @@ pub(crate) enum Reply {
     /// An HTTP status and a Retry-After value in seconds. A value of 0 omits the header.
     Status(u16, u32),
     Reset,
+    /// The headers of a 200, with a body that never ends.
+    Stalled,
 }
 
 impl Reply {
@@ -159,6 +163,7 @@ impl Backends {
             Fault::Errors { share, .. } => share >= 1.0,
             Fault::BadEndpoint { share, .. } => share >= 1.0 && place.endpoint == 0,
             Fault::Crash => place.endpoint == 0,
+            Fault::Partial(partial) => partial.kills(place.endpoint),
             Fault::Hang | Fault::BlackHole => true,
             _ => false,
         })
@@ -311,14 +316,40 @@ impl Backends {
         let crash = crashes
             .map(|trouble| world.start_of(trouble))
             .find(|at| (job.came..end).contains(at));
-        let (end, reply) = crash.map_or((end, Reply::Status(200, 0)), |at| (at, Reply::Reset));
+        let symptom = self.symptom(&self.stage.calls[job.call], place, job.came);
+        let reply = match symptom {
+            Some(Symptom::Errors) => Reply::failure(500),
+            Some(Symptom::Stall) => Reply::Stalled,
+            Some(Symptom::Hang | Symptom::Slow) | None => Reply::Status(200, 0),
+        };
+        let (end, reply) = crash.map_or((end, reply), |at| (at, Reply::Reset));
         self.clock.get().reach(end).await;
         self.endpoint(place).busy -= 1.0;
         if self.stage.world.event_loop && !job.reply.is_closed() {
             self.endpoint(place).event_loop.keep_alive(end);
         }
         self.start_workers(place, end);
+        if symptom == Some(Symptom::Hang) {
+            let mut connection = job.reply;
+            return connection.closed().await;
+        }
         self.reply(place, job, reply, end).await;
+    }
+
+    /// Returns what a partial fault does to a request that reaches an endpoint at `now`.
+    fn symptom(&self, call: &Call, place: Place, now: f64) -> Option<Symptom> {
+        let world = &self.stage.world;
+        let attempt = (call.number as u64) << 8 | world.index(place) as u64;
+        let luck = Rng::with_seed(world.seed.rotate_left(48) ^ attempt)
+            .fork()
+            .f64();
+        let mut troubles = world.troubles_in(place.region, now);
+        troubles.find_map(|(trouble, _)| match trouble.fault {
+            Fault::Partial(partial) if partial.affects(place.endpoint, call, luck) => {
+                Some(partial.symptom)
+            }
+            _ => None,
+        })
     }
 
     /// Returns an endpoint's number of workers, and a factor on each request's work that
@@ -358,6 +389,12 @@ impl Backends {
                 Fault::CacheMisses { hits: left } => hits = hits.min(left),
                 _ => {}
             }
+        }
+        if world.phase(place, now) == Phase::Cold {
+            work *= COLD_TIMES;
+        }
+        if self.symptom(call, place, now) == Some(Symptom::Slow) {
+            work += SLOW_BY;
         }
         if call.coldness < hits {
             work * HIT_TAKES

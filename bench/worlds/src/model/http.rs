@@ -98,6 +98,14 @@ pub(crate) async fn serve(
             None if backends.is_dead(place, backends.now()) => Reply::Status(503, 0),
             None => Reply::Status(200, 0),
         };
+        if reply == Reply::Stalled {
+            if !is_stream {
+                let start =
+                    format!("HTTP/1.1 200 \r\n{REGION}: {region}\r\ncontent-length: 2\r\n\r\no");
+                stream.write_all(start.as_bytes()).await?;
+            }
+            return read_more(&mut stream, &mut read).await;
+        }
         let Reply::Status(status, retry_after) = reply else {
             return Ok(());
         };

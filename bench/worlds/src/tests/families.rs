@@ -44,6 +44,8 @@ families! {
     #[ignore = "slow: .ci/slow runs this test"]
     hangs_with_a_small_standby,
     streams_and_scaling,
+    #[ignore = "slow: .ci/slow runs this test"]
+    regions_lost_with_the_control_plane,
 }
 
 fn assert_no_worse_than_recorded(name: &str) {

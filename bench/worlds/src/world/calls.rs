@@ -5,7 +5,11 @@ use std::{f64::consts::TAU, net::Ipv4Addr};
 use fastrand::Rng;
 use http::Method;
 
-use super::{AgentKind, World, trouble::Fault};
+use super::{
+    AgentKind, World,
+    paths::{self, Path},
+    trouble::Fault,
+};
 
 /// The number of users in a scenario. Each user has a different IP address.
 const USERS: u32 = 40;
@@ -68,6 +72,10 @@ static FIXED: [Kind; 2] = [
     kind(0.8, Method::GET, ("/items/", ""), 0.02),
     kind(0.2, Method::POST, ("/items/", ""), 0.02),
 ];
+static SITE: [Kind; 2] = [
+    kind(0.7, Method::GET, ("/items/", ""), 0.04),
+    kind(0.3, Method::POST, ("/items/", ""), 0.04),
+];
 static REPORTS: [Kind; 2] = [
     kind(0.85, Method::GET, ("/items/", ""), 0.05),
     kind(0.15, Method::GET, ("/reports/", ""), 3.0),
@@ -89,6 +97,8 @@ pub(crate) enum Profile {
     Cached,
     /// Every request takes 20 ms.
     Fixed,
+    /// Requests take about 40 ms, and 30 % are writes.
+    Site,
     /// Most requests take 50 ms, but 15 % go to another URL and take 3 s.
     Reports,
     /// Requests take 2 to 20 s.
@@ -107,6 +117,7 @@ impl Profile {
             Self::Even => (&EVEN, 0.25),
             Self::Cached => (&CACHED, 0.25),
             Self::Fixed => (&FIXED, 0.0),
+            Self::Site => (&SITE, 0.25),
             Self::Reports => (&REPORTS, 0.3),
             Self::Chat => (&CHAT, 0.7),
             Self::Completions => (&COMPLETIONS, 0.8),
@@ -170,6 +181,7 @@ pub(crate) struct Call {
     pub(crate) user: u32,
     pub(crate) agent: usize,
     pub(crate) kind: &'static Kind,
+    pub(super) path: Path,
     /// The seconds that a healthy worker needs for this request on a cache miss.
     pub(crate) work: f64,
     /// A uniform random number from 0 to 1. The request is a cache hit if this number is below the
@@ -183,7 +195,8 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn path(&self) -> String {
         let (before, after) = self.kind.path;
-        let path = format!("{before}{}{after}", 1000 + self.number);
+        let of_kind = || format!("{before}{}{after}", 1000 + self.number);
+        let path = self.path.text(self.number).unwrap_or_else(of_kind);
         match self.caller {
             Caller::Neighbour(nth) => format!("/neighbour{nth}{path}"),
             Caller::User | Caller::Abuser | Caller::Batch => path,
@@ -226,6 +239,7 @@ pub(crate) fn of(world: &World) -> Vec<Call> {
     for (number, call) in calls.iter_mut().enumerate() {
         call.number = number;
     }
+    paths::assign(world, &mut calls);
     calls
 }
 
@@ -242,6 +256,7 @@ fn user(world: &World, at: f64, rng: &mut Rng) -> Call {
         user,
         agent: rng.usize(..world.agents),
         kind,
+        path: Path::OfKind,
         work: work * world.scale,
         coldness: rng.f64(),
         priority: match rng.u8(..10) {

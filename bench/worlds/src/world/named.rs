@@ -4,6 +4,7 @@ use anyhow::Context;
 
 use super::{
     World,
+    partial::{Partial, Scope, Symptom},
     trouble::{Fault, Trouble, Who},
 };
 
@@ -11,7 +12,7 @@ const FOR_GOOD: f64 = f64::INFINITY;
 
 /// The named scenarios: each has a name, a description, and the settings that differ from the
 /// defaults.
-pub(crate) const NAMED: [(&str, &str, &str); 31] = [
+pub(crate) const NAMED: [(&str, &str, &str); 34] = [
     ("healthy", "nothing happens", ""),
     (
         "heavy",
@@ -123,6 +124,23 @@ pub(crate) const NAMED: [(&str, &str, &str); 31] = [
         "",
     ),
     ("rollout", "new agents take over 20 s after the warm-up", ""),
+    (
+        "fresh",
+        "new agents take over 3 s before the warm-up ends",
+        "",
+    ),
+    (
+        "site",
+        "12 agents of 16 cores serve 40 paths, and one of east's six endpoints fails for 40 s",
+        "agents=12 cores=16 pops=4 regions=2 far=0 endpoints=6 requests=site paths=40 rate=50 \
+         deadline=10 warm=45 end=85",
+    ),
+    (
+        "day",
+        "a healthy site with 50 endpoints, 1 % errors and a rolling deployment every 3 minutes",
+        "agents=12 cores=16 pops=4 regions=2 endpoints=50 requests=site paths=3000 names=0.3 \
+         rate=50 deadline=10 warm=0 end=600",
+    ),
 ];
 
 fn troubles(name: &str) -> Vec<Trouble> {
@@ -208,6 +226,24 @@ fn troubles(name: &str) -> Vec<Trouble> {
         ],
         "restart" => vec![Fault::PlaneRestart.lasting(0.0).after(20.0)],
         "rollout" => vec![Fault::NewAgents.lasting(0.0).after(20.0)],
+        "fresh" => vec![Fault::NewAgents.lasting(0.0).after(-3.0)],
+        "site" => vec![
+            Fault::Partial(Partial {
+                scope: Scope::Pod,
+                symptom: Symptom::Errors,
+                share: 1.0,
+                urls: 0,
+                writes: false,
+            })
+            .lasting(40.0),
+        ],
+        "day" => vec![
+            errors(0.01).lasting(FOR_GOOD).everywhere(),
+            Fault::Deployments { every: 180.0 }
+                .lasting(FOR_GOOD)
+                .after(30.0)
+                .everywhere(),
+        ],
         _ => Vec::new(),
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 
 use super::{
-    AgentKind, World,
+    AgentKind, World, deployment,
     trouble::{Fault, Trouble},
 };
 
@@ -14,6 +14,8 @@ use super::{
 const MOST_CALLS: f64 = 5e6;
 
 const SECONDS: RangeInclusive<f64> = 0.0..=3600.0;
+/// The times at which a scenario can end, which allow for a whole day.
+const END: RangeInclusive<f64> = 0.0..=100_000.0;
 const SHARE: RangeInclusive<f64> = 0.0..=1.0;
 const RATE: RangeInclusive<f64> = 0.0..=1_000_000.0;
 const FACTOR: RangeInclusive<f64> = 0.01..=100.0;
@@ -22,7 +24,7 @@ impl World {
     /// The description of all settings, shown by `--help`.
     pub(crate) const KEYS: &str = "\
 Settings (key=value; times are in seconds, rates in requests per second, and switches are 0 or 1):
-  fleet     agents, pops, regions: how many of each; plane=0: run without a control plane;
+  fleet     agents, cores (per agent), pops, regions: how many of each; plane=0: no control plane;
             tell=1: put the regions' capacities in the fleet file;
             yaml: an extra line for the service, such as 'yaml=breaker: {mode: SHADOW}';
             kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls
@@ -39,8 +41,9 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             after which a request fails with 500; bypass: the share of requests that need no worker;
             unequal: the size of the first endpoint relative to each of the others;
             streams=1: send the headers of a 200 at once and queue afterwards, like a model server
-  callers   rate: the clients' request rate; requests (web, tail, even, cached, fixed, reports, chat,
-            completions): the request mix; scale: a factor on the work per request; deadline: the client
+  callers   rate: the clients' request rate; requests (web, tail, even, cached, fixed, site, reports,
+            chat, completions): the request mix; scale: a factor on the work per request; paths: the number
+            of fixed paths; names: the share of requests whose path contains a name; deadline: the client
             timeout; retries; priorities=1: use request priorities; heavy: the share of requests from a
             single user; impatient: the share of users whose timeout is a tenth of the deadline;
             loops: the number of clients in a closed loop, or 0 for an open loop
@@ -48,7 +51,9 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
   troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
             every region. Some faults also have: share, status (0 means a connection reset), pause,
             who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' rate),
-            retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers).
+            retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers), every.
+            The fault of `site` has: on (pod, zone, region), how (errors, hang, slow, stall), share,
+            urls (only so many of the most popular paths), writes=1 (only writes).
             Prefix a key with a number to set only that fault, as in 2.lasts=5";
 
     /// Applies one `key=value` setting. A fault's setting applies to every fault that has that key.
@@ -61,6 +66,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
     fn set_key(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
         match key {
             "agents" => self.agents = within(value, 1..=10_000)?,
+            "cores" => self.cores = within(value, 1..=64)?,
             "kind" => self.kind = word(value)?,
             "pops" => self.pops = within(value, 1..=100)?,
             "regions" => self.regions = within(value, 1..=3)?,
@@ -90,6 +96,8 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "loops" => self.loops = within(value, 0..=1_000_000)?,
             "rate" => self.rate = within(value, RATE)?,
             "requests" => self.profile = word(value)?,
+            "paths" => self.paths = within(value, 0..=1_000_000)?,
+            "names" => self.names = within(value, SHARE)?,
             "scale" => self.scale = within(value, FACTOR)?,
             "deadline" => self.deadline = within(value, SECONDS)?,
             "retries" => self.retries = within(value, 0..=10)?,
@@ -97,7 +105,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "heavy" => self.heavy = within(value, SHARE)?,
             "impatient" => self.impatient = within(value, SHARE)?,
             "warm" => self.warm = within(value, SECONDS)?,
-            "end" => self.end = within(value, SECONDS)?,
+            "end" => self.end = within(value, END)?,
             _ => {
                 let mut known = false;
                 let (only, key) = key.split_once('.').unwrap_or(("", key));
@@ -128,6 +136,12 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
                 Fault::Trace { rates, .. } if rates.is_empty() => bail!("trace needs rates=FILE"),
                 Fault::ScaleOut { .. } if !self.plane || self.kind != AgentKind::Gateway => {
                     bail!("scaleout needs plane=1 and kind=gateway")
+                }
+                Fault::Deployments { .. } if self.endpoints < 2 => {
+                    bail!("deployments need at least 2 endpoints")
+                }
+                Fault::Partial(partial) if partial.urls > self.paths => {
+                    bail!("urls={} needs as many paths", partial.urls)
                 }
                 Fault::Abuse { rate, .. } | Fault::Batch { rate, .. } => others += rate,
                 _ => {}
@@ -161,6 +175,14 @@ impl Trouble {
                     "0" => 0,
                     _ => within(value, 400..=599)?,
                 };
+            }
+            ("on", Partial(partial)) => partial.scope = word(value)?,
+            ("how", Partial(partial)) => partial.symptom = word(value)?,
+            ("share", Partial(partial)) => partial.share = within(value, SHARE)?,
+            ("urls", Partial(partial)) => partial.urls = within(value, 0..=1_000_000)?,
+            ("writes", Partial(partial)) => partial.writes = switch(value)?,
+            ("every", Deployments { every }) => {
+                *every = within(value, deployment::TAKES..=*END.end())?;
             }
             ("pause", Pauses { pause, .. }) => *pause = within(value, 0.0..=15.0)?,
             ("who", Pauses { who, .. }) => *who = word(value)?,
@@ -220,6 +242,7 @@ impl fmt::Display for World {
         let on = u8::from;
         let Self {
             agents,
+            cores,
             pops,
             regions,
             far,
@@ -232,7 +255,7 @@ impl fmt::Display for World {
         let layout = name(&self.layout);
         writeln!(
             f,
-            "fleet     agents={agents} pops={pops} regions={regions} plane={plane} tell={tell} {}",
+            "fleet     agents={agents} cores={cores} pops={pops} regions={regions} plane={plane} tell={tell} {}",
             self.yaml
         )?;
         writeln!(
@@ -265,6 +288,8 @@ impl fmt::Display for World {
         )?;
         let Self {
             rate,
+            paths,
+            names,
             scale,
             deadline,
             retries,
@@ -277,7 +302,7 @@ impl fmt::Display for World {
         let priorities = on(self.priorities);
         writeln!(
             f,
-            "callers   rate={rate:.2} requests={requests} scale={scale:.2} deadline={deadline:.1} \
+            "callers   rate={rate:.2} requests={requests} paths={paths} names={names:.2} scale={scale:.2} deadline={deadline:.1} \
              retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops}"
         )?;
         writeln!(f, "time      warm={:.0} end={:.0}", self.warm, self.end)?;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::partial::Partial;
+
 /// The seconds from the start of one traffic spike to the start of the next.
 pub(crate) const SPIKES_EVERY: f64 = 10.0;
 
@@ -31,6 +33,8 @@ pub(crate) enum Fault {
     Crash,
     /// Requests to the search URL fail.
     BadUrl { status: u16 },
+    /// Some endpoints fail some of their requests, or delay them.
+    Partial(Partial),
     /// All workers hang.
     Hang,
     /// Workers periodically pause for `pause` seconds.
@@ -68,6 +72,8 @@ pub(crate) enum Fault {
     PlaneRestart,
     /// All running agents are replaced by new ones.
     NewAgents,
+    /// A rolling deployment of the endpoints begins `every` so many seconds.
+    Deployments { every: f64 },
 }
 
 /// Which endpoints pause.
@@ -101,6 +107,8 @@ impl Fault {
             Self::BadEndpoint { .. } => "pod",
             Self::Crash => "crash",
             Self::BadUrl { .. } => "url",
+            Self::Partial(_) => "partial",
+            Self::Deployments { .. } => "deploy",
             Self::Hang => "hang",
             Self::Pauses { .. } => "gc",
             Self::Slow { .. } => "cold",
@@ -156,6 +164,8 @@ impl fmt::Display for Trouble {
             }
             Fault::BadUrl { status } => format!("one URL of {at} answers with {}", with(status)),
             Fault::Crash => format!("one endpoint of {at} dies with its requests"),
+            Fault::Partial(partial) => format!("in {at} {partial}"),
+            Fault::Deployments { every } => format!("{at} is deployed every {every} s"),
             Fault::Hang => format!("{at} stands still"),
             Fault::Pauses { pause, who } => {
                 let who = match who {
