@@ -40,6 +40,10 @@ pub struct Newer {
     /// over by themselves, and serve high-priority requests first.
     #[arg(long, conflicts_with_all = ["envoy", "keep", "overload"])]
     pub disaster: bool,
+    /// Demonstrate a bad endpoint instead: one of six endpoints responds with 500, and all agents
+    /// eject it together. This takes about a minute.
+    #[arg(long, conflicts_with_all = ["envoy", "keep", "overload", "disaster"])]
+    pub bad_endpoint: bool,
 }
 
 /// The options of the demo.

@@ -5,6 +5,7 @@
 //! `rampmeter-tower` or `rampmeter-api`.
 
 pub mod backend;
+mod bad_endpoint;
 pub mod cli;
 mod disaster;
 pub mod envoy;

@@ -27,6 +27,8 @@ async fn main() -> ExitCode {
         run::overload(&cli.demo).await
     } else if newer.disaster {
         run::disaster(&cli.demo).await
+    } else if newer.bad_endpoint {
+        run::bad_endpoint(&cli.demo).await
     } else {
         run::run(cli).await
     };

@@ -135,6 +135,18 @@ pub async fn disaster(options: &Demo) -> anyhow::Result<ExitCode> {
     Ok(conclude(options.output, &view, &checks, start))
 }
 
+/// Runs the demo in which one endpoint of a backend fails.
+///
+/// # Errors
+///
+/// Fails if a component cannot be started.
+pub async fn bad_endpoint(options: &Demo) -> anyhow::Result<ExitCode> {
+    let start = Instant::now();
+    let mut view = view(options.output);
+    let checks = crate::bad_endpoint::play(&mut view).await?;
+    Ok(conclude(options.output, &view, &checks, start))
+}
+
 fn conclude(output: Output, view: &View, checks: &[Check], start: Instant) -> ExitCode {
     let passed = checks.iter().all(|check| check.passed);
     match output {

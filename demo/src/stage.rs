@@ -224,7 +224,7 @@ struct Row {
 
 /// Subscribes to the control plane's events, and returns a channel that receives them with their
 /// arrival times.
-async fn listen(
+pub(crate) async fn listen(
     mut api: FleetServiceClient<Channel>,
 ) -> anyhow::Result<mpsc::Receiver<(Instant, Event)>> {
     let mut stream = api
