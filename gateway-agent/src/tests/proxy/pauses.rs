@@ -118,14 +118,12 @@ async fn a_total_that_a_file_sets_ends_a_body_that_comes_on_and_that_is_no_failu
 
 #[tokio::test]
 async fn a_silent_body_fails_under_a_short_total_if_such_bodies_end_quickly() {
-    let events = CHUNKED.replacen("\r\n", "\r\ncontent-type: text/event-stream\r\n", 1);
     let download = SIZED.replace('9', "9000000");
     for (response, is_taught, tally) in [
         (SIZED, false, Tally::Timeout),
         (CHUNKED, true, Tally::Timeout),
         (CHUNKED, false, Tally::ClientGone),
         (&download, false, Tally::ClientGone),
-        (&events, true, Tally::ClientGone),
     ] {
         let (rig, backend) = held("timeouts: {total: 100ms}").await;
         if is_taught {
@@ -151,6 +149,17 @@ async fn a_client_that_gives_up_shows_a_stall_unless_such_bodies_pause() {
     events.write("1\r\n!\r\n").await;
     poll.until("!").await;
     drop(left);
+    rig.counted("r", Tally::ClientGone, 1).await;
+}
+
+#[tokio::test]
+async fn a_silent_event_stream_counts_against_nobody_even_if_others_ended_quickly() {
+    let events = CHUNKED.replacen("\r\n", "\r\ncontent-type: text/event-stream\r\n", 1);
+    let (rig, backend) = held("").await;
+    teach(&rig, &backend, &events).await;
+    let (client, _upstream) = begun(&rig, &backend, &events).await;
+    rig.advance(Duration::from_secs(2)).await;
+    drop(client);
     rig.counted("r", Tally::ClientGone, 1).await;
 }
 
