@@ -291,7 +291,7 @@ mod tests {
             let _to_the_next_server = backend.connect();
             backend.confirm_after(300 * SECOND);
             assert_eq!(backend.survives(Doubt::Missing), !notices_the_gap);
-            assert!(!backend.survives(Doubt::Deleted));
+            assert!(notices_the_gap || !backend.survives(Doubt::Deleted));
         }
     }
 

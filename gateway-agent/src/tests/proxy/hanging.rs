@@ -1,6 +1,9 @@
 //! Tests of requests that are hanging when their breaker opens or their endpoint is at fault.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use fleet_client::admit::{
     counts::recorder::Tally, rejection::RejectionReason, routing::Strategy, steer::Bands,
@@ -131,21 +134,21 @@ async fn a_get_leaves_an_endpoint_that_is_ejected_or_whose_sibling_responds() {
         let rig = Rig::start(&endpoints(&[silent.address, good.address], ""));
         let shared = &rig.backend("r").shared;
         let targets = shared.addresses.targets();
-        let use_only = |only: Option<usize>| {
-            for (at, target) in targets.iter().enumerate() {
-                shared
-                    .addresses
-                    .set_failing(target, only.is_some_and(|only| only != at));
+        let use_only = |used: &[SocketAddr]| {
+            for target in targets.iter() {
+                let is_used = target.address.is_some_and(|one| used.contains(&one));
+                shared.addresses.set_failing(target, !is_used);
             }
         };
-        use_only(Some(1));
+        use_only(&[good.address]);
         ask(&rig, 30).await;
-        use_only(Some(0));
+        use_only(&[silent.address]);
         let mut client = sent(&rig, GET).await;
         let _hung = silent.accept().await;
-        use_only(None);
+        use_only(&[silent.address, good.address]);
         if is_ejected {
-            (0..5).for_each(|_| shared.count_failure(&targets[0]));
+            let target = targets.iter().find(|t| t.address == Some(silent.address));
+            (0..5).for_each(|_| shared.count_failure(target.expect("it is configured")));
         }
         if sibling_responds {
             ask(&rig, 1).await;

@@ -1,8 +1,11 @@
 //! Tests outlier ejection, which compares each endpoint with the other endpoints of its backend.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
 };
 
 use breaker_core::endpoints::ejection::EjectionReason::{
@@ -156,7 +159,9 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
         ask(&rig, 600).await;
         assert_eq!(ejected(&rig), [(bad, FailuresInARow)]);
         overloaded.store(true, SeqCst);
-        ask(&rig, 10).await;
+        // Requests are counted by the second, and this one is full of successes.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        ask(&rig, 12).await;
         assert_eq!(ejected(&rig).len(), usize::from(stays), "{settings}");
     }
 }
