@@ -224,25 +224,27 @@ impl<'a> Peers<'a> {
         } else {
             needed
         };
-        let served_since = LazyCell::new(|| seen.served_since_last_fault());
         let periods = seen.onsets(needed).into_iter().filter_map(|onset| {
             let own = seen.at_best(onset);
             let least = match reason_for(seen.faults_from(onset)) {
                 EjectionReason::SlowerThanSiblings => LEAST_SLOW_SHARE,
                 _ => LEAST_SHARE,
             };
-            let is_bad = own.bad >= needed as f64 && own.rate() >= least;
-            let has_recovered = || {
-                let rate_before = own.bad / (own.all - *served_since).max(own.bad);
-                *served_since * rate_before >= RECOVERED_AFTER
-            };
-            (is_bad && !has_recovered()).then(|| Period {
+            (own.bad >= needed as f64 && own.rate() >= least).then(|| Period {
                 onset,
                 own,
                 surprise: significance::surprise(own, usual),
             })
         });
         let mut periods = Vec::from_iter(periods);
+        let served_since = LazyCell::new(|| seen.served_since_last_fault());
+        let has_recovered = periods.iter().any(|Period { own, .. }| {
+            let rate_before = own.bad / (own.all - *served_since).max(own.bad);
+            *served_since * rate_before >= RECOVERED_AFTER
+        });
+        if has_recovered {
+            return Vec::new();
+        }
         periods.sort_by(|a, b| b.surprise.total_cmp(&a.surprise));
         periods.truncate(MAX_PERIODS);
         periods

@@ -325,8 +325,8 @@ fn single_trials_test_an_ejected_endpoint_until_it_returns_gradually() {
 fn faults_that_have_stopped_eject_nothing_later() {
     let mut fleet = Fleet::new(6, 10);
     fleet.settings.consecutive_failures = 0;
-    fleet.run(3, fails_if(|r| r.endpoint == 0));
-    fleet.run(4, |_| End::Served);
+    fleet.run(6, fails_if(|r| r.endpoint == 0));
+    fleet.run(10, |_| End::Served);
     fleet.settings = Ejection::default();
     fleet.decide();
     assert_eq!(fleet.changes, []);
