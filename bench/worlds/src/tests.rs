@@ -9,6 +9,7 @@ mod quiet;
 mod rules;
 mod sharing;
 mod site;
+mod sizes;
 
 use std::sync::Arc;
 
