@@ -104,6 +104,8 @@ async fn one_of_five_that_fails_a_third_is_ejected() {
         endpoints.push(good().await);
     }
     let rig = rig(&endpoints, "retry: {}");
+    // If the clock stood at the start of a second, all successes would seem to follow the last fault.
+    rig.advance(Duration::from_millis(5)).await;
     let served = ask(&rig, 1500).await;
     assert_eq!(ejected(&rig), [(endpoints.remove(0), FailsMoreOften)]);
     assert!(served >= 1485, "{served}");
