@@ -58,8 +58,11 @@ async fn good() -> String {
 
 /// Starts an agent with a paused clock, so that a busy test machine cannot make an endpoint look
 /// slow.
-fn rig(endpoints: &[String], settings: &str) -> Rig {
-    Rig::with_held_clock(&fleet(endpoints, settings))
+async fn rig(endpoints: &[String], settings: &str) -> Rig {
+    let rig = Rig::with_held_clock(&fleet(endpoints, settings));
+    // If the clock stood at the start of a second, all successes would seem to follow the last fault.
+    rig.advance(Duration::from_millis(5)).await;
+    rig
 }
 
 /// Returns the ejected endpoints, each with the reason for its ejection.
@@ -79,7 +82,7 @@ pub(super) fn ejected(rig: &Rig) -> Vec<(String, EjectionReason)> {
 async fn an_endpoint_that_refuses_while_its_siblings_serve_is_ejected() {
     for status in [503, 429] {
         let bad = endpoint(move |_, _| status).await;
-        let rig = rig(&[bad.clone(), good().await, good().await], "");
+        let rig = rig(&[bad.clone(), good().await, good().await], "").await;
         let served = ask(&rig, 800).await;
         assert_eq!(ejected(&rig), [(bad, RefusesMoreOften)], "{status}");
         assert!(served >= 790, "{status}: {served}");
@@ -89,7 +92,7 @@ async fn an_endpoint_that_refuses_while_its_siblings_serve_is_ejected() {
 #[tokio::test]
 async fn an_endpoint_that_is_added_while_it_answers_503_costs_few_requests() {
     let mut endpoints = vec![good().await, good().await];
-    let rig = rig(&endpoints, "");
+    let rig = rig(&endpoints, "").await;
     assert_eq!(ask(&rig, 10).await, 10);
     endpoints.push(endpoint(|_, _| 503).await);
     rig.configure(&fleet(&endpoints, ""));
@@ -103,9 +106,7 @@ async fn one_of_five_that_fails_a_third_is_ejected() {
     for _ in 0..4 {
         endpoints.push(good().await);
     }
-    let rig = rig(&endpoints, "retry: {}");
-    // If the clock stood at the start of a second, all successes would seem to follow the last fault.
-    rig.advance(Duration::from_millis(5)).await;
+    let rig = rig(&endpoints, "retry: {}").await;
     let served = ask(&rig, 1500).await;
     assert_eq!(ejected(&rig), [(endpoints.remove(0), FailsMoreOften)]);
     assert!(served >= 1485, "{served}");
@@ -122,7 +123,7 @@ async fn one_bad_url_and_one_caller_s_429s_eject_nobody() {
             }
         };
         let endpoints = [endpoint(status).await, endpoint(status).await];
-        let rig = rig(&endpoints, settings);
+        let rig = rig(&endpoints, settings).await;
         let mut client = rig.client().await;
         for nth in 0..600 {
             let user = match nth % 3 {
@@ -140,12 +141,13 @@ async fn one_bad_url_and_one_caller_s_429s_eject_nobody() {
 #[tokio::test]
 async fn with_affinity_an_endpoint_that_refuses_many_callers_is_ejected() {
     let endpoints = [endpoint(|_, _| 503).await, good().await];
-    let rig = rig(&endpoints, "affinity: header:user-agent");
+    let rig = rig(&endpoints, "affinity: header:user-agent").await;
     let mut client = rig.client().await;
     for user in 0..300 {
         let request = format!("GET / HTTP/1.1\r\nhost: a\r\nuser-agent: {user}\r\n\r\n");
         client.write(&request).await;
         client.until("\r\n\r\nok").await;
+        rig.collect();
     }
     assert_eq!(ejected(&rig), [(endpoints[0].clone(), RefusesMoreOften)]);
 }
@@ -172,7 +174,7 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
 async fn an_endpoint_whose_callers_all_leave_gets_few_requests() {
     let silent = Scripted::start().await;
     let good = Same::start(StatusCode::OK).await;
-    let rig = rig(&[format!("http://{}", silent.address), url(&good)], "");
+    let rig = rig(&[format!("http://{}", silent.address), url(&good)], "").await;
     let mut abandoned = 0;
     for _ in 0..200 {
         let mut client = TcpStream::connect(rig.address).await.expect("it listens");
