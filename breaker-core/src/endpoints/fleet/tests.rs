@@ -339,6 +339,7 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
     fleet.until_ejected(1, fails_if(|r| r.endpoint == 0));
     fleet.latency = Duration::from_secs(1);
     fleet.run(1, fails_if(|r| r.endpoint == 0 || r.luck < 0.2));
+    fleet.run(1, |_| End::Overdue);
     assert_eq!(fleet.everywhere(), [0], "late is better than never");
     fleet.run(2, |_| FAILED);
     assert_eq!(fleet.changes.last(), Some(&needed));

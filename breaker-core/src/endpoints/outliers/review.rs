@@ -54,13 +54,24 @@ impl Peers<'_> {
     }
 
     fn lose_as_many(&self, tallies: &[Tally], ejected: &Outlier) -> bool {
+        // A late response is better than an error, so it counts only against an ejection for slowness.
+        let is_slow = ejected.reason == EjectionReason::SlowerThanSiblings;
         let lost = |tally: &Tally| {
-            let unnoticed = tally.abandoned.saturating_sub(tally.overdue);
-            f64::from(tally.faults()) + f64::from(unnoticed)
+            if is_slow {
+                let unnoticed = tally.abandoned.saturating_sub(tally.overdue);
+                f64::from(tally.faults()) + f64::from(unnoticed)
+            } else {
+                f64::from(tally.failed) + f64::from(tally.refused) + f64::from(tally.abandoned)
+            }
         };
-        let shares = tallies
-            .iter()
-            .map(|t| counts::share(lost(t), counts::good_in(t)));
+        let good = |tally: &Tally| {
+            if is_slow {
+                counts::good_in(tally)
+            } else {
+                f64::from(tally.served) + f64::from(tally.client_errors)
+            }
+        };
+        let shares = tallies.iter().map(|t| counts::share(lost(t), good(t)));
         let all = counts::sum(shares);
         // Errors return at once and successes later, so pending requests count as successes. They
         // do not if the ejected endpoint might have served them sooner.
