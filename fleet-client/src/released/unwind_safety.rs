@@ -8,7 +8,7 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 #[cfg(feature = "tls")]
 use crate::fleet::credentials::{Credentials, admin::AdminGuard};
 use crate::{
-    addresses::Addresses,
+    addresses::{Addresses, TargetAddress},
     admit::{
         backpressure::{learned_slots, queue::Queue},
         counts::{clients::BusiestClients, responses},
@@ -36,6 +36,7 @@ unwind_safe!(
     Queue,
     Quota,
     Samples,
+    TargetAddress,
     learned_slots::Counts,
     responses::Counts,
 );
