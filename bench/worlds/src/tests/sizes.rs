@@ -1,6 +1,5 @@
 //! Tests that the number of agents and cores does not change what clients get.
 
-use super::*;
 use crate::sizes::Harm;
 
 const SMALL: &str = "2x1";
