@@ -36,6 +36,9 @@ static HERE: LazyLock<PopId> = LazyLock::new(|| PopId::new("here").expect("a val
 #[derive(Debug, Default)]
 pub(crate) struct Judge {
     table: Table,
+    /// The start of the latest current ejection, and the attempts that began since. Only those show
+    /// whether an ejection helps, because earlier ones may have waited in an older queue.
+    since_ejection: Option<(Duration, Table)>,
     expired_at: Timestamp,
     last_fault: Option<Timestamp>,
     checked_at: Timestamp,
@@ -80,19 +83,19 @@ impl Judge {
         if targets.len() < 2 {
             return;
         }
-        let has_fault = self.record(attempts, now);
-        let suspects = (self.last_fault).is_some_and(|at| now.since(at) < SUSPICION_LASTS);
-        let is_due = has_fault || now.since(self.checked_at) >= RECHECK_EVERY;
-        if !is_due || (!suspects && self.reviews.is_empty()) {
-            return;
-        }
-        self.checked_at = now;
         let instant = clock::instant();
         let moment = Moment {
             now,
             instant,
             since_start: addresses.since_start(instant),
         };
+        let has_fault = self.record(attempts, &targets, moment);
+        let suspects = (self.last_fault).is_some_and(|at| now.since(at) < SUSPICION_LASTS);
+        let is_due = has_fault || now.since(self.checked_at) >= RECHECK_EVERY;
+        if !is_due || (!suspects && self.reviews.is_empty()) {
+            return;
+        }
+        self.checked_at = now;
         let members = members(shared, &targets, moment);
         let peers = Peers {
             table: &self.table,
@@ -105,7 +108,8 @@ impl Judge {
         };
         follow_ejections(&mut self.reviews, &peers, &targets, moment);
         self.reviews.retain(|review| {
-            let helps = peers.is_helped_by(&review.outlier);
+            let helps = (self.since_ejection.as_ref())
+                .is_none_or(|(_, table)| Peers { table, ..peers }.is_helped_by(&review.outlier));
             if !helps {
                 review.end(shared, instant);
             }
@@ -118,11 +122,28 @@ impl Judge {
         }
     }
 
-    /// Adds `attempts` to the table, and returns whether any had a fault.
-    fn record<'a>(&mut self, attempts: impl Iterator<Item = &'a Attempt>, now: Timestamp) -> bool {
+    /// Adds `attempts` to the tables, and returns whether any had a fault.
+    fn record<'a>(
+        &mut self,
+        attempts: impl Iterator<Item = &'a Attempt>,
+        targets: &[Arc<TargetAddress>],
+        moment: Moment,
+    ) -> bool {
+        let now = moment.now;
+        let records = targets.iter().map(|target| target.ejection_record());
+        let current = records.filter(|record| record.is_ejected(moment.since_start));
+        let latest = current.map(|record| record.since).max();
+        if latest != self.since_ejection.as_ref().map(|(since, _)| *since) {
+            self.since_ejection = latest.map(|since| (since, Table::default()));
+        }
         let mut has_fault = false;
         for attempt in attempts {
             self.table.record(&HERE, attempt);
+            if let Some((since, table)) = &mut self.since_ejection
+                && attempt.began >= moment.timestamp_of(*since)
+            {
+                table.record(&HERE, attempt);
+            }
             has_fault |= attempt.is_fault();
         }
         if has_fault {
@@ -131,6 +152,9 @@ impl Judge {
         if now.since(self.expired_at) >= EXPIRE_EVERY {
             self.expired_at = now;
             self.table.expire(now);
+            if let Some((_, table)) = &mut self.since_ejection {
+                table.expire(now);
+            }
         }
         has_fault
     }
