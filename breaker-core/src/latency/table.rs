@@ -16,11 +16,11 @@ pub struct Table(Vec<(Key, NormalLatency, Basis)>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Source {
-    /// That of its own kind.
+    /// The baseline of the request's own kind.
     Own,
-    /// That of the paths with the same parent path or last segment.
+    /// The baseline of the paths with the same parent path or last segment.
     Neighbours,
-    /// That of its route, or of the whole backend.
+    /// The baseline of the request's route, or of the whole backend.
     Wider,
 }
 

@@ -32,7 +32,7 @@ pub struct Tally {
     pub overdue: u32,
     /// The served attempts that were slow without having been overdue.
     pub slow: u32,
-    /// The failed and refused attempts that had been overdue.
+    /// The failed and rejected attempts that had been overdue.
     pub late: u32,
     /// The total latency of the served attempts, in microseconds.
     pub latency_us: u64,

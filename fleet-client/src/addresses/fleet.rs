@@ -1,7 +1,7 @@
 //! Holds the ejections that the control plane has decided for one backend.
 //!
-//! They name addresses by their hash, so they also apply to an address that DNS returns later. They
-//! expire unless the control plane repeats them.
+//! An ejection names an address by its hash, so it also applies to an address that DNS returns
+//! later. An ejection expires unless the control plane repeats it.
 
 use std::{
     collections::BTreeMap,

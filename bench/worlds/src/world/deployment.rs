@@ -26,8 +26,8 @@ pub(crate) enum Phase {
     Serving,
 }
 
-/// Returns an endpoint's phase `age` seconds after the first of the deployments began, if one begins
-/// `every` so many seconds.
+/// Returns an endpoint's phase `age` seconds after the first deployment began. `every` is the number
+/// of seconds between the starts of two deployments.
 pub(crate) fn phase(endpoint: usize, every: f64, age: f64) -> Phase {
     let since_left = age % every - (endpoint % BATCHES) as f64 * BATCH_TAKES;
     if (0.0..ABSENT_FOR).contains(&since_left) {

@@ -72,7 +72,7 @@ pub(crate) enum Fault {
     PlaneRestart,
     /// All running agents are replaced by new ones.
     NewAgents,
-    /// A rolling deployment of the endpoints begins `every` so many seconds.
+    /// Rolling deployments of the endpoints begin at intervals of `every` seconds.
     Deployments { every: f64 },
 }
 

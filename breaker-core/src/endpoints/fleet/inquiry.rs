@@ -63,17 +63,17 @@ impl Inquiry {
         self.complete.contains(&now)
     }
 
-    /// Returns the time at which the answers will be complete, if they are still awaited.
+    /// Returns the time at which the requested reports will be complete, if they are still awaited.
     pub fn answered_at(&self, now: Timestamp) -> Option<Timestamp> {
         (now < self.complete.start).then_some(self.complete.start)
     }
 
-    /// Returns whether no recent question is remembered.
+    /// Returns whether no recent request for reports is remembered.
     pub fn is_idle(&self, now: Timestamp) -> bool {
         now >= self.complete.end + REMEMBERED || self.asked.is_empty()
     }
 
-    /// Returns whether answers are still arriving, or a question is waiting for its pause to end.
+    /// Returns whether reports are still arriving, or a newer fault needs another request for them.
     pub fn is_open(&self, suspects: &[(u64, Timestamp)], now: Timestamp) -> bool {
         now < self.complete.end || suspects.iter().any(|(_, at)| *at >= self.complete.end)
     }

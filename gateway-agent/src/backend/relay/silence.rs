@@ -1,8 +1,8 @@
 //! Decides whether a response body that is cut off while it is silent counts as a failure.
 //!
-//! It does if [such bodies normally end quickly](fleet_client::admit::latency::bodies), whether a
-//! timeout or the client cuts it off. Only the time in which the agent waits for the backend
-//! counts, so a client that reads slowly makes no body look silent.
+//! The body counts if [such bodies normally end quickly](fleet_client::admit::latency::bodies),
+//! whether a timeout or the client cuts it off. Only the time in which the agent waits for the
+//! backend counts, so a client that reads slowly makes no body look silent.
 
 use std::{
     task::{Context, Waker},
