@@ -3,8 +3,9 @@
 use std::{ffi::OsStr, net::SocketAddr, path::Path, process::Command};
 
 use anyhow::Context;
+use test_support::soon;
 
-use crate::{Api, Process, binary};
+use crate::{Api, Process, binary, get};
 
 /// A running `control-plane`.
 #[derive(Debug)]
@@ -21,7 +22,8 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Starts a replica on free ports and waits until it listens.
+    /// Starts a replica on free ports and waits until it listens. With the in-memory store, which is
+    /// always reachable, it also waits until the replica has activated its fleet file.
     ///
     /// # Errors
     /// Fails if the control plane is not built or does not start. The error includes its output.
@@ -45,6 +47,13 @@ impl ControlPlane {
         // restarted.
         let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", test_support::free_port()));
         let running = launch(&start, &listen, &http).await?;
+        if store == "memory" {
+            soon("the control plane has a configuration", async || {
+                let reply = get(running.http, "/readyz").await.ok()?;
+                reply.body.contains("config: ok").then_some(())
+            })
+            .await;
+        }
         Ok(Self {
             name: running.name,
             process: running.process,
