@@ -159,12 +159,12 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
         let refuses = overloaded.clone();
         let sibling = endpoint(move |_, _| if refuses.load(SeqCst) { 503 } else { 200 }).await;
         let bad = endpoint(|_, _| 500).await;
-        let rig = Rig::start(&fleet(&[bad.clone(), sibling], settings));
+        let rig = rig(&[bad.clone(), sibling], settings).await;
         ask(&rig, 600).await;
         assert_eq!(ejected(&rig), [(bad, FailuresInARow)]);
         overloaded.store(true, SeqCst);
         // Requests are counted by the second, and this one is full of successes.
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        rig.advance(Duration::from_secs(1)).await;
         ask(&rig, 12).await;
         assert_eq!(ejected(&rig).len(), usize::from(stays), "{settings}");
     }
