@@ -19,7 +19,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 18] = [
+const NEW_FILES: [&str; 19] = [
     "rampmeter/v1/latency.proto",
     "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
@@ -38,6 +38,7 @@ const NEW_FILES: [&str; 18] = [
     "rampmeter/v1/split_service.proto",
     "rampmeter/v1/region_service.proto",
     "rampmeter/v1/shadow_service.proto",
+    "rampmeter/v1/traffic_service.proto",
 ];
 
 /// The types in `FILES` that are marked `#[non_exhaustive]`, so that they can gain fields or
