@@ -4,7 +4,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | `responses` | measures one service's responses at one agent, before and during the rollout |
-//! | `clients` | counts problems by group of clients, so that one client cannot cause a rollback |
+//! | `clients` | tells a client that is locked out from one that causes its own problems |
+//! | `predicted` | records the change's predicted effects, and which of them are confirmed |
 //! | `evidence` | adds up the reports of the agents with and without the new file |
 //! | `symptoms` | defines the kinds of harm |
 //! | `evaluator` | decides whether a service is harmed, and whether the new file is the cause |
@@ -13,6 +14,7 @@
 mod clients;
 mod evaluator;
 mod evidence;
+mod predicted;
 mod responses;
 mod stages;
 mod symptoms;
@@ -20,9 +22,10 @@ mod symptoms;
 mod tests;
 
 pub use self::{
-    clients::{CLIENT_GROUPS, ClientGroups, ClientTotals},
+    clients::{CLIENT_GROUPS, ClientGroups, ClientTotals, GroupOutcomes},
     evaluator::{Criteria, Finding, Limits, Reference, StageEvaluator},
     evidence::{AgentReport, Evidence, ServiceEvidence, UNAFFECTED},
+    predicted::{Effect, Predicted},
     responses::{
         Counts, LATENCY_BUCKETS, ResponseClass, ResponseTracker, Totals, Windows, bucket_of,
         bucket_start, quantile,

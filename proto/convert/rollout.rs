@@ -18,6 +18,7 @@ impl From<Counts> for v1::AnswerCounts {
             slow,
             retried: counts.retried as f32,
             moved: counts.moved as f32,
+            failover_unknown: counts.failover_unknown as f32,
         }
     }
 }
@@ -36,14 +37,27 @@ fn counts(wire: Option<v1::AnswerCounts>) -> Counts {
         .map(f64::from),
     )
     .with_failover(wire.retried.into(), wire.moved.into())
+    .with_failover_unknown(wire.failover_unknown.into())
 }
 
 fn encode_clients(groups: &ClientGroups) -> v1::ClientGroupCounts {
     let encode = |counts: [f64; CLIENT_GROUPS]| counts.map(|count| count.round() as u32).to_vec();
+    let unless_zero = |counts: [f64; CLIENT_GROUPS]| {
+        if counts.iter().any(|count| *count >= 0.5) {
+            encode(counts)
+        } else {
+            Vec::new()
+        }
+    };
     v1::ClientGroupCounts {
         before: encode(groups.before),
         problems: encode(groups.problems),
         client_errors: encode(groups.client_errors),
+        served: unless_zero(groups.served),
+        served_before: unless_zero(groups.earlier.served),
+        failed_before: unless_zero(groups.earlier.failed),
+        others_served: unless_zero(groups.others.served),
+        others_failed: unless_zero(groups.others.failed),
     }
 }
 
@@ -58,6 +72,11 @@ fn decode_clients(wire: Option<&v1::ClientGroupCounts>) -> ClientGroups {
         groups.before = decode(&wire.before);
         groups.problems = decode(&wire.problems);
         groups.client_errors = decode(&wire.client_errors);
+        groups.served = decode(&wire.served);
+        groups.earlier.served = decode(&wire.served_before);
+        groups.earlier.failed = decode(&wire.failed_before);
+        groups.others.served = decode(&wire.others_served);
+        groups.others.failed = decode(&wire.others_failed);
     }
     groups
 }
@@ -81,6 +100,11 @@ impl v1::StageAnswers {
     /// Converts the message back to the service's request counts for three periods: before the
     /// current rollout stage, during the stage, and recently.
     pub fn windows(&self) -> Windows {
+        // The agents that do not tell clients apart do not count retried and moved requests either.
+        let counts = |wire| {
+            let counts = counts(wire);
+            counts.with_failover_unknown(f64::from(self.clients.is_none()) * counts.requests)
+        };
         let mut windows = Windows::default();
         [windows.before, windows.stage, windows.recent] =
             [self.before, self.stage, self.recent].map(counts);

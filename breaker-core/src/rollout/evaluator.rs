@@ -1,7 +1,7 @@
 //! Decides whether a configuration change must be rolled back.
 //!
 //! Each service is evaluated by itself, in two steps. The first step asks whether its clients are
-//! clearly worse off, leaving out the client with the most problems. The second step asks whether
+//! clearly worse off, leaving out one client that may cause its own problems. The second step asks whether
 //! the change is the cause.
 //!
 //! The best answer to the second question comes from a control group: agents that use the same
@@ -80,6 +80,8 @@ pub struct Criteria {
     pub limits: Limits,
     /// Whether the author of the change intends to reject requests.
     pub allows_rejections: bool,
+    /// Whether the author has confirmed that the agents reject some of the service's requests.
+    pub allows_lock_out: bool,
     /// Whether retried and moved requests cannot be compared, and are therefore ignored.
     pub ignores_failover: bool,
     /// Whether a changed health check fails at every endpoint of the service.
@@ -125,6 +127,8 @@ struct History {
     previous_outages: [f64; Symptom::ALL.len()],
     /// The stage's counts at the time when all health checks began to fail.
     at_failed_checks: Option<Counts>,
+    /// Whether the latest evaluation found a client that the change locks out.
+    has_lock_out: bool,
 }
 
 impl StageEvaluator {
@@ -155,6 +159,7 @@ impl StageEvaluator {
             .findings
             .into_iter()
             .chain(of_checks)
+            .chain(history.has_lock_out.then_some(Finding::Harmful))
             .max()
             .unwrap_or_default()
     }
@@ -193,9 +198,10 @@ impl StageEvaluator {
                 .into_iter()
                 .filter(|symptom| history.findings[*symptom as usize] == Finding::Harmful)
                 .min_by_key(|symptom| *symptom == Symptom::Slow);
+            let lock_out = history.lock_out(service, name);
             harmed.extend(match symptom {
                 Some(symptom) => Some(comparison.describe(symptom, name)),
-                None => history.wrong_health_check(service, name),
+                None => lock_out.or_else(|| history.wrong_health_check(service, name)),
             });
         }
         let more = match harmed.len() {
@@ -277,6 +283,18 @@ impl History {
             .then(|| self.at_failed_checks.unwrap_or(service.staged));
     }
 
+    /// Detects an established client that the change locks out, unless an outage can explain that.
+    fn lock_out(&mut self, service: &ServiceEvidence, name: &str) -> Option<(f64, String)> {
+        let is_excused = service.criteria.allows_rejections
+            || service.criteria.allows_lock_out
+            || service.has_outage()
+            || self.findings.contains(&Finding::Outage)
+            || self.previous.contains(&Finding::Outage);
+        let found = service.clients.lock_out(name).filter(|_| !is_excused);
+        self.has_lock_out = found.is_some();
+        found
+    }
+
     /// Detects a health check that fails everywhere although the endpoints serve requests.
     fn wrong_health_check(&self, service: &ServiceEvidence, name: &str) -> Option<(f64, String)> {
         let since = Symptom::NotServed.share(service.staged.plus(-1.0, self.at_failed_checks?));
@@ -356,7 +374,8 @@ impl Comparison<'_> {
         }
         let evidence = against(reference);
         let is_confirmed = [before, others].into_iter().all(|side| {
-            side.requests < MIN_REQUESTS || against(side) >= required * CONFIRMING / CERTAIN
+            symptom.share(side).all < MIN_REQUESTS
+                || against(side) >= required * CONFIRMING / CERTAIN
         });
         if evidence >= required && is_confirmed && staged.bad >= MIN_REQUESTS {
             Finding::Harmful
@@ -379,7 +398,9 @@ impl Comparison<'_> {
         {
             return false;
         }
-        if criteria.reference == Reference::ControlGroup {
+        // A control group of older agents does not show whether its requests fail over too.
+        let has_comparison = symptom.share(self.service.others).all > 0.0;
+        if criteria.reference == Reference::ControlGroup && has_comparison {
             return true;
         }
         // A verified change can still harm other POPs, but not the agents that verified it.

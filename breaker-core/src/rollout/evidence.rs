@@ -1,9 +1,11 @@
 //! Adds up the agents' reports for one rollout stage, separately for the agents with and without
 //! the new fleet file.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use super::{ClientGroups, Counts, Criteria, Windows, clients::DOMINANT_SHARE, symptoms::Symptom};
+use super::{
+    ClientGroups, Counts, Criteria, Predicted, Windows, clients::DOMINANT_SHARE, symptoms::Symptom,
+};
 use crate::comparison::CONFIRMING;
 
 /// The name under which the services that a change cannot affect are counted together. Their
@@ -108,8 +110,8 @@ impl ServiceEvidence {
         self.before = baseline.before;
         self.just_before = baseline.just_before;
         self.staged += baseline.staged;
-        self.clients.before = Default::default();
-        self.clients += baseline.clients;
+        self.clients.before = baseline.clients.before;
+        self.clients += baseline.clients.stage_only();
     }
 
     /// Assumes that the service worked before the change, if it had too few requests to tell and
@@ -166,6 +168,8 @@ pub struct Evidence {
     /// The reason that an agent gave for rejecting the new fleet file, or empty if no agent
     /// rejected the file.
     pub refusal: String,
+    /// The predicted effects of the change. Replicas do not exchange this field.
+    pub predicted: Arc<Predicted>,
 }
 
 impl Evidence {
@@ -204,7 +208,7 @@ impl Evidence {
                 service.others += windows.stage;
                 service.others_before += windows.before;
                 service.others_recent += windows.recent;
-                service.clients += windows.clients.weighted(0.0);
+                service.clients += windows.clients.as_others();
                 service.note_outage(&windows);
             } else {
                 service.staged = windows.stage;

@@ -3,7 +3,7 @@
 
 use std::{array, ops::AddAssign, time::Duration};
 
-use super::{CLIENT_GROUPS, ClientGroups, ClientTotals};
+use super::{CLIENT_GROUPS, ClientGroups, ClientTotals, GroupOutcomes};
 use crate::{
     Timestamp,
     comparison::{sane, slow_from},
@@ -152,6 +152,8 @@ pub struct Counts {
     pub retried: f64,
     /// The number of requests that failover sent straight to another region, which served them.
     pub moved: f64,
+    /// The number of requests at older agents, which do not count retried and moved requests.
+    pub failover_unknown: f64,
 }
 
 impl Counts {
@@ -191,13 +193,24 @@ impl Counts {
         }
     }
 
+    /// Returns these counts with the given number of requests whose failover is unknown.
+    #[must_use]
+    pub fn with_failover_unknown(self, requests: f64) -> Self {
+        Self {
+            failover_unknown: sane(requests).min(self.requests),
+            ..self
+        }
+    }
+
     /// Returns these counts plus `weight` times the `other` counts. No count falls below zero.
     pub(super) fn plus(self, weight: f64, other: Self) -> Self {
         let (own, added) = (self.figures(), other.figures());
-        Self::of(array::from_fn(|at| own[at] + weight * added[at])).with_failover(
-            self.retried + weight * other.retried,
-            self.moved + weight * other.moved,
-        )
+        Self::of(array::from_fn(|at| own[at] + weight * added[at]))
+            .with_failover(
+                self.retried + weight * other.retried,
+                self.moved + weight * other.moved,
+            )
+            .with_failover_unknown(self.failover_unknown + weight * other.failover_unknown)
     }
 
     fn fade(&mut self, kept: f64, new: Self) {
@@ -240,10 +253,7 @@ impl Windows {
         if later.recent.requests > 0.0 {
             self.recent = later.recent;
         }
-        self.clients += ClientGroups {
-            before: Default::default(),
-            ..later.clients
-        };
+        self.clients += later.clients.stage_only();
     }
 }
 
@@ -266,7 +276,7 @@ pub struct ResponseTracker {
     /// become its baseline (`windows.before`).
     history: Counts,
     recent_history: Counts,
-    client_history: [f64; CLIENT_GROUPS],
+    client_history: GroupOutcomes,
     usual: Vec<f64>,
     read: Totals,
     read_at: Timestamp,
@@ -285,9 +295,8 @@ impl ResponseTracker {
     /// the fleet file being rolled out may have affected these requests, in which case they are
     /// left out of the baseline.
     pub fn observe(&mut self, totals: &Totals, is_staged: bool, now: Timestamp) {
-        self.windows
-            .clients
-            .observe(&self.read.clients, &totals.clients);
+        let clients = ClientGroups::between(&self.read.clients, &totals.clients);
+        self.windows.clients += clients;
         let new = totals.with(
             &std::mem::replace(&mut self.read, *totals),
             u64::saturating_sub,
@@ -328,9 +337,7 @@ impl ResponseTracker {
             };
             let kept = (-passed / period).exp();
             self.recent_history.keep_recent(passed, counts);
-            for (requests, new) in self.client_history.iter_mut().zip(new.clients) {
-                *requests = kept * *requests + new.started as f64;
-            }
+            self.client_history.fade(kept, clients.outcomes());
             self.history.fade(kept, counts);
             self.usual.resize(LATENCY_BUCKETS, 0.0);
             for (usual, new) in self.usual.iter_mut().zip(new.latencies) {
@@ -357,10 +364,7 @@ impl ResponseTracker {
         self.windows = Windows {
             before: self.history,
             just_before: self.recent_history,
-            clients: ClientGroups {
-                before: self.client_history,
-                ..ClientGroups::default()
-            },
+            clients: ClientGroups::after(self.client_history),
             ..Windows::default()
         };
         self.overdue_before = self.overdue;
