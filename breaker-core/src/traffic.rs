@@ -15,7 +15,7 @@ use std::{net::SocketAddr, time::Duration};
 
 pub use self::{
     summary::{LATENCY_BUCKETS, Summary, Tally},
-    table::{Entry, HISTORY, MAX_FAULTS, Record, Table, WINDOW},
+    table::{Entry, HISTORY, MAX_FAULTS, Period, Record, Table, WINDOW, slot_start},
     unreported::{MAX_BYTES, Unreported},
 };
 use crate::{FailureKind, Timestamp};

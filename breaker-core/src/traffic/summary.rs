@@ -72,11 +72,17 @@ impl Tally {
         .fold(self.served, u32::saturating_add)
     }
 
+    /// Returns the number of attempts that failed or were rejected.
+    pub fn errors(&self) -> u32 {
+        self.failed.saturating_add(self.refused)
+    }
+
     /// Returns the number of attempts that failed, or were rejected, overdue or slow.
     pub fn faults(&self) -> u32 {
-        let errors = self.failed.saturating_add(self.refused);
         let delays = self.overdue.saturating_add(self.slow);
-        errors.saturating_sub(self.late).saturating_add(delays)
+        self.errors()
+            .saturating_sub(self.late)
+            .saturating_add(delays)
     }
 
     /// Returns the mean latency of the served attempts, or `None` if there are none.
@@ -155,6 +161,17 @@ impl Summary {
     /// Returns the number of responses with each status code, in ascending order.
     pub fn statuses(&self) -> &[(u16, u32)] {
         &self.statuses.0
+    }
+
+    /// Returns the [`statuses`](Self::statuses), and under status 0 the attempts that ended without
+    /// a response.
+    pub fn responses(&self) -> impl Iterator<Item = (u16, u32)> {
+        let statuses = self.statuses().iter().copied();
+        let requests = self.tally.requests();
+        let none = statuses
+            .clone()
+            .fold(requests, |left, (_, count)| left.saturating_sub(count));
+        statuses.chain((none > 0).then_some((0, none)))
     }
 
     /// Returns the number of responses in each latency bucket, in ascending order.

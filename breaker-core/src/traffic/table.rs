@@ -1,4 +1,4 @@
-//! Holds a backend's recent statistics: by POP and second for decisions, and by minute for people.
+//! Holds a backend's recent statistics: by POP and second for decisions, and in longer slots for people.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -10,6 +10,16 @@ pub const WINDOW: Duration = Duration::from_secs(30);
 
 /// How long faults, status codes and latencies are kept.
 pub const HISTORY: Duration = Duration::from_secs(300);
+
+/// Status codes and latencies are kept in slots of this many seconds.
+const SLOT_SECONDS: u64 = 15;
+
+/// The usual length of a [`Period`], and the shortest time that a rate is computed over.
+const USUAL_PERIOD: Duration = Duration::from_secs(60);
+const SHORTEST_PERIOD: Duration = Duration::from_secs(5);
+
+/// A [`Period`] is at least this many times as long as rows are delayed.
+const DELAYS_PER_PERIOD: u32 = 3;
 
 /// The number of faults that a [`Record`] keeps.
 pub const MAX_FAULTS: usize = 16;
@@ -44,7 +54,9 @@ impl Table {
             return;
         };
         entry.address = row.address.or(entry.address);
-        slot(&mut entry.minutes, minute(row.last), minute_count()).merge(&row.summary);
+        entry.first = Some(entry.first.map_or(row.first, |first| first.min(row.first)));
+        entry.delay = now.since(row.first);
+        slot(&mut entry.summaries, slot_of(row.last), slot_count()).merge(&row.summary);
         let matters = has_faults || now.since(row.last) < WINDOW || entry.pop(pop).is_some();
         if matters && let Some(record) = entry.record(pop) {
             record.spread(row, second(now - WINDOW));
@@ -69,7 +81,9 @@ impl Table {
     pub fn expire(&mut self, now: Timestamp) {
         self.0.retain(|_, entry| {
             entry.pops.retain_mut(|(_, record)| record.expire(now));
-            entry.minutes.retain(|(at, _)| *at >= minute(now - HISTORY));
+            entry
+                .summaries
+                .retain(|(at, _)| *at >= slot_of(now - HISTORY));
             now.since(entry.used) < HISTORY
         });
     }
@@ -82,6 +96,21 @@ impl Table {
     /// Returns whether nothing is known.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the recent period that people should look at. It lasts a minute, or longer if
+    /// agents report so seldom that a minute would leave out much of the traffic.
+    pub fn period(&self, now: Timestamp) -> Period {
+        let delay = self.0.values().map(|entry| entry.delay).max();
+        let delay = delay.unwrap_or_default();
+        let wanted = (delay * DELAYS_PER_PERIOD).clamp(USUAL_PERIOD, HISTORY);
+        let first = self.0.values().filter_map(|entry| entry.first).min();
+        let from = slot_start(now - wanted).max(first.unwrap_or_default());
+        Period {
+            from,
+            length: now.since(from).max(SHORTEST_PERIOD),
+            delay,
+        }
     }
 
     /// Returns the statistics of a subject, or `None` if it is unknown.
@@ -106,6 +135,18 @@ impl Table {
     }
 }
 
+/// A recent period of a [`Table`], which ends now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Period {
+    /// The start of the period, for [`Entry::summary`].
+    pub from: Timestamp,
+    /// The time by which counts are divided to get rates. It is never zero.
+    pub length: Duration,
+    /// The longest time for which an agent has lately kept an attempt before reporting it.
+    pub delay: Duration,
+}
+
 /// The statistics of one endpoint, or of one route and method.
 #[derive(Debug, Clone, Default)]
 pub struct Entry {
@@ -114,7 +155,11 @@ pub struct Entry {
     used: Timestamp,
     /// The record of each POP, sorted by name.
     pops: Vec<(PopId, Record)>,
-    minutes: Vec<(u64, Summary)>,
+    summaries: Vec<(u64, Summary)>,
+    /// When the earliest reported attempt ended.
+    first: Option<Timestamp>,
+    /// The age of the oldest attempt in the latest row, when that row arrived.
+    delay: Duration,
 }
 
 impl Entry {
@@ -141,12 +186,12 @@ impl Entry {
         sum
     }
 
-    /// Returns the outcomes, status codes and latencies that agents have reported, from the start
-    /// of the minute that contains `from`.
+    /// Returns the outcomes, status codes and latencies that agents have reported, from
+    /// [`slot_start`] of `from` on.
     pub fn summary(&self, from: Timestamp) -> Summary {
         let mut sum = Summary::default();
-        let minutes = self.minutes.iter().filter(|(at, _)| *at >= minute(from));
-        minutes.for_each(|(_, summary)| sum.merge(summary));
+        let slots = self.summaries.iter().filter(|(at, _)| *at >= slot_of(from));
+        slots.for_each(|(_, summary)| sum.merge(summary));
         sum
     }
 
@@ -287,10 +332,15 @@ const fn second(at: Timestamp) -> u64 {
     at.as_millis() / 1000
 }
 
-const fn minute(at: Timestamp) -> u64 {
-    second(at) / 60
+const fn slot_of(at: Timestamp) -> u64 {
+    second(at) / SLOT_SECONDS
 }
 
-const fn minute_count() -> usize {
-    HISTORY.as_secs() as usize / 60 + 1
+const fn slot_count() -> usize {
+    (HISTORY.as_secs() / SLOT_SECONDS) as usize + 1
+}
+
+/// Returns the start of the slot of status codes and latencies that contains `at`.
+pub const fn slot_start(at: Timestamp) -> Timestamp {
+    Timestamp::from_millis(slot_of(at) * SLOT_SECONDS * 1000)
 }

@@ -5,6 +5,7 @@
 //! versions contribute nothing, so a missing entry means unknown, not healthy.
 
 mod forwarding;
+mod totals;
 mod traced;
 
 use std::{
@@ -22,7 +23,7 @@ use prost::Message;
 use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
 use tokio::sync::Notify;
 
-use self::{forwarding::Forwarding, traced::Traced};
+use self::{forwarding::Forwarding, totals::Totals, traced::Traced};
 use crate::{state::config::ActiveConfig, store::ReplicaId};
 
 /// The interval at which old statistics are dropped.
@@ -44,6 +45,7 @@ struct State {
     /// The backends with urgent reports that [`FleetTraffic::take_changed`] has not returned yet.
     changed: BTreeSet<BackendName>,
     forwarding: Forwarding,
+    totals: Totals,
     traced: BTreeMap<BackendName, Traced>,
     urgent_until: Timestamp,
     expired: Timestamp,
@@ -95,6 +97,7 @@ impl FleetTraffic {
             return false;
         };
         traced::add(&mut state.traced, &name, origin.agent, report);
+        state.totals.retain(fleet);
         let table = state.tables.entry(name.clone()).or_default();
         let rows = report.rows.iter().take(MAX_SUBJECTS);
         for row in rows.filter_map(|row| attempts::from_row(row, origin.agent, origin.at)) {
@@ -102,8 +105,14 @@ impl FleetTraffic {
                 Subject::Route(key, _) => key == 0 || fleet.route_keys.contains(&key),
                 Subject::Endpoint(_) => true,
             };
-            if is_known {
-                table.add(origin.pop, &row, origin.at);
+            if !is_known {
+                continue;
+            }
+            table.add(origin.pop, &row, origin.at);
+            if let Subject::Route(key, method) = row.subject {
+                state
+                    .totals
+                    .add(name.service(), (key, method), &row.summary);
             }
         }
         if report.urgent {
@@ -122,6 +131,11 @@ impl FleetTraffic {
         read: impl FnOnce(&Table) -> T,
     ) -> Option<T> {
         self.state.lock().tables.get(backend).map(read)
+    }
+
+    /// Returns each route's responses since this replica started.
+    pub(crate) fn totals(&self) -> totals::ByService {
+        self.state.lock().totals.services.clone()
     }
 
     /// Returns the backends that have had faults, or rows that were asked for, since the last call.

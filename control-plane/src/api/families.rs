@@ -5,6 +5,7 @@ mod ejections;
 mod limits;
 mod regions;
 mod services;
+mod traffic;
 
 use program::metrics::{Families, Labels};
 
@@ -36,6 +37,7 @@ pub fn all(plane: &Plane) -> Families {
     changes::add(plane, &mut all);
     regions::add(plane, &mut all);
     services::add(plane, &mut all);
+    traffic::add(plane, &mut all);
     quotas::add_metrics(plane, &mut all);
     adapters::add_metrics(plane, &mut all);
     plane.metrics().add_to(&mut all);

@@ -13,6 +13,7 @@ mod replicas;
 mod rollouts;
 mod settings;
 mod splits;
+pub(super) mod traffic;
 
 #[doc(hidden)]
 pub use crate::released::status;
@@ -29,13 +30,14 @@ use rampmeter_api::v1::{
     revocation_service_server::RevocationServiceServer,
     rollout_service_server::RolloutServiceServer, shadow_service_server::ShadowServiceServer,
     split_service_server::SplitServiceServer, token_service_server::TokenServiceServer,
+    traffic_service_server::TrafficServiceServer,
 };
 use tonic::service::Routes;
 
 use self::{
     configs::Configs, endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts,
     identity::Identities, operator::Operator, regions::Regions, replicas::Replicas,
-    rollouts::Rollouts, splits::Splits,
+    rollouts::Rollouts, splits::Splits, traffic::Traffic,
 };
 use crate::plane::Plane;
 
@@ -58,6 +60,7 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
         )
         .add_service(RolloutServiceServer::new(Rollouts(plane.clone())))
         .add_service(EndpointServiceServer::new(Endpoints(plane.clone())))
+        .add_service(TrafficServiceServer::new(Traffic(plane.clone())))
         .add_service(SplitServiceServer::new(Splits(plane.clone())))
         .add_service(HistoryServiceServer::new(History(plane.clone())))
         .add_service(RegionServiceServer::new(Regions(plane.clone())))

@@ -39,7 +39,8 @@ pub(super) fn need(path: &str) -> Need {
         (
             "rampmeter.v1.FleetService"
             | "rampmeter.v1.HistoryService"
-            | "rampmeter.v1.HostService",
+            | "rampmeter.v1.HostService"
+            | "rampmeter.v1.TrafficService",
             _,
         )
         | ("rampmeter.v1.EndpointService", "ListEndpointDrains")

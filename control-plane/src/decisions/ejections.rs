@@ -6,6 +6,7 @@
 //! again, and agents keep their ejections until then.
 
 mod evaluate;
+mod listing;
 mod register;
 mod words;
 

@@ -41,11 +41,12 @@ const TOKENS: [(Role, &str); 7] = [
 
 /// The gRPC services whose calls are read-only and open to every token, unless `CALLS` lists them.
 /// In `CALLS`, `+` means that the token may make the call.
-const READERS: [&str; 4] = [
+const READERS: [&str; 5] = [
     "FleetService",
     "HistoryService",
     "HostService",
     "ShadowService",
+    "TrafficService",
 ];
 const CALLS: &str = r#"
 +++++++ GetServiceSettings {"service": "shop"}

@@ -64,7 +64,7 @@ pub(super) fn sentences(decided: &Decided, now: Timestamp) -> String {
     text
 }
 
-fn place(one: &Ejected) -> String {
+pub(super) fn place(one: &Ejected) -> String {
     if one.scope.is_everywhere {
         return "at every POP".to_owned();
     }
@@ -72,7 +72,7 @@ fn place(one: &Ejected) -> String {
     format!("at {}", pops.join(", "))
 }
 
-fn why(one: &Ejected) -> String {
+pub(super) fn why(one: &Ejected) -> String {
     let verb = match one.outlier.reason {
         EjectionReason::RefusesMoreOften => "rejected",
         EjectionReason::SlowerThanSiblings => "hung or was slow for",

@@ -1,7 +1,7 @@
 //! The active revision of the fleet's configuration, with data that is derived from it.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{Arc, OnceLock},
 };
 
@@ -40,6 +40,8 @@ pub(crate) struct ActiveConfig {
     pub(crate) backends_since: BTreeMap<String, Timestamp>,
     /// The keys of all routes, by which agents report which routes are in use.
     pub(crate) route_keys: Arc<HashSet<u64>>,
+    /// The conditions of each route by its key, built when they are first needed.
+    route_names: Arc<OnceLock<HashMap<u64, String>>>,
     /// Reduced fleet files for older agents, indexed by the agent's feature level. Each file omits
     /// the services that agents of that level cannot serve.
     for_older_agents: Arc<[Option<String>]>,
@@ -77,6 +79,7 @@ impl ActiveConfig {
             candidate,
             changes: record.changes,
             backends_since: record.backends_since,
+            route_names: Arc::default(),
             clusters: Arc::default(),
         }
     }
@@ -103,6 +106,17 @@ impl ActiveConfig {
     pub(crate) fn backend(&self, name: &BackendName) -> Option<(&model::Service, &model::Backend)> {
         let service = self.file.services.get(name.service())?;
         Some((service, service.backends.get(name.region())?))
+    }
+
+    /// Returns the conditions of the route with this key, or `None` if there is no such route. Key
+    /// 0 stands for requests without a route, and has an empty name.
+    pub(crate) fn route_name(&self, key: u64) -> Option<&str> {
+        let names = self.route_names.get_or_init(|| {
+            let routes = self.file.routes();
+            let names = routes.map(|entry| (entry.route.key(), entry.route.conditions()));
+            names.chain([(0, String::new())]).collect()
+        });
+        names.get(&key).map(String::as_str)
     }
 
     /// Returns a backend's breaker policy, or `None` if the backend is not configured.

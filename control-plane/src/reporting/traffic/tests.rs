@@ -1,0 +1,1 @@
+//! Tests the rows of endpoints and routes.
