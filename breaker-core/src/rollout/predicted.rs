@@ -19,16 +19,25 @@ pub enum Effect {
     Unrouted,
     /// The request goes to another service.
     Move,
+    /// A lower size limit rejects the request.
+    TooLarge,
+    /// A lower quota rejects the request.
+    Quota,
+    /// A shorter timeout ends the request.
+    Timeout,
 }
 
 impl Effect {
     /// All effects.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 8] = [
         Self::Redirect,
         Self::Respond,
         Self::Deny,
         Self::Unrouted,
         Self::Move,
+        Self::TooLarge,
+        Self::Quota,
+        Self::Timeout,
     ];
 
     /// Returns the name by which an author confirms the effect.
@@ -39,6 +48,9 @@ impl Effect {
             Self::Deny => "deny",
             Self::Unrouted => "unrouted",
             Self::Move => "move",
+            Self::TooLarge => "size",
+            Self::Quota => "quota",
+            Self::Timeout => "timeout",
         }
     }
 
