@@ -10,6 +10,7 @@ mod groups;
 mod identity;
 mod moment;
 mod steer;
+mod traffic;
 
 use std::{
     path::PathBuf,
@@ -32,6 +33,7 @@ pub use identity::Proof;
 pub(crate) use identity::{Authority, Join, Revoke, Token};
 use moment::moment;
 pub(crate) use steer::{Approve, Drain, Mode, Override, Plan, PlanAction, Undrain};
+pub(crate) use traffic::Rows;
 
 const EXIT_CODES: &str = "\
 Exit codes:

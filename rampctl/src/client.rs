@@ -19,6 +19,7 @@ use rampmeter_api::v1::{
     region_service_client::RegionServiceClient, revocation_service_client::RevocationServiceClient,
     rollout_service_client::RolloutServiceClient, shadow_service_client::ShadowServiceClient,
     split_service_client::SplitServiceClient, token_service_client::TokenServiceClient,
+    traffic_service_client::TrafficServiceClient,
 };
 use rustls::ClientConfig;
 use tonic::{
@@ -197,6 +198,10 @@ impl Client {
 
     pub(crate) fn endpoints(&self) -> EndpointServiceClient<Wire> {
         EndpointServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn traffic(&self) -> TrafficServiceClient<Wire> {
+        TrafficServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     pub(crate) fn splits(&self) -> SplitServiceClient<Wire> {

@@ -14,6 +14,7 @@ mod rollout;
 mod route;
 mod split;
 pub(crate) mod steer;
+pub(crate) mod traffic;
 mod validate;
 
 use std::{io::Write, pin::Pin, time::SystemTime};
@@ -146,6 +147,12 @@ impl Invocation {
             Added::Rollout { id, action } => rollout::run(client, cli.output, io, id, action).await,
             Added::Revert { break_glass, by } => {
                 apply::revert(client, cli.output, io, break_glass, by).await
+            }
+            Added::Endpoints { name, rows } => {
+                traffic::show_endpoints(client, cli.output, io, name, rows).await
+            }
+            Added::Routes { service, rows } => {
+                traffic::show_routes(client, cli.output, io, service, rows).await
             }
             Added::Regions => region::list(client, cli.output, io).await,
             Added::Survive {

@@ -31,6 +31,7 @@ named! {
     ClearEndpointDrainResponse DrainEndpointResponse GetOutageResponse ListEndpointDrainsResponse
     ListHostsResponse ListOutagesResponse ListTokensResponse
     ChangeConfigResponse ListRolloutsResponse Rollout
+    ListEndpointsResponse ListRoutesResponse
     ListSplitsResponse ResumeSplitResponse RollBackSplitResponse
     GetShadowReportResponse ListRegionsResponse PredictLossResponse
 }

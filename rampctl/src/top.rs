@@ -108,11 +108,13 @@ pub(crate) async fn show(
                         }
                         None => {}
                     }
-                    if open.borrow().as_ref() != screen.topic() {
+                    if open.borrow().as_ref().map(|(topic, _)| topic) != screen.topic() {
                         // The user opened a different page, so discard the cached page text, which
                         // may be stale.
                         fleet.printed = None;
-                        open.send_replace(screen.topic().cloned());
+                    }
+                    if *open.borrow() != screen.query() {
+                        open.send_replace(screen.query());
                     }
                 }
                 next = next.min(terminal.drawn + PAUSE);

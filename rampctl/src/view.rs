@@ -21,6 +21,7 @@ pub(crate) mod splits;
 pub(crate) mod status;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod traffic;
 
 use std::time::SystemTime;
 

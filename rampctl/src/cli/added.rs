@@ -7,7 +7,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Subcommand, builder::BoolishValueParser};
 use fleet_config::owners;
 
-use super::{By, Why, duration};
+use super::{By, Rows, Why, duration};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Added {
@@ -38,6 +38,33 @@ pub(crate) enum Added {
         /// latest outage
         #[arg(value_name = "ID|BACKEND|REGION")]
         id: String,
+    },
+    /// List endpoints with their state, request rate, failures and latency, worst first
+    #[command(
+        display_order = 2,
+        after_help = "Examples:
+  rampctl endpoints payments/us-east
+  rampctl endpoints --filter ejected"
+    )]
+    Endpoints {
+        /// Show only the endpoints of this backend (SERVICE/REGION) or service
+        #[arg(value_name = "BACKEND|SERVICE")]
+        name: Option<String>,
+        #[command(flatten)]
+        rows: Rows,
+    },
+    /// List routes by method, with their status codes, failures and latency, worst first
+    #[command(
+        display_order = 2,
+        after_help = "Examples:
+  rampctl routes payments
+  rampctl routes --filter 'POST 404'"
+    )]
+    Routes {
+        /// Show only the routes of this service
+        service: Option<String>,
+        #[command(flatten)]
+        rows: Rows,
     },
     /// List regions, their outages, and whether each could be lost safely
     ///

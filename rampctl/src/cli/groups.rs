@@ -13,8 +13,21 @@ const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Inspect the fleet",
         &[
-            "status", "top", "backends", "explain", "services", "service", "regions", "agents",
-            "route", "events", "watch", "outages", "outage",
+            "status",
+            "top",
+            "backends",
+            "explain",
+            "endpoints",
+            "services",
+            "service",
+            "routes",
+            "regions",
+            "agents",
+            "route",
+            "events",
+            "watch",
+            "outages",
+            "outage",
         ],
     ),
     (

@@ -10,15 +10,15 @@ use rampmeter_api::v1::{
     ListRegionsRequest, ListServicesRequest, RegionOutage, WatchBackendsRequest,
 };
 
-use super::{Io, history};
+use super::{Io, history, traffic};
 use crate::{
-    cli::{Output, State},
+    cli::{Output, Rows, State},
     client::Client,
     failure::Failure,
     json,
     view::{
-        access, agents, backends, changes, events, explain, graph, outages::Ongoing, services,
-        status,
+        self, access, agents, backends, changes, events, explain, graph, outages::Ongoing,
+        services, status,
     },
 };
 
@@ -28,7 +28,9 @@ pub(crate) const PAGE_SIZE: u32 = 1000;
 const HISTORY: usize = 20;
 /// The maximum number of pages to fetch, which allows a million items. The limit prevents an
 /// endless loop if a server never ends its list.
-const MAX_PAGES: usize = 1000;
+pub(super) const MAX_PAGES: usize = 1000;
+/// The number of endpoints or routes that the page of a backend or service shows.
+const WORST: u32 = 10;
 
 pub(super) async fn show_status(
     client: &Client,
@@ -125,9 +127,24 @@ pub(crate) async fn show_service(
     io: &mut Io<'_>,
     name: String,
 ) -> Result<(), Failure> {
-    let request = client.request(GetServiceRequest { name });
+    let request = client.request(GetServiceRequest { name: name.clone() });
     let answer = client.answer(client.fleet().get_service(request).await)?;
-    io.answer(output, &answer, services::render)
+    // Older control planes cannot list routes, so the page is printed without them.
+    let routes = match output {
+        Output::Table => traffic::routes(client, &name, &Rows::worst(WORST, ""))
+            .await
+            .ok(),
+        Output::Json => None,
+    };
+    io.answer(output, &answer, |answer, eye| {
+        let mut text = services::render(answer, eye);
+        if let Some(routes) = routes.filter(|list| !list.routes.is_empty()) {
+            let more = format!("run `rampctl routes {name}` for more");
+            text += "\nRoutes, worst first\n";
+            text += &view::traffic::routes(&routes, "  ", &more, eye);
+        }
+        text
+    })
 }
 
 pub(super) async fn show_backends(
@@ -215,6 +232,9 @@ pub(crate) async fn show_explanation(
     let service = client.fleet().get_service(request).await;
     let plan = service.ok().and_then(|answer| answer.into_inner().plan);
     let graph = history::graphs(client, &name, graph::HOUR).await.pop();
+    let endpoints = traffic::endpoints(client, &name, &Rows::worst(WORST, ""))
+        .await
+        .ok();
     // If the backend's event history was cut off at its size limit, it may hold nothing but
     // repeated events about the breaker's trial requests. Fetch more events, so that older ones
     // appear once the repeats are combined.
@@ -232,7 +252,13 @@ pub(crate) async fn show_explanation(
     let folded = events::folded(answer.history.drain(..).rev());
     answer.history = folded.into_iter().rev().take(shown).collect();
     io.answer(output, &answer, |answer, eye| {
-        explain::with_more(answer, plan.as_ref(), graph.as_ref(), eye)
+        explain::with_more(
+            answer,
+            plan.as_ref(),
+            graph.as_ref(),
+            endpoints.as_ref(),
+            eye,
+        )
     })
 }
 

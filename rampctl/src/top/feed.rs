@@ -16,18 +16,19 @@ use tokio::{
 use super::{
     fleet::{EVENTS, News, PAST},
     printed, reason,
-    report::Topic,
+    report::{Query, Topic},
 };
 use crate::{
-    cli::Output,
+    cli::{Output, Rows},
     client::Client,
     commands::{
         Io, drill, history,
         read::{self, PAGE_SIZE},
+        traffic,
     },
     failure::Failure,
     follow::{self, Wanted},
-    view::{drills, outages::Ongoing},
+    view::{self, drills, outages::Ongoing},
 };
 
 /// The initial delay before reconnecting to the control plane. The delay doubles after each
@@ -35,6 +36,10 @@ use crate::{
 /// than `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// The number of endpoints or routes on a page, and how to find the others.
+const ROWS: u32 = 200;
+const MORE: &str = "press / to search";
 
 /// A group of fleet data that `rampctl top` fetches from the control plane in one poll. The groups
 /// are polled in turn.
@@ -55,7 +60,7 @@ pub(super) struct Feed {
     pub(super) client: watch::Sender<Client>,
     /// Identifies the page that the user has open, so that its content can be fetched. The value is
     /// `None` on the main page.
-    pub(super) topic: watch::Receiver<Option<Topic>>,
+    pub(super) topic: watch::Receiver<Option<Query>>,
     pub(super) colour: bool,
 }
 
@@ -196,7 +201,8 @@ impl Feed {
 
     /// Fetches the content of the page `topic`, usually by running the equivalent rampctl command.
     /// Returns the number of requests made, which determines the pause before the next poll.
-    async fn print(&self, client: &Client, topic: Topic) -> Result<usize, Failure> {
+    async fn print(&self, client: &Client, (topic, search): Query) -> Result<usize, Failure> {
+        let rows = &Rows::worst(ROWS, &search);
         let (requests, result) = match topic.clone() {
             Topic::Events => return Ok(0),
             Topic::Agents => {
@@ -214,6 +220,20 @@ impl Feed {
             Topic::Service(name) => {
                 let command = async |io: &mut Io<'_>| {
                     read::show_service(client, Output::Table, io, name).await
+                };
+                (1, printed(self.colour, command).await)
+            }
+            Topic::Endpoints => {
+                let command = async |io: &mut Io<'_>| {
+                    let list = traffic::endpoints(client, "", rows).await?;
+                    io.print(&view::traffic::endpoints(&list, "", MORE, io.eye()))
+                };
+                (1, printed(self.colour, command).await)
+            }
+            Topic::Routes => {
+                let command = async |io: &mut Io<'_>| {
+                    let list = traffic::routes(client, "", rows).await?;
+                    io.print(&view::traffic::routes(&list, "", MORE, io.eye()))
                 };
                 (1, printed(self.colour, command).await)
             }
@@ -238,7 +258,7 @@ const LONGEST_REST: usize = 3;
 
 /// Sleeps one second for each request just made, up to `LONGEST_REST` seconds, to limit the load on
 /// the control plane. Returns early if the user opens another page.
-async fn rest(requests: usize, topic: &mut watch::Receiver<Option<Topic>>) {
+async fn rest(requests: usize, topic: &mut watch::Receiver<Option<Query>>) {
     let pause = Duration::from_secs(requests.min(LONGEST_REST) as u64);
     if let Ok(Ok(())) = timeout(pause, topic.changed()).await {
         // The user opened another page. Waiting on `topic` cleared its changed flag, so set the

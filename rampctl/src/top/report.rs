@@ -23,6 +23,8 @@ pub(super) enum Topic {
     Backend(String),
     /// The page that shows how the named service's traffic is distributed across regions.
     Service(String),
+    Endpoints,
+    Routes,
     Agents,
     Events,
     /// The page that lists the operators' manual actions: overrides, drains and drills.
@@ -34,7 +36,13 @@ impl Topic {
     /// given. A `None` entry stands for the main page.
     pub(super) fn tabs(service: Option<&str>) -> Vec<Option<Self>> {
         let service = service.map(|name| Self::Service(name.to_owned()));
-        let others = [Self::Agents, Self::Events, Self::ByHand];
+        let others = [
+            Self::Endpoints,
+            Self::Routes,
+            Self::Agents,
+            Self::Events,
+            Self::ByHand,
+        ];
         let topics = service.into_iter().chain(others).map(Some);
         [None].into_iter().chain(topics).collect()
     }
@@ -42,6 +50,8 @@ impl Topic {
     pub(super) fn title(&self) -> &str {
         match self {
             Self::Backend(name) | Self::Service(name) => name,
+            Self::Endpoints => "Endpoints",
+            Self::Routes => "Routes",
             Self::Agents => "Agents",
             Self::Events => "Events",
             Self::ByHand => "Manual actions",
@@ -49,9 +59,12 @@ impl Topic {
     }
 
     pub(super) fn has_search(&self) -> bool {
-        matches!(self, Self::Agents | Self::Events)
+        !matches!(self, Self::Backend(_) | Self::Service(_) | Self::ByHand)
     }
 }
+
+/// A page, and the search that the control plane applies to its rows.
+pub(super) type Query = (Topic, String);
 
 #[derive(Debug)]
 pub(super) struct Report {
@@ -70,6 +83,14 @@ impl Report {
         }
     }
 
+    /// Returns what to fetch for this page. Endpoints and routes are searched at the control plane,
+    /// because only the worst of them are fetched.
+    pub(super) fn query(&self) -> Query {
+        let is_remote = matches!(self.topic, Topic::Endpoints | Topic::Routes);
+        let search = is_remote.then(|| self.search.clone());
+        (self.topic.clone(), search.unwrap_or_default())
+    }
+
     /// Returns all lines of the page, wrapped to `width` columns.
     pub(super) fn lines(&self, fleet: &Fleet, width: usize, mut eye: Eye) -> Vec<Vec<Word>> {
         eye.width = Some(width);
@@ -78,7 +99,9 @@ impl Report {
             _ => "Waiting for the control plane…",
         };
         let text = match self.topic {
-            Topic::Backend(_) | Topic::Service(_) => printed.to_owned(),
+            Topic::Backend(_) | Topic::Service(_) | Topic::Endpoints | Topic::Routes => {
+                printed.to_owned()
+            }
             Topic::Agents => list_agents(fleet, &self.search, eye),
             Topic::Events => list_events(fleet, &self.search, eye),
             Topic::ByHand => format!("{}\n{printed}", overrides_and_drains(fleet, eye)),

@@ -12,7 +12,7 @@ use ratatui::{
 use super::{
     fleet::{Fleet, service_of},
     form::{Change, Done, Form, Kind, edit},
-    report::{Report, Topic},
+    report::{Query, Report, Topic},
 };
 use crate::view::Eye;
 
@@ -56,6 +56,14 @@ impl Screen {
     pub(super) fn topic(&self) -> Option<&Topic> {
         match &self.page {
             Page::Report(report) => Some(&report.topic),
+            _ => None,
+        }
+    }
+
+    /// Returns what the control plane must be asked for the open text page.
+    pub(super) fn query(&self) -> Option<Query> {
+        match &self.page {
+            Page::Report(report) => Some(report.query()),
             _ => None,
         }
     }

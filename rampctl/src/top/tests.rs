@@ -414,7 +414,7 @@ fn a_thousand_backends_scroll_and_no_size_is_too_small() {
     press(&mut screen, &fleet, "G");
     assert!(picture(&fleet, &mut screen, (80, 24), eye()).contains("service-999/us-east"));
     for size in [(1, 1), (10, 3), (30, 10), (79, 5)] {
-        for keys in ["", "o", "\x1b?", "x\n", "\t", "\t", "\t", "\t"] {
+        for keys in ["", "o", "\x1b?", "x\n", "\t", "\t", "\t\t\t", "\t"] {
             press(&mut screen, &fleet, keys);
             picture(&fleet, &mut screen, size, eye());
         }

@@ -75,7 +75,11 @@ pub(crate) fn mode(backend: &Backend) -> Word {
 }
 
 pub(crate) fn failing(traffic: &Traffic) -> Word {
-    match traffic.failure_rate {
+    failure_rate(traffic.failure_rate)
+}
+
+pub(crate) fn failure_rate(rate: Option<f64>) -> Word {
+    match rate {
         None => Word::new("-", Tone::Faint),
         Some(rate) if rate >= 0.5 => Word::new(words::percent(rate), Tone::Bad),
         Some(rate) if rate >= 0.05 => Word::new(words::percent(rate), Tone::Warn),

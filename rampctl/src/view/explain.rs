@@ -1,8 +1,8 @@
 //! Renders the output of `rampctl explain`, which shows why a backend is in its current state.
 
 use rampmeter_api::v1::{
-    Backend, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse, Graph, Mode,
-    Plan, Policy,
+    Backend, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse, Graph,
+    ListEndpointsResponse, Mode, Plan, Policy,
 };
 
 use crate::{
@@ -11,36 +11,54 @@ use crate::{
     view::{
         Eye,
         backends::{admission, mode, note},
-        events, graph, plans,
+        events, graph, plans, traffic,
     },
     words, wrap,
 };
 
+/// The number of health-checked endpoints that an explanation lists.
+const CHECKED: usize = 10;
+
 pub(crate) fn render(answer: &ExplainBackendResponse, eye: Eye) -> String {
-    with_more(answer, None, None, eye)
+    with_more(answer, None, None, None, eye)
 }
 
-/// Renders the explanation of a backend's state. Adds the traffic that the failover `plan` assigns
-/// to the backend if `plan` is given, and a traffic graph if `graph` is given.
+/// Renders the explanation of a backend's state. Adds those of the following that are given: the
+/// traffic that the failover `plan` assigns to the backend, its `graph` and its `worst` endpoints.
 pub(crate) fn with_more(
     answer: &ExplainBackendResponse,
     plan: Option<&Plan>,
     graph: Option<&Graph>,
+    worst: Option<&ListEndpointsResponse>,
     eye: Eye,
 ) -> String {
     let mut out = String::new();
     Word::plain(&answer.summary).write(&mut out, 0, eye.colour);
     out += "\n\n";
-    facts(answer, plan, eye).write(&mut out, "", eye.colour);
+    let worst = worst.filter(|list| !list.endpoints.is_empty());
+    facts(answer, plan, worst.is_some(), eye).write(&mut out, "", eye.colour);
     if let Some(width) = eye.width {
         out = wrap::text(&out, width, eye.colour);
     }
     out.extend(graph.map(|graph| graph::last_hour(graph, eye)));
+    if let Some(worst) = worst {
+        let name = &worst.endpoints[0].backend;
+        let more = format!("run `rampctl endpoints {name}` for more");
+        out += "\nEndpoints, worst first\n";
+        out += &traffic::endpoints(worst, "  ", &more, eye);
+    }
     let status = answer.backend.iter().flat_map(|b| &b.endpoint_status);
-    let status: Vec<_> = status.collect();
+    let mut status: Vec<_> = status.collect();
     if !status.is_empty() {
-        out += "\nEndpoints\n";
+        out += "\nHealth checks\n";
+        if status.len() > CHECKED {
+            status.sort_by_key(|one| (one.healthy, one.unhealthy_pops.is_empty()));
+        }
+        let more = status.split_off(status.len().min(CHECKED)).len();
         endpoints(&status).write(&mut out, "  ", eye.colour);
+        if more > 0 {
+            out += &format!("  and {more} more, which `-o json` lists\n");
+        }
     }
     if let Some(evidence) = &answer.evidence {
         witnesses(&mut out, evidence, eye);
@@ -53,7 +71,12 @@ pub(crate) fn with_more(
     out
 }
 
-fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Table {
+fn facts(
+    answer: &ExplainBackendResponse,
+    plan: Option<&Plan>,
+    has_endpoints: bool,
+    eye: Eye,
+) -> Table {
     let mut table = Table::plain();
     let mut fact = |name: &str, value: Word| table.row([Word::new(name, Tone::Faint), value]);
     if let Some(backend) = &answer.backend {
@@ -88,7 +111,7 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
         if !note.is_empty() {
             fact("note", note.into());
         }
-        if backend.endpoint_status.is_empty() {
+        if backend.endpoint_status.is_empty() && !has_endpoints {
             fact("endpoints", backend.endpoints.join(", ").into());
         }
     }

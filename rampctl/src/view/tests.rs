@@ -1,6 +1,7 @@
 //! Snapshot tests of the views, rendered at a fixed time.
 
 mod steer;
+mod traffic;
 
 use std::time::{Duration, SystemTime};
 

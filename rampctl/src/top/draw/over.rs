@@ -32,12 +32,9 @@ const KEYS: [(&str, &str); 10] = [
     ),
     (
         "Tab",
-        "next page: service traffic, agents, events, manual actions",
+        "next page: service, endpoints, routes, agents, events, actions",
     ),
-    (
-        "/",
-        "filter backends, agents or events by words, such as \"open\"",
-    ),
+    ("/", "filter the rows of a page by words, such as \"open\""),
     ("o", "temporarily override the selected backend's breaker"),
     ("d", "temporarily drain the selected backend's region"),
     ("u", "undo: clear the selected backend's override or drain"),

@@ -60,9 +60,9 @@ fn title(fleet: &Fleet, screen: &Screen, open: &Topic) -> Vec<Word> {
     let word = |tab: &Option<Topic>| {
         let title = tab.as_ref().map_or("Fleet", Topic::title);
         if tab.as_ref() == Some(open) {
-            Word::plain(format_args!("[{title}] "))
+            Word::plain(format_args!("[{title}]"))
         } else {
-            Word::new(format_args!(" {title}  "), Tone::Faint)
+            Word::new(format_args!(" {title} "), Tone::Faint)
         }
     };
     screen.tabs(fleet).iter().map(word).collect()

@@ -43,7 +43,14 @@ fn tab_goes_round_with_the_service_of_the_chosen_backend() {
         };
         std::iter::from_fn(next).take(9).collect::<Vec<_>>()
     };
-    let mut all = ["auth", "Agents", "Events", "Manual actions"];
+    let mut all = [
+        "auth",
+        "Endpoints",
+        "Routes",
+        "Agents",
+        "Events",
+        "Manual actions",
+    ];
     assert_eq!(round(&fleet(), KeyCode::Tab), all);
     assert_eq!(round(&Fleet::default(), KeyCode::Tab), all[1..]);
     all.reverse();
@@ -52,8 +59,8 @@ fn tab_goes_round_with_the_service_of_the_chosen_backend() {
 
 #[test]
 fn refused_lost_and_out_of_sync_agents_come_first() {
-    insta::assert_snapshot!(after(&large_fleet(), "\t\t"), @r"
-     Fleet   payments  [Agents]  Events   Manual actions                      ✓ live
+    insta::assert_snapshot!(after(&large_fleet(), "\t\t\t\t"), @r"
+     Fleet  payments  Endpoints  Routes [Agents] Events  Manual actions       ✓ live
     REJECTED  ADDRESS    LAST  ATTEMPTS  REASON
     new       192.0.2.7  -     3         its token expired
 
@@ -68,28 +75,44 @@ fn refused_lost_and_out_of_sync_agents_come_first() {
 #[test]
 fn a_search_finds_agents_beyond_the_page() {
     let fleet = large_fleet();
-    assert!(after(&fleet, "\t\tG").contains("500 more agents: press / to search."));
-    let found = after(&fleet, "\t\tG/FRA1 777\n");
+    assert!(after(&fleet, "\t\t\t\tG").contains("500 more agents: press / to search."));
+    let found = after(&fleet, "\t\t\t\tG/FRA1 777\n");
     assert!(
         found.contains("gw-777") && !found.contains("gw-999"),
         "{found}"
     );
-    assert!(after(&fleet, "\t\t/777\n\x1b").contains("gw-999"));
+    assert!(after(&fleet, "\t\t\t\t/777\n\x1b").contains("gw-999"));
+}
+
+#[test]
+fn only_searches_of_endpoints_and_routes_go_to_the_control_plane() {
+    let query = |keys| {
+        let mut screen = Screen::default();
+        press(&mut screen, &fleet(), keys);
+        let (topic, search) = screen.query().expect("an open page");
+        format!("{} {search}", topic.title())
+    };
+    assert_eq!(query("\t\t/ejected"), "Endpoints ejected");
+    assert_eq!(query("\t\t\t/POST 404\n"), "Routes POST 404");
+    assert_eq!(query("\t\t\t\t/fra1"), "Agents ");
 }
 
 #[test]
 fn a_search_in_events_hides_no_backend() {
-    let found = after(&fleet(), "\t\t\t/suspect\n");
+    let found = after(&fleet(), "\t\t\t\t\t/suspect\n");
     assert!(
         found.contains("only iad1-c") && !found.contains("11 of 11"),
         "{found}"
     );
-    assert_eq!(after(&fleet(), "\t\t\t/suspect\nq"), after(&fleet(), ""));
+    assert_eq!(
+        after(&fleet(), "\t\t\t\t\t/suspect\nq"),
+        after(&fleet(), "")
+    );
 }
 
 #[test]
 fn changes_by_hand_say_who_why_and_until_when() {
-    let shown = after(&fleet(), "\t\t\t\t");
+    let shown = after(&fleet(), "\t\t\t\t\t\t");
     let row = "search/eu-west  FORCED_CLOSED  ana  in 9m    drill";
     assert!(shown.contains(row), "{shown}");
 }

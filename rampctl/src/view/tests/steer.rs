@@ -349,7 +349,7 @@ fn a_backend_that_is_metered_says_so_in_its_note_and_its_explanation() {
         backend: Some(closed_west()),
         ..ExplainBackendResponse::default()
     };
-    let text = explain::with_more(&answer, service().plan.as_ref(), None, eye());
+    let text = explain::with_more(&answer, service().plan.as_ref(), None, None, eye());
     insta::assert_snapshot!(text, @r"
     payments/us-west is CLOSED.
 
@@ -363,7 +363,7 @@ fn a_backend_that_is_metered_says_so_in_its_note_and_its_explanation() {
     decision   -
     note       throttled to 63%; shedding LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
 
-    Endpoints
+    Health checks
       ENDPOINT               HEALTH             CHECKED BY      CHECKS/S  ERROR
       http://10.1.0.10:8080  unhealthy at sin1  fra1-a, iad1-b  0.4
       http://10.1.0.11:8080  unhealthy                          0         connection refused
