@@ -19,7 +19,8 @@ const FILES: [&str; 7] = [
 ];
 
 /// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
-const NEW_FILES: [&str; 19] = [
+const NEW_FILES: [&str; 20] = [
+    "rampmeter/v1/standby.proto",
     "rampmeter/v1/latency.proto",
     "rampmeter/v1/replica_service.proto",
     "rampmeter/v1/config_service.proto",
@@ -100,6 +101,7 @@ const NOT_IN_RUST: [(&str, &str); 14] = [
 const ADDED_METHODS: &[(&str, &str)] = &[
     ("HistoryService", "ListIncidents"),
     ("ConfigService", "GetServiceSettings"),
+    ("EndpointService", "ListStandbys"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -149,6 +149,11 @@ impl Settings {
         section(fields, "health_check", |f| {
             health_check(f, self.service.health_check.get_or_insert_default());
         });
+        fields.read(
+            "check_connections",
+            &mut self.service.skips_connection_checks,
+            |at| boolean(at).map(|is_on| !is_on),
+        );
         self.service.own_headers = self.service.filters.read(fields);
         self
     }

@@ -166,6 +166,18 @@ pub struct UpstreamTls {
     pub client: Option<KeyPair>,
 }
 
+impl UpstreamTls {
+    /// Returns these settings for a backend with the given `Host` header. A fixed name in that header
+    /// is the default for `server_name`.
+    pub(crate) fn for_host(&self, host: &crate::HostHeader) -> Self {
+        let named = || Some(host.name()?.trim_matches(['[', ']']).to_owned());
+        Self {
+            server_name: self.server_name.clone().or_else(named),
+            ..self.clone()
+        }
+    }
+}
+
 /// A certificate chain and its key, both PEM files.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyPair {

@@ -115,6 +115,10 @@ impl Control {
     pub(super) fn allow(&mut self, allowances: v1::Allowances) {
         self.take_moved_kinds(&allowances.moved_kinds, self.clock.now());
         self.take_baselines(&allowances.baselines, self.clock.now());
+        if let Some(list) = allowances.connection_checks {
+            self.probing.connections.assign(list.checks);
+            self.probing.changed.notify_one();
+        }
         for grant in allowances.slots {
             self.usage.grants.insert(grant.backend.clone(), grant);
         }
@@ -166,6 +170,7 @@ impl Control {
         let mut report = v1::UsageReport::default();
         report.endpoints = self.endpoint_reports(now);
         report.latencies = self.latency_reports(now);
+        report.connections = self.probing.connections.report(now);
         let (usage, Some(link)) = (&mut self.usage, &self.link) else {
             return;
         };

@@ -18,6 +18,8 @@ use fleet_config::{
 use rampmeter_api::v1;
 use tokio::sync::Notify;
 
+use super::connections::ConnectionChecks;
+
 /// How long the agent must be without a control plane, in health check intervals, before it checks
 /// all endpoints itself. Until then, it uses the last results that it received from the fleet.
 const ALONE_AFTER: u32 = 2;
@@ -123,6 +125,8 @@ pub struct Findings {
     /// task's next run, without waiting for the regular interval.
     urgent: bool,
     reported: Timestamp,
+    /// The connection checks of idle and new endpoints.
+    pub connections: ConnectionChecks,
     /// Notified when the set of endpoints to check changes.
     pub changed: Arc<Notify>,
 }
@@ -145,6 +149,7 @@ impl Findings {
             counts: BTreeMap::new(),
             urgent: false,
             reported: Timestamp::default(),
+            connections: ConnectionChecks::default(),
             changed: Arc::default(),
         }
     }
@@ -178,6 +183,11 @@ impl Findings {
                 unhealthy.extend(in_part.map(|(target, _)| partly_unhealthy(&target.endpoint)));
                 self.by_fleet.insert(backend.clone(), unhealthy);
             }
+        }
+        // Only the control plane uses connection checks, and it assigns them anew on each stream.
+        if !self.connections.assigned().is_empty() {
+            self.connections = ConnectionChecks::default();
+            self.changed.notify_one();
         }
         self.disconnected_at = if up {
             None

@@ -1,6 +1,7 @@
 //! Stores health check results, both this agent's and the fleet's. Requests only read which
 //! endpoints to skip.
 
+pub mod connections;
 mod control;
 pub mod findings;
 

@@ -109,6 +109,9 @@ pub struct Service {
     pub failover: Option<Failover>,
     /// The settings for active health checks.
     pub health_check: Option<HealthCheck>,
+    /// Whether the file sets `check_connections: false`, so that agents do not connect to idle or new
+    /// endpoints to test them.
+    pub skips_connection_checks: bool,
     /// The [features](crate::features) that an agent must support to serve this service.
     pub requires: Vec<String>,
     /// The filters, such as access checks and header changes, that the service's routes inherit.
@@ -161,6 +164,11 @@ impl Service {
     pub fn host_header_of(&self, backend: &Backend) -> HostHeader {
         let chosen = backend.host_header.as_ref().or(self.host_header.as_ref());
         chosen.cloned().unwrap_or_default()
+    }
+
+    /// Returns the TLS settings for connections to `backend`.
+    pub fn tls_of(&self, backend: &Backend) -> UpstreamTls {
+        self.tls.for_host(&self.host_header_of(backend))
     }
 
     /// Returns the grace period after a region is drained, within which long-lived connections to

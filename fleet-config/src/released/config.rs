@@ -175,17 +175,8 @@ impl Service {
     /// Returns the TLS settings for `backend`. Unless `server_name` is set, a fixed `host_header`
     /// name is used to verify the certificate.
     pub fn tls_of(&self, backend: &Backend) -> UpstreamTls {
-        let named = || self.host_header_of(backend).name().map(plain_host);
-        UpstreamTls {
-            server_name: self.tls.server_name.clone().or_else(named),
-            ..self.tls.clone()
-        }
+        self.tls.for_host(&self.host_header_of(backend))
     }
-}
-
-/// Removes the brackets that surround an IPv6 address in a `Host` header.
-fn plain_host(host: &str) -> String {
-    host.trim_matches(['[', ']']).to_owned()
 }
 
 impl FleetConfig {

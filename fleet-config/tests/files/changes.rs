@@ -101,6 +101,7 @@ fn every_setting_is_listed_with_its_default() {
         ("pops.p.region_order", "[r]"),
         ("services.s.backends.r.endpoints", "[http://h:1]"),
         ("services.s.breaker.open_duration", "9s"),
+        ("services.s.check_connections", "true"),
         ("services.s.failover.mode", "automatic"),
         ("services.s.limits.max_queue", "0"),
         ("services.s.preserve_header_case", "false"),

@@ -64,12 +64,15 @@ pub(crate) async fn ask(
     let limit = job.check.timeout;
     let asked = timeout(limit, exchange(job, address, tls, limits)).await;
     let answer = asked.unwrap_or_else(|_| Err(format!("{TIMED_OUT} {limit:?}")));
-    answer.map_err(|why| {
-        let printable = why
-            .chars()
-            .filter(|c| !breaker_core::text::is_unprintable(*c));
-        printable.take(MAX_REASON).collect()
-    })
+    answer.map_err(|why| printable(&why))
+}
+
+/// Shortens the reason for a failed check, and removes its unprintable characters.
+pub(super) fn printable(why: &str) -> String {
+    let printable = why
+        .chars()
+        .filter(|c| !breaker_core::text::is_unprintable(*c));
+    printable.take(MAX_REASON).collect()
 }
 
 /// Connects to the endpoint, sends the health check request and evaluates the response. The check

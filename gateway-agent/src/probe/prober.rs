@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{addresses::AddressHealth, ask::ask, busy::TimedOut};
+use super::{addresses::AddressHealth, ask::ask, busy::TimedOut, connections};
 use crate::{
     attached::{Dialing, Proxy},
     config::host::SharedHost,
@@ -59,6 +59,7 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
     let places = Rc::new(Semaphore::new(AT_A_TIME));
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::new();
+    let mut connection_checks = connections::Checks::new(places.clone());
     loop {
         tokio::select! {
             biased;
@@ -76,6 +77,7 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
             () = changed.notified() => {}
             Some(_) = tasks.join_next() => continue,
         }
+        connection_checks.follow(&control);
         let jobs = control.lock().probing.jobs();
         running.retain(|target, running: &mut ProbeTask| {
             let same = jobs.get(target) == Some(&running.job);
