@@ -243,6 +243,61 @@ groups:
           summary: "{{ $labels.backend_name }} has been much slower than usual for 5 minutes"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-slow"
 
+      # Every replica has the whole fleet's statistics by endpoint and route, so these rules take the maximum.
+      - record: backend_state:rampmeter_endpoints:count
+        expr: |
+          max by (service, backend_name, state) (
+            label_replace(max_over_time(rampmeter_control_backend_endpoints[1m]), "service", "$1", "exported_service", "(.+)"))
+      - alert: RampmeterEndpointFailing
+        # A fault of the whole backend has its own alerts.
+        expr: |
+          group by (service, backend_name) (backend_state:rampmeter_endpoints:count{state=~"failing|ejected|unhealthy"})
+            and on (backend_name) backend_state:rampmeter_endpoints:count{state=~"active|idle|unknown"}
+            unless on (backend_name) backend:rampmeter_out:bool == 1
+        for: 10m
+        labels: {severity: warning, owner: *owner}
+        annotations:
+          summary: >-
+            {{ $labels.backend_name }} has had bad endpoints for 10 minutes
+            {{- range $n, $one := printf "group by (address, state) (rampmeter_control_endpoint_state{backend_name=%q,state=~'failing|ejected|unhealthy'})" $labels.backend_name | query | sortByLabel "address" -}}
+            {{ if lt $n 5 }}{{ if $n }},{{ else }}:{{ end }} {{ .Labels.address }} is {{ .Labels.state }}{{ end }}{{ end }}
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#endpoint-failing"
+
+      - record: route_code:rampmeter_requests:rate5m
+        expr: |
+          max by (service, route, method, code) (
+            label_replace(rate(rampmeter_control_route_requests_total[5m]), "service", "$1", "exported_service", "(.+)"))
+      - record: route:rampmeter_requests:rate5m
+        expr: sum by (service, route, method) (route_code:rampmeter_requests:rate5m) > 0
+      - record: route:rampmeter_failures:ratio_rate5m
+        expr: |
+          max by (service, route, method) (
+            label_replace(rate(rampmeter_control_route_failures_total[5m]), "service", "$1", "exported_service", "(.+)"))
+            / route:rampmeter_requests:rate5m
+      - record: route:rampmeter_4xx:ratio_rate5m
+        expr: |
+          sum by (service, route, method) (route_code:rampmeter_requests:rate5m{code=~"4.."}) / route:rampmeter_requests:rate5m
+            or 0 * route:rampmeter_requests:rate5m
+      # Some routes always get many 4xx responses, so only a rise counts.
+      - record: route:rampmeter_failing:ratio_rate5m
+        expr: |
+          (
+            route:rampmeter_failures:ratio_rate5m > 0.5
+            or route:rampmeter_4xx:ratio_rate5m > 0.5 + avg_over_time(route:rampmeter_4xx:ratio_rate5m[10m] offset 1h)
+          ) and route:rampmeter_requests:rate5m > 0.03
+      - alert: RampmeterRouteFailing
+        expr: |
+          group by (service) (route:rampmeter_failing:ratio_rate5m)
+            unless on (service) (service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1)
+        for: 5m
+        labels: {severity: warning, owner: *owner}
+        annotations:
+          summary: >-
+            Requests to {{ $labels.service }} fail or get 4xx responses
+            {{- range $n, $one := printf "topk(3, route:rampmeter_failing:ratio_rate5m{service=%q})" $labels.service | query | sortByLabel "route" -}}
+            {{ if $n }},{{ else }}:{{ end }} {{ .Value | humanizePercentage }} of {{ .Labels.method }} on {{ .Labels.route }}{{ end }}
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#route-failing"
+
   - name: rampmeter-fleet
     rules:
       - alert: RampmeterPopWithoutAgent
