@@ -7,13 +7,17 @@ mod routes;
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use breaker_core::{
-    BackendName, Timestamp,
-    traffic::{HISTORY, Period, Summary, Table},
+    Timestamp,
+    traffic::{HISTORY, Period, Summary},
 };
 use fleet_config::features;
 use rampmeter_api::{convert::duration, v1};
 
-use crate::{decisions::DecisionContext, grpc_errors, state::config::ActiveConfig};
+use crate::{
+    decisions::DecisionContext,
+    grpc_errors,
+    state::{config::ActiveConfig, endpoint_drains},
+};
 
 /// The feature level from which agents and replicas have statistics by endpoint and route.
 const REPORTING_LEVEL: usize = 7;
@@ -41,7 +45,7 @@ impl<'a> Reader<'a> {
             ctx,
             fleet,
             now: ctx.clock().now(),
-            drains: crate::state::endpoint_drains::in_force(ctx),
+            drains: endpoint_drains::in_force(ctx),
             unreporting: unreporting(ctx),
         }
     }
@@ -51,9 +55,8 @@ impl<'a> Reader<'a> {
         self.unreporting.len()
     }
 
-    /// Says which requests the rows of `backends` include.
-    pub(crate) fn coverage(&self, backends: &[&BackendName]) -> v1::Coverage {
-        let periods = backends.iter().map(|name| self.period(name));
+    /// Says which requests the rows of tables with these periods include.
+    fn coverage(&self, periods: impl Iterator<Item = Period>) -> v1::Coverage {
         let (window, delay) = periods.fold((Duration::ZERO, Duration::ZERO), |most, one| {
             (most.0.max(one.length), most.1.max(one.delay))
         });
@@ -79,16 +82,6 @@ impl<'a> Reader<'a> {
         coverage.warning = missing.join(" ");
         coverage
     }
-
-    fn period(&self, name: &BackendName) -> Period {
-        self.read(name, |table| table.period(self.now))
-    }
-
-    /// Calls `read` with a backend's table, which is empty if no agent has reported anything.
-    fn read<T>(&self, name: &BackendName, mut read: impl FnMut(&Table) -> T) -> T {
-        let found = self.ctx.traffic().read(name, &mut read);
-        found.unwrap_or_else(|| read(&Table::default()))
-    }
 }
 
 fn unreporting(ctx: &dyn DecisionContext) -> Vec<String> {
@@ -101,42 +94,28 @@ fn unreporting(ctx: &dyn DecisionContext) -> Vec<String> {
     agents.map(|(_, agent)| agent.agent.to_string()).collect()
 }
 
-/// The requests of one row, which may come from tables with different periods.
-#[derive(Debug, Default)]
-struct Sum {
-    summary: Summary,
-    per_second: f64,
-}
-
-impl Sum {
-    fn add(&mut self, summary: &Summary, period: Period) {
-        self.summary.merge(summary);
-        self.per_second += f64::from(summary.tally.requests()) / period.length.as_secs_f64();
+/// Returns a row's statistics, or `None` if no request was reported.
+fn statistics(summary: &Summary, period: Period) -> Option<v1::RequestStatistics> {
+    let tally = summary.tally;
+    if tally.requests() == 0 && tally.overdue == 0 {
+        return None;
     }
-
-    /// Returns the row's statistics, or `None` if no request was reported.
-    fn statistics(&self) -> Option<v1::RequestStatistics> {
-        let tally = self.summary.tally;
-        if tally.requests() == 0 && tally.overdue == 0 {
-            return None;
-        }
-        let mut wire = v1::RequestStatistics::default();
-        wire.requests = tally.requests();
-        wire.requests_per_second = self.per_second;
-        wire.failures = tally.errors();
-        wire.failure_rate = f64::from(wire.failures) / f64::from(wire.requests.max(1));
-        wire.client_errors = tally.client_errors;
-        wire.slow = tally.slow.saturating_add(tally.overdue);
-        wire.latency_p50 = self.summary.quantile(0.5).map(duration);
-        wire.latency_p99 = self.summary.quantile(0.99).map(duration);
-        for (status, count) in self.summary.responses() {
-            let mut one = v1::StatusCount::default();
-            (one.code, one.count) = (code(status), count);
-            wire.statuses.push(one);
-        }
-        wire.statuses.sort_by_key(|one| Reverse(one.count));
-        Some(wire)
+    let mut wire = v1::RequestStatistics::default();
+    wire.requests = tally.requests();
+    wire.requests_per_second = f64::from(wire.requests) / period.length.as_secs_f64();
+    wire.failures = tally.errors();
+    wire.failure_rate = f64::from(wire.failures) / f64::from(wire.requests.max(1));
+    wire.client_errors = tally.client_errors;
+    wire.slow = tally.slow.saturating_add(tally.overdue);
+    wire.latency_p50 = summary.quantile(0.5).map(duration);
+    wire.latency_p99 = summary.quantile(0.99).map(duration);
+    for (status, count) in summary.responses() {
+        let mut one = v1::StatusCount::default();
+        (one.code, one.count) = (code(status), count);
+        wire.statuses.push(one);
     }
+    wire.statuses.sort_by_key(|one| Reverse(one.count));
+    Some(wire)
 }
 
 /// Names one of the statuses of [`Summary::responses`].
@@ -155,6 +134,9 @@ pub(crate) trait Row {
 
     /// Returns a key that sorts the worst rows first.
     fn rank(&self) -> String;
+
+    /// Returns the text in which a filter's words are looked up.
+    fn text(&self) -> String;
 }
 
 /// Returns a key that sorts by the share of bad responses, and then by the number of requests.
@@ -168,6 +150,3 @@ fn rank(statistics: Option<&v1::RequestStatistics>) -> String {
     let share = (share * f64::from(u32::MAX)) as u32;
     format!("{:08x}{:08x}", !share, !requests)
 }
-
-#[cfg(test)]
-mod tests;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use breaker_core::BackendName;
 use rampmeter_api::v1::{self, traffic_service_server::TrafficService};
 use tonic::{Request, Response, Status};
 
@@ -15,6 +14,9 @@ use crate::{
     state::{StateContext, config::ActiveConfig},
 };
 
+/// The maximum length of a filter in bytes, because each of its words is looked up in every row.
+const MAX_FILTER: usize = 200;
+
 /// The `TrafficService` implementation.
 pub(crate) struct Traffic(pub(crate) Arc<Plane>);
 
@@ -26,27 +28,22 @@ impl TrafficService for Traffic {
     ) -> Result<Response<v1::ListEndpointsResponse>, Status> {
         let request = request.into_inner();
         let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
+        let all = fleet.backends().map(|(name, ..)| name);
         let backends = if request.backend.contains('/') {
-            let name = lookup::backend(&fleet, &request.backend)?;
-            Vec::from_iter(fleet.backend(&name).map(|(_, backend)| &backend.name))
+            let asked = lookup::backend(&fleet, &request.backend)?;
+            Vec::from_iter(all.filter(|name| **name == asked))
         } else {
-            backends_of(&fleet, &request.backend)?
+            let services = services(&fleet, &request.backend)?;
+            Vec::from_iter(all.filter(|name| services.binary_search(&name.service()).is_ok()))
         };
         let reader = Reader::new(self.0.as_ref(), &fleet);
         let rows = backends.iter().flat_map(|name| reader.endpoints(name));
-        let filter = request.filter.to_lowercase();
-        let rows =
-            rows.filter(|row| contains(&row.name(), &filter) || contains(&row.endpoint, &filter));
-        let rows = Vec::from_iter(rows);
+        let rows = select(rows, &request.filter, request.sort_by_name)?;
         let mut response = v1::ListEndpointsResponse::default();
         response.total_size = rows.len() as u32;
-        response.coverage = Some(reader.coverage(&backends));
-        (response.endpoints, response.next_page_token) = page(
-            rows,
-            request.sort_by_name,
-            request.page_size,
-            &request.page_token,
-        )?;
+        response.coverage = Some(reader.endpoint_coverage(&backends));
+        (response.endpoints, response.next_page_token) =
+            page(rows, request.page_size, &request.page_token)?;
         Ok(Response::new(response))
     }
 
@@ -56,55 +53,56 @@ impl TrafficService for Traffic {
     ) -> Result<Response<v1::ListRoutesResponse>, Status> {
         let request = request.into_inner();
         let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
-        let backends = backends_of(&fleet, &request.service)?;
+        let services = services(&fleet, &request.service)?;
         let reader = Reader::new(self.0.as_ref(), &fleet);
-        let services = fleet.file.services.keys().map(|name| name.as_str());
-        let services = services.filter(|name| is_meant(name, &request.service));
-        let rows = services.flat_map(|name| reader.routes(name));
-        let filter = request.filter.to_lowercase();
-        let rows = Vec::from_iter(rows.filter(|row| contains(&row.name(), &filter)));
+        let rows = services.iter().flat_map(|name| reader.routes(name));
+        let rows = select(rows, &request.filter, request.sort_by_name)?;
         let mut response = v1::ListRoutesResponse::default();
         response.total_size = rows.len() as u32;
-        response.coverage = Some(reader.coverage(&backends));
-        (response.routes, response.next_page_token) = page(
-            rows,
-            request.sort_by_name,
-            request.page_size,
-            &request.page_token,
-        )?;
+        response.coverage = Some(reader.route_coverage(&services));
+        (response.routes, response.next_page_token) =
+            page(rows, request.page_size, &request.page_token)?;
         Ok(Response::new(response))
     }
 }
 
-fn is_meant(service: &str, asked: &str) -> bool {
-    asked.is_empty() || service == asked
-}
-
-/// Returns a service's backends, or all backends if `service` is empty.
-fn backends_of<'a>(fleet: &'a ActiveConfig, service: &str) -> Result<Vec<&'a BackendName>, Status> {
-    if !service.is_empty() {
-        lookup::known_service(fleet, service)?;
+/// Returns the service that was asked for, or all services, sorted, if `asked` is empty.
+fn services<'a>(fleet: &'a ActiveConfig, asked: &'a str) -> Result<Vec<&'a str>, Status> {
+    if asked.is_empty() {
+        let all = fleet.file.services.keys();
+        return Ok(all.map(|name| name.as_str()).collect());
     }
-    let names = fleet.backends().map(|(name, ..)| name);
-    Ok(names
-        .filter(|name| is_meant(name.service(), service))
-        .collect())
+    lookup::known_service(fleet, asked)?;
+    Ok(vec![asked])
 }
 
-fn contains(text: &str, lower_case: &str) -> bool {
-    lower_case.is_empty() || text.to_lowercase().contains(lower_case)
-}
-
-/// Sorts the rows, and returns the page after `token` with the next page's token.
-fn page<T: Row>(
-    rows: Vec<T>,
+/// Returns the rows that contain all words of `filter`, sorted, each with its sort key.
+fn select<T: Row>(
+    rows: impl Iterator<Item = T>,
+    filter: &str,
     by_name: bool,
-    size: u32,
-    token: &str,
-) -> Result<(Vec<T>, String), Status> {
+) -> Result<Vec<(String, T)>, Status> {
+    if filter.len() > MAX_FILTER {
+        let message = format!("must be at most {MAX_FILTER} bytes long");
+        return Err(grpc_errors::invalid("filter", message));
+    }
+    let filter = filter.to_lowercase();
+    let is_wanted = |row: &T| {
+        let text = row.text().to_lowercase();
+        filter.split_whitespace().all(|word| text.contains(word))
+    };
     let key = if by_name { T::name } else { T::rank };
-    let mut rows = Vec::from_iter(rows.into_iter().map(|row| (key(&row), row)));
+    let rows = rows.filter(|row| filter.is_empty() || is_wanted(row));
+    let mut rows = Vec::from_iter(rows.map(|row| (key(&row), row)));
     rows.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(rows)
+}
+
+/// Returns the rows after the sort key `token`, and the next page's token.
+fn page<T>(rows: Vec<(String, T)>, size: u32, token: &str) -> Result<(Vec<T>, String), Status> {
     let (page, next) = paging::page(rows.into_iter(), |(key, _)| key, size, token)?;
     Ok((page.into_iter().map(|(_, row)| row).collect(), next))
 }
+
+#[cfg(test)]
+mod tests;

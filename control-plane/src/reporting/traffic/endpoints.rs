@@ -12,7 +12,7 @@ use std::{
 use breaker_core::{
     BackendName,
     shed::ShedKey,
-    traffic::{HISTORY, Period, WINDOW},
+    traffic::{HISTORY, Period, Summary, Table, WINDOW},
 };
 use fleet_config::model::{Backend, Endpoint};
 use rampmeter_api::{
@@ -20,7 +20,7 @@ use rampmeter_api::{
     v1::{self, EndpointState as State},
 };
 
-use super::{Reader, Row, Sum, rank};
+use super::{Reader, Row, rank, statistics};
 use crate::decisions::health_checks;
 
 /// An endpoint that is in use counts as failing from this share and number of failures, for as long
@@ -43,7 +43,7 @@ const WORST_FIRST: [State; 8] = [
 /// What agents have reported about one address.
 #[derive(Default)]
 struct Reported {
-    sum: Sum,
+    summary: Summary,
     has_failed_lately: bool,
 }
 
@@ -71,7 +71,7 @@ impl Reader<'_> {
             let mut row = v1::EndpointRow::default();
             row.backend = name.to_string();
             row.endpoint = urls.get(&address).cloned().unwrap_or_default();
-            row.statistics = reported.sum.statistics();
+            row.statistics = statistics(&reported.summary, period);
             let decided = configured.get(&row.endpoint).cloned();
             let (state, detail, since) =
                 decided.or(ejections.remove(&address)).unwrap_or_else(|| {
@@ -94,6 +94,18 @@ impl Reader<'_> {
         rows
     }
 
+    /// Says which requests the rows of these backends' endpoints include.
+    pub(crate) fn endpoint_coverage(&self, backends: &[&BackendName]) -> v1::Coverage {
+        let period = |name: &&BackendName| self.read(name, |table| table.period(self.now));
+        self.coverage(backends.iter().map(period))
+    }
+
+    /// Calls `read` with a backend's table, which is empty if no agent has reported anything.
+    fn read<T>(&self, name: &BackendName, read: impl Fn(&Table) -> T) -> T {
+        let found = self.ctx.traffic().read(name, &read);
+        found.unwrap_or_else(|| read(&Table::default()))
+    }
+
     /// Returns the addresses that have had requests.
     fn reported(&self, backend: &Backend) -> (Period, BTreeMap<String, Reported>) {
         let lately = self.now - WINDOW;
@@ -112,10 +124,10 @@ impl Reader<'_> {
         for (key, address, summary, errors) in entries {
             let address = address.map(|address| address.to_string());
             if let Some(address) = address.or_else(|| Some(address_of(by_hash.get(&key)?)))
-                && summary != Default::default()
+                && summary != Summary::default()
             {
                 let one = reported.entry(address).or_default();
-                one.sum.add(&summary, period);
+                one.summary.merge(&summary);
                 one.has_failed_lately |= errors > 0;
             }
         }
@@ -233,5 +245,11 @@ impl Row for v1::EndpointRow {
         let state = WORST_FIRST.iter().position(|state| *state == self.state());
         let requests = rank(self.statistics.as_ref());
         format!("{}{requests}{}", state.unwrap_or_default(), self.name())
+    }
+
+    fn text(&self) -> String {
+        let state = self.state().as_str_name();
+        let state = state.trim_start_matches("ENDPOINT_STATE_");
+        format!("{} {} {state}", self.name(), self.endpoint)
     }
 }

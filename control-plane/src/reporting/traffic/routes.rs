@@ -1,53 +1,62 @@
-//! Builds the rows of a service's routes, summed over all its regions.
+//! Builds the rows of a service's routes.
 
 use std::collections::BTreeMap;
 
+use breaker_core::traffic::{Summary, Table};
 use rampmeter_api::v1;
 
-use super::{Reader, Row, Sum, rank};
+use super::{Reader, Row, rank, statistics};
 
 impl Reader<'_> {
     /// Returns a row for each route and method that has had requests, and one for each of the
-    /// service's other routes, worst first. A route of another service appears if it splits or
-    /// mirrors requests to this one.
+    /// service's other routes, worst first.
     pub(crate) fn routes(&self, service: &str) -> Vec<v1::RouteRow> {
-        let configured = self.fleet.file.service(service);
+        let (period, summaries) = self.read_service(service, |table| {
+            let period = table.period(self.now);
+            let all = table.routes();
+            let all = all.map(|(route, entry)| (route, entry.summary(period.from)));
+            (period, Vec::from_iter(all))
+        });
         // Routes that differ only in a hidden secret have the same name, and share a row.
-        let mut routes = BTreeMap::<String, BTreeMap<&str, Sum>>::new();
-        for route in &configured.routes {
+        let mut routes = BTreeMap::<String, BTreeMap<&str, Summary>>::new();
+        for route in &self.fleet.file.service(service).routes {
             routes.entry(route.conditions()).or_default();
         }
-        for backend in configured.backends.values() {
-            let (period, summaries) = self.read(&backend.name, |table| {
-                let period = table.period(self.now);
-                let all = table.routes();
-                let all = all.map(|(route, entry)| (route, entry.summary(period.from)));
-                (period, Vec::from_iter(all))
-            });
-            for ((key, method), summary) in summaries {
-                if let Some(name) = self.fleet.route_name(key) {
-                    let methods = routes.entry(name.to_owned()).or_default();
-                    let sum = methods.entry(method.as_str()).or_default();
-                    sum.add(&summary, period);
-                }
+        for ((key, method), summary) in summaries {
+            let name = self.fleet.route_name(key);
+            if let Some(name) = name.filter(|_| summary.tally.requests() > 0) {
+                let methods = routes.entry(name.to_owned()).or_default();
+                methods.entry(method.as_str()).or_default().merge(&summary);
             }
         }
         let mut rows = Vec::new();
-        for (route, methods) in routes {
-            let mut idle = v1::RouteRow::default();
-            (idle.service, idle.route) = (service.to_owned(), route);
-            let before = rows.len();
-            rows.extend(methods.into_iter().filter_map(|(method, sum)| {
-                let mut row = idle.clone();
-                (row.method, row.statistics) = (method.to_owned(), Some(sum.statistics()?));
-                Some(row)
-            }));
-            if rows.len() == before {
-                rows.push(idle);
+        for (route, mut methods) in routes {
+            if methods.is_empty() {
+                methods.insert("", Summary::default());
             }
+            rows.extend(methods.into_iter().map(|(method, summary)| {
+                let mut row = v1::RouteRow::default();
+                row.service = service.to_owned();
+                row.route.clone_from(&route);
+                row.method = method.to_owned();
+                row.statistics = statistics(&summary, period);
+                row
+            }));
         }
         rows.sort_by_cached_key(Row::rank);
         rows
+    }
+
+    /// Says which requests the rows of these services' routes include.
+    pub(crate) fn route_coverage(&self, services: &[&str]) -> v1::Coverage {
+        let period = |name: &&str| self.read_service(name, |table| table.period(self.now));
+        self.coverage(services.iter().map(period))
+    }
+
+    /// Calls `read` with a service's table, which is empty if no agent has reported anything.
+    fn read_service<T>(&self, service: &str, read: impl Fn(&Table) -> T) -> T {
+        let found = self.ctx.traffic().read_service(service, &read);
+        found.unwrap_or_else(|| read(&Table::default()))
     }
 }
 
@@ -58,5 +67,10 @@ impl Row for v1::RouteRow {
 
     fn rank(&self) -> String {
         rank(self.statistics.as_ref()) + &self.name()
+    }
+
+    fn text(&self) -> String {
+        let statuses = self.statistics.iter().flat_map(|of| &of.statuses);
+        statuses.fold(self.name(), |text, one| text + " " + &one.code)
     }
 }

@@ -1,1 +1,0 @@
-//! Tests the rows of endpoints and routes.
