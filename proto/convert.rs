@@ -12,6 +12,7 @@ pub mod kinds;
 mod latency;
 mod replica;
 mod rollout;
+mod route_evidence;
 pub mod steering;
 pub mod words;
 

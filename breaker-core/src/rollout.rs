@@ -7,6 +7,7 @@
 //! | `clients` | tells a client that is locked out from one that causes its own problems |
 //! | `predicted` | records the change's predicted effects, and which of them are confirmed |
 //! | `evidence` | adds up the reports of the agents with and without the new file |
+//! | `routes` | compares a service's requests by route and method |
 //! | `symptoms` | defines the kinds of harm |
 //! | `evaluator` | decides whether a service is harmed, and whether the new file is the cause |
 //! | `stages` | chooses the agents for each stage |
@@ -16,6 +17,7 @@ mod evaluator;
 mod evidence;
 mod predicted;
 mod responses;
+mod routes;
 mod stages;
 mod symptoms;
 #[cfg(test)]
@@ -29,6 +31,9 @@ pub use self::{
     responses::{
         Counts, LATENCY_BUCKETS, ResponseClass, ResponseTracker, Totals, Windows, bucket_of,
         bucket_start, quantile,
+    },
+    routes::{
+        GroupEvidence, Outcome, Outcomes, RequestGroup, RouteChange, RouteEvidence, RouteTracker,
     },
     stages::{Candidate, Stages},
 };

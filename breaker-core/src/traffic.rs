@@ -1,7 +1,8 @@
-//! The statistics of a backend's traffic by endpoint, and by route and method.
+//! The statistics of a backend's traffic by endpoint, and of a service's by route and method.
 //!
-//! A request makes one [`Attempt`] at each endpoint that it tries. An agent sums its attempts into
-//! [`Row`]s, and [`Unreported`] decides when they are reported. A [`Table`] holds the recent
+//! A request makes one [`Attempt`] at each endpoint that it tries. For its route it counts once, with
+//! the response that the client got, even if the agent made that response itself. An agent sums both
+//! into [`Row`]s, and [`Unreported`] decides when they are reported. A [`Table`] holds the recent
 //! statistics of one agent or of the whole fleet, so that the same rules can read both.
 //!
 //! Routes come from the fleet file, and URLs and clients appear only as hashes in a few recent
@@ -107,7 +108,7 @@ pub enum Subject {
     Route(u64, Method),
 }
 
-/// One attempt to have a request served by one endpoint.
+/// One attempt to have a request served by one endpoint. In a route's row, it is the whole request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
     /// The hash of the endpoint's address.

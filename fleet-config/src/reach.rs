@@ -16,6 +16,11 @@ use crate::{
 /// to affect every service.
 const MAX_ROUTE_PAIRS: usize = 50_000;
 
+/// Returns whether one request may match both routes, whatever its headers are.
+pub fn may_overlap(one: &Route, other: &Route) -> bool {
+    overlap_without_headers(one, other)
+}
+
 /// The parts of the fleet that one change can affect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -43,8 +43,19 @@ pub fn report(
         backend: backend.to_owned(),
         rows: rows.iter().map(|row| to_row(row, now)).collect(),
         urgent,
-        traced: Vec::new(),
+        ..Default::default()
     })
+}
+
+/// Builds the report of a service's rows by route, or returns `None` if there are none.
+pub fn report_of_service(
+    service: &str,
+    rows: &[Row],
+    now: Timestamp,
+) -> Option<v1::AttemptsReport> {
+    let mut report = report("", rows, false, now)?;
+    report.service = service.to_owned();
+    Some(report)
 }
 
 fn to_row(row: &Row, now: Timestamp) -> v1::AttemptsRow {

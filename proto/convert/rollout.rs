@@ -5,6 +5,9 @@ use breaker_core::rollout::{CLIENT_GROUPS, Candidate, ClientGroups, Counts, Evid
 
 use crate::v1;
 
+/// The maximum size of the outcomes by route that a replica shares for one rollout, in bytes.
+const MAX_ROUTE_BYTES: usize = 256 * 1024;
+
 impl From<Counts> for v1::AnswerCounts {
     fn from(counts: Counts) -> Self {
         let [requests, client_errors, failed, refused, unrouted, slow] =
@@ -138,8 +141,10 @@ impl From<&Evidence> for v1::StageRegister {
                 clients: Some(encode_clients(&of.clients)),
             }
         });
+        let routes = evidence.routes.iter().map(|(name, of)| (name.as_str(), of));
         Self {
             services: services.collect(),
+            routes: v1::StageRoutes::within(MAX_ROUTE_BYTES, routes),
             agents: evidence.agents.to_vec(),
             vanished: evidence.vanished.to_vec(),
             refusal: evidence.refusal.clone(),
@@ -165,6 +170,10 @@ impl From<v1::StageRegister> for Evidence {
         [evidence.agents, evidence.vanished] =
             [register.agents, register.vanished].map(|sides| sides.try_into().unwrap_or_default());
         evidence.refusal = register.refusal;
+        let routes = register.routes.iter();
+        evidence.routes = routes
+            .map(|of| (of.service.clone(), of.evidence()))
+            .collect();
         evidence
     }
 }

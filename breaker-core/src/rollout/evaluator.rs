@@ -12,11 +12,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    Counts, Evidence, ServiceEvidence, UNAFFECTED, evidence::MIN_REQUESTS, symptoms::Symptom,
+    Counts, Evidence, ServiceEvidence, UNAFFECTED, evidence::MIN_REQUESTS, routes::RouteEvaluator,
+    symptoms::Symptom,
 };
 use crate::{
     Timestamp,
     comparison::{CERTAIN, CONFIRMING, Share},
+    traffic::Method,
 };
 
 /// The time for which a problem must persist before a rollout is rolled back. The delay lets agents
@@ -26,17 +28,17 @@ const STANDS_FOR: Duration = Duration::from_millis(1400);
 
 /// The strength of evidence (a log-likelihood ratio) that is enough to wait for more requests, or
 /// to doubt that the change is the cause of a problem.
-const SUGGESTIVE: f64 = 2.2;
+pub(super) const SUGGESTIVE: f64 = 2.2;
 
 /// The strength of evidence needed if at least the share `NEARLY_ALL` of a service's requests go
 /// wrong. Chance can produce such a share only in the first few requests, so this test is not
 /// repeated often, and can have a lower threshold than [`CERTAIN`].
-const CONVINCING: f64 = 6.5;
-const NEARLY_ALL: f64 = 0.75;
+pub(super) const CONVINCING: f64 = 6.5;
+pub(super) const NEARLY_ALL: f64 = 0.75;
 
 /// A problem elsewhere, or before the change, explains a service's problem only if it affects at
 /// least this fraction of the share of requests.
-const COMPARABLE: f64 = 0.2;
+pub(super) const COMPARABLE: f64 = 0.2;
 
 /// Responses this early in a stage may belong to requests that began under the old fleet file.
 const IN_FLIGHT: Duration = Duration::from_secs(2);
@@ -86,6 +88,9 @@ pub struct Criteria {
     pub ignores_failover: bool,
     /// Whether a changed health check fails at every endpoint of the service.
     pub fails_health_checks: bool,
+    /// Whether the requests are counted under other routes than their baseline was, so that all the
+    /// service's routes must be compared as one.
+    pub has_other_routes: bool,
 }
 
 /// The result of evaluating one service, from the least to the most serious.
@@ -109,6 +114,7 @@ pub struct StageEvaluator {
     started: Option<Timestamp>,
     suspects_since: Option<Timestamp>,
     services: BTreeMap<String, History>,
+    routes: BTreeMap<String, RouteEvaluator>,
 }
 
 /// What the evaluator remembers about one service.
@@ -159,15 +165,40 @@ impl StageEvaluator {
             .findings
             .into_iter()
             .chain(of_checks)
+            .chain(self.routes.get(service).map(|routes| routes.finding))
             .chain(history.has_lock_out.then_some(Finding::Harmful))
             .max()
             .unwrap_or_default()
+    }
+
+    /// Returns whether any agent reports a service's requests by route.
+    pub fn compares_routes(&self, service: &str) -> bool {
+        let routes = self.routes.get(service);
+        routes.is_some_and(|routes| routes.checked.is_some())
+    }
+
+    /// Returns the key and method of each of a service's routes that has served requests, and whether
+    /// all its usual kinds of request have been served with the new file. Key 0 stands for all routes.
+    pub fn checked_routes(&self, service: &str) -> impl Iterator<Item = (u64, Method, bool)> {
+        let routes = self.routes.get(service);
+        let checked = routes.and_then(|routes| routes.checked.as_ref());
+        let checked = checked.into_iter().flatten();
+        checked.map(|((route, method), is_checked)| (*route, *method, *is_checked))
+    }
+
+    /// Returns whether some kind of request for a service reaches only agents with the old file so far.
+    pub fn awaits_requests(&self, service: &str) -> bool {
+        let routes = self.routes.get(service);
+        routes.is_some_and(|routes| routes.awaits_requests)
     }
 
     /// Starts the next stage. Outages are remembered, because they may continue.
     pub fn begin_stage(&mut self) {
         self.started = None;
         self.suspects_since = None;
+        self.routes
+            .values_mut()
+            .for_each(RouteEvaluator::begin_stage);
         for history in self.services.values_mut() {
             *history = History {
                 previous: history.findings,
@@ -178,7 +209,15 @@ impl StageEvaluator {
     }
 
     fn service_problem(&mut self, evidence: &Evidence, elapsed: Duration) -> Option<String> {
-        let affected = evidence
+        let mut unconfirmed = Evidence {
+            services: evidence.services.clone(),
+            ..Evidence::default()
+        };
+        for (name, service) in &mut unconfirmed.services {
+            let routes = self.routes.entry(name.clone()).or_default();
+            service.staged = routes.without_confirmed(service.staged, name, evidence);
+        }
+        let affected = unconfirmed
             .services
             .iter()
             .filter(|(name, _)| *name != UNAFFECTED);
@@ -199,9 +238,14 @@ impl StageEvaluator {
                 .filter(|symptom| history.findings[*symptom as usize] == Finding::Harmful)
                 .min_by_key(|symptom| *symptom == Symptom::Slow);
             let lock_out = history.lock_out(service, name);
+            let has_outage = service.has_outage() || history.findings.contains(&Finding::Outage);
+            let routes = self.routes.entry(name.clone()).or_default();
+            let of_routes = routes.evaluate(name, evidence, has_outage);
             harmed.extend(match symptom {
                 Some(symptom) => Some(comparison.describe(symptom, name)),
-                None => lock_out.or_else(|| history.wrong_health_check(service, name)),
+                None => of_routes
+                    .or(lock_out)
+                    .or_else(|| history.wrong_health_check(service, name)),
             });
         }
         let more = match harmed.len() {
@@ -210,7 +254,7 @@ impl StageEvaluator {
         };
         let worst = harmed.into_iter().max_by(|a, b| a.0.total_cmp(&b.0));
         worst
-            .or_else(|| combined_problem(evidence))
+            .or_else(|| combined_problem(&unconfirmed))
             .map(|(_, sentence)| sentence + &more)
     }
 }

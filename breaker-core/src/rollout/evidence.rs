@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    ClientGroups, Counts, Criteria, Predicted, Windows, clients::DOMINANT_SHARE, symptoms::Symptom,
+    ClientGroups, Counts, Criteria, Predicted, RouteChange, RouteEvidence, Windows,
+    clients::DOMINANT_SHARE, symptoms::Symptom,
 };
 use crate::comparison::CONFIRMING;
 
@@ -35,6 +36,8 @@ pub struct AgentReport {
     pub refusal: String,
     /// The agent's request counts for each service, by service name.
     pub services: Vec<(String, Windows)>,
+    /// The outcomes by route for each affected service. Older agents do not report them.
+    pub routes: BTreeMap<String, RouteEvidence>,
 }
 
 /// One service's request outcomes during a rollout stage.
@@ -170,6 +173,10 @@ pub struct Evidence {
     pub refusal: String,
     /// The predicted effects of the change. Replicas do not exchange this field.
     pub predicted: Arc<Predicted>,
+    /// The results by route for each service whose routes some agent reports.
+    pub routes: BTreeMap<String, RouteEvidence>,
+    /// What the change does to each route, by route key. Replicas do not exchange this field.
+    pub route_changes: Arc<BTreeMap<u64, RouteChange>>,
 }
 
 impl Evidence {
@@ -177,7 +184,7 @@ impl Evidence {
     /// found earlier to be unrelated to the rollout are remembered, because their failed requests
     /// are still in the counts.
     pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w AgentReport>) {
-        (self.agents, self.vanished) = Default::default();
+        (self.agents, self.vanished, self.routes) = Default::default();
         for service in self.services.values_mut() {
             *service = ServiceEvidence {
                 outage: service.outage,
@@ -191,6 +198,14 @@ impl Evidence {
             self.vanished[usize::from(witness.has_file)] += u32::from(witness.has_vanished);
             if witness.has_file && !witness.refusal.is_empty() {
                 self.refusal.clone_from(&witness.refusal);
+            }
+            for (name, routes) in &witness.routes {
+                let sum = self.routes.entry(name.clone()).or_default();
+                if witness.has_file {
+                    sum.merge(routes);
+                } else {
+                    sum.merge_as_others(routes);
+                }
             }
             for (name, windows) in &witness.services {
                 if witness.was_tester {
@@ -224,6 +239,9 @@ impl Evidence {
     pub fn merge(&mut self, other: Self) {
         for (name, service) in other.services {
             self.services.entry(name).or_default().merge(&service);
+        }
+        for (name, routes) in other.routes {
+            self.routes.entry(name).or_default().merge(&routes);
         }
         self.agents = [0, 1].map(|side| self.agents[side].saturating_add(other.agents[side]));
         self.vanished = [0, 1].map(|side| self.vanished[side].saturating_add(other.vanished[side]));

@@ -10,7 +10,7 @@ fn at(millis: u64) -> Timestamp {
 fn attempt(endpoint: u64, end: End, millis: u64) -> Attempt {
     Attempt {
         endpoint,
-        route: 9,
+        route: 0,
         method: Method::Get,
         status: if end == FAILED { 500 } else { 200 },
         end,
@@ -34,7 +34,7 @@ fn subjects(rows: &[Row]) -> Vec<Subject> {
     subjects
 }
 
-const ROUTE: Subject = Subject::Route(9, Method::Get);
+const ROUTE: Subject = Subject::Route(0, Method::Get);
 
 #[test]
 fn a_fault_is_reported_at_once_with_the_successes_of_its_rows() {

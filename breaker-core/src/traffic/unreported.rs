@@ -1,4 +1,5 @@
-//! Collects an agent's attempts at one backend, and decides when each row is reported.
+//! Collects an agent's attempts at one backend, or its responses for one service, and decides when each
+//! row is reported.
 //!
 //! | row | when it is reported |
 //! |---|---|
@@ -76,33 +77,48 @@ struct Collected {
 }
 
 impl Unreported {
-    /// Adds an attempt that stands for `weight` attempts to the rows of its endpoint and its route.
+    /// Adds an attempt that stands for `weight` attempts to the row of its endpoint. The tower layer
+    /// sees only attempts, so they also count for its route, whose key is 0.
     pub fn add(&mut self, attempt: &Attempt, weight: u32) {
+        let endpoint = Subject::Endpoint(attempt.endpoint);
+        self.has_watched |= self.is_watched(endpoint, attempt.at);
+        self.add_to(endpoint, attempt, weight);
+        if attempt.route == 0 {
+            self.add_response(attempt, weight);
+        }
+    }
+
+    /// Adds a response that stands for `weight` responses to the row of its route.
+    pub fn add_response(&mut self, response: &Attempt, weight: u32) {
+        self.add_to(
+            Subject::Route(response.route, response.method),
+            response,
+            weight,
+        );
+    }
+
+    fn add_to(&mut self, subject: Subject, attempt: &Attempt, weight: u32) {
         if self.rows.is_empty() {
             self.collects_since = attempt.at;
         }
         self.used = self.used.max(attempt.at);
-        let endpoint = Subject::Endpoint(attempt.endpoint);
-        self.has_watched |= self.is_watched(endpoint, attempt.at);
-        for subject in [endpoint, Subject::Route(attempt.route, attempt.method)] {
-            if self.rows.len() >= MAX_SUBJECTS && !self.rows.contains_key(&subject) {
-                continue;
-            }
-            let collected = self.rows.entry(subject).or_insert_with(|| Collected {
-                row: Row::new(subject, attempt.at),
-                is_urgent: false,
-            });
-            collected.row.add(attempt, weight);
-            let tally = &collected.row.summary.tally;
-            let is_chance = || tally.slow.saturating_mul(SLOW_ONE_IN) < tally.requests();
-            let is_urgent = match attempt.end {
-                End::Failed(_) | End::Refused | End::Overdue => true,
-                _ => attempt.is_fault() && !is_chance(),
-            };
-            if is_urgent {
-                collected.is_urgent = true;
-                self.urgent_at = Some(attempt.at);
-            }
+        if self.rows.len() >= MAX_SUBJECTS && !self.rows.contains_key(&subject) {
+            return;
+        }
+        let collected = self.rows.entry(subject).or_insert_with(|| Collected {
+            row: Row::new(subject, attempt.at),
+            is_urgent: false,
+        });
+        collected.row.add(attempt, weight);
+        let tally = &collected.row.summary.tally;
+        let is_chance = || tally.slow.saturating_mul(SLOW_ONE_IN) < tally.requests();
+        let is_urgent = match attempt.end {
+            End::Failed(_) | End::Refused | End::Overdue => true,
+            _ => attempt.is_fault() && !is_chance(),
+        };
+        if is_urgent {
+            collected.is_urgent = true;
+            self.urgent_at = Some(attempt.at);
         }
     }
 

@@ -41,7 +41,10 @@ pub(crate) struct FleetTraffic {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The attempts at each backend's endpoints.
     tables: BTreeMap<BackendName, Table>,
+    /// The responses that clients got on each service's routes.
+    services: BTreeMap<String, Table>,
     /// The backends with urgent reports that [`FleetTraffic::take_changed`] has not returned yet.
     changed: BTreeSet<BackendName>,
     forwarding: Forwarding,
@@ -84,7 +87,7 @@ impl FleetTraffic {
         !was_urgent && now < state.urgent_until
     }
 
-    /// Adds one report, and returns `false` if its backend is not in the fleet file.
+    /// Adds one report, and returns `false` if its backend or service is not in the fleet file.
     fn add(
         &self,
         state: &mut State,
@@ -92,29 +95,29 @@ impl FleetTraffic {
         origin: Origin<'_>,
         report: &v1::AttemptsReport,
     ) -> bool {
-        let name = BackendName::parse(&report.backend).ok();
-        let Some(name) = name.filter(|name| fleet.backend(name).is_some()) else {
+        let backend = BackendName::parse(&report.backend).ok();
+        let backend = backend.filter(|name| fleet.backend(name).is_some());
+        let service = backend
+            .as_ref()
+            .map_or(&*report.service, BackendName::service);
+        if !fleet.file.services.contains_key(service) {
             return false;
-        };
-        traced::add(&mut state.traced, &name, origin.agent, report);
+        }
         state.totals.retain(fleet);
-        let table = state.tables.entry(name.clone()).or_default();
         let rows = report.rows.iter().take(MAX_SUBJECTS);
         for row in rows.filter_map(|row| attempts::from_row(row, origin.agent, origin.at)) {
-            let is_known = match row.subject {
-                Subject::Route(key, _) => key == 0 || fleet.route_keys.contains(&key),
-                Subject::Endpoint(_) => true,
+            let table = match (row.subject, &backend) {
+                (Subject::Endpoint(_), Some(name)) => state.tables.entry(name.clone()).or_default(),
+                (Subject::Route(key, method), _) if key == 0 || fleet.route_keys.contains(&key) => {
+                    state.totals.add(service, (key, method), &row.summary);
+                    state.services.entry(service.to_owned()).or_default()
+                }
+                _ => continue,
             };
-            if !is_known {
-                continue;
-            }
             table.add(origin.pop, &row, origin.at);
-            if let Subject::Route(key, method) = row.subject {
-                state
-                    .totals
-                    .add(name.service(), (key, method), &row.summary);
-            }
         }
+        let Some(name) = backend else { return true };
+        traced::add(&mut state.traced, &name, origin.agent, report);
         if report.urgent {
             state.urgent_until = state.urgent_until.max(origin.at + URGENT_FOR);
             state.changed.insert(name);
@@ -131,6 +134,16 @@ impl FleetTraffic {
         read: impl FnOnce(&Table) -> T,
     ) -> Option<T> {
         self.state.lock().tables.get(backend).map(read)
+    }
+
+    /// Calls `read` with the responses that a service's clients got on each route, like
+    /// [`read`](Self::read).
+    pub(crate) fn read_service<T>(
+        &self,
+        service: &str,
+        read: impl FnOnce(&Table) -> T,
+    ) -> Option<T> {
+        self.state.lock().services.get(service).map(read)
     }
 
     /// Returns each route's responses since this replica started.
@@ -164,10 +177,12 @@ impl FleetTraffic {
         let state = &mut *self.state.lock();
         if now.since(state.expired) >= EXPIRED_EVERY {
             state.expired = now;
-            state.tables.retain(|_, table| {
+            let is_left = |table: &mut Table| {
                 table.expire(now);
                 !table.is_empty()
-            });
+            };
+            state.tables.retain(|_, table| is_left(table));
+            state.services.retain(|_, table| is_left(table));
             state.changed.retain(|name| state.tables.contains_key(name));
         }
         state.forwarding.register(has_others, now)

@@ -69,7 +69,7 @@ fn only_backends_and_routes_of_the_fleet_file_are_kept() {
     report(&traffic, "made/up", ("a", "fra"), &[(route, 1)]);
     report(&traffic, "pay/east", ("a", "fra"), &[(route, 1), (5, 1)]);
     let state = traffic.state.lock();
-    let routes = state.tables.values().flat_map(Table::routes);
+    let routes = state.services.values().flat_map(Table::routes);
     let routes = Vec::from_iter(routes.map(|(route, _)| route));
     assert_eq!(routes, [(route, Method::Get)]);
 }

@@ -24,8 +24,8 @@ pub(super) fn add(
     agent: u64,
     report: &v1::AttemptsReport,
 ) {
-    let routes = report.rows.iter().filter(|row| row.method != 0);
-    let failures = routes.fold(0, |sum, row| row.failed.saturating_add(sum));
+    let endpoints = report.rows.iter().filter(|row| row.method == 0);
+    let failures = endpoints.fold(0, |sum, row| row.failed.saturating_add(sum));
     if failures > 0 || !report.traced.is_empty() {
         let traced = all.entry(name.clone()).or_default();
         traced.failures = traced.failures.saturating_add(failures);

@@ -42,7 +42,7 @@ impl Agent {
         let admitted = gate.admit(&service, &RequestInfo::default(), &|_| false);
         let mut permit = admitted.expect("the breaker is closed");
         let targets = service.regions[0].shared.addresses.targets();
-        permit.sending(&targets[0], 7, Method::Post, Instant::now());
+        permit.sending(&targets[0], 0, Method::Post, Instant::now());
         permit.responded(status);
         permit.answered(Duration::from_millis(5));
         permit
@@ -73,7 +73,7 @@ fn any_number_of_cores_gives_the_same_rows() {
         assert_eq!(rows.len(), 2);
         assert!(
             rows.iter()
-                .any(|row| row.subject == Subject::Route(7, Method::Post))
+                .any(|row| row.subject == Subject::Route(0, Method::Post))
         );
         for row in rows {
             assert_eq!(row.summary.statuses(), [(200, 20), (404, 10), (500, 1)]);
