@@ -153,6 +153,32 @@ impl From<&Evidence> for v1::StageRegister {
     }
 }
 
+impl v1::StageRegister {
+    /// Marks all failover as unknown if an older replica has added up the requests of agents that
+    /// count it and of agents that do not.
+    #[doc(hidden)]
+    pub fn mark_unknown_failover(&mut self) {
+        let all = self.services.iter_mut().flat_map(|of| {
+            [
+                &mut of.staged,
+                &mut of.before,
+                &mut of.others,
+                &mut of.testers,
+                &mut of.just_before,
+                &mut of.others_before,
+                &mut of.others_recent,
+            ]
+        });
+        let all = Vec::from_iter(all.flatten());
+        if !self.counts_failover && all.iter().all(|counts| counts.failover_unknown == 0.0) {
+            for counts in all {
+                (counts.retried, counts.moved) = (0.0, 0.0);
+                counts.failover_unknown = counts.requests;
+            }
+        }
+    }
+}
+
 impl From<v1::StageRegister> for Evidence {
     fn from(register: v1::StageRegister) -> Self {
         let mut evidence = Self::default();

@@ -12,26 +12,32 @@
 //! * `plan` applies a rollout's change on top of other owners' changes.
 //! * `documents` keeps the parsed fleet files that the plans share.
 //! * `scope` determines how each affected service is evaluated.
+//! * `intent` keeps the predicted effects that the author has confirmed.
 //! * `stage` decides which agents get which file.
 //! * `reports` collects the agents' reports.
 //! * `drive` rolls the file back or advances to the next stage.
 //! * `watch` evaluates a change after it has been committed.
+//! * `settled` decides which services are still watched.
+//! * `unchecked` finds what a rollout could not verify.
 //! * `describe` describes rollouts for operators.
 
 mod describe;
 mod documents;
 mod drive;
+pub(crate) mod intent;
 mod plan;
 pub(crate) mod queue;
 mod reports;
 mod scope;
+mod settled;
 mod stage;
+mod unchecked;
 mod watch;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::shed::ShedKey;
-use fleet_config::reach::Reach;
+use fleet_config::{features, reach::Reach};
 use prost::Message;
 use rampmeter_api::{
     convert::{duration, timestamp},
@@ -40,6 +46,7 @@ use rampmeter_api::{
 use tokio::sync::MutexGuard;
 
 use self::{
+    intent::Confirmations,
     plan::Plan,
     queue::{Ticket, Wait},
 };
@@ -59,8 +66,9 @@ use crate::{
 };
 
 pub(crate) use self::{
-    describe::{lately_taken_back, problems, running, shown, watched},
+    describe::{lately_finished, lately_taken_back, problems, running, shown, watched},
     drive::run,
+    scope::lowers_quota,
     stage::Rollouts,
     watch::{abort_watched, accept_watched},
 };
@@ -165,7 +173,7 @@ pub(crate) async fn begin(
     live: &ActiveConfig,
     next: Revision,
     teams: Option<BTreeSet<String>>,
-    allow_rejections: bool,
+    (confirmations, predictions): (&Confirmations, &[v1::Prediction]),
     warnings: &[String],
     ticket: &Ticket<'_>,
 ) -> Result<v1::Rollout, ChangeError> {
@@ -177,13 +185,15 @@ pub(crate) async fn begin(
     if let Some(ended) = tried {
         return Ok(ended);
     }
+    let confirmed = confirmations.used(predictions);
     let is_same = |one: &v1::Rollout| {
         one.is_open()
             && (one.digest == digest || one.input_digest == next.input_digest)
-            && (one.allow_rejections || !allow_rejections)
+            && (one.allow_rejections || !confirmations.allow_rejections)
+            && confirmed.iter().all(|name| one.confirmed.contains(name))
     };
     if let Some(same) = all(ctx.journal(), is_same).pop() {
-        keep_file(ctx, &same, live, &next);
+        keep_file(ctx, &same, live, &next, predictions);
         return Ok(describe::with_summary(ctx, same));
     }
     admit(ctx, live, &next, ticket).await?;
@@ -198,15 +208,22 @@ pub(crate) async fn begin(
     rollout.id = format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff);
     rollout.base_digest = config::digest(&live.yaml);
     rollout.digest = digest;
-    rollout.allow_rejections = allow_rejections;
+    rollout.allow_rejections = confirmations.allow_rejections;
+    rollout.confirmed = confirmed;
     rollout.input_digest = next.input_digest.clone();
     rollout.actor = next.caller.actor.clone();
     rollout.source = next.source.clone();
     rollout.changes = shorten(&next.changes, LONGEST);
     rollout.owners.extend(teams.into_iter().flatten());
-    rollout
-        .notes
-        .extend(stage::note_on_other_agents(ctx.peers()));
+    unchecked::note_agents(&mut rollout, ctx.peers());
+    let mut replicas = ctx.peers().replicas().into_iter();
+    if !rollout.confirmed.is_empty()
+        && replicas.any(|(_, of)| features::level_of(&of.version) < unchecked::ROUTES_LEVEL)
+    {
+        let note = "an older control plane does not know confirmations, and may roll the change \
+                    back: upgrade it, or use --allow-rejections";
+        rollout.notes.push(note.to_owned());
+    }
     rollout.stage_time = Some(duration(next.file.rollout.unwrap_or_default().stage_time));
     [
         rollout.start_time,
@@ -214,14 +231,19 @@ pub(crate) async fn begin(
         rollout.update_time,
     ] = [Some(timestamp(now)); 3];
     rollout.set_state(RolloutState::Running);
-    keep_file(ctx, &rollout, live, &next);
+    keep_file(ctx, &rollout, live, &next, predictions);
     let warned = if warnings.is_empty() {
         String::new()
     } else {
         format!(". Warning: {}", config::in_words(warnings))
     };
+    let confirmed = if rollout.confirmed.is_empty() {
+        String::new()
+    } else {
+        format!(". Confirmed: {}", config::in_words(&rollout.confirmed))
+    };
     let said = format!(
-        "rollout {} from {} started: {}{warned}",
+        "rollout {} from {} started: {}{confirmed}{warned}",
         rollout.id, next.source, next.changes
     );
     // The rollout loop tells the agents, so that no slow work delays the response from here on.
@@ -231,13 +253,23 @@ pub(crate) async fn begin(
     Ok(describe::with_summary(ctx, rollout))
 }
 
-fn keep_file(ctx: &dyn StateContext, rollout: &v1::Rollout, live: &ActiveConfig, next: &Revision) {
+fn keep_file(
+    ctx: &dyn StateContext,
+    rollout: &v1::Rollout,
+    live: &ActiveConfig,
+    next: &Revision,
+    predictions: &[v1::Prediction],
+) {
     let mut file = v1::StagedFile::default();
     let caller = next.caller.clone();
     file.rollout = rollout.id.clone();
     file.time_ms = ctx.clock().now().as_millis();
     file.yaml = next.text.clone();
     file.base_yaml = live.yaml.clone();
+    file.predictions = predictions.to_vec();
+    for prediction in &mut file.predictions {
+        prediction.description.clear();
+    }
     if !next.is_on_disk() {
         (
             file.reason,
@@ -268,11 +300,13 @@ fn update_file(ctx: &dyn StateContext, id: &str, edit: impl FnOnce(&mut v1::Stag
 }
 
 /// Makes a rollout's fleet file the active configuration. If the results of its `last_stage` are
-/// given, the change is watched afterwards. The calling code must hold [`Rollouts::turn`].
+/// given, the change is watched afterwards. `unchecked` is what the stages could not check, and a
+/// `caller` is an operator who skips the remaining stages. The calling code must hold [`Rollouts::turn`].
 pub(crate) async fn finish(
     ctx: &dyn DecisionContext,
     mut rollout: v1::Rollout,
     last_stage: Option<v1::StageRegister>,
+    unchecked: Vec<v1::UncheckedPart>,
     why: String,
     caller: Option<&Caller>,
 ) -> Result<v1::Rollout, ApplyError> {
@@ -282,15 +316,26 @@ pub(crate) async fn finish(
         current: live.revision,
         expected: rollout.revision.saturating_sub(1),
     })?;
+    unchecked::note_agents(&mut rollout, ctx.peers());
+    let notes = unchecked::notes(&unchecked);
     if let Some(last_stage) = last_stage {
         // Store what the watch needs before the commit, so that another replica can take over.
         update_file(ctx, &rollout.id, |file| {
             file.base_yaml.clone_from(&live.yaml);
             file.yaml.clone_from(&next.text);
             file.last_stage = Some(last_stage.encode_to_vec());
+            file.unchecked = unchecked;
         });
         journal::exchange(ctx).await?;
-        rollout.watch = Some(watch::begin(ctx, next.file.rollout.unwrap_or_default()));
+        let watch = watch::begin(ctx, next.file.rollout.unwrap_or_default());
+        rollout.watch.insert(watch).notes = notes;
+    } else {
+        rollout.notes.extend(notes);
+    }
+    if caller.is_some() {
+        rollout
+            .notes
+            .push(unchecked::whole_change("promoted early"));
     }
     rollout.digest = config::digest(&next.text);
     rollout.revision = next.commit(ctx, Some(&live), &[]).await?;

@@ -152,6 +152,8 @@ pub(crate) struct AddedFlags {
     pub(crate) staged: Option<bool>,
     pub(crate) no_wait: bool,
     pub(crate) allow_rejections: bool,
+    /// The names of the predicted effects that are intended.
+    pub(crate) confirm: Vec<String>,
     pub(crate) owners: Vec<String>,
     pub(crate) dry_run: bool,
     pub(crate) only_movable: bool,
@@ -205,8 +207,18 @@ impl AddedFlags {
                 .mut_arg("service", unless("all-services", "-"))
         };
         let strict = |help| flag("strict", "RAMPMETER_CTL_STRICT", help);
+        let confirm = Arg::new("confirm")
+            .long("confirm")
+            .env("RAMPMETER_CTL_CONFIRM")
+            .value_name("EFFECT[:SERVICE]")
+            .action(ArgAction::Append)
+            .value_delimiter(',')
+            .help(
+                "Confirm an effect that the dry run predicts, such as redirect:catalog or \
+                 deny:admin, so that it causes no warning and no rollback; may be repeated",
+            );
         let apply = |apply: Command| {
-            apply.args([
+            apply.arg(confirm).args([
             flag("staged", "RAMPMETER_CTL_STAGED", "Roll out the change in stages, even if the file has no `rollout` section"),
             flag("skip-stages", "RAMPMETER_CTL_SKIP_STAGES", "Apply the change to all agents at once, even if the file has a `rollout` \
                  section. This cancels any running rollout of the same owner"),
@@ -244,21 +256,19 @@ impl AddedFlags {
             matches = inner;
         }
         let is_set = |name: &str| matches!(matches.try_get_one(name), Ok(Some(true)));
+        let values = |name: &str| -> Vec<String> {
+            let given = matches.try_get_many(name).ok().flatten();
+            given.into_iter().flatten().cloned().collect()
+        };
         Self {
+            confirm: values("confirm"),
             strict: is_set("strict"),
             staged: is_set("skip-stages")
                 .then_some(false)
                 .or(is_set("staged").then_some(true)),
             allow_rejections: is_set("allow-rejections"),
             no_wait: is_set("no-wait"),
-            owners: matches
-                .try_get_many("owner")
-                .ok()
-                .flatten()
-                .into_iter()
-                .flatten()
-                .cloned()
-                .collect(),
+            owners: values("owner"),
             dry_run: is_set("dry-run"),
             only_movable: is_set("only-movable"),
             all_services: is_set("all-services"),

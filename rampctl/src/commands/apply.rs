@@ -41,6 +41,9 @@ const RETURNS_WITHIN: Duration = Duration::from_mins(1);
 /// The interval between the calls about a queued change.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
+/// The maximum number of predictions that a dry run prints besides its warnings.
+const PREDICTIONS_SHOWN: usize = 10;
+
 struct Job<'a> {
     client: Client,
     output: Output,
@@ -61,6 +64,7 @@ pub(super) async fn run(
     request.expected_revision = apply.expected_revision;
     request.staged = flags.staged;
     request.allow_rejections = flags.allow_rejections;
+    request.confirm.clone_from(&flags.confirm);
     request.no_wait = flags.no_wait;
     request.queue_key = RandomState::new().hash_one(std::process::id()).max(1);
     request.revision = match apply.revision {
@@ -88,6 +92,7 @@ pub(super) async fn run(
         );
         if apply.dry_run || checked.is_err() {
             job.print_changes(io, &answer)?;
+            job.print_predictions(io, &answer)?;
             return job.print_end(io, &answer).and(checked);
         }
     }
@@ -155,6 +160,9 @@ impl Job<'_> {
             answer.rollout = Some(ended);
         }
         self.print_end(io, &answer)?;
+        if let Some(ended) = answer.rollout.as_ref().filter(|of| !of.verified.is_empty()) {
+            writeln!(io.notes, "verified: {}", escape(&ended.verified.join(", ")))?;
+        }
         answer
             .rollout
             .map_or(Ok(()), |ended| rollout::outcome(io, &ended))
@@ -296,11 +304,42 @@ impl Job<'_> {
         if self.output == Output::Table {
             io.print(&lines(&answer.changes))?;
         }
+        // A control plane that knows confirmations either predicts an effect or warns.
+        let is_ignored = answer.predictions.is_empty() && answer.warnings.is_empty();
+        if is_ignored && !self.flags.confirm.is_empty() && !answer.changes.is_empty() {
+            io.warn("the control plane is too old for --confirm: use --allow-rejections")?;
+        }
         answer
             .file_warnings
             .iter()
             .chain(&answer.warnings)
             .try_for_each(|warning| io.warn(warning))
+    }
+
+    /// Prints the first predictions that no warning has described.
+    fn print_predictions(
+        &self,
+        io: &mut Io<'_>,
+        answer: &ChangeConfigResponse,
+    ) -> Result<(), Failure> {
+        if self.output != Output::Table {
+            return Ok(());
+        }
+        let rest = Vec::from_iter(answer.predictions.iter().filter(|one| !one.warned));
+        for one in rest.iter().take(PREDICTIONS_SHOWN) {
+            let label = if one.confirmed {
+                "confirmed"
+            } else {
+                "predicted"
+            };
+            let line = format!("{label} {}: {}", one.name, one.description);
+            writeln!(io.notes, "{}", escape(&line))?;
+        }
+        if rest.len() > PREDICTIONS_SHOWN {
+            let more = rest.len() - PREDICTIONS_SHOWN;
+            writeln!(io.notes, "-o json lists {more} more predictions")?;
+        }
+        Ok(())
     }
 
     fn print_end(&self, io: &mut Io<'_>, answer: &ChangeConfigResponse) -> Result<(), Failure> {

@@ -49,7 +49,26 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
             ),
         );
     }
-    rollout.notes.iter().for_each(|note| fact("note", note));
+    for (name, list) in [
+        ("confirmed", &rollout.confirmed),
+        ("verified", &rollout.verified),
+    ] {
+        if !list.is_empty() {
+            fact(name, &list.join(", "));
+        }
+    }
+    for part in &rollout.not_verified {
+        fact("not verified", part);
+    }
+    // For older clients, the notes and the summary repeat what is not verified.
+    let mut summary = rollout.summary.clone();
+    for note in &rollout.notes {
+        if note.starts_with("not verified (") && !rollout.not_verified.is_empty() {
+            summary = summary.replace(&format!("; {note}"), "");
+        } else {
+            fact("note", note);
+        }
+    }
     let mut sides = Table::new(&[
         "AGENTS", "REQUESTS", "FAILED", "REJECTED", "NO ROUTE", "4XX", "SLOW", "FAILOVER",
     ]);
@@ -85,7 +104,7 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     }
     format!(
         "{}\n\n{}\n{}",
-        escape(&rollout.summary),
+        escape(&summary),
         facts.render(eye.colour),
         sides.render(eye.colour)
     )

@@ -19,7 +19,10 @@ use super::operator::{
 };
 use crate::{
     auth::{OnlyOwners, OwnerRoles},
-    decisions::config_changes::{ApplyError, Change, ChangeError, Patience, undo},
+    decisions::{
+        config_changes::{ApplyError, Change, ChangeError, Patience, undo},
+        rollouts::intent::Confirmations,
+    },
     grpc_errors,
     plane::Plane,
     reporting::unrouted,
@@ -238,7 +241,8 @@ impl Configs {
             },
             is_earlier,
             is_team_revert,
-            allow_rejections: asked.allow_rejections,
+            confirmations: Confirmations::parse(&asked.confirm, asked.allow_rejections)
+                .map_err(|why| grpc_errors::invalid("confirm", why))?,
             source: format!("{} at {}", caller.actor, caller.address),
             caller: caller.clone(),
             expected: asked.expected_revision,
@@ -280,6 +284,10 @@ impl Configs {
         response.warnings = applied.warnings;
         response.file_warnings = changed.file_warnings;
         response.rollout = changed.rollout;
+        response.predictions = changed.predictions;
+        for prediction in &mut response.predictions {
+            prediction.routes.clear();
+        }
         Ok(Response::new(response))
     }
 

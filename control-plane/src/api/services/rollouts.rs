@@ -112,7 +112,7 @@ impl Rollouts {
         let before = rollout.clone();
         let mut rollout = match (state, rollout.is_watched()) {
             (RolloutState::Done, false) => {
-                rollouts::finish(ctx, rollout, None, promoted, Some(&caller))
+                rollouts::finish(ctx, rollout, None, Vec::new(), promoted, Some(&caller))
                     .await
                     .map_err(apply_status)?
             }

@@ -17,6 +17,7 @@ use crate::{
         DecisionContext,
         rollouts::{
             self,
+            intent::Confirmations,
             queue::{Ticket, Wait},
         },
     },
@@ -48,8 +49,8 @@ pub(crate) struct Change {
     pub(crate) is_dry_run: bool,
     /// Whether to roll the change out in stages, or `None` to follow the file's `rollout` setting.
     pub(crate) staged: Option<bool>,
-    /// Whether the change is meant to reject requests, so that rejections do not roll it back.
-    pub(crate) allow_rejections: bool,
+    /// The effects that are intended, and therefore cause neither a warning nor a rollback.
+    pub(crate) confirmations: Confirmations,
     /// Whether a team is undoing its last change, which needs no stages even if they are required.
     pub(crate) is_team_revert: bool,
     /// The owners (teams) whose services the client may change, or `None` if the client may change
@@ -62,6 +63,7 @@ pub(crate) struct Change {
 pub(crate) struct Changed {
     pub(crate) applied: Applied,
     pub(crate) file_warnings: Vec<String>,
+    pub(crate) predictions: Vec<v1::Prediction>,
     pub(crate) rollout: Option<v1::Rollout>,
 }
 
@@ -200,7 +202,12 @@ impl Change {
         self.check_required_stages(live.as_deref(), &next.file)?;
         required_features::check(ctx, live.as_ref(), &next.file)?;
         let mut warnings = Vec::from_iter(empty_keys);
-        warnings.extend(warnings::all(ctx, live.as_ref(), &next.file));
+        warnings.extend(warnings::all(
+            ctx,
+            live.as_ref(),
+            &next.file,
+            &self.confirmations,
+        ));
         let teams = files.teams();
         warnings.extend(required_features::ignored_keys(
             ctx,
@@ -217,6 +224,7 @@ impl Change {
                 kept: InUse::default(),
             },
             file_warnings: next.file.warnings.clone(),
+            predictions: Vec::new(),
             rollout: None,
         };
         let applied = &mut changed.applied;
@@ -232,11 +240,21 @@ impl Change {
                     route_usage::by_route(ctx, live, &ctx.shared_resources().other_replicas());
                 let old = live.file.clone();
                 let new = next.file.clone();
-                let (changes, warnings) = off_runtime(size, move || {
-                    (old.changes_to(&new), impact::warnings(&old, &new, &routes))
+                let confirmations = self.confirmations.clone();
+                let (changes, warnings, predictions) = off_runtime(size, move || {
+                    let changes = old.changes_to(&new);
+                    let impact = impact::predict(&old, &new, &routes);
+                    let predictions = impact.predictions(&confirmations);
+                    let mut warnings = impact.warnings(&confirmations);
+                    // A script that applies the same file twice must not fail the second time.
+                    if !changes.is_empty() {
+                        warnings.extend(confirmations.warn_of_unused(&predictions));
+                    }
+                    (changes, warnings, predictions)
                 })
                 .await;
                 applied.warnings.extend(warnings);
+                changed.predictions = predictions;
                 changes
             }
         };
@@ -256,7 +274,7 @@ impl Change {
                         live,
                         next,
                         files.teams().or_else(|| self.only.clone()),
-                        self.allow_rejections,
+                        (&self.confirmations, &changed.predictions),
                         &applied.warnings,
                         ticket,
                     )

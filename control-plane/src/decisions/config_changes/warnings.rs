@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{PopId, ids::ServiceName};
+use breaker_core::{PopId, ids::ServiceName, rollout::Effect};
 use fleet_config::model::Fleet;
 
 use super::required_features;
 use crate::{
     aggregation::snapshots::Snapshots,
-    decisions::DecisionContext,
+    decisions::{DecisionContext, rollouts::intent::Confirmations},
     state::config::ActiveConfig,
     store::{AgentPresence, ReplicaId},
 };
@@ -19,12 +19,13 @@ pub(super) fn all(
     ctx: &dyn DecisionContext,
     live: Option<&Arc<ActiveConfig>>,
     next: &Fleet,
+    confirmations: &Confirmations,
 ) -> Vec<String> {
     let agents = ctx.peers().agents();
     let mut warnings = stranded(&agents, next);
     warnings.extend(required_features::unmet(ctx, next));
     if let Some(live) = live.map(|live| &*live.file) {
-        warnings.extend(over_quota(ctx, live, next));
+        warnings.extend(over_quota(ctx, live, next, confirmations));
         warnings.extend(undrained(ctx.snapshots(), live, next));
         warnings.extend(too_small(ctx.snapshots(), live, next));
     }
@@ -106,7 +107,12 @@ fn too_small(snapshots: &Snapshots, live: &Fleet, next: &Fleet) -> Vec<String> {
 /// Warns about services whose new quota is below their current demand. A per-client quota is
 /// checked only if the key that identifies clients stays the same, because per-client rates are
 /// measured only for the key in use.
-fn over_quota(ctx: &dyn DecisionContext, live: &Fleet, next: &Fleet) -> Vec<String> {
+fn over_quota(
+    ctx: &dyn DecisionContext,
+    live: &Fleet,
+    next: &Fleet,
+    confirmations: &Confirmations,
+) -> Vec<String> {
     let lowered = next.services.iter().filter_map(|(name, service)| {
         let before = live.service(name.as_str()).quota.as_ref();
         let quota = service.quota.as_ref()?;
@@ -123,10 +129,11 @@ fn over_quota(ctx: &dyn DecisionContext, live: &Fleet, next: &Fleet) -> Vec<Stri
             ),
             Some(_) => ("one client sends", before.and(ctx.quotas().busiest(name))?),
         };
-        (quota.rate < wanted).then(|| {
+        let is_intended = confirmations.cover(Effect::Quota, name.as_str());
+        (quota.rate < wanted && !is_intended).then(|| {
             format!(
                 "{who} {wanted:.0} requests/s to {name}, but its quota is {}: the excess will \
-                 get 429",
+                 get 429. If that is intended, add --confirm quota:{name}",
                 quota.rate
             )
         })

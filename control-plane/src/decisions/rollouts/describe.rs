@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rampmeter_api::v1::{Rollout, RolloutState, WatchState};
 
+use super::unchecked;
 use crate::{
     decisions::DecisionContext,
     state::journal::{Record, records::date_and_time, time},
@@ -12,6 +13,9 @@ use crate::{
 /// How long a rollout that was rolled back is shown to operators as a problem. It disappears
 /// earlier if its owners start another rollout.
 const LATELY: Duration = Duration::from_hours(1);
+
+/// How long the dashboard shows the result of a rollout that succeeded.
+const RESULT_SHOWN_FOR: Duration = Duration::from_mins(15);
 
 /// A rollout stage is reported as delayed once it has run this long past its scheduled end.
 const DUE_WITHIN: Duration = Duration::from_secs(3);
@@ -40,11 +44,19 @@ pub(super) fn is_in_background(rollout: &Rollout) -> bool {
 }
 
 /// Converts a stored rollout into the form that API clients see.
+pub(super) fn for_clients(stored: Rollout) -> Rollout {
+    let mut rollout = with_progress_of_watch(stored);
+    let notes = rollout.notes.iter();
+    rollout.not_verified = notes.filter_map(|note| unchecked::in_note(note)).collect();
+    rollout
+}
+
+/// Copies the progress after the commit into a rollout's original fields.
 ///
 /// A stored rollout stays `DONE` from its commit on, because older replicas prefer that state to
 /// all others when they merge records. Later progress is stored only in `watch`. Clients get that
 /// progress in the original fields too, so that older clients also wait for the final stage.
-pub(super) fn for_clients(mut rollout: Rollout) -> Rollout {
+fn with_progress_of_watch(mut rollout: Rollout) -> Rollout {
     let Some(watch) = rollout.watch.clone() else {
         return rollout;
     };
@@ -62,6 +74,7 @@ pub(super) fn for_clients(mut rollout: Rollout) -> Rollout {
     rollout.others = watch.before;
     if rollout.state() == RolloutState::Done {
         rollout.notes.extend(watch.notes);
+        rollout.verified = watch.verified;
     }
     if is_in_background(&rollout) {
         rollout.notes.push(format!(
@@ -111,7 +124,17 @@ pub(super) fn sentence(stored: &Rollout) -> String {
         RolloutState::Done => format!("is active as revision {revision}: {reason}"),
         _ => format!("was rolled back {place}: {reason}"),
     };
-    format!("rollout {id} {what}")
+    let mut sentence = format!("rollout {id} {what}");
+    if rollout.state() == RolloutState::Done {
+        for note in rollout
+            .notes
+            .iter()
+            .filter(|note| unchecked::in_note(note).is_some())
+        {
+            sentence += &format!("; {note}");
+        }
+    }
+    sentence
 }
 
 pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> Rollout {
@@ -161,16 +184,29 @@ pub(crate) fn watched(ctx: &dyn DecisionContext) -> Vec<Rollout> {
 }
 
 pub(crate) fn lately_taken_back(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+    lately(ctx, RolloutState::TakenBack, LATELY)
+}
+
+/// Returns the rollouts that have recently succeeded and are no longer watched.
+pub(crate) fn lately_finished(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+    let mut done = lately(ctx, RolloutState::Done, RESULT_SHOWN_FOR);
+    done.retain(|one| !is_in_background(one));
+    done
+}
+
+/// Returns the rollouts that reached `state` within `period`, unless their owners have started
+/// another rollout since.
+fn lately(ctx: &dyn DecisionContext, state: RolloutState, period: Duration) -> Vec<Rollout> {
     let recent = super::all(ctx.journal(), |one| {
         let updated = one
             .watch
             .as_ref()
             .map_or(one.time(), |watch| time(watch.update_time));
-        ctx.clock().now().since(updated) < LATELY
+        ctx.clock().now().since(updated) < period
     });
     let recent = Vec::from_iter(recent.into_iter().map(|one| with_summary(ctx, one)));
     let found = recent.iter().filter(|one| {
-        one.state() == RolloutState::TakenBack
+        one.state() == state
             && !recent
                 .iter()
                 .any(|later| later.owners == one.owners && time(later.start_time) >= one.time())

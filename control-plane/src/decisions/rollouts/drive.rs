@@ -27,10 +27,11 @@ use super::{
     scope::{Scope, overlap},
     set_state,
     stage::{is_tested_by, takes_part},
-    store, unfinished,
+    store, unchecked, unfinished,
     watch::{self, Watch},
 };
 use crate::{
+    aggregation::route_usage,
     decisions::DecisionContext,
     state::{
         config::ActiveConfig,
@@ -143,10 +144,9 @@ fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> O
     let is_leader = others.iter().all(|(replica, _)| *replica > *ctx.name());
     let mut evidence = Evidence::default();
     let mut candidates = Vec::new();
-    let mut counts_failover = true;
     let registers = others.into_iter().map(|(_, theirs)| theirs).chain([own]);
     for mut register in registers.filter(|of| of.stage == describe::stage_of(rollout)) {
-        counts_failover &= register.counts_failover;
+        register.mark_unknown_failover();
         candidates.extend(register.candidates.drain(..).map(Candidate::from));
         evidence.merge(register.into());
     }
@@ -155,8 +155,7 @@ fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> O
         .retain(|name, _| name == UNAFFECTED || scope.affects(name));
     for (name, service) in &mut evidence.services {
         service.criteria.allows_rejections = rollout.allow_rejections;
-        service.criteria.ignores_failover =
-            !counts_failover || scope.changes_preferred_region(name);
+        service.criteria.ignores_failover = scope.changes_preferred_region(name);
     }
     Some(Results {
         evidence,
@@ -221,16 +220,23 @@ impl Driver {
                 .evaluate_stage(rollout, &plan, results, is_shared)
                 .await;
         }
-        let evidence = self
+        let mut evidence = self
             .watch
             .prepare(ctx, &rollout, &plan, live, results.evidence);
-        let verdict = self.evaluator.verdict(&evidence, ctx.clock().now());
+        let verdict = self.verdict(&plan, &mut evidence);
         if results.is_leader && is_shared && self.since.elapsed() >= self.report_delay() {
             match verdict.or_else(|| watch::unrecorded_rollback(&rollout, live)) {
                 Some(why) => watch::roll_back(ctx, rollout, why).await,
                 None => watch::advance(ctx, rollout, &plan, &evidence, &self.evaluator).await,
             }
         }
+    }
+
+    /// Returns the reason to roll the change back, if there is one.
+    fn verdict(&mut self, plan: &Plan, evidence: &mut Evidence) -> Option<String> {
+        plan.intent.apply_to(evidence);
+        let why = self.evaluator.verdict(evidence, self.ctx.clock().now())?;
+        Some(plan.intent.explain(why, evidence, &self.evaluator))
     }
 
     fn report_delay(&self) -> Duration {
@@ -253,7 +259,7 @@ impl Driver {
         set_criteria(ctx, &rollout, &plan.scope, &mut evidence);
         let sum = evidence.sum(|name, _| name != UNAFFECTED);
         ctx.rollouts().show(&rollout, sum.staged, sum.others);
-        let verdict = self.evaluator.verdict(&evidence, ctx.clock().now());
+        let verdict = self.verdict(plan, &mut evidence);
         // Rollouts advance one at a time, so that an agent's rejection of a combined file can be
         // traced to the change that was added last.
         if !evidence.refusal.is_empty() {
@@ -306,6 +312,10 @@ impl Driver {
                     .is_some_and(|file| file.last_stage.is_some());
                 rollout.watch =
                     has_passed.then(|| watch::begin(ctx, live.file.rollout.unwrap_or_default()));
+                if !has_passed {
+                    let note = unchecked::whole_change("applied before the stages ended");
+                    rollout.notes.push(note);
+                }
                 rollout.revision = live.revision;
                 (RolloutState::Done, "its fleet file was applied".to_owned())
             }
@@ -333,12 +343,12 @@ impl Driver {
                         .iter()
                         .any(|(_, agent)| takes_part(&agent.version)));
             if !may_come {
-                rollout
-                    .notes
-                    .push("not verified: no connected agent supports staged rollouts".to_owned());
+                let reason = "no connected agent supports staged rollouts";
+                rollout.notes.push(unchecked::whole_change(reason));
                 // Complete the rollout without stages. An error can be ignored, because the next
                 // iteration of the rollout loop tries again.
-                let _ = finish(ctx, rollout, None, "no stages were run".to_owned(), None).await;
+                let why = "no stages were run".to_owned();
+                let _ = finish(ctx, rollout, None, Vec::new(), why, None).await;
             }
             return;
         }
@@ -353,7 +363,7 @@ impl Driver {
         self.next_stage(rollout).await;
     }
 
-    async fn go_on(&self, mut rollout: v1::Rollout, plan: &Plan, evidence: &Evidence) {
+    async fn go_on(&self, rollout: v1::Rollout, plan: &Plan, evidence: &Evidence) {
         let ctx = &*self.ctx;
         let needs_requests = evidence.services.iter().any(|(name, service)| {
             let has_untested_routes = plan.scope.reach.changed.contains(name.as_str())
@@ -370,11 +380,13 @@ impl Driver {
         if rollout.stage < describe::stages(&rollout) {
             return self.next_stage(rollout).await;
         }
-        rollout.notes.extend(plan.scope.note_on_new_services());
+        let Some(live) = ctx.config() else { return };
+        let traffic = route_usage::by_route(ctx, &live, &ctx.shared_resources().other_replicas());
+        let parts = unchecked::after_stages(plan, evidence, |key| traffic.contains_key(&key));
         let last_stage = plan.scope.needs_watch().then(|| evidence.into());
         let why = "its stages showed no regression".to_owned();
         // An error can be ignored, because the next iteration of the rollout loop tries again.
-        let _ = finish(ctx, rollout, last_stage, why, None).await;
+        let _ = finish(ctx, rollout, last_stage, parts, why, None).await;
     }
 
     async fn next_stage(&self, mut rollout: v1::Rollout) {

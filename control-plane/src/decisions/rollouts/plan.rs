@@ -12,7 +12,7 @@ use fleet_config::{
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::{documents::Documents, scope::Scope};
+use super::{documents::Documents, intent::Intent, scope::Scope};
 use crate::{
     decisions::{DecisionContext, config_changes::Revision},
     state::{
@@ -26,6 +26,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) scope: Scope,
+    pub(super) intent: Intent,
     /// The results of the last stage before the commit. Empty until that stage has passed.
     pub(super) last_stage: Evidence,
     /// The file that agents test. `None` once the change is committed.
@@ -136,8 +137,10 @@ impl Plan {
             let last_stage =
                 v1::StageRegister::decode(file.last_stage()).map_err(|_| NoPlan::Missing)?;
             let parse = |text: &str| documents.parse(text).ok_or(NoPlan::Missing);
+            let intent = Intent::new(&file.predictions, rollout.allow_rejections);
             let plan = |base: &Arc<Fleet>, next: &Document, draft| Self {
                 scope: Scope::new(base.clone(), next.fleet().clone()),
+                intent,
                 last_stage: last_stage.into(),
                 draft,
             };

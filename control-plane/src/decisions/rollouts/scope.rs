@@ -13,15 +13,13 @@ use fleet_config::{
 };
 use rampmeter_api::v1;
 
-use crate::state::config::in_words;
-
 /// The time within which a new quota or capacity shows its effect.
 const LIMITS_APPLY_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct Scope {
-    old: Arc<Fleet>,
-    new: Arc<Fleet>,
+    pub(super) old: Arc<Fleet>,
+    pub(super) new: Arc<Fleet>,
     pub(super) reach: Arc<Reach>,
 }
 
@@ -52,6 +50,15 @@ impl LimitChanges {
 /// Returns whether a limit is new or has become lower.
 fn is_lower<T: PartialOrd>(old: Option<T>, new: Option<T>) -> bool {
     new.is_some() && (old.is_none() || new < old)
+}
+
+/// Returns whether a service's quota can reject requests that its `old` quota admitted.
+pub(crate) fn lowers_quota(old: &Service, new: &Service) -> bool {
+    new.quota.as_ref().is_some_and(|new| {
+        old.quota
+            .as_ref()
+            .is_none_or(|old| new.rate < old.rate || new.burst < old.burst || new.key != old.key)
+    })
 }
 
 /// Returns whether any of a service's backends has a configured capacity.
@@ -129,6 +136,19 @@ impl Scope {
             .filter(is_current)
     }
 
+    /// Returns the routes of the new file on which a service's requests are handled differently.
+    pub(super) fn changed_routes<'s>(
+        &'s self,
+        service: &str,
+    ) -> impl Iterator<Item = &'s Route> + use<'s> {
+        let [old, new] = self.versions(service);
+        let mut with_new_routes = old.clone();
+        with_new_routes.routes.clone_from(&new.routes);
+        let has_only_route_edits = old != new && with_new_routes == *new;
+        let routes = new.routes.iter();
+        routes.filter(move |route| !has_only_route_edits || !old.routes.contains(route))
+    }
+
     /// Returns whether a service can lose requests to other routes. Only the stages can measure the
     /// effect, because agents count requests by the routes of the active fleet file.
     pub(super) fn may_lose_requests(&self, service: &str) -> bool {
@@ -197,11 +217,7 @@ impl Scope {
             })
         });
         LimitChanges {
-            lowers_quota: new.quota.as_ref().is_some_and(|new| {
-                old.quota.as_ref().is_none_or(|old| {
-                    new.rate < old.rate || new.burst < old.burst || new.key != old.key
-                })
-            }),
+            lowers_quota: lowers_quota(old, new),
             lowers_capacity: has_capacity(new)
                 && (has_smaller_backend || old.failover != new.failover),
             lowers_concurrency: is_lower(old.fleet_concurrency, new.fleet_concurrency)
@@ -246,22 +262,4 @@ impl Scope {
         let is_regional = self.changes_backends(service) || self.changes_preferred_region(service);
         self.reach.changed.contains(service) && (old != new || !is_regional)
     }
-
-    /// Returns a note for operators about the new services, which cannot be evaluated.
-    pub(super) fn note_on_new_services(&self) -> Option<String> {
-        let names = self
-            .new
-            .services
-            .keys()
-            .filter(|name| !self.old.services.contains_key(*name));
-        not_verified(
-            "new service with no baseline to compare",
-            &Vec::from_iter(names.map(ToString::to_string)),
-        )
-    }
-}
-
-/// Returns a note that says why the change is not verified for some services, if there are any.
-pub(super) fn not_verified(why: &str, services: &[String]) -> Option<String> {
-    (!services.is_empty()).then(|| format!("not verified ({why}): {}", in_words(services)))
 }

@@ -32,7 +32,6 @@ use crate::{
     state::{
         StateContext,
         config::{ActiveConfig, off_runtime},
-        peers::Peers,
         sessions::Session,
     },
 };
@@ -95,21 +94,6 @@ pub(super) fn takes_part(version: &str) -> bool {
 pub(super) fn is_tested_by(rollout: &v1::Rollout, agent: &AgentId, pop: &PopId) -> bool {
     rollout.agents.iter().any(|name| name == agent.as_str())
         || (rollout.stage > 1 && rollout.pop == pop.as_str())
-}
-
-/// Returns a note for operators about the agents that cannot take part in stages, if there are any.
-pub(super) fn note_on_other_agents(peers: &Peers) -> Option<String> {
-    let others = peers
-        .agents()
-        .iter()
-        .filter(|(_, agent)| !takes_part(&agent.version))
-        .count();
-    (others > 0).then(|| {
-        format!(
-            "{others} agents (older versions, tower layers, Envoys or HAProxys) get the new file \
-             only in the final stage, and their requests are not evaluated"
-        )
-    })
 }
 
 impl Stage {

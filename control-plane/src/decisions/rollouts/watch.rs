@@ -22,8 +22,9 @@ use super::{
     describe::{self, is_in_background},
     drive::MOST_STAGE_TIMES,
     plan::{Plan, staged_file},
-    scope::{LimitChanges, has_capacity, not_verified},
-    store, update_file,
+    scope::{LimitChanges, has_capacity},
+    settled::Settled,
+    store, unchecked, update_file,
 };
 use crate::{
     decisions::{
@@ -67,15 +68,6 @@ pub(super) fn begin(ctx: &dyn StateContext, settings: model::Rollout) -> v1::Rol
     watch
 }
 
-/// Returns the services that are no longer watched: first those that are verified, then those that
-/// had an outage.
-fn settled(ctx: &dyn StateContext, id: &str) -> [Vec<String>; 2] {
-    let tables = ctx.journal().lock();
-    let file = tables.staged_files.get(id);
-    file.map(|file| [file.verified.clone(), file.in_outage.clone()])
-        .unwrap_or_default()
-}
-
 impl Watch {
     /// Returns the evidence for the services that are still watched, with their baselines from
     /// before the commit.
@@ -89,7 +81,8 @@ impl Watch {
     ) -> Evidence {
         let scope = &plan.scope;
         let min_requests = f64::from(scope.settings().min_requests.max(1));
-        let settled = BTreeSet::from_iter(settled(ctx, &rollout.id).concat());
+        let settled = Settled::read(ctx, &rollout.id);
+        let settled = settled.names();
         let mut evidence = Evidence::default();
         for name in scope
             .watchable(&live.file)
@@ -211,64 +204,44 @@ pub(super) async fn advance(
     let Some(watch) = &mut rollout.watch else {
         return;
     };
-    let [mut verified, mut in_outage] = settled(ctx, &rollout.id);
-    let services = evidence
-        .services
-        .iter()
-        .filter(|(name, _)| *name != UNAFFECTED);
-    if services.clone().next().is_none() {
-        let why = "a later revision changed the same services".to_owned();
-        record(ctx, rollout, WatchState::Ended, why, None).await;
-        return;
-    }
-    let is_over = is_displaced || now >= time(watch.end_time);
-    let is_suspicious = services
-        .clone()
-        .any(|(name, _)| evaluator.finding(name) == Finding::Suspicious);
+    let mut services = evidence.services.keys().filter(|name| *name != UNAFFECTED);
+    let is_superseded = services.clone().next().is_none();
+    let is_over = is_superseded || is_displaced || now >= time(watch.end_time);
+    let is_suspicious = services.any(|name| evaluator.finding(name) == Finding::Suspicious);
     let is_extended = is_suspicious && lasted < MOST_STAGE_TIMES * settings.stage_time;
     let is_due = now.since(time(watch.update_time)) >= settings.stage_time && !is_extended;
     if evaluator.suspects() || !(is_due || is_over) {
         return;
     }
-    let (mut quiet, mut undecided) = (Vec::new(), Vec::new());
-    for (name, service) in services {
-        let list = match evaluator.finding(name) {
-            _ if lasted < plan.scope.delay_of_limits(name) => &mut undecided,
-            Finding::Outage => &mut in_outage,
-            _ if service.staged.requests < settings.min_requests.into() => &mut quiet,
-            Finding::Healthy => &mut verified,
-            _ => &mut undecided,
-        };
-        list.push(name.clone());
-    }
-    let pending = (quiet.len() + undecided.len()) as u32;
-    if !is_over && watch.state() == WatchState::Background && pending == watch.pending_services {
+    let mut settled = Settled::read(ctx, &rollout.id);
+    let (pending, parts) = settled.update(&plan.scope, evidence, evaluator, lasted);
+    let notes = settled.notes(parts);
+    let is_unchanged = pending == watch.pending_services && notes == watch.notes;
+    if !is_over && watch.state() == WatchState::Background && is_unchanged {
         return;
     }
+    let mut all_notes = rollout.notes.iter().chain(&notes);
+    let why = if is_superseded {
+        "a later revision changed the same services"
+    } else if all_notes.any(|note| unchecked::in_note(note).is_some()) {
+        "the change is not fully verified"
+    } else {
+        "the change is verified, and no regression was found"
+    };
     watch.pending_services = pending;
-    let notes = [
-        not_verified("too little traffic", &quiet),
-        not_verified("no clear result yet", &undecided),
-        not_verified("an outage hid the effect of the change", &in_outage),
-    ];
-    watch.notes = notes.into_iter().flatten().collect();
+    watch.notes = notes;
+    watch.verified = settled.verified();
     let state = if is_over || pending == 0 {
         WatchState::Ended
     } else {
         update_file(ctx, &rollout.id, |file| {
-            file.verified = verified;
-            file.in_outage = in_outage;
+            file.verified = settled.passed;
+            file.in_outage = settled.in_outage;
+            file.unchecked = settled.unchecked;
         });
         WatchState::Background
     };
-    record(
-        ctx,
-        rollout,
-        state,
-        "no regression was found".to_owned(),
-        None,
-    )
-    .await;
+    record(ctx, rollout, state, why.to_owned(), None).await;
 }
 
 /// Returns the reason for a rollback that a replica committed just before it failed.
@@ -314,22 +287,28 @@ pub(crate) async fn abort_watched(
 /// Stops watching a change at an operator's request. The calling code must hold the rollouts' lock.
 pub(crate) async fn accept_watched(
     ctx: &dyn DecisionContext,
-    rollout: v1::Rollout,
+    mut rollout: v1::Rollout,
     why: String,
     caller: &Caller,
 ) -> v1::Rollout {
+    note_early_end(&mut rollout, "promoted early");
     record(ctx, rollout, WatchState::Ended, why, Some(caller)).await
 }
 
 /// Ends a watch whose fleet files were lost together with the store's data.
 pub(super) async fn give_up(ctx: &dyn DecisionContext, mut rollout: v1::Rollout) {
     let why = "the previous configuration was lost, so the change is no longer watched".to_owned();
-    rollout
-        .watch
-        .get_or_insert_default()
-        .notes
-        .push(why.clone());
+    note_early_end(&mut rollout, "the previous configuration was lost");
     record(ctx, rollout, WatchState::Ended, why, None).await;
+}
+
+/// Notes that nothing is verified if a watch ends in its final stage. After that stage, the watch
+/// already has notes about the services that are still pending.
+fn note_early_end(rollout: &mut v1::Rollout, reason: &str) {
+    let watch = rollout.watch.get_or_insert_default();
+    if watch.state() == WatchState::FinalStage {
+        watch.notes.push(unchecked::whole_change(reason));
+    }
 }
 
 async fn undo_change(

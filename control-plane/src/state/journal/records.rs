@@ -79,6 +79,10 @@ impl Record for v1::Rollout {
         if rank(&other) > rank(self) {
             std::mem::swap(self, &mut other);
         }
+        // An older replica drops the confirmations when it rewrites the record.
+        if self.confirmed.is_empty() {
+            self.confirmed = std::mem::take(&mut other.confirmed);
+        }
         if self.is_open() && (other.time(), other.state) > (self.time(), self.state) {
             self.state = other.state;
             self.reason = other.reason;
@@ -99,6 +103,18 @@ impl Record for v1::StagedFile {
 
     fn time(&self) -> Timestamp {
         Timestamp::from_millis(self.time_ms)
+    }
+
+    /// Keeps the newer copy. An older replica drops the predictions when it rewrites the record, so
+    /// they are taken from either copy.
+    fn merge_copy(&mut self, mut other: Self) {
+        let by_bytes = || other.encode_to_vec().cmp(&self.encode_to_vec());
+        if other.time_ms.cmp(&self.time_ms).then_with(by_bytes).is_gt() {
+            std::mem::swap(self, &mut other);
+        }
+        if self.predictions.is_empty() {
+            self.predictions = other.predictions;
+        }
     }
 }
 
