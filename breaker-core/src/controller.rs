@@ -74,6 +74,9 @@ pub struct Controller {
     /// The time at which the current outage began, which is when the breaker first opened,
     /// fleet-wide or at any point of presence. `None` while the breaker is CLOSED everywhere.
     down_since: Option<Timestamp>,
+    /// Whether a breaker that opened for slow calls would close again at once, because no faster
+    /// region can take the traffic.
+    must_stay_if_slow: bool,
     unwanted: low_traffic::LowTraffic,
     /// The results of trial requests that have ended but are not committed yet.
     trials: Vec<TrialResult>,
@@ -104,7 +107,7 @@ impl Controller {
     }
 
     /// Starts an evaluation of the backend, which decides whether its breaker or throttle should
-    /// change. `policy` must be the [active policy](Self::policy).
+    /// change. `policy` must be the [active policy](Self::policy_for).
     pub fn look<'a>(
         &'a mut self,
         observed: &'a Observations<'a>,

@@ -1,13 +1,10 @@
 //! Defines whether a region can serve and how healthy a backend is, for both the control plane and
 //! the agents.
 //!
-//! A breaker opens readily only while another region can serve. If two parts of the fleet disagreed
-//! about that, one of them would reject requests that have nowhere else to go.
-//!
 //! | question | see |
 //! |---|---|
 //! | Can a region serve? | [`Availability::of`], [`Availability::can_serve`] |
-//! | How much of another region's traffic can it take? | [`Standby::room`] |
+//! | How much of another region's traffic can it take? | [`alternatives`](crate::alternatives) |
 //! | How much may the failover plan send there? | [`Availability::for_plan`] |
 //! | Can its capacity be learned from its throughput? | [`Availability::shows_capacity`] |
 //! | Does it need frequent evaluation? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
@@ -172,14 +169,13 @@ pub struct Leaving {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Standby {
-    availability: Availability,
-    queue: QueueState,
+    pub(crate) availability: Availability,
+    pub(crate) queue: QueueState,
     /// Whether the region is being throttled.
     pub is_metered: bool,
-    /// Whether traffic may fail over to this region. The clients' points of presence must list the
-    /// region, and the failover must not be waiting for an operator's approval.
+    /// Whether traffic may fail over to this region.
     pub is_allowed: bool,
-    /// The requests per second that the region may receive, or infinity if unknown.
+    /// The region's capacity in requests per second, or infinity if unknown.
     pub capacity: f64,
 }
 
@@ -195,13 +191,33 @@ impl Standby {
         }
     }
 
-    /// Returns whether this region can serve any of another region's requests, however few.
-    pub fn takes_some(&self) -> bool {
-        self.is_allowed && self.availability.can_serve() && !self.queue.is_stalled()
+    /// Returns this region as it counts for `from`. A region that was full is ruled out only once the
+    /// traffic has moved there, so that an old overload cannot keep traffic in a failing region.
+    pub(crate) fn judged_for(mut self, from: &Leaving) -> Self {
+        self.availability.full &= from.has_moved;
+        self
     }
 
-    /// Returns the requests per second that this region can take over from `from`, or 0 if it
-    /// cannot take any.
+    /// Returns whether this region can serve any of another region's requests, however few.
+    pub(crate) fn takes_some(&self) -> bool {
+        self.is_allowed
+            && self.capacity > 0.0
+            && self.availability.can_serve()
+            && !self.queue.is_stalled()
+    }
+
+    /// Returns the capacity that this region has for the overflow of a slow region, or 0 if it
+    /// takes none. A region with a queue still counts, up to the rate that keeps its queue short.
+    pub(crate) fn overflow_capacity(&self, target_utilization: f64) -> f64 {
+        let availability = self.availability.full(false);
+        if self.is_allowed && availability.can_serve() && availability.admission() >= 1.0 {
+            self.capacity.min(self.queue.room() / target_utilization)
+        } else {
+            0.0
+        }
+    }
+
+    /// Returns this region's capacity if it can replace `from`, and otherwise 0.
     pub fn room(&self, from: &Leaving) -> f64 {
         // After a failover, check whether more clients give up in this region than in the original
         // one. If so, the traffic should move back soon. Skip the check before a failover, so that
@@ -287,6 +303,19 @@ impl Breaker {
 }
 
 impl Evidence {
+    /// Stops naming agents as suspects if something else confirms their failures: the backend or
+    /// its whole region `is_down`, the breaker is open for their POP, or other agents have sent
+    /// requests and none was served. Otherwise the last agent with traffic would get the blame.
+    pub fn clear_confirmed_suspects(&mut self, breaker: &Breaker, is_down: bool) {
+        let all = &self.overall;
+        self.suspects.retain(|suspect| {
+            let mut circuits = [Some(&breaker.fleet), breaker.pops.get(&suspect.pop)].into_iter();
+            let is_open = circuits.any(|one| !matches!(one, None | Some(Circuit::Closed { .. })));
+            let all_fail = all.bad >= all.requests && all.requests > suspect.score.requests;
+            !(is_down || is_open || all_fail)
+        });
+    }
+
     /// Returns whether the outcomes of all agents together show no signs of a fault. Occasional
     /// failures do not count.
     pub fn is_calm(&self) -> bool {

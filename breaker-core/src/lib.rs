@@ -10,6 +10,7 @@
 #![warn(missing_docs)]
 
 pub mod admission;
+pub mod alternatives;
 pub mod backpressure;
 mod baseline;
 pub mod blast_radius;

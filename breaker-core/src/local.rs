@@ -9,6 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
+    alternatives::Alternatives,
     breaker::{
         Breaker, BreakerEvent, Circuit, StateName, TrialCandidate, TrialLease, TrialOutcome,
     },
@@ -51,8 +52,8 @@ pub struct Situation<'a> {
     /// Whether the control plane's decisions are up to date, so that the fleet's throttle handles
     /// overload.
     pub metered: bool,
-    /// Whether this backend is the service's only region that can serve, so that failover is
-    /// impossible (see [`is_alone`](crate::health::is_alone)).
+    /// Whether the service's other regions cannot replace this backend (see
+    /// [`Alternatives::is_alone`]).
     pub alone: bool,
     /// The URLs and clients whose requests are failing. The breaker stays closed if a single one of
     /// them causes the failures.
@@ -113,6 +114,8 @@ pub struct LocalBreaker {
     /// Whether this backend was the service's only region able to serve when the breaker was last
     /// evaluated.
     was_alone: bool,
+    /// Whether another region could take some of the backend's requests, however few.
+    has_standby: bool,
     /// Whether this breaker is probably open for an outdated reason. It opened while the control
     /// plane was unreachable, and the control plane now reports the backend as healthy.
     outdated: bool,
@@ -134,6 +137,7 @@ impl LocalBreaker {
             policy: policy.clone(),
             configured: policy,
             was_alone: false,
+            has_standby: false,
             outdated: false,
             wake_at: None,
             dirty: false,
@@ -168,6 +172,12 @@ impl LocalBreaker {
         self.configured = policy.clone();
         self.policy = policy;
         self.dirty = true;
+    }
+
+    /// Sets [whether another region could take some requests](Alternatives::has_standby). Call this
+    /// before each evaluation.
+    pub const fn set_has_standby(&mut self, has_standby: bool) {
+        self.has_standby = has_standby;
     }
 
     /// Records request outcomes observed at `now`.
@@ -335,9 +345,14 @@ impl LocalBreaker {
     fn choose_policy(&mut self, situation: &Situation<'_>, now: Timestamp) {
         self.was_alone = situation.alone;
         self.outdated &= !self.circuit().is_steady();
-        let mild = situation.alone || self.outdated;
+        let others = Alternatives {
+            has_standby: self.has_standby && !self.outdated,
+            ..Alternatives::assumed(situation.alone || self.outdated)
+        };
         let configured = (&*self.configured, situation.tuning);
-        let policy = self.controller.policy(configured, mild, &self.breaker, now);
+        let policy =
+            self.controller
+                .policy_for(configured, &others, &situation.queue, &self.breaker, now);
         if *policy != *self.policy {
             self.policy = Arc::new(policy.into_owned());
             self.dirty = true;

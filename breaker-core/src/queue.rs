@@ -124,6 +124,8 @@ pub struct QueueState {
     /// Whether the backend is returning responses. If true, `delay` is the latency of actual
     /// responses. If false, `delay` is the time since the last response.
     is_answering: bool,
+    /// Whether the backend accepts requests but responds to nobody.
+    pub(crate) is_hung: bool,
 }
 
 impl QueueState {

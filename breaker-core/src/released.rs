@@ -61,7 +61,27 @@ pub(crate) mod breaker {
 }
 
 pub(crate) mod controller {
+    use std::borrow::Cow;
+
     pub use crate::controller::Evaluation as Look;
+    use crate::{
+        Breaker, BreakerPolicy, Timestamp, Tuning, alternatives::Alternatives,
+        controller::Controller,
+    };
+
+    impl Controller {
+        #[doc(hidden)]
+        pub fn policy<'a>(
+            &mut self,
+            configured: (&'a BreakerPolicy, Tuning),
+            is_alone: bool,
+            breaker: &Breaker,
+            now: Timestamp,
+        ) -> Cow<'a, BreakerPolicy> {
+            let others = Alternatives::assumed(is_alone);
+            self.policy_for(configured, &others, &self.queue(), breaker, now)
+        }
+    }
 }
 
 pub(crate) mod endpoints {

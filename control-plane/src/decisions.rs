@@ -5,6 +5,7 @@
 //! ([`published`]). The other modules decide on limits, quotas, health checks, splits and changes
 //! to the configuration.
 
+pub(crate) mod alternatives;
 pub(crate) mod autoscaling;
 pub(crate) mod candidate;
 pub(crate) mod commit;

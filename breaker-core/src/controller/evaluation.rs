@@ -316,7 +316,7 @@ impl<'a> Evaluation<'a> {
             queue: self.queue(),
             in_flight: &self.controller.in_flight,
             sees_fleet: self.observed.metered.is_some(),
-            can_leave_if_slow: around.can_leave_if_slow(),
+            can_leave_if_slow: !self.controller.must_stay_if_slow,
         };
         let known = Known {
             open_locally: self.observed.open_locally,

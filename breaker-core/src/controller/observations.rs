@@ -163,12 +163,6 @@ pub trait Surroundings {
         true
     }
 
-    /// Returns whether a breaker that opens for slow calls would stay open. Such a breaker closes
-    /// as soon as no faster region can take the backend's traffic.
-    fn can_leave_if_slow(&self) -> bool {
-        true
-    }
-
     /// Returns whether so many other services are down in the backend's [region](crate::region)
     /// that the whole region counts as down.
     fn is_region_down(&self, _now: Timestamp) -> bool {

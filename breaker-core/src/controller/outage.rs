@@ -7,8 +7,10 @@ use std::{borrow::Cow, time::Duration};
 
 use super::Controller;
 use crate::{
+    alternatives::Alternatives,
     breaker::{Breaker, Circuit},
     policy::{BreakerPolicy, Mode, Tuning},
+    queue::QueueState,
     time::Timestamp,
     verdict::FleetView,
     window::Counts,
@@ -35,23 +37,14 @@ const SERVED_REQUESTS: u64 = 10;
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// Returns whether the backend accepts requests but responds to nobody.
-    ///
-    /// A replica that has never seen a response from the backend trusts a breaker that another replica
-    /// opened for slow calls. Otherwise the two would keep opening and closing that breaker.
-    pub fn is_hung(&self, breaker: &Breaker) -> bool {
-        let is_measured = self.queue.as_ref().is_some_and(|queue| queue.is_hung());
-        let is_shut = !matches!(breaker.fleet, Circuit::Closed { .. });
-        is_measured || (is_shut && breaker.slow && self.queue().usual == 0.0)
-    }
-
-    /// Returns the breaker policy for the next evaluation, adjusted for any current outage.
-    /// `is_alone` is true if no other region can serve (see [`is_alone`](crate::health::is_alone)),
-    /// in which case trial requests are sent sooner.
-    pub fn policy<'a>(
+    /// Returns the breaker policy for the next evaluation, given what the service's other regions
+    /// could take and the state of the backend's own `queue`. If those regions cannot replace the
+    /// backend, its breaker opens less readily and trial requests are sent sooner.
+    pub fn policy_for<'a>(
         &mut self,
         (configured, tuning): (&'a BreakerPolicy, Tuning),
-        is_alone: bool,
+        others: &Alternatives,
+        queue: &QueueState,
         breaker: &Breaker,
         now: Timestamp,
     ) -> Cow<'a, BreakerPolicy> {
@@ -60,6 +53,12 @@ impl Controller {
             Circuit::Closed { .. } => None,
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
+        let is_alone = others.is_alone();
+        let is_hung_beside_standby = others.has_standby && is_hung(queue, breaker);
+        self.must_stay_if_slow = !others.replace_if_slow && !is_hung_beside_standby;
+        if is_alone && is_hung_beside_standby {
+            return Cow::Owned(configured.while_hung(tuning, breaker));
+        }
         let age = self.down_since.map(|since| now.since(since));
         let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
         let is_unproven = breaker.circuits().any(|(_, circuit)| is_unproven(circuit));
@@ -68,6 +67,15 @@ impl Controller {
         }
         policy
     }
+}
+
+/// Returns whether the backend accepts requests but responds to nobody.
+///
+/// A replica that has never seen a response from the backend trusts a breaker that another replica
+/// opened for slow calls. Otherwise the two would keep opening and closing that breaker.
+fn is_hung(queue: &QueueState, breaker: &Breaker) -> bool {
+    let is_shut = !matches!(breaker.fleet, Circuit::Closed { .. });
+    queue.is_hung || (is_shut && breaker.slow && queue.usual == 0.0)
 }
 
 /// Returns whether agents are using the backend successfully again although its fleet-wide breaker
@@ -104,7 +112,7 @@ fn is_unproven(circuit: &Circuit) -> bool {
 }
 
 impl BreakerPolicy {
-    /// Returns the policy for a [hung](Controller::is_hung) backend whose standby regions are too small
+    /// Returns the policy for a hung backend whose standby regions are too small
     /// for all of its traffic. This is the policy [without a standby](Self::during_outage), except that
     /// slow calls count, because a backend that serves nobody is no better than a rejection.
     #[must_use]

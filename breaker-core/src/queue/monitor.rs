@@ -167,12 +167,6 @@ impl QueueMonitor {
         self.at.since(self.served_at).as_secs_f64()
     }
 
-    /// Returns whether the backend accepts requests but responds to nobody.
-    pub(crate) fn is_hung(&self) -> bool {
-        self.silent_for() > HUNG_AFTER + 3.0 * self.state.usual
-            && self.state.leaving > HUNG_LEAVING_SHARE
-    }
-
     /// Records `waits`, the backend's request counts and latencies since the last call, and returns
     /// the updated state of its queue. Call this every 100 ms while the backend is slow.
     pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
@@ -305,6 +299,8 @@ impl QueueMonitor {
             outlasts_failures: self
                 .fails_within
                 .and_then(|within| waits.waiting.longer_than(2.0 * within + NOISE).shortest()),
+            is_hung: self.silent_for() > HUNG_AFTER + 3.0 * usual
+                && self.leaving.get() > HUNG_LEAVING_SHARE,
             ..QueueState::default()
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
@@ -407,6 +403,7 @@ impl QueueMonitor {
         self.assumed_response = 1.0;
         self.state.served = capacity;
         self.state.leaving = 0.0;
+        self.state.is_hung = false;
         self.state.delay = 0.0;
     }
 }

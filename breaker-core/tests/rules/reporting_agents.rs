@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use breaker_core::{
-    AgentId, Baseline, BreakerPolicy, Counts, FleetView, OutlierCandidate, OutlierKind, PopId,
-    PopView, Timestamp, Verdict, Window, explain, outliers as named, verdict::judge,
+    AgentId, Baseline, Breaker, BreakerPolicy, Circuit, Counts, Evidence, FleetView,
+    OutlierCandidate, OutlierKind, PopId, PopView, Timestamp, Verdict, Window, explain,
+    outliers as named, verdict::judge,
 };
 
 const NOW: Timestamp = Timestamp::from_millis(60_000);
@@ -76,6 +77,41 @@ fn the_only_agent_that_uses_a_region_opens_it_for_itself_alone() {
     assert_eq!(verdict.pops.len(), 1);
     // The agent is the only one in the fleet, so its evidence opens the fleet-wide circuit.
     assert!(judged(&window, 1, 1, Vec::new()).fleet);
+}
+
+#[test]
+fn an_agent_is_no_suspect_once_something_else_confirms_its_failures() {
+    let evidence = judged(&seen(&[FAILED; 20]), 3, 5, Vec::new()).evidence;
+    let is_named = |mut evidence: Evidence, breaker: &Breaker, is_down: bool| {
+        evidence.clear_confirmed_suspects(breaker, is_down);
+        !evidence.suspects.is_empty()
+    };
+    let closed = Breaker::new(1, NOW);
+    assert!(is_named(evidence.clone(), &closed, false));
+    assert!(!is_named(evidence.clone(), &closed, true), "region down");
+
+    let open = Circuit::Open {
+        since: NOW,
+        until: NOW,
+        trips: 1,
+    };
+    for (pop, is_still_named) in [(None, false), (Some("fra"), false), (Some("iad"), true)] {
+        let mut breaker = closed.clone();
+        match pop.map(|pop| PopId::new(pop).unwrap()) {
+            Some(pop) => drop(breaker.pops.insert(pop, open.clone())),
+            None => breaker.fleet = open.clone(),
+        }
+        let named = is_named(evidence.clone(), &breaker, false);
+        assert_eq!(named, is_still_named, "open at {pop:?}");
+    }
+
+    // Other agents have sent two requests.
+    for (failed, is_still_named) in [(2, false), (1, true)] {
+        let mut evidence = evidence.clone();
+        evidence.overall.requests += 2;
+        evidence.overall.bad += failed;
+        assert_eq!(is_named(evidence, &closed, false), is_still_named);
+    }
 }
 
 #[test]

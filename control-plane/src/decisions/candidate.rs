@@ -5,8 +5,6 @@
 //! the same results for the time that they have been running. Each backend is evaluated on its own,
 //! so the limit on how many breakers may open at once (the blast-radius limit) does not apply.
 
-mod spare_capacity;
-
 use std::{
     borrow::Cow,
     collections::{BTreeMap, VecDeque},
@@ -18,13 +16,11 @@ use breaker_core::{
 };
 use parking_lot::Mutex;
 
-use super::DecisionContext;
+use super::{DecisionContext, alternatives};
 use crate::{
     state::{clock::jitter, config::ActiveConfig},
     store::ReplicaView,
 };
-
-pub(crate) use self::spare_capacity::room;
 
 /// The maximum number of episodes that are kept for each backend. An episode is a period in which
 /// the breaker would have been open under the candidate (proposed) configuration. Older episodes
@@ -86,8 +82,7 @@ pub struct Samples<'a> {
     /// Whether the live breaker admits requests to the backend. If it does not, there are no
     /// request outcomes for the simulated breaker to evaluate.
     pub flowing: bool,
-    /// The spare capacity, in requests per second, that the service's other regions have for taking
-    /// over this backend's traffic.
+    /// The requests per second that the service's other regions would take over from this backend.
     pub room: f64,
     /// A uniform random number in [0, 1) that adds jitter to the simulated breaker's timing.
     pub jitter: f64,
@@ -113,12 +108,6 @@ impl Candidates {
         let flowing = fleet
             .policy(name)
             .is_some_and(|policy| live.admission(policy, None, now) > 0.0);
-        let samples = Samples {
-            figures,
-            flowing,
-            room: room(ctx, &fleet, name, now),
-            jitter: jitter(),
-        };
         let mut state = self.0.lock();
         if state.set != set {
             *state = State {
@@ -129,11 +118,18 @@ impl Candidates {
         let beside = state.backends.entry(name.clone());
         let beside = beside.or_insert_with(|| CandidateBreaker::new(now));
         let configured = (&policy, fleet.candidate_tuning(name));
-        let is_alone = ctx.published().is_alone(name);
-        let policy = beside
-            .controller
-            .policy(configured, is_alone, &beside.breaker, now);
+        let others = alternatives::of(ctx, &fleet, name, &beside.breaker);
         beside.queue = ctx.snapshots().queue(name);
+        let policy =
+            beside
+                .controller
+                .policy_for(configured, &others, &beside.queue, &beside.breaker, now);
+        let samples = Samples {
+            figures,
+            flowing,
+            room: others.absorbed * figures.demand_milli as f64 / 1000.0,
+            jitter: jitter(),
+        };
         beside.look(&samples, &policy, now);
     }
 

@@ -3,10 +3,11 @@
 pub mod candidate {
     use std::borrow::Cow;
 
-    use breaker_core::{BackendName, BreakerPolicy, Timestamp};
+    use breaker_core::{BackendName, Breaker, BreakerPolicy, Timestamp};
 
     use crate::{
-        decisions::candidate,
+        aggregation::AggregationContext,
+        decisions::{alternatives, candidate},
         plane::{Plane, released::Fleet},
     };
 
@@ -18,8 +19,17 @@ pub mod candidate {
         candidate::policies(&fleet.to_active(), name)
     }
 
+    /// Returns the requests per second that other regions would take over from the backend, or
+    /// infinity if they would take all.
     pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) -> f64 {
-        candidate::room(plane, &fleet.to_active(), name, now)
+        let others = alternatives::of(plane, &fleet.to_active(), name, &Breaker::new(0, now));
+        let seen = plane.snapshots().get(name);
+        let demand = seen.map_or(0.0, |seen| seen.figures.demand_milli as f64 / 1000.0);
+        if others.is_alone() {
+            others.absorbed * demand
+        } else {
+            f64::INFINITY
+        }
     }
 
     pub fn widened<'a>(

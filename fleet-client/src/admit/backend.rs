@@ -141,15 +141,10 @@ impl Backend {
     /// Returns whether the backend admits requests, and this agent has no reason to try other
     /// regions first.
     pub fn serves(&self, now: Timestamp) -> bool {
-        self.availability(now).can_serve()
-    }
-
-    /// Returns the share of requests that the backend admits, and whether this agent considers it
-    /// unhealthy. Whether an operator has drained the region is not included, because that is
-    /// stored with the service.
-    pub(crate) fn availability(&self, now: Timestamp) -> Availability {
         let admission = self.shared.stance.load().admission(now);
-        Availability::admitting(admission).unhealthy(self.shared.avoid.is_on(now))
+        Availability::admitting(admission)
+            .unhealthy(self.shared.avoid.is_on(now))
+            .can_serve()
     }
 
     /// Returns whether the backend's breaker is open or half-open, so that only trial requests,

@@ -150,6 +150,11 @@ impl Local {
         self.breaker.rejoined();
     }
 
+    /// See [`LocalBreaker::set_has_standby`].
+    pub(super) const fn set_has_standby(&mut self, has_standby: bool) {
+        self.breaker.set_has_standby(has_standby);
+    }
+
     /// Notifies the local breaker that this backend no longer has an alternative region, because an
     /// operator has drained that region. See [`LocalBreaker::left_alone_by_drain`].
     pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {

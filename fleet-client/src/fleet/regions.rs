@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use breaker_core::{
     BackendName, Steering, Timestamp,
-    health::{Leaving, Standby},
+    alternatives::{Alternatives, ServiceRegions, alternatives},
+    health::{Availability, Leaving, Standby},
+    ids::RegionName,
 };
 
 use crate::fleet::control::Control;
@@ -18,94 +20,64 @@ const REFUSED_FOR: Duration = Duration::from_secs(2);
 /// region may be on another continent.
 const UNKNOWN_LATENCY: f64 = 0.2;
 
-/// Other regions count as able to take all of a backend's requests if they have capacity for at
-/// least this share of the requests. The value is slightly below 1 to allow for rounding.
-const ALL_FIT: f64 = 0.99;
-
 impl Control {
-    /// Returns whether the backend `name` has no alternative, meaning that no other region of its
-    /// service can take its requests. Regions that `steering` marks as drained are not
-    /// alternatives.
-    pub(super) fn is_alone(
+    /// Returns what the other regions of its service could do for the backend `name`. With
+    /// `steering`, the result respects the service's drains and this agent's part of its failover
+    /// plan.
+    pub(super) fn alternatives(
         &self,
         name: &BackendName,
         steering: Option<&Steering>,
         now: Timestamp,
-    ) -> bool {
-        let table = self.table.load();
-        let Some(service) = table.services.get(name.service()) else {
-            return true;
-        };
-        let queue = |name: &BackendName| {
-            self.backends
-                .get(name)
-                .map(|backend_state| backend_state.queue())
-        };
-        let mut leaving = Leaving::default();
-        leaving.queue = queue(name).unwrap_or_default();
-        leaving.is_slow =
-            leaving.queue.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
-        let rule = service.region(name).map(|own| own.shared.stance.load());
-        leaving.has_moved = leaving.is_slow || rule.is_some_and(|rule| rule.admission(now) < 1.0);
-        let mut others = service.regions.iter().filter(|other| other.name != *name);
-        others.all(|other| {
-            let mut queue = queue(&other.name).unwrap_or_default();
-            if queue.latency <= 0.0 {
-                queue.latency = UNKNOWN_LATENCY;
-            }
-            let is_drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
-            let is_failing = self
-                .backends
-                .get(&other.name)
-                .is_some_and(|backend_state| backend_state.local.is_failing(now));
-            let mut standby = Standby::new(
-                other
-                    .availability(now)
-                    .failing(is_failing)
-                    .drained(is_drained),
-                queue,
-            );
-            standby.is_metered = other.shared.stance.load().throttle().is_some();
-            standby.room(&leaving) <= 0.0
-        })
-    }
-
-    /// Returns the time, in seconds, that a request spends at the slowest region of the service,
-    /// leaving out the backend `name`.
-    pub(super) fn stay_elsewhere(&self, name: &BackendName) -> f64 {
+    ) -> Alternatives {
         let table = self.table.load();
         let service = table.services.get(name.service());
-        let others = service
+        let Some(service) = service.filter(|service| service.regions.len() > 1) else {
+            return Alternatives::default();
+        };
+        let state = self.backends.get(name);
+        let mut leaving = Leaving::default();
+        leaving.queue = state.map(|state| state.queue()).unwrap_or_default();
+        leaving.is_slow = leaving.queue.is_slow() || state.is_some_and(|state| state.is_slow(now));
+        let rule = service.region(name).map(|own| own.shared.stance.load());
+        leaving.has_moved = leaving.is_slow || rule.is_some_and(|rule| rule.admission(now) < 1.0);
+
+        let routing = service.way.load();
+        let plan = routing.plan().filter(|_| steering.is_some());
+        let regions = service
+            .regions
             .iter()
-            .flat_map(|s| &s.regions)
-            .filter(|other| other.name != *name);
-        let others = others.filter_map(|other| self.backends.get(&other.name));
-        others.map(|other| other.queue().stay).fold(0.0, f64::max)
+            .enumerate()
+            .filter_map(|(at, backend)| {
+                let region = RegionName::new(backend.name.region()).ok()?;
+                let state = self.backends.get(&backend.name);
+                let mut queue = state.map(|state| state.queue()).unwrap_or_default();
+                if queue.latency <= 0.0 {
+                    queue.latency = UNKNOWN_LATENCY;
+                }
+                let rule = backend.shared.stance.load();
+                let is_planned = plan.is_some_and(|(_, is_fresh)| is_fresh);
+                let availability = Availability::admitting(rule.share(now, is_planned))
+                    .unhealthy(!backend.serves(now))
+                    .failing(state.is_some_and(|state| state.local.is_failing(now)))
+                    .drained(steering.is_some_and(|s| s.is_drained(region.as_str(), now)));
+                let mut standby = Standby::new(availability, queue);
+                standby.is_metered = rule.throttle().is_some();
+                // The plan gives capacities as shares of this agent's demand, so that demand is 1.
+                if let Some(band) = plan.and_then(|(bands, _)| bands.regions().get(at)) {
+                    standby.capacity = band.share + band.headroom;
+                }
+                Some((region, standby))
+            });
+        let regions = Vec::from_iter(regions);
+        let order = regions.iter().map(|(region, _)| region.clone()).collect();
+        let regions = ServiceRegions::new(regions.into_iter().collect(), [(order, 1.0)], 1.0);
+        alternatives(name.region(), &leaving, &regions)
     }
 
     /// Returns whether the control plane is disconnected or not responding.
     pub(super) fn is_silent(&self) -> bool {
         self.link.is_none() || self.is_unanswered
-    }
-
-    /// Returns whether, according to the failover plan, other regions have the capacity to take all
-    /// of this backend's requests. Regions that currently reject some requests do not count.
-    pub(super) fn fits_elsewhere(&self, name: &BackendName, now: Timestamp) -> bool {
-        let table = self.table.load();
-        let Some(service) = table.services.get(name.service()) else {
-            return false;
-        };
-        let routing = service.way.load();
-        routing.plan().is_none_or(|(bands, is_fresh)| {
-            let regions = service.regions.iter().zip(bands.regions());
-            let others = regions.filter(|(other, _)| {
-                other.name != *name && other.shared.stance.load().share(now, is_fresh) >= 1.0
-            });
-            others
-                .map(|(_, band)| band.share + band.headroom)
-                .sum::<f64>()
-                >= ALL_FIT
-        })
     }
 
     /// Returns how long the control plane's decisions about `service` stay valid without

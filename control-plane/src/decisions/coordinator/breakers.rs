@@ -1,14 +1,12 @@
 //! Runs one backend's controller: gathers its statistics, then commits and publishes its decisions.
 //! The rules themselves are all in [`breaker_core::controller`].
 
-mod standbys;
 pub(super) mod surroundings;
 
 use std::time::Duration;
 
 use breaker_core::{
-    BackendName, Evidence, Timestamp, TrialLease,
-    breaker::{BreakerEvent, StateName},
+    BackendName, Evidence, Timestamp, TrialLease, breaker::BreakerEvent, queue::QueueState,
 };
 use tokio::time::Instant;
 
@@ -16,7 +14,10 @@ use self::surroundings::BackendSurroundings;
 use super::{Coordinator, HOT, memory::RecentEvents, policy};
 use crate::{
     aggregation::{report_requests, snapshots::BackendSnapshot},
-    decisions::commit::{Attempt, BackendRecord},
+    decisions::{
+        alternatives,
+        commit::{Attempt, BackendRecord},
+    },
     state::{
         StateContext,
         clock::jitter,
@@ -40,21 +41,18 @@ impl Coordinator {
         self.judge_endpoints(&state, fleet, &figures).await;
         let ctx = &self.ctx;
         let mut record = BackendRecord::of(state);
-        let others = self.others(fleet, name, &record.breaker);
+        let others = alternatives::of(ctx.as_ref(), fleet, name, &record.breaker);
         let memory = self.memory.entry(name.clone()).or_default();
         let tuning = config::tuning(ctx.as_ref(), name);
         let mut now = ctx.clock().now();
         let configured = (policy(fleet, name), tuning);
-        let policy = memory
-            .controller
-            .policy(configured, others.is_alone, &record.breaker, now);
-        let is_hung_beside_standby =
-            others.has_standby && memory.controller.is_hung(&record.breaker);
-        let policy = if others.is_alone && is_hung_beside_standby {
-            &configured.0.while_hung(tuning, &record.breaker)
-        } else {
-            &*policy
-        };
+        let policy = &*memory.controller.policy_for(
+            configured,
+            &others,
+            &memory.queue,
+            &record.breaker,
+            now,
+        );
         record.announce(ctx.as_ref(), policy);
 
         let has_new_endpoints = memory.follow_endpoints(fleet, name);
@@ -65,7 +63,6 @@ impl Coordinator {
             health: memory.health.as_ref(),
             meters,
             has_new_endpoints,
-            can_leave_if_slow: !others.is_alone_if_slow || is_hung_beside_standby,
         };
         let waits = ctx.statistics().take_waits(name);
         let mut observed = figures.observations(jitter());
@@ -113,7 +110,12 @@ impl Coordinator {
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
         ctx.snapshots().show_queue(name, memory.queue);
-        let evidence = conclusion.verdict.evidence;
+        let mut evidence = conclusion.verdict.evidence;
+        if !evidence.suspects.is_empty() {
+            let is_down = ctx.snapshots().is_region_down(name.region(), now)
+                || ctx.snapshots().get(name).is_some_and(|seen| seen.is_down());
+            evidence.clear_confirmed_suspects(&record.breaker, is_down);
+        }
         report_suspects(ctx.as_ref(), &record, recent, &evidence, now).await;
         ctx.candidates()
             .evaluate(ctx.as_ref(), &record.breaker, name, &figures);
@@ -135,6 +137,10 @@ impl Coordinator {
         } else {
             conclusion.next_look
         })
+    }
+
+    pub(super) fn queue(&self, name: &BackendName) -> QueueState {
+        self.memory.get(name).map(|m| m.queue).unwrap_or_default()
     }
 
     /// Returns whether this replica is responsible for setting a backend's throttle (the fraction
@@ -219,7 +225,7 @@ async fn report_suppressed(
 }
 
 /// Records an event for each agent that reports failures of a backend which no other agent
-/// confirms. This is done only while the backend's breaker is closed.
+/// confirms.
 async fn report_suspects(
     ctx: &dyn StateContext,
     record: &BackendRecord,
@@ -227,9 +233,6 @@ async fn report_suspects(
     evidence: &Evidence,
     now: Timestamp,
 ) {
-    if record.breaker.fleet.state() != StateName::Closed {
-        return;
-    }
     let mut new = recent.new_suspects(evidence, now);
     // Keep only the agents that are connected to this replica, because the other replicas record
     // the events about their own agents.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use breaker_core::{
-    AgentId, BackendName, PopId,
+    AgentId,
     probing::{Unhealthy, partly_unhealthy},
 };
 use rampmeter_api::v1;
@@ -92,17 +92,6 @@ impl Coordinator {
         let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
         first.is_none_or(|first| first == *self.ctx.name())
     }
-}
-
-/// Returns whether every endpoint of a backend fails its health checks from `pop`, or from all POPs
-/// if `pop` is `None`.
-pub(super) fn is_all_unhealthy(
-    fleet: &ActiveConfig,
-    name: &BackendName,
-    health: Option<&EndpointHealth>,
-    pop: Option<&PopId>,
-) -> bool {
-    health.is_some_and(|health| health_checks::is_hopeless(&fleet.file, name, health, pop))
 }
 
 fn in_words<'a>(

@@ -110,13 +110,17 @@ impl Control {
     }
 
     pub(in crate::fleet) fn refresh(&mut self, name: &BackendName, now: Timestamp) {
-        let steering = self.steerings.get(name.service());
-        let alone = self.is_alone(name, steering.map(|held| &held.decision), now);
-        let by_drain = alone && !self.is_alone(name, None, now);
-        let alone = alone || !self.fits_elsewhere(name, now);
+        let steering = self
+            .steerings
+            .get(name.service())
+            .map(|held| &held.decision);
+        let others = self.alternatives(name, steering, now);
+        let alone = others.is_alone();
+        let by_drain = alone
+            && steering.is_some_and(|s| s.drains.keys().any(|r| s.is_drained(r.as_str(), now)))
+            && !self.alternatives(name, None, now).is_alone();
         self.note_refusing(name, alone, now);
         let valid_for = self.valid_for(name.service());
-        let stay = self.stay_elsewhere(name);
         let obeys_fleet = self.apply_contingency_limit(name, now)
             || (self.usage.grants_limits
                 && !self.is_silent()
@@ -125,7 +129,8 @@ impl Control {
             return;
         };
         backend_state.limit_settings.obeys_fleet = obeys_fleet;
-        backend_state.expect(stay);
+        backend_state.expect(others.elsewhere.stay);
+        backend_state.local.set_has_standby(others.has_standby);
         if by_drain {
             backend_state.local.left_alone_by_drain(now);
         }

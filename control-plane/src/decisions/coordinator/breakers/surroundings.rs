@@ -12,11 +12,8 @@ use tokio::time::Instant;
 use crate::{
     decisions::{
         DecisionContext,
-        coordinator::{
-            Coordinator,
-            endpoint_health::{EndpointHealth, is_all_unhealthy},
-        },
-        drills,
+        coordinator::{Coordinator, endpoint_health::EndpointHealth},
+        drills, health_checks,
     },
     state::{config::ActiveConfig, store_calls},
     store::ReplicaView,
@@ -70,8 +67,6 @@ pub(super) struct BackendSurroundings<'a> {
     /// fraction of requests that agents admit.
     pub(super) meters: bool,
     pub(super) has_new_endpoints: bool,
-    /// Whether a breaker that opens for slow calls would stay open.
-    pub(super) can_leave_if_slow: bool,
 }
 
 impl BackendSurroundings<'_> {
@@ -103,7 +98,9 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn is_unhealthy_at(&self, pop: &PopId) -> bool {
-        is_all_unhealthy(self.fleet, self.name, self.health, Some(pop))
+        self.health.is_some_and(|health| {
+            health_checks::is_hopeless(&self.fleet.file, self.name, health, Some(pop))
+        })
     }
 
     fn may_open(&self, now: Timestamp) -> bool {
@@ -112,10 +109,6 @@ impl Surroundings for BackendSurroundings<'_> {
 
     fn is_region_down(&self, now: Timestamp) -> bool {
         self.ctx.snapshots().is_region_down(self.name.region(), now)
-    }
-
-    fn can_leave_if_slow(&self) -> bool {
-        self.can_leave_if_slow
     }
 
     fn has_new_endpoints(&self) -> bool {

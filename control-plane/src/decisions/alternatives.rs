@@ -1,0 +1,119 @@
+//! Gives [`breaker_core::alternatives`] this replica's view of a service's regions, as of their last
+//! evaluations.
+
+use breaker_core::{
+    BackendName, Breaker, TripReason,
+    alternatives::{Alternatives, ServiceRegions, alternatives},
+    health::{Availability, Leaving, Standby},
+    plan::RegionOrder,
+    steering::{FailoverMode, Steering},
+};
+use fleet_config::model::{Backend, Service};
+
+use super::{DecisionContext, health_checks};
+use crate::state::config::{self, ActiveConfig};
+
+/// Returns what the other regions of its service could do for the backend `name`. `breaker` is the
+/// backend's real breaker, or a simulated one.
+pub(crate) fn of(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+    breaker: &Breaker,
+) -> Alternatives {
+    let service = fleet.file.services.get_key_value(name.service());
+    let Some((service_name, service)) = service.filter(|(_, service)| service.backends.len() > 1)
+    else {
+        return Alternatives::default();
+    };
+    let snapshots = ctx.snapshots();
+    let seen = snapshots.services.get(name.service()).unwrap_or_default();
+    let settings = config::settings(service);
+    let is_manual = settings.mode == FailoverMode::Manual;
+
+    let regions = service.backends.iter().map(|(region, backend)| {
+        let standby = standby(ctx, fleet, service, backend, &seen.steering);
+        (region.clone(), standby)
+    });
+    let demand = fleet.orders(service_name).into_iter().map(|order| {
+        let rate = seen.figures.origins.get(&order).map_or(0.0, |d| d.total());
+        if is_manual {
+            (approved(&order, name.region(), &seen.steering), rate)
+        } else {
+            (order, rate)
+        }
+    });
+    let regions = ServiceRegions::new(regions.collect(), demand, settings.target_utilization);
+    let mut found = alternatives(name.region(), &leaving(ctx, name, breaker), &regions);
+    if is_manual {
+        // A manual plan has no headroom, so agents cannot move the requests that a throttle rejects.
+        found.overflow = 0.0;
+        found.elsewhere.room = 0.0;
+    }
+    let others = service
+        .backends
+        .values()
+        .filter(|other| other.name != *name);
+    found.elsewhere.sends_callers = others
+        .filter_map(|other| snapshots.get(&other.name))
+        .any(|other| !other.breaker.is_unrestricted());
+    found
+}
+
+fn leaving(ctx: &dyn DecisionContext, name: &BackendName, breaker: &Breaker) -> Leaving {
+    let seen = ctx.snapshots().get(name);
+    let rule = seen.and_then(|seen| seen.evidence.as_ref().map(|evidence| evidence.rule));
+    let mut leaving = Leaving::default();
+    leaving.queue = ctx.snapshots().queue(name);
+    leaving.has_moved = !breaker.is_steady();
+    leaving.is_slow = if leaving.has_moved {
+        breaker.slow
+    } else {
+        rule == Some(TripReason::SlowCallRate)
+    };
+    leaving
+}
+
+/// Describes one region as a failover target. A region that has not been evaluated yet counts as
+/// healthy.
+fn standby(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    service: &Service,
+    backend: &Backend,
+    steering: &Steering,
+) -> Standby {
+    let name = &backend.name;
+    let now = ctx.clock().now();
+    let seen = ctx.snapshots().get(name);
+    let availability = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
+        let checks = health_checks::unhealthy(&fleet.file, name, &seen.figures);
+        Availability::of(&seen.breaker, seen.evidence.as_ref(), &service.breaker, now)
+            .unhealthy(health_checks::is_hopeless(&fleet.file, name, &checks, None))
+    });
+    let availability = availability
+        .drained(steering.is_drained(name.region(), now))
+        .full(ctx.proxy_outcomes().is_full(name, now));
+    let mut standby = Standby::new(availability, ctx.snapshots().queue(name));
+    standby.is_metered = seen.is_some_and(|seen| seen.breaker.throttle.is_some());
+    let resources = ctx.shared_resources();
+    let by_load = resources.load_limit(name).map(|limit| limit.rate);
+    let limits = resources.capacity(backend).into_iter().chain(by_load);
+    standby.capacity = limits.fold(f64::INFINITY, f64::min);
+    standby
+}
+
+/// Reduces a region order to `own` and the regions that the active plan uses. In failover mode
+/// `manual`, any other region needs an operator's approval.
+fn approved(order: &RegionOrder, own: &str, steering: &Steering) -> RegionOrder {
+    let origin = steering
+        .plan
+        .as_ref()
+        .and_then(|plan| plan.origins.get(order));
+    let is_used = |at: usize| origin.and_then(|origin| origin.shares.get(at)) > Some(&0.0);
+    let regions = order.iter().enumerate();
+    regions
+        .filter(|(at, region)| region.as_str() == own || is_used(*at))
+        .map(|(_, region)| region.clone())
+        .collect()
+}
