@@ -112,7 +112,7 @@ impl ConcurrencyLimits {
                 || limit.demand.waiting > 0.0
                 || limit.demand.in_flight + 1.0 > limit.memory.places
         })?;
-        let heavy = pool.heavy.as_ref().map(|(path, share)| {
+        let heavy = pool.heavy_path().map(|(path, share)| {
             format!(
                 "; {path} accounts for {:.0} % of the backend's time",
                 share * 100.0

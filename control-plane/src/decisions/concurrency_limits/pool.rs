@@ -59,9 +59,6 @@ pub(super) struct Pool {
     granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
-    /// The request path that uses the most backend time, and the fraction of the time that it uses.
-    /// Both come from the most recent agent to report that requests were queueing.
-    pub(super) heavy: Option<(String, f32)>,
     /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
     /// The sum of the concurrency limits that agents already had when they connected. The sum is
@@ -89,6 +86,10 @@ struct User {
     longest_at: Timestamp,
     /// The time at which the agent's oldest request in flight was sent.
     waits_since: Timestamp,
+    /// The mean number of the agent's requests in flight, which is its use of the backend's time.
+    in_flight: f64,
+    /// The path that took most of that time when the agent last had a queue, with its share.
+    heavy: Option<(String, f32)>,
 }
 
 fn seconds(time: Timestamp) -> f64 {
@@ -158,7 +159,7 @@ impl Pool {
                     .filter(char::is_ascii_graphic)
                     .take(LONGEST_PATH),
             );
-            self.heavy = (!path.is_empty()).then_some((path, flow.heavy_share.clamp(0.0, 1.0)));
+            user.heavy = (!path.is_empty()).then_some((path, flow.heavy_share.clamp(0.0, 1.0)));
         }
     }
 
@@ -207,7 +208,19 @@ impl Pool {
         }
         terms.leader = self.leader(ctx.name(), others).or(self.restored.take());
         self.limit = self.algorithm.decide(&terms, seconds(now));
-        self.heavy.take_if(|_| self.limit.is_none());
+    }
+
+    /// Returns the path that takes more than half of the backend's time, with its share. One agent's
+    /// traffic may be unlike the fleet's, so each agent counts by the time that it uses.
+    pub(super) fn heavy_path(&self) -> Option<(&str, f64)> {
+        let all: f64 = self.users.values().map(|user| user.in_flight).sum();
+        let mut shares = BTreeMap::<&str, f64>::new();
+        for user in self.users.values() {
+            if let Some((path, share)) = &user.heavy {
+                *shares.entry(path).or_default() += f64::from(*share) * user.in_flight / all;
+            }
+        }
+        shares.into_iter().find(|(_, share)| *share > 0.5)
     }
 
     /// Returns the median of the numbers of endpoints that agents report, or 0 if no agent reports one.
@@ -230,6 +243,8 @@ impl Pool {
             let demand = user.meter.demand(seconds(now));
             let mut waited = user.longest;
             terms.own += demand;
+            user.in_flight = demand.mean_in_flight;
+            user.heavy.take_if(|_| self.limit.is_none());
             if demand.in_flight > 0.0 {
                 let lag = now
                     .since(user.reported)
@@ -326,4 +341,30 @@ fn is_alike(a: &Grant, b: &Grant) -> bool {
     figures(a)
         .zip(figures(b))
         .all(|(a, b)| (a - b).abs() <= CHANGED * a.max(CHANGED) && (a == 1.0) == (b == 1.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_named_only_if_it_dominates_the_time_of_all_agents_together() {
+        let named = |in_flight: [f64; 2]| {
+            let mut pool = Pool::default();
+            let heavy = [None, Some(("/write".to_owned(), 0.75))];
+            for (number, (in_flight, heavy)) in (0..).zip(in_flight.into_iter().zip(heavy)) {
+                let user = User {
+                    in_flight,
+                    heavy,
+                    ..User::default()
+                };
+                pool.users.insert(number, user);
+            }
+            pool.heavy_path()
+                .map(|(path, share)| format!("{path} {share:.2}"))
+        };
+        assert_eq!(named([9.0, 1.0]), None);
+        assert_eq!(named([2.0, 8.0]).as_deref(), Some("/write 0.60"));
+        assert_eq!(named([0.0, 0.0]), None);
+    }
 }

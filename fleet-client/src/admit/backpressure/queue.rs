@@ -13,7 +13,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{Priority, Timestamp, backpressure::Grant};
+use breaker_core::{
+    Priority, Timestamp,
+    backpressure::Grant,
+    traffic::{Attempt, End},
+};
 use fleet_config::{Limits, Service, model};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -124,7 +128,18 @@ impl Queue {
         }
     }
 
-    /// Returns the URL path whose requests demand more than half of the backend's time, and that
+    /// Records how long the backend took for `attempts`, if requests are queued.
+    pub(crate) fn spent<'a>(&self, attempts: impl Iterator<Item = &'a Attempt>) {
+        if self.is_idle() {
+            return;
+        }
+        let weights = &mut self.lock().weights;
+        for attempt in attempts.filter(|attempt| attempt.end != End::Overdue) {
+            weights.spent(attempt.url, attempt.at.since(attempt.began).as_secs_f32());
+        }
+    }
+
+    /// Returns the URL path whose requests take more than half of the backend's time, and that
     /// path's share of the time. Returns `None` if there is no such path or the queue is empty.
     pub(crate) fn heavy_path(&self) -> Option<(String, f32)> {
         (!self.is_idle()).then(|| self.lock().weights.heavy_path())?

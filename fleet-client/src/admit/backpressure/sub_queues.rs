@@ -342,6 +342,32 @@ mod tests {
         assert_eq!(lines.reserve(), 0.5);
         let item = join(&mut lines, Priority::Normal, 1, "/item/1");
         assert_eq!((lines.next(false), lines.reserve()), (Some(item.key), 0.0));
-        assert_eq!(lines.weights.heavy_path().unwrap().0, "/report/*");
+        spend(&mut lines, 3.0, 0.05);
+        let (path, share) = lines.weights.heavy_path().unwrap();
+        assert_eq!((&*path, (100.0 * share).round()), ("/report/*", 87.0));
+    }
+
+    /// Ends 100 requests, of which every tenth is a report. The times are in seconds.
+    fn spend(lines: &mut SubQueues, on_report: f32, on_item: f32) {
+        for nth in 0..100 {
+            let (path, seconds) = match nth % 10 {
+                4 => ("/report/1234", on_report),
+                _ => ("/item/1", on_item),
+            };
+            let url = RequestClass::of("GET", path, Some(0)).url;
+            lines.weights.spent(url, seconds);
+        }
+    }
+
+    #[test]
+    fn a_path_with_a_high_baseline_is_not_named_if_it_takes_no_longer_than_others() {
+        let mut lines = overloaded();
+        for client in 0..20 {
+            join(&mut lines, Priority::Normal, client, "/report/1234");
+            join(&mut lines, Priority::Normal, client, "/item/1");
+        }
+        assert_eq!(lines.weights.heavy_path(), None, "nothing was measured");
+        spend(&mut lines, 3.0, 3.0);
+        assert_eq!(lines.weights.heavy_path(), None);
     }
 }

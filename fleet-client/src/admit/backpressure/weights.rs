@@ -68,9 +68,22 @@ pub(super) struct Weights {
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
-    /// The kind of request that was last seen to demand more than half of the backend's time, if
-    /// any. It is stored as the index of its counter and its URL path.
-    heavy: Option<(usize, String)>,
+    heavy: Option<HeavyKind>,
+}
+
+/// The kind of request that was last expected to demand more than half of the backend's time.
+///
+/// That expectation rests on baselines, and a rare kind may have learned its baseline during the
+/// overload. Operators are therefore shown the time that was measured since.
+#[derive(Debug, Default)]
+struct HeavyKind {
+    counter: usize,
+    url: u64,
+    path: String,
+    /// The seconds that the backend has recently spent on this kind, and on all requests.
+    own_time: f32,
+    all_time: f32,
+    attempts: f32,
 }
 
 impl Default for Weights {
@@ -132,8 +145,18 @@ impl Weights {
             + usize::from(dominates(self.clients[caller]))
             + usize::from(is_heavy_kind)
             + LONG * usize::from(is_long);
-        if is_heavy_kind && self.heavy.as_ref().is_none_or(|(known, _)| *known != kind) {
-            self.heavy = Some((kind, without_identifiers(path)));
+        if is_heavy_kind
+            && self
+                .heavy
+                .as_ref()
+                .is_none_or(|known| known.counter != kind)
+        {
+            self.heavy = Some(HeavyKind {
+                counter: kind,
+                url: info.kind.url,
+                path: without_identifiers(path),
+                ..HeavyKind::default()
+            });
         }
         self.clients[caller] += takes;
         self.kinds[kind] += takes;
@@ -157,11 +180,23 @@ impl Weights {
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }
 
-    /// Returns the URL path whose requests demand more than half of the backend's time, and that
+    /// Records that the backend spent `seconds` on a request whose URL has the hash `url`.
+    pub(super) fn spent(&mut self, url: u64, seconds: f32) {
+        if let Some(heavy) = &mut self.heavy {
+            let kept = 1.0 - 1.0 / HALVED_AFTER as f32;
+            heavy.own_time = heavy.own_time * kept + if url == heavy.url { seconds } else { 0.0 };
+            heavy.all_time = heavy.all_time * kept + seconds;
+            heavy.attempts = heavy.attempts * kept + 1.0;
+        }
+    }
+
+    /// Returns the URL path whose requests take more than half of the backend's time, and that
     /// path's share of the time. Returns `None` if no path dominates, or if there is only one path.
     pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
-        let (kind, path) = self.heavy.as_ref()?;
-        let share = self.kinds[*kind] / self.all;
-        (share > DOMINANT && share < 1.0).then(|| (path.clone(), share))
+        let heavy = self.heavy.as_ref().filter(|heavy| heavy.attempts > DOUBT)?;
+        let dominates = |share: f32| share > DOMINANT && share < 1.0;
+        let share = heavy.own_time / heavy.all_time;
+        (dominates(self.kinds[heavy.counter] / self.all) && dominates(share))
+            .then(|| (heavy.path.clone(), share))
     }
 }

@@ -53,6 +53,7 @@ impl BackendState {
     fn learn(&mut self, samples: &[Sample], now: Timestamp) {
         self.collect_rows(samples);
         let attempts = samples.iter().filter_map(|sample| sample.attempt.as_ref());
+        self.backend.shared.queue.spent(attempts.clone());
         let in_flight = self.waiting().into();
         self.judge
             .learn(&self.backend.shared, attempts, in_flight, now);
