@@ -328,7 +328,7 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
     assert_eq!((running.revision, running.yaml), (2, without_west()));
     // The outdated file is rejected, and this is reported in events, status and metrics.
     let problem =
-        "is revision 1, which has since been replaced: `rampctl apply --revision 1` restores it";
+        "is revision 1, which has since been replaced: update the file to match `rampctl config`";
     let event = soon("it is an event", async || {
         let events = second.events("").await.into_iter();
         let mut refused = events.filter(|e| e.kind() == EventKind::ConfigRefused);
@@ -338,9 +338,11 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
     assert!(event.await.contains(&stays));
     soon("status and metric show it", async || {
         let problems = second.summary().await.problems;
-        let shown = problems.iter().filter(|p| p.ends_with(problem)).count();
+        let line = format!("the fleet file {} on one, two {problem}", file.display());
+        let shown = Vec::from_iter(problems.iter().filter(|p| p.contains("the fleet file")));
         let page = get(second.http, "/metrics").await;
-        (shown == 2 && page.contains("\nrampmeter_control_config_file_differs 1\n")).then_some(())
+        (shown == [&line] && page.contains("\nrampmeter_control_config_file_differs 1\n"))
+            .then_some(())
     })
     .await;
     // A file that has never been applied counts as a new revision and reaches both replicas.

@@ -458,16 +458,13 @@ impl WatchedFile {
                 )
             });
         }
-        Some(match fleet.had(&self.file.digest) {
-            Some(earlier) => format!(
-                "is revision {earlier}, which has since been replaced: `rampctl apply --revision \
-                 {earlier}` restores it"
-            ),
-            None => format!(
-                "has since been replaced: `rampctl apply {}` on that host restores it",
-                self.file.path.display()
-            ),
-        })
+        // Any `rampctl apply` leads here, so the advice must not be to undo that change.
+        let earlier = fleet.had(&self.file.digest);
+        let earlier = earlier.map(|revision| format!("is revision {revision}, which "));
+        Some(format!(
+            "{}has since been replaced: update the file to match `rampctl config`",
+            earlier.unwrap_or_default()
+        ))
     }
 
     /// Returns whether the file is equivalent to the active configuration. The result is cached,

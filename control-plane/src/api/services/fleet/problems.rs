@@ -244,11 +244,18 @@ fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     said.collect()
 }
 
+/// Reports the fleet files on disk that are not active. A problem that several replicas share is
+/// listed once.
 fn files(plane: &Plane) -> Vec<String> {
-    let files = render::files(plane).into_iter();
-    let other = files.filter(|(_, file)| !file.problem.is_empty());
-    let other = other.map(|(replica, file)| {
-        format!("the fleet file {} on {replica} {}", file.path, file.problem)
+    let mut replicas = BTreeMap::<_, Vec<_>>::new();
+    for (replica, file) in render::files(plane) {
+        if !file.problem.is_empty() {
+            let same = replicas.entry((file.path, file.problem)).or_default();
+            same.push(replica.to_string());
+        }
+    }
+    let other = replicas.into_iter().map(|((path, problem), replicas)| {
+        format!("the fleet file {path} on {} {problem}", replicas.join(", "))
     });
     other.collect()
 }
