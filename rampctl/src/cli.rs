@@ -181,8 +181,8 @@ impl Cli {
         if is_default {
             cli.control_plane.clone_from(&login.control_plane);
         }
-        // Send the saved token only to the control plane that it was saved for.
-        let is_its = cli.control_plane == login.control_plane;
+        // Send the saved token only to the control planes that it was saved for.
+        let is_its = login.covers(&cli.control_plane);
         if is_its && cli.proof.token.is_none() && !matches!(cli.command, Command::Login) {
             cli.proof.token = Some(login.token);
             cli.proof.is_kept = true;

@@ -51,6 +51,12 @@ impl Login {
         })
     }
 
+    /// Returns whether the login was saved for every one of the comma-separated `urls`.
+    pub(crate) fn covers(&self, urls: &str) -> bool {
+        let is_saved = |url| self.control_plane.split(',').any(|saved| saved == url);
+        urls.split(',').all(is_saved)
+    }
+
     /// Saves the login in a file that only its owner can read, and returns the file's path.
     pub(crate) fn keep(&self) -> Result<PathBuf, Failure> {
         let path = path().ok_or_else(|| Failure::File {
@@ -150,5 +156,25 @@ impl Drop for Hidden {
         // Ignore errors: if the terminal is gone, there is nothing to restore.
         let _ = termios::tcsetattr(&self.terminal, OptionalActions::Flush, &self.before);
         eprintln!();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_covers_any_of_its_addresses_and_no_other() {
+        let login = Login {
+            control_plane: "https://a:1,https://b:1,https://spare:1".to_owned(),
+            token: String::new(),
+            ca: None,
+        };
+        for urls in ["https://spare:1", "https://b:1,https://a:1"] {
+            assert!(login.covers(urls), "{urls}");
+        }
+        for urls in ["https://a:1,https://c:1", "http://a:1", "https://a:11", ""] {
+            assert!(!login.covers(urls), "{urls}");
+        }
     }
 }
