@@ -46,6 +46,7 @@ pub mod session;
 pub mod shed;
 pub mod slots;
 pub mod split;
+pub mod standby;
 pub mod steering;
 pub mod step;
 pub mod text;

@@ -57,7 +57,7 @@ pub fn assign<'a>(
 
 /// Selects the agents that health-check one endpoint: the `count` agents with the highest
 /// rendezvous hash weight for the endpoint's `key`.
-fn heaviest<'a>(
+pub(crate) fn heaviest<'a>(
     key: u64,
     agents: &[(u64, &'a AgentId)],
     count: usize,

@@ -41,6 +41,16 @@ fn replace<'t>(text: &'t str, kept: &[char], spell: fn(char) -> String) -> Cow<'
     Cow::Owned(safe)
 }
 
+/// Formats a length of time with a precision that suits it, for example "90 s" or "3 h 5 min".
+pub fn span(span: std::time::Duration) -> String {
+    match span.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Formats a number without decimals and with thousands separators, for example "12,000".
 pub fn whole(value: f64) -> String {
     let digits = format!("{value:.0}");

@@ -386,6 +386,14 @@ impl Window {
         self.slots.iter().any(|slot| bad(slot) > 0)
     }
 
+    /// Returns the time of the latest request that neither failed nor got an overload response.
+    pub fn last_served(&self) -> Option<Timestamp> {
+        let has_served =
+            |slot: &&Slot| slot.requests > slot.failures.saturating_add(slot.overloads);
+        let found = self.slots.iter().rfind(has_served);
+        found.map(|slot| slot_start(slot.index))
+    }
+
     /// Returns the index of the oldest slot that satisfies the predicate `is`.
     pub(crate) fn oldest_slot(&self, is: impl Fn(Seen) -> bool) -> Option<u64> {
         let found = self.slots.iter().find(|slot| is(slot.seen()));

@@ -21,6 +21,7 @@ pub(crate) mod quotas;
 pub(crate) mod rollouts;
 pub(crate) mod shared_resources;
 pub(crate) mod splits;
+pub(crate) mod standbys;
 
 use tokio::sync::watch;
 
@@ -28,7 +29,7 @@ use self::{
     autoscaling::needed::EndpointsNeeded, candidate::Candidates,
     concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
     published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
-    shared_resources::SharedResources,
+    shared_resources::SharedResources, standbys::Standbys,
 };
 use crate::{aggregation::AggregationContext, store::FileStanding};
 
@@ -42,6 +43,8 @@ pub(crate) trait DecisionContext: AggregationContext {
     fn concurrency_limits(&self) -> &ConcurrencyLimits;
     /// The endpoints that the fleet has ejected.
     fn ejections(&self) -> &FleetEjections;
+    /// The idle backends, and the results of connection checks.
+    fn standbys(&self) -> &Standbys;
     /// The agents' use of the resources that the whole fleet shares.
     fn shared_resources(&self) -> &SharedResources;
     /// The demand on each quota.

@@ -23,7 +23,7 @@ use crate::{
     auth::{self, Access},
     decisions::{
         autoscaling::needed, concurrency_limits, config_changes, coordinator::Coordinator,
-        ejections, health_checks, quotas, rollouts, shared_resources,
+        ejections, health_checks, quotas, rollouts, shared_resources, standbys,
     },
     housekeeping,
     plane::Plane,
@@ -257,6 +257,7 @@ pub(crate) fn spawn(
     tasks.spawn(crate::decisions::kinds::run(of(plane)));
     tasks.spawn(concurrency_limits::run(of(plane)));
     tasks.spawn(ejections::run(of(plane)));
+    tasks.spawn(standbys::run(of(plane)));
 }
 
 fn grpc(

@@ -43,7 +43,7 @@ pub(super) fn need(path: &str) -> Need {
             | "rampmeter.v1.TrafficService",
             _,
         )
-        | ("rampmeter.v1.EndpointService", "ListEndpointDrains")
+        | ("rampmeter.v1.EndpointService", "ListEndpointDrains" | "ListStandbys")
         | ("rampmeter.v1.RegionService", "ListRegions" | "PredictLoss")
         | ("rampmeter.v1.ConfigService", "GetServiceSettings")
         | ("rampmeter.v1.ShadowService", "GetShadowReport")

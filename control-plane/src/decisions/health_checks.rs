@@ -81,27 +81,27 @@ fn look(ctx: &dyn StateContext) -> Survey {
     let agents = if endpoints.is_empty() {
         BTreeMap::new()
     } else {
-        live(ctx)
+        live(ctx, |version| Kind::of(version).can().probes)
     };
     Survey { endpoints, agents }
 }
 
-/// Returns the agents that can run health checks, grouped by POP. An agent must be connected to
-/// some replica and have been heard from recently.
-fn live(ctx: &dyn StateContext) -> BTreeMap<PopId, BTreeSet<AgentId>> {
+/// Returns the agents whose version `can_check`, grouped by POP. An agent must be connected to some
+/// replica and have been heard from recently.
+pub(super) fn live(
+    ctx: &dyn StateContext,
+    can_check: impl Fn(&str) -> bool,
+) -> BTreeMap<PopId, BTreeSet<AgentId>> {
     let now = ctx.clock().now();
     let mut pops = BTreeMap::<PopId, BTreeSet<AgentId>>::new();
     for session in ctx.sessions().connected() {
-        if session.kind.can().probes && now.since(session.heard()) < SILENCE {
+        if can_check(&session.who.version) && now.since(session.heard()) < SILENCE {
             let pop = pops.entry(session.who.pop.clone()).or_default();
             pop.insert(session.who.agent.clone());
         }
     }
     for (replica, agent) in ctx.peers().agents() {
-        if replica != *ctx.name()
-            && Kind::of(&agent.version).can().probes
-            && now.since(agent.heard) < SILENCE
-        {
+        if replica != *ctx.name() && can_check(&agent.version) && now.since(agent.heard) < SILENCE {
             pops.entry(agent.pop).or_default().insert(agent.agent);
         }
     }

@@ -15,6 +15,7 @@
 //! * `intent` keeps the predicted effects that the author has confirmed.
 //! * `stage` decides which agents get which file.
 //! * `reports` collects the agents' reports.
+//! * `new_endpoints` tests whether new endpoints accept connections.
 //! * `drive` rolls the file back or advances to the next stage.
 //! * `watch` evaluates a change after it has been committed.
 //! * `settled` decides which services are still watched.
@@ -25,6 +26,7 @@ mod describe;
 mod documents;
 mod drive;
 pub(crate) mod intent;
+pub(crate) mod new_endpoints;
 mod plan;
 pub(crate) mod queue;
 mod reports;

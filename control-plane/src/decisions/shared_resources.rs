@@ -133,6 +133,9 @@ impl SharedResources {
         for wire in &report.stages {
             ctx.rollouts().record(&fleet, session, wire);
         }
+        if let Some(results) = &report.connections {
+            ctx.standbys().record(session, results);
+        }
         for wire in &report.latencies {
             let pop = &session.who.pop;
             let news = self.baselines.lock().record(&fleet.file, pop, wire, now);

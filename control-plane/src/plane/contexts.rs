@@ -19,7 +19,7 @@ use crate::{
         DecisionContext, autoscaling::needed::EndpointsNeeded, candidate::Candidates,
         concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
         published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
-        shared_resources::SharedResources,
+        shared_resources::SharedResources, standbys::Standbys,
     },
     recovery::{RecoveryContext, backup::Backups},
     reporting::{ReportingContext, graphs::Graphs, incidents::Incidents, what_if::WhatIf},
@@ -197,6 +197,10 @@ impl DecisionContext for Plane {
 
     fn ejections(&self) -> &FleetEjections {
         &self.ejections
+    }
+
+    fn standbys(&self) -> &Standbys {
+        &self.standbys
     }
 
     fn shared_resources(&self) -> &SharedResources {

@@ -181,7 +181,10 @@ pub(crate) fn service_loss(
     let peak = Some(demand::peak(ctx.journal(), name))
         .filter(|peak| demand::total(peak) > demand::total(&now));
     let predict = |demand: &Demand| {
-        prediction::predict(input(ctx, fleet, name, service, demand), region, obstacle)
+        let input = input(ctx, fleet, name, service, demand);
+        let mut prediction = prediction::predict(input, region, obstacle);
+        ctx.standbys().annotate(&mut prediction, service, region);
+        prediction
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();
@@ -191,7 +194,7 @@ pub(crate) fn service_loss(
 }
 
 /// Builds the failover planner's input from a service's current state and the given demand. A
-/// region that is down or failing gets no traffic, whatever the breaker's mode.
+/// region that is down, failing or unreachable gets no traffic, whatever the breaker's mode.
 fn input(
     ctx: &dyn DecisionContext,
     fleet: &ActiveConfig,
@@ -221,6 +224,7 @@ fn input(
                 .get(&backend.name)
                 .map_or(1.0, |seen| match seen.sign(now) {
                     Sign::Down | Sign::Failing => 0.0,
+                    _ if ctx.standbys().is_unreachable(&backend.name) => 0.0,
                     _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now)
                         .admission(),
                 });

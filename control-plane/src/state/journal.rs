@@ -16,8 +16,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{
-        Approval, Command, KnownReplica, Loss, Order, OtherStore, OutageRecord, Peak, RosterEntry,
-        ShadowHour,
+        Approval, Command, KnownReplica, LastServed, Loss, Order, OtherStore, OutageRecord, Peak,
+        RosterEntry, ShadowHour,
     },
     v1,
 };
@@ -78,6 +78,7 @@ pub(crate) struct Tables {
     pub(crate) shadow_hours: Table<ShadowHour>,
     pub(crate) hosts: Table<v1::Host>,
     pub(crate) roster: Table<RosterEntry>,
+    pub(crate) last_served: Table<LastServed>,
     /// Whether this replica has read the store's journal to its end at least once.
     pub(crate) is_read: bool,
 }
@@ -95,7 +96,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 19] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 20] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -116,6 +117,7 @@ impl Tables {
             &mut self.shadow_hours,
             &mut self.hosts,
             &mut self.roster,
+            &mut self.last_served,
         ]
     }
 

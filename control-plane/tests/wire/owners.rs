@@ -50,7 +50,7 @@ const READERS: [&str; 5] = [
 ];
 const CALLS: &str = r#"
 +++++++ GetServiceSettings {"service": "shop"}
-+++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListRevocations GetCaller {}
++++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListStandbys ListRevocations GetCaller {}
 ++-++++ CheckConfig {"files": [PAY]}
 -----++ ChangeConfig {"files": [CHANGED]}
 ---++++ RevertConfig {}

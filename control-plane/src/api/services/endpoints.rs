@@ -1,5 +1,5 @@
 //! Implements `EndpointService`, which takes individual endpoints out of traffic for a limited
-//! time.
+//! time, and lists idle backends.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 use super::operator::fields;
 use crate::{
     api::lookup,
+    decisions::DecisionContext,
     grpc_errors,
     plane::Plane,
     state::{
@@ -98,6 +99,15 @@ impl EndpointService for Endpoints {
     ) -> Result<Response<v1::ListEndpointDrainsResponse>, Status> {
         let mut response = v1::ListEndpointDrainsResponse::default();
         response.drains = endpoint_drains::in_force(self.0.as_ref());
+        Ok(Response::new(response))
+    }
+
+    async fn list_standbys(
+        &self,
+        _: Request<v1::ListStandbysRequest>,
+    ) -> Result<Response<v1::ListStandbysResponse>, Status> {
+        let mut response = v1::ListStandbysResponse::default();
+        response.standbys = self.0.standbys().list();
         Ok(Response::new(response))
     }
 }

@@ -209,6 +209,8 @@ impl Coordinator {
                 .running_drill()
                 .map(|drill| drills::observe(ctx.as_ref(), fleet, drill, &figures)),
         };
+        ctx.standbys()
+            .leave_out(&mut observed, service, &held.known.steering, now);
         regions.raise_autoscaled(ctx.peers(), &mut observed, &held.known.steering, &settings);
         let step = held.decide(ctx.as_ref(), &settings, &observed).await?;
         held.breakers = regions.versions();

@@ -22,7 +22,7 @@ use rampmeter_api::{
 use tokio::time::Instant;
 
 use super::{
-    all, describe, finish,
+    all, describe, finish, new_endpoints,
     plan::{NoPlan, Plan},
     scope::{Scope, overlap},
     set_state,
@@ -380,9 +380,18 @@ impl Driver {
         if rollout.stage < describe::stages(&rollout) {
             return self.next_stage(rollout).await;
         }
+        let endpoints = new_endpoints::evaluate(ctx, &rollout, &plan.scope);
+        if endpoints.must_wait {
+            return;
+        }
+        if let Some(why) = endpoints.unreachable {
+            set_state(ctx, rollout, RolloutState::TakenBack, why, None).await;
+            return;
+        }
         let Some(live) = ctx.config() else { return };
         let traffic = route_usage::by_route(ctx, &live, &ctx.shared_resources().other_replicas());
-        let parts = unchecked::after_stages(plan, evidence, |key| traffic.contains_key(&key));
+        let mut parts = unchecked::after_stages(plan, evidence, |key| traffic.contains_key(&key));
+        parts.extend(endpoints.untested);
         let last_stage = plan.scope.needs_watch().then(|| evidence.into());
         let why = "its stages showed no regression".to_owned();
         // An error can be ignored, because the next iteration of the rollout loop tries again.

@@ -13,6 +13,8 @@ use fleet_config::{
 };
 use rampmeter_api::v1;
 
+use super::new_endpoints;
+
 /// The time within which a new quota or capacity shows its effect.
 const LIMITS_APPLY_WITHIN: Duration = Duration::from_secs(15);
 
@@ -21,6 +23,7 @@ pub(super) struct Scope {
     pub(super) old: Arc<Fleet>,
     pub(super) new: Arc<Fleet>,
     pub(super) reach: Arc<Reach>,
+    pub(super) endpoints: Arc<new_endpoints::Changes>,
 }
 
 /// The changes to a service's settings that only the control plane applies, and that therefore take
@@ -89,6 +92,7 @@ impl Scope {
     pub(super) fn new(old: Arc<Fleet>, new: Arc<Fleet>) -> Self {
         Self {
             reach: Arc::new(Reach::of(&old, &new)),
+            endpoints: Arc::new(new_endpoints::Changes::between(&old, &new)),
             old,
             new,
         }

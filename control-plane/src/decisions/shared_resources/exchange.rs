@@ -164,6 +164,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     let has_others = ctx.peers().has_others(ctx.name());
     own.attempts = ctx.traffic().register(has_others, now);
     let others = if has_others {
+        own.connections = ctx.standbys().register(now);
         store_calls::read(ctx, "usage", ctx.store().share_usage(own))
             .await
             .ok()

@@ -8,8 +8,8 @@ use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
     store::{
-        Approval, Command, FailedTrials, KnownReplica, Loss, Order, OtherStore, OutageRecord, Peak,
-        ShadowHour,
+        Approval, Command, FailedTrials, KnownReplica, LastServed, Loss, Order, OtherStore,
+        OutageRecord, Peak, ShadowHour,
     },
     v1::{self, RegionOutage},
 };
@@ -205,6 +205,21 @@ impl Record for KnownReplica {
 
     fn key(&self) -> String {
         self.name.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for LastServed {
+    const KIND: &'static str = "last-served";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = Duration::from_hours(400 * 24);
+
+    fn key(&self) -> String {
+        self.backend.clone()
     }
 
     fn time(&self) -> Timestamp {

@@ -66,6 +66,12 @@ impl AllowanceOutbox {
         self.filled.notify_one();
     }
 
+    pub(crate) fn put_connection_checks(&self, checks: Vec<v1::ConnectionCheck>) {
+        let mut waiting = self.waiting.lock();
+        waiting.connection_checks.get_or_insert_default().checks = checks;
+        self.filled.notify_one();
+    }
+
     /// Waits until there may be new concurrency shares or lists of heavy clients to send to the
     /// agent. This method is cancel safe.
     pub(crate) async fn filled(&self) {

@@ -96,6 +96,10 @@ pub(super) fn all(
     add(of_agents(plane, agents), "problems are reported by agents");
     add(missing(plane, agents), "");
     add(Vec::from_iter(plane.endpoints_needed().problem()), "");
+    add(
+        plane.standbys().problems(),
+        "idle backends have unreachable endpoints",
+    );
     add(slow(plane), "backends are slow");
     add(foreign(plane), "control planes use a different CA");
     add(waiting(plane), "plans are waiting for approval");

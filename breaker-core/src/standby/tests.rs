@@ -1,0 +1,150 @@
+use std::collections::BTreeMap;
+
+use super::{Reachability::*, *};
+use crate::shed::ByPriority;
+
+type Fleet = BTreeMap<PopId, BTreeSet<AgentId>>;
+
+fn fleet(pops: usize, agents: usize) -> Fleet {
+    let mut fleet = Fleet::new();
+    for n in 0..agents {
+        let pop = PopId::new(&format!("pop{}", n % pops)).expect("a name");
+        let agent = AgentId::new(&format!("{pop}-{n}")).expect("a name");
+        fleet.entry(pop).or_default().insert(agent);
+    }
+    fleet
+}
+
+/// Chooses the checkers of a region that is the home of `pop0`, and a standby of all other POPs.
+fn checkers(fleet: &Fleet) -> Checkers<'_> {
+    let callers = fleet.iter().map(|(pop, agents)| {
+        let preference = usize::from(pop.as_str() != "pop0");
+        Caller::new(pop, preference, agents.len(), Some(agents))
+    });
+    Checkers::choose("west", callers.collect())
+}
+
+fn verdict(quorum: Quorum, results: &[(&str, &str)]) -> Reachability {
+    let mut all = Results::default();
+    for (pop, error) in results {
+        all.add(pop, error);
+    }
+    all.reachability(quorum)
+}
+
+#[test]
+fn ten_thousand_agents_run_as_many_checks_as_ten() {
+    for (pops, agents) in [(1, 10), (1, 10_000), (5, 10), (5, 10_000), (200, 10_000)] {
+        let fleet = fleet(pops, agents);
+        let checkers = checkers(&fleet);
+        let mut busy = BTreeSet::new();
+        for check in 0..200 {
+            let chosen = checkers.of(check);
+            let names = chosen.iter().map(|agent| agent.as_str().split('-').next());
+            let names = BTreeSet::from_iter(names.flatten());
+            assert_eq!(chosen.len(), CHECKERS, "{agents} agents in {pops} POPs");
+            assert_eq!(names.len(), pops.min(CHECKERS), "{chosen:?}");
+            assert!(names.contains("pop0"), "{chosen:?}");
+            busy.extend(chosen);
+        }
+        assert!(busy.len() > CHECKERS, "the checks are spread over agents");
+    }
+}
+
+#[test]
+fn one_broken_path_does_not_make_an_endpoint_unreachable() {
+    let quorum = |pops, agents| checkers(&fleet(pops, agents)).quorum;
+    let (a, b) = (("a", "refused"), ("b", "refused"));
+    for (quorum, results, expected) in [
+        (quorum(3, 9), &[][..], Unknown),
+        (quorum(3, 9), &[a], Unknown),
+        (quorum(3, 9), &[a, a], Unknown),
+        (quorum(3, 9), &[a, b], Unreachable),
+        (quorum(3, 9), &[a, b, ("c", "")], Reachable),
+        (quorum(1, 9), &[a], Unknown),
+        (quorum(1, 9), &[a, a], Unreachable),
+        (quorum(1, 1), &[a], Unreachable),
+    ] {
+        assert_eq!(verdict(quorum, results), expected, "{quorum:?} {results:?}");
+    }
+}
+
+#[test]
+fn the_only_pop_that_can_check_does_not_speak_for_those_that_cannot() {
+    let fleet = fleet(2, 8);
+    let callers = fleet.iter().enumerate();
+    let callers = callers.map(|(n, (pop, all))| Caller::new(pop, 0, 4, (n == 0).then_some(all)));
+    let checkers = Checkers::choose("west", callers.collect());
+    assert_eq!(checkers.of(1).len(), CHECKERS);
+    assert_eq!(verdict(checkers.quorum, &[("pop0", "refused"); 3]), Unknown);
+    assert_eq!(verdict(checkers.quorum, &[("pop0", "")]), Reachable);
+}
+
+#[test]
+fn a_backend_is_unreachable_only_if_all_of_its_endpoints_are() {
+    for (endpoints, expected) in [
+        (&[][..], Unknown),
+        (&[Unreachable, Unknown], Unknown),
+        (&[Unreachable, Unknown, Reachable], Reachable),
+        (&[Unreachable, Unreachable], Unreachable),
+    ] {
+        let found = Reachability::of_backend(endpoints.iter().copied());
+        assert_eq!(found, expected, "{endpoints:?}");
+    }
+}
+
+/// Returns whether the unreachable region `b` is left out. Each letter of an order is a region, and
+/// `c` is described by `state`.
+fn leaves_out_b(origins: &[(&str, f64)], mode: FailoverMode, state: &str) -> bool {
+    let name = |letter: char| RegionName::new(&letter.to_string()).expect("a name");
+    let mut observed = Observed::default();
+    for (order, rate) in origins {
+        let demand = ByPriority([0.0, 0.0, *rate, 0.0]);
+        observed
+            .demand
+            .insert(order.chars().map(name).collect(), demand);
+        for letter in order.chars() {
+            let region = RegionInput {
+                admission: f64::from(letter != 'c' || state != "open"),
+                calm: letter != 'c' || state != "failing",
+                ..RegionInput::default()
+            };
+            observed.regions.insert(name(letter), region);
+        }
+    }
+    let c_is = |what, region: &RegionName| state == what && *region == name('c');
+    leave_out(
+        &mut observed,
+        mode,
+        |region| *region == name('b') || c_is("unreachable", region),
+        |region| c_is("drained", region),
+    );
+    observed.regions[&name('b')].admission <= 0.0
+}
+
+#[test]
+fn a_plan_leaves_an_unreachable_standby_out_only_if_another_can_replace_it() {
+    let leaves = |origins, state| leaves_out_b(origins, FailoverMode::Automatic, state);
+    assert!(leaves(&[("abc", 9.0)], "well"));
+    assert!(leaves(&[("abc", 0.0)], "well"));
+    for state in ["open", "failing", "drained", "unreachable"] {
+        assert!(!leaves(&[("abc", 9.0)], state), "{state}");
+    }
+    assert!(!leaves(&[("ab", 9.0)], "well"));
+    assert!(!leaves(&[("abc", 9.0), ("cb", 0.0)], "well"));
+}
+
+#[test]
+fn a_check_does_not_take_requests_from_their_home_region() {
+    use FailoverMode::{Automatic, Manual};
+    for (home_demand, other_demand, mode, expected) in [
+        (1.0, 9.0, Automatic, false),
+        (0.0, 0.0, Automatic, false),
+        (0.0, 9.0, Manual, false),
+        (0.0, 9.0, Automatic, true),
+    ] {
+        let origins = [("bac", home_demand), ("abc", other_demand)];
+        let found = leaves_out_b(&origins, mode, "well");
+        assert_eq!(found, expected, "{origins:?} {mode:?}");
+    }
+}

@@ -1,0 +1,101 @@
+//! Describes idle backends for `rampctl status`, `rampctl survive` and the dashboard.
+
+use breaker_core::{BackendName, Timestamp, standby::Reachability, text::span};
+use fleet_config::model::Service;
+use rampmeter_api::{convert::timestamp, v1};
+
+use super::{Findings, Standbys, idle::IdleBackend};
+
+/// The maximum number of a backend's unreachable endpoints that are named.
+const NAMED: usize = 5;
+
+impl Standbys {
+    /// Returns the idle backends, the unreachable ones first.
+    pub(crate) fn list(&self) -> Vec<v1::Standby> {
+        let findings = self.findings.lock();
+        let all = findings.idle.iter();
+        let mut all = Vec::from_iter(all.map(|(name, backend)| findings.describe(name, backend)));
+        all.sort_by_key(|one| {
+            let has_no_fault = one.unreachable_endpoints.is_empty();
+            (one.unreachable_time.is_none(), has_no_fault)
+        });
+        all
+    }
+
+    /// Returns a sentence for each idle backend that has unreachable endpoints.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let faulty = self.list().into_iter();
+        let faulty = faulty.take_while(|one| !one.unreachable_endpoints.is_empty());
+        faulty.map(|one| one.summary).collect()
+    }
+
+    /// Adds to the prediction for the loss of the region `lost` which of the service's other regions
+    /// are unreachable, and when those and any idle destinations last served a request.
+    pub(crate) fn annotate(&self, prediction: &mut v1::Prediction, service: &Service, lost: &str) {
+        if prediction.fate() == v1::Fate::Unaffected {
+            return;
+        }
+        let findings = self.findings.lock();
+        for (region, backend) in &service.backends {
+            let idle = findings.idle.get(&backend.name);
+            let Some(idle) = idle.filter(|_| region.as_str() != lost) else {
+                continue;
+            };
+            let served = last_served(idle, findings.updated);
+            let mut destinations = prediction.destinations.iter();
+            if findings.unreachable.contains_key(&backend.name) {
+                prediction.summary += &format!("; {region} is unreachable, and {served}");
+            } else if destinations.any(|to| to.region == region.as_str()) {
+                prediction.summary += &format!("; {region} {served}");
+            }
+        }
+    }
+}
+
+impl Findings {
+    fn describe(&self, name: &BackendName, backend: &IdleBackend) -> v1::Standby {
+        let failing = Vec::from_iter(self.failing(backend));
+        let (reachability, all) = (self.reachability(backend), backend.checks.len());
+        let state = match (reachability, failing.first()) {
+            (Reachability::Unreachable, Some((endpoint, error))) => {
+                format!("is unreachable ({endpoint}: {error})")
+            }
+            (_, Some((endpoint, error))) => format!(
+                "is unreachable at {} of {all} endpoints ({endpoint}: {error})",
+                failing.len()
+            ),
+            (Reachability::Reachable, None) => "accepts connections".to_owned(),
+            _ if all == 0 => "is not checked".to_owned(),
+            _ => "has not been checked by enough agents".to_owned(),
+        };
+        let mut standby = v1::Standby::default();
+        standby.backend = name.to_string();
+        standby.set_reachability(match reachability {
+            Reachability::Reachable => v1::Reachability::Reachable,
+            Reachability::Unreachable => v1::Reachability::Unreachable,
+            _ => v1::Reachability::Unspecified,
+        });
+        standby.not_checked = all == 0;
+        standby.endpoints = all as u32;
+        let named = failing.iter().take(NAMED);
+        standby.unreachable_endpoints = named.map(|(url, _)| (*url).to_owned()).collect();
+        standby.error = failing.first().map_or("", |(_, error)| *error).to_owned();
+        standby.unreachable_time = self.unreachable.get(name).copied().map(timestamp);
+        standby.last_served_time = backend.last_served.map(timestamp);
+        let kind = if backend.is_standby {
+            "standby"
+        } else {
+            "backend"
+        };
+        let served = last_served(backend, self.updated);
+        standby.summary = format!("{kind} {name} {state}; it {served}");
+        standby
+    }
+}
+
+fn last_served(backend: &IdleBackend, now: Timestamp) -> String {
+    match backend.last_served {
+        Some(at) => format!("last served a request {} ago", span(now.since(at))),
+        None => "has no served request on record".to_owned(),
+    }
+}
