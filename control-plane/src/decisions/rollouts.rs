@@ -30,6 +30,7 @@ pub(crate) mod new_endpoints;
 mod plan;
 pub(crate) mod queue;
 mod reports;
+mod routes;
 mod scope;
 mod settled;
 mod stage;

@@ -4,6 +4,7 @@ pub(crate) mod clients;
 pub mod dirty_set;
 pub mod diversion;
 pub mod errors;
+pub(crate) mod finished;
 pub mod recorder;
 pub mod responses;
 pub mod split;

@@ -41,11 +41,22 @@ pub(crate) struct Sample {
     pub(crate) weight: u32,
 }
 
-/// One core's samples for one backend. A request never waits for the lock, and the background task
-/// holds it only to swap two vectors.
-#[derive(Debug, Default)]
-pub(crate) struct Samples {
-    buffer: Mutex<Vec<Sample>>,
+/// A sample that can stand for several.
+pub(crate) trait Weighted {
+    fn weight(&mut self) -> &mut u32;
+}
+
+impl Weighted for Sample {
+    fn weight(&mut self) -> &mut u32 {
+        &mut self.weight
+    }
+}
+
+/// One core's samples for one backend, or of its responses. A request never waits for the lock, and
+/// the background task holds it only to swap two vectors.
+#[derive(Debug)]
+pub(crate) struct Samples<T = Sample> {
+    buffer: Mutex<Vec<T>>,
     /// Whether the buffer has samples, so that the background task need not lock an idle core's.
     is_filled: AtomicBool,
     /// The number of samples that found the buffer full or locked.
@@ -53,17 +64,25 @@ pub(crate) struct Samples {
     mark: Mark,
 }
 
-impl Samples {
+impl<T: Weighted> Default for Samples<T> {
+    fn default() -> Self {
+        Self::marking(Mark::default())
+    }
+}
+
+impl<T: Weighted> Samples<T> {
     pub(crate) fn marking(mark: Mark) -> Self {
         Self {
+            buffer: Mutex::default(),
+            is_filled: AtomicBool::new(false),
+            dropped: AtomicU32::new(0),
             mark,
-            ..Self::default()
         }
     }
 
     /// Adds a sample, and returns whether the buffer has just become half full. A full buffer drops
     /// good and bad outcomes alike, so that the failure rate stays true.
-    pub(crate) fn add(&self, sample: Sample) -> bool {
+    pub(crate) fn add(&self, sample: T) -> bool {
         let buffer = self.buffer.try_lock();
         let Some(mut buffer) = buffer.filter(|buffer| buffer.len() < MAX_SAMPLES) else {
             self.dropped.fetch_add(1, Relaxed);
@@ -77,7 +96,7 @@ impl Samples {
 
     /// Exchanges the buffer with `empty`, if it has samples. The dropped samples are added to the
     /// weights of the others, so that request rates stay true too.
-    pub(crate) fn take(&self, empty: &mut Vec<Sample>) {
+    pub(crate) fn take(&self, empty: &mut Vec<T>) {
         if !self.is_filled.load(Relaxed) {
             return;
         }
@@ -90,7 +109,7 @@ impl Samples {
         if dropped > 0 {
             let kept = empty.len() as u64;
             for (nth, sample) in (0..).zip(empty) {
-                sample.weight += (dropped * (nth + 1) / kept - dropped * nth / kept) as u32;
+                *sample.weight() += (dropped * (nth + 1) / kept - dropped * nth / kept) as u32;
             }
         }
     }

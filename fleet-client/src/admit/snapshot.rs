@@ -222,7 +222,7 @@ impl Snapshot {
             answers: if Arc::ptr_eq(&fleet, &self.answers.fleet) {
                 self.answers.clone()
             } else {
-                Arc::new(ResponseCounters::new(fleet.clone(), cores))
+                Arc::new(self.answers.next(fleet.clone(), cores))
             },
             fleet,
             options,

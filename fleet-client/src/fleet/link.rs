@@ -164,9 +164,14 @@ impl Link {
 
     /// Queues a sample of one backend's outcomes. It is dropped if the queue is full.
     pub(super) fn traced(&self, report: v1::AttemptsReport) {
-        if matches!(self.up, Outbox::Messages(_)) {
+        self.rows(vec![report]);
+    }
+
+    /// Queues `reports` in a message of their own, or drops them if the queue is full.
+    pub(super) fn rows(&self, reports: Vec<v1::AttemptsReport>) {
+        if !reports.is_empty() {
             let mut message = AgentMessage::default();
-            message.attempts.push(report);
+            message.attempts = reports;
             self.up.send(message);
         }
     }

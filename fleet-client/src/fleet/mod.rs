@@ -25,6 +25,7 @@ mod queue;
 mod reachability;
 mod regions;
 pub mod report;
+mod routes;
 pub mod service_state;
 mod session;
 mod splits;

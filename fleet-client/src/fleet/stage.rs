@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::{Timestamp, ids::ServiceName, rollout};
 use fleet_config::FleetFile;
+use prost::Message;
 use rampmeter_api::v1;
 
 use super::{control::Control, traffic};
@@ -18,6 +19,10 @@ const LINGERS: Duration = Duration::from_secs(3);
 /// The maximum number of services in one report on a rollout's progress. The limit keeps the report
 /// below 256 KiB. The busiest services are included.
 const MOST_SERVICES: usize = 700;
+
+/// The outcomes by route may add `MAX_ROUTE_BYTES` to that report, up to a total of `MAX_REPORT_BYTES`.
+const MAX_ROUTE_BYTES: usize = 64 * 1024;
+const MAX_REPORT_BYTES: usize = 240 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Stage {
@@ -74,6 +79,13 @@ impl Control {
             .trackers
             .values_mut()
             .for_each(|meter| meter.begin_stage());
+        if told.rollout.is_empty() {
+            self.traffic.by_route.tracker.end_stage();
+        } else {
+            // Switching to a large file takes a while.
+            let switched = self.clock.now().max(now);
+            self.traffic.by_route.tracker.begin_stage(switched);
+        }
         self.stage.told = told;
     }
 
@@ -131,7 +143,13 @@ impl Control {
         );
     }
 
+    fn collect_responses(&mut self, now: Timestamp) {
+        let is_staged = !self.stage.affected.is_empty();
+        self.traffic.by_route.collect(is_staged, &self.clock, now);
+    }
+
     pub(super) fn read_traffic(&mut self, now: Timestamp) {
+        self.collect_responses(now);
         self.traffic.read(!self.stage.affected.is_empty(), now);
     }
 
@@ -145,15 +163,22 @@ impl Control {
             traffic::EVERY
         };
         if now.since(self.traffic.read_at) < interval {
-            return;
+            return self.collect_responses(now);
         }
         self.read_traffic(now);
         if self.stage.until.take_if(|until| *until <= now).is_some() {
             self.stage.affected.clear();
         }
-        let Some(link) = &self.link else { return };
+        let Some(link) = &self.link else {
+            return self.traffic.by_route.forget_rows();
+        };
         let [mut of_routes, mut of_stage] = <[v1::UsageReport; 2]>::default();
-        of_routes.traffic.extend(self.traffic.report(link.hot, now));
+        let traffic = self.traffic.report(link.hot, now);
+        if link.has_room() {
+            let routes = &mut self.traffic.by_route;
+            link.rows(routes.report_rows(traffic.as_ref(), link.hot, now));
+        }
+        of_routes.traffic.extend(traffic);
         of_stage
             .stages
             .extend(has_part.then(|| self.stage_report()));
@@ -184,6 +209,8 @@ impl Control {
                 .take(MOST_SERVICES)
                 .map(|(name, of)| v1::StageAnswers::new(name.as_str(), *of)),
         );
+        let room = MAX_ROUTE_BYTES.min(MAX_REPORT_BYTES.saturating_sub(report.encoded_len()));
+        report.routes = (self.traffic.by_route).report_stage(&told.compared_services, room);
         report
     }
 }

@@ -11,6 +11,7 @@ use breaker_core::{
 };
 use rampmeter_api::v1;
 
+use super::routes::Routes;
 use crate::admit::counts::responses::ResponseCounters;
 
 /// How often the per-route counters of responses to clients are read, outside of rollouts. In a
@@ -32,6 +33,7 @@ pub(super) struct Traffic {
     /// service that the route belongs to.
     routes: Vec<(u64, ServiceName)>,
     pub(super) trackers: BTreeMap<ServiceName, Box<ResponseTracker>>,
+    pub(super) by_route: Routes,
     pub(super) read_at: Timestamp,
     /// Each route's cumulative response counts as of the last traffic report, by route index. The
     /// next report contains only the increase.
@@ -55,6 +57,7 @@ impl Traffic {
         self.trackers
             .retain(|name, _| answers.fleet.services.contains_key(name));
         self.trackers.values_mut().for_each(|meter| meter.restart());
+        self.by_route.configure(answers);
         self.answers = answers.clone();
         self.reported = BTreeMap::new();
         self.reported_at = now;
@@ -83,6 +86,7 @@ impl Traffic {
                 self.answers.set_slow_from(number, latency);
             }
         }
+        self.by_route.tracker.expire(now);
         self.read_at = now;
     }
 

@@ -11,7 +11,7 @@ use crate::{
     addresses::{Addresses, TargetAddress},
     admit::{
         backpressure::{learned_slots, queue::Queue},
-        counts::{clients::BusiestClients, responses},
+        counts::{clients::BusiestClients, finished::FinishedBuffer, responses},
         departure::Departure,
         outliers::endpoints::FailedEndpoints,
         quota::Quota,
@@ -33,6 +33,7 @@ unwind_safe!(
     Departure,
     ExtensionSlot,
     FailedEndpoints,
+    FinishedBuffer,
     Queue,
     Quota,
     Samples,

@@ -7,10 +7,15 @@
 
 use std::sync::Arc;
 
-use breaker_core::{OutcomeClass, rollout::ResponseClass};
+use breaker_core::{
+    OutcomeClass,
+    rollout::{Effect, ResponseClass},
+    traffic::Method,
+};
 use fleet_client::{
     admit::{
-        counts::responses::{Counted, Delivery, ResponseCounters},
+        counts::responses::{Asked, Counted, Delivery, ResponseCounters},
+        latency::request_class::RequestClass,
         ranking::Ranking,
         snapshot::Snapshot,
     },
@@ -19,7 +24,12 @@ use fleet_client::{
 use fleet_config::{RouteRequest, Router, paths};
 use http::request::Parts;
 
-use super::{agent_error::GRPC_STATUS, body::BoxedResponse, client_request::Client, validate};
+use super::{
+    agent_error::{GRPC_STATUS, OURS},
+    body::BoxedResponse,
+    client_request::Client,
+    upgrade, validate,
+};
 
 #[derive(Debug)]
 pub(crate) struct Counting {
@@ -77,15 +87,31 @@ impl Counting {
         let address = || client.address_key(&parts.headers);
         let ranking = route.and_then(|number| self.rankings.get(number));
         let key = ranking.map_or_else(address, |ranking| ranking.client(&parts.headers, address));
-        self.answers.begin_for_client(core, route, key.bits(), || {
-            target().map(|target| {
-                [
-                    target.host.to_string(),
-                    parts.method.to_string(),
-                    paths::merged(&target.path).into_owned(),
-                ]
+        let mut asked = Asked::default();
+        asked.method = Method::of(parts.method.as_str());
+        asked.url = RequestClass::of(parts.method.as_str(), parts.uri.path(), None).url;
+        asked.websocket_status = upgrade::websocket_status(parts);
+        self.answers
+            .begin_for_client(core, route, (key.bits(), asked), || {
+                target().map(|target| {
+                    [
+                        target.host.to_string(),
+                        parts.method.to_string(),
+                        paths::merged(&target.path).into_owned(),
+                    ]
+                })
             })
-        })
+    }
+}
+
+/// Returns the setting that made a filter respond to a request. CORS preflights and `Max-Forwards`
+/// have none, because the agent then does what the client asked for.
+pub(super) fn effect_of(response: &BoxedResponse) -> Option<Effect> {
+    match response.headers().get(OURS)?.as_bytes() {
+        b"reason=redirect" => Some(Effect::Redirect),
+        b"reason=respond" => Some(Effect::Respond),
+        b"reason=forward_auth" => Some(Effect::Deny),
+        _ => None,
     }
 }
 

@@ -3,8 +3,11 @@
 
 use std::{panic::AssertUnwindSafe, rc::Rc, sync::Arc};
 
-use breaker_core::rollout::ResponseClass;
-use fleet_client::admit::{counts::responses::Counted, service::Service};
+use breaker_core::rollout::{Effect, ResponseClass};
+use fleet_client::admit::{
+    counts::responses::{Counted, Responder},
+    service::Service,
+};
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header};
 use response_cache::{kept::ServiceCache, sharing};
@@ -157,7 +160,10 @@ async fn handle(
                 .await
                 .map(|response| (response, Source::Backend)),
         },
-        Err(Stop::Answer(response)) => Ok((response, Source::Agent)),
+        Err(Stop::Answer(response)) => {
+            let source = Source::Agent(counting::effect_of(&response));
+            Ok((response, source))
+        }
         Err(Stop::Refuse(fault)) => Err(fault.into()),
     };
     let (mut response, source) = match result {
@@ -173,15 +179,15 @@ async fn handle(
     Ok(response)
 }
 
-/// Where a response comes from.
+/// Where a response comes from. An [`Effect`] names the setting that made the agent respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     /// A backend sent the response, either for this request or earlier to the cache.
     Backend,
     /// The agent generated the response, such as a redirect or an error.
-    Agent,
+    Agent(Option<Effect>),
     /// Admission control rejected the request, for example because a breaker is open.
-    Admission,
+    Admission(Option<Effect>),
 }
 
 /// Finds the request's route, and starts counting the request in the per-route statistics.
@@ -200,8 +206,10 @@ fn route<'t>(
             .begin(core.gate.core(), client, &asked.parts, route)
     };
     if let Err(AgentError::NoRoute) = routed
-        && let Some(counted) = count(None)
+        && let Some(mut counted) = count(None)
     {
+        let responder = Responder::Agent(Some(Effect::Unrouted));
+        counted.responded(StatusCode::NOT_FOUND.as_u16(), responder);
         counted.end(ResponseClass::Unrouted);
     }
     let (destination, checked) = routed?;
@@ -276,9 +284,12 @@ fn respond_to_rejection(
     if let Some(deadline) = deadline {
         bound_pushback(deadline, response.headers_mut());
     }
+    // A call that outlasts its client's deadline would have done so with any fleet file.
+    let is_in_time = |_: &Effect| deadline.is_none_or(|deadline| Instant::now() < deadline);
+    let effect = rejection.effect().filter(is_in_time);
     match rejection.fault() {
-        Some(_) => (response, Source::Agent),
-        None => (response, Source::Admission),
+        Some(_) => (response, Source::Agent(effect)),
+        None => (response, Source::Admission(effect)),
     }
 }
 
@@ -291,10 +302,15 @@ fn count_response(
     source: Source,
     grpc: bool,
 ) {
-    if let Some(counted) = counted {
+    if let Some(mut counted) = counted {
+        let responder = match source {
+            Source::Backend => Responder::Backend,
+            Source::Agent(effect) | Source::Admission(effect) => Responder::Agent(effect),
+        };
+        counted.responded(response.status().as_u16(), responder);
         match source {
-            Source::Admission => counted.end(ResponseClass::Refused),
-            Source::Backend | Source::Agent => {
+            Source::Admission(_) => counted.end(ResponseClass::Refused),
+            Source::Backend | Source::Agent(_) => {
                 counting::count(counted, response, grpc, context.delivery.get());
             }
         }
@@ -311,7 +327,7 @@ async fn filter_response(
 ) {
     match source {
         Source::Backend => mark_as_passed_on(&context.core, response),
-        Source::Agent | Source::Admission => record.ours(),
+        Source::Agent(_) | Source::Admission(_) => record.ours(),
     }
     if context.destination.affinity.is_some()
         && let Some(NewPins(cookie)) = response.extensions_mut().remove()

@@ -1,7 +1,7 @@
 //! Defines `Rejection`, which covers every reason why the agent returns its own error instead of a
 //! backend's response, and converts it into that response.
 
-use breaker_core::ids::BackendName;
+use breaker_core::{ids::BackendName, rollout::Effect};
 use fleet_client::admit::rejection::{Denied, OverQuota, Rejected, Shed};
 use fleet_config::RejectionStatus;
 use http::Response;
@@ -48,6 +48,19 @@ impl Rejection {
         match self {
             Self::Error(fault) | Self::ErrorAt(fault, ..) => Some(*fault),
             Self::Refused(_) | Self::OverQuota(_) | Self::Shed(_) => None,
+        }
+    }
+
+    /// Returns the setting in the fleet file that rejected the request, if there is one.
+    pub(crate) fn effect(&self) -> Option<Effect> {
+        if matches!(self, Self::OverQuota(_)) {
+            return Some(Effect::Quota);
+        }
+        match self.fault()? {
+            AgentError::Forbidden | AgentError::Unauthenticated(_) => Some(Effect::Deny),
+            AgentError::BodyTooLarge => Some(Effect::TooLarge),
+            AgentError::Timeout => Some(Effect::Timeout),
+            _ => None,
         }
     }
 

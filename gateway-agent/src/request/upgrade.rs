@@ -63,6 +63,18 @@ fn is_websocket_stream(parts: &Parts) -> bool {
     parts.version == Version::HTTP_2 && parts.extensions.get().is_some_and(websocket)
 }
 
+/// Returns the status code that accepts the request's WebSocket, or `None` if it opens none.
+#[inline]
+pub(crate) fn websocket_status(parts: &Parts) -> Option<u16> {
+    parts.extensions.get::<OnUpgrade>()?;
+    if is_websocket_stream(parts) {
+        return Some(StatusCode::OK.as_u16());
+    }
+    let protocol = parts.headers.get(header::UPGRADE)?.as_bytes();
+    let is_websocket = protocol.eq_ignore_ascii_case(b"websocket");
+    is_websocket.then_some(StatusCode::SWITCHING_PROTOCOLS.as_u16())
+}
+
 /// Computes the `Sec-WebSocket-Accept` value for a WebSocket key (RFC 6455 §4.2.2).
 pub(crate) fn accept(key: &str) -> String {
     const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

@@ -18,6 +18,9 @@ const PERIOD: Duration = Duration::from_secs(300);
 const QUIET_PERIOD: Duration = Duration::from_secs(3600);
 const FEW: f64 = 10.0;
 
+/// The time within which all cores of an agent use a new fleet file.
+const SWITCHES_WITHIN: Duration = Duration::from_millis(200);
+
 /// One agent's outcomes for all its routes.
 #[derive(Debug, Default)]
 pub struct RouteTracker {
@@ -62,6 +65,7 @@ impl RouteTracker {
             // Errors are quicker than successes. Without the successes that were in flight when the
             // stage began, a route with long polls would seem to have only errors at first.
             match (outcome, response.began < began) {
+                (Outcome::Own(_), _) => count(staged, outcome, clients),
                 (_, true) if outcome.is_error() => {}
                 (_, true) => count(staged, Outcome::ServedEarlier, 0),
                 (Outcome::Served, false) => count(staged, outcome, 0),
@@ -101,7 +105,7 @@ impl RouteTracker {
             (*group, evidence)
         });
         self.stage = baselines.collect();
-        self.stage_began = Some(now);
+        self.stage_began = Some(now + SWITCHES_WITHIN);
     }
 
     /// Records that the agent no longer takes part in a rollout.

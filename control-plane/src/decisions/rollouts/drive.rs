@@ -153,6 +153,7 @@ fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> O
     evidence
         .services
         .retain(|name, _| name == UNAFFECTED || scope.affects(name));
+    evidence.route_changes = scope.route_changes.clone();
     for (name, service) in &mut evidence.services {
         service.criteria.allows_rejections = rollout.allow_rejections;
         service.criteria.ignores_failover = scope.changes_preferred_region(name);
@@ -370,7 +371,9 @@ impl Driver {
                 && service.staged.requests < FEW_REQUESTS
                 && service.others.requests > 0.0;
             service.criteria.is_last_chance
-                && (has_untested_routes || self.evaluator.finding(name) == Finding::Suspicious)
+                && (has_untested_routes
+                    || self.evaluator.awaits_requests(name)
+                    || self.evaluator.finding(name) == Finding::Suspicious)
         });
         let stage_times = if needs_requests { MOST_STAGE_TIMES } else { 1 };
         let lasted = ctx.clock().now().since(time(rollout.stage_start_time));

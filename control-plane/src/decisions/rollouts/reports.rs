@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    rollout::{AgentReport, Evidence, Windows},
+    rollout::{AgentReport, Evidence, RouteEvidence, UNAFFECTED, Windows},
     text::escape,
 };
 use rampmeter_api::v1;
@@ -39,6 +39,7 @@ struct Agent {
     report: AgentReport,
     /// The counts up to the last time that the agent restarted them.
     earlier: BTreeMap<String, Windows>,
+    earlier_routes: BTreeMap<String, RouteEvidence>,
     /// Whether the agent has run this rollout's change. If so, a later rejection is caused by
     /// another rollout's change.
     has_accepted: bool,
@@ -57,6 +58,7 @@ impl Reports {
         agent.report.has_file = is_tester || rollout.is_watched();
         agent.report.was_tester = is_tester && rollout.is_watched();
         agent.earlier = agent.report.services.iter().cloned().collect();
+        agent.earlier_routes = agent.report.routes.clone();
     }
 
     /// Records an agent's report. `counts_as` returns the name under which a service is counted, or
@@ -85,6 +87,15 @@ impl Reports {
                 .or_insert(windows);
         }
         agent.report.services = services.into_iter().collect();
+        agent.report.routes = agent.earlier_routes.clone();
+        for routes in &report.routes {
+            if let Some(name) = counts_as(&routes.service).filter(|name| *name != UNAFFECTED) {
+                let latest = routes.evidence();
+                (agent.report.routes.entry(name.to_owned()))
+                    .and_modify(|earlier| earlier.extend(&latest))
+                    .or_insert(latest);
+            }
+        }
         agent.has_accepted |= report.refusal.is_empty();
         if !agent.has_accepted {
             agent.report.refusal = format!(

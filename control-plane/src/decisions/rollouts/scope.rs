@@ -1,11 +1,15 @@
 //! Determines which services a rollout evaluates, and what the change can do to each of them. This
 //! module does no I/O.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use breaker_core::{
     BackendName, PopId,
-    rollout::{AgentReport, Limits},
+    rollout::{AgentReport, Limits, RouteChange},
 };
 use fleet_config::{
     model::{Fleet, Rollout, Route, Service},
@@ -13,7 +17,7 @@ use fleet_config::{
 };
 use rampmeter_api::v1;
 
-use super::new_endpoints;
+use super::{new_endpoints, routes};
 
 /// The time within which a new quota or capacity shows its effect.
 const LIMITS_APPLY_WITHIN: Duration = Duration::from_secs(15);
@@ -23,6 +27,7 @@ pub(super) struct Scope {
     pub(super) old: Arc<Fleet>,
     pub(super) new: Arc<Fleet>,
     pub(super) reach: Arc<Reach>,
+    pub(super) route_changes: Arc<BTreeMap<u64, RouteChange>>,
     pub(super) endpoints: Arc<new_endpoints::Changes>,
 }
 
@@ -90,8 +95,10 @@ pub(super) fn overlap(one: &Reach, other: &Reach) -> bool {
 
 impl Scope {
     pub(super) fn new(old: Arc<Fleet>, new: Arc<Fleet>) -> Self {
+        let reach = Reach::of(&old, &new);
         Self {
-            reach: Arc::new(Reach::of(&old, &new)),
+            route_changes: Arc::new(routes::changes(&old, &new, &reach)),
+            reach: Arc::new(reach),
             endpoints: Arc::new(new_endpoints::Changes::between(&old, &new)),
             old,
             new,
@@ -156,10 +163,19 @@ impl Scope {
     /// Returns whether a service can lose requests to other routes. Only the stages can measure the
     /// effect, because agents count requests by the routes of the active fleet file.
     pub(super) fn may_lose_requests(&self, service: &str) -> bool {
-        let [old, new] = self
-            .versions(service)
-            .map(|service| BTreeSet::from_iter(service.routes.iter().map(Route::key)));
+        let [old, new] = self.route_keys(service);
         !self.reach.changed.contains(service) || !old.is_subset(&new)
+    }
+
+    /// Returns whether the change adds, removes or edits the conditions of a service's routes.
+    pub(super) fn has_other_routes(&self, service: &str) -> bool {
+        let [old, new] = self.route_keys(service);
+        old != new
+    }
+
+    fn route_keys(&self, service: &str) -> [BTreeSet<u64>; 2] {
+        self.versions(service)
+            .map(|service| service.routes.iter().map(Route::key).collect())
     }
 
     /// Returns whether some POP prefers another region for the service than it did before.

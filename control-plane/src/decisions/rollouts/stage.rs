@@ -40,6 +40,9 @@ use crate::{
 /// fleet file and report their results for comparison with the new one.
 const COMPARED: usize = 200;
 
+/// The maximum number of services that agents report by route.
+const MAX_COMPARED_SERVICES: usize = 500;
+
 /// One replica's in-memory state for the current rollouts.
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
@@ -170,6 +173,17 @@ impl State {
             self.combined.clear();
         }
         has_changed
+    }
+
+    /// Returns the services that agents must report by route, those of the newest rollouts first.
+    fn compared_services(&self) -> Vec<String> {
+        let stages = self.stages.iter().rev();
+        let names = stages.flat_map(|stage| {
+            let reach = &stage.plan.scope.reach;
+            (reach.changed.iter()).chain(reach.affected.difference(&reach.changed))
+        });
+        let names = names.take(MAX_COMPARED_SERVICES);
+        names.map(ToString::to_string).collect()
     }
 
     /// Returns the fleet file with the changes of the given rollouts, or `None` if the file still
@@ -384,6 +398,9 @@ impl Rollouts {
             stage.reports.enrol(session, &stage.rollout);
         }
         told.clone_from(&part);
+        if !part.rollout.is_empty() {
+            part.compared_services = state.compared_services();
+        }
         part.yaml = yaml;
         Some(part)
     }

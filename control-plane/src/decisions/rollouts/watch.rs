@@ -84,6 +84,7 @@ impl Watch {
         let settled = Settled::read(ctx, &rollout.id);
         let settled = settled.names();
         let mut evidence = Evidence::default();
+        evidence.route_changes = scope.route_changes.clone();
         for name in scope
             .watchable(&live.file)
             .filter(|name| !settled.contains(*name))
@@ -117,7 +118,13 @@ impl Watch {
             };
             criteria.fails_health_checks =
                 changes.changes_health_check && fails_health_checks(ctx, &live.file, name);
+            criteria.has_other_routes = scope.has_other_routes(name);
             evidence.services.insert(name.to_owned(), service);
+            if let Some(last_stage) = plan.last_stage.routes.get(name) {
+                let routes = reported.routes.remove(name).unwrap_or_default();
+                let routes = routes.with_baseline(last_stage);
+                evidence.routes.insert(name.to_owned(), routes);
+            }
         }
         let sum = evidence.sum(|_, _| true);
         ctx.rollouts().show(rollout, sum.staged, sum.before);

@@ -1,12 +1,13 @@
 //! Counts the responses that clients get, per route, and keeps a sample request for each route.
-//! Each core writes only its own counters, so no lock is needed.
+//! Each core writes only its own counters, so no lock is needed. It also passes each response on to
+//! the background task, which tells methods, paths and status codes apart.
 
 use std::{
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use breaker_core::rollout::{CLIENT_GROUPS, LATENCY_BUCKETS, ResponseClass, Totals, bucket_of};
@@ -14,6 +15,8 @@ use fleet_config::model::Fleet;
 use parking_lot::Mutex;
 use rampmeter_api::v1::RequestSample;
 
+pub use super::finished::{Asked, Responder};
+use super::finished::{Finished, FinishedBuffer};
 use crate::clock;
 
 /// The maximum number of characters of the host or path that are kept in a route's sample request.
@@ -27,10 +30,17 @@ pub struct ResponseCounters {
     /// One set of counters per route and core, ordered by route and then by core. Requests that
     /// match no route come first. Each set is allocated on its first request.
     counts: Box<[OnceLock<Arc<Counts>>]>,
+    /// The key of each route.
+    pub(crate) keys: Box<[u64]>,
+    /// Each core's responses. The buffers outlast a fleet file, as the requests in flight do.
+    pub(crate) finished: Vec<Arc<FinishedBuffer>>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Counts {
+    /// The route's key, or 0 for the requests that match no route.
+    route: u64,
+    finished: Arc<FinishedBuffer>,
     started: AtomicU64,
     answers: [AtomicU64; 5],
     latencies: [AtomicU64; LATENCY_BUCKETS],
@@ -71,14 +81,19 @@ fn add_one(count: &AtomicU64) {
 }
 
 impl ResponseCounters {
-    pub(crate) fn new(fleet: Arc<Fleet>, cores: usize) -> Self {
+    /// Creates the counters for the fleet file that follows this one.
+    pub(crate) fn next(&self, fleet: Arc<Fleet>, cores: usize) -> Self {
+        let mut finished = self.finished.clone();
+        finished.resize_with(cores.max(finished.len()), Arc::default);
         let counts = (0..cores * (1 + fleet.routes().count()))
             .map(|_| OnceLock::new())
             .collect();
         Self {
+            keys: fleet.routes().map(|entry| entry.route.key()).collect(),
             fleet,
             cores,
             counts,
+            finished,
         }
     }
 
@@ -102,7 +117,7 @@ impl ResponseCounters {
         route: Option<usize>,
         describe: impl FnOnce() -> Option<[String; 3]>,
     ) -> Option<Counted<'_>> {
-        self.begin_for_client(core, route, 0, describe)
+        self.begin_for_client(core, route, (0, Asked::default()), describe)
     }
 
     /// Counts the start of a request like [`Self::begin`]. `client` is a hash that identifies the
@@ -112,11 +127,13 @@ impl ResponseCounters {
         &self,
         core: usize,
         route: Option<usize>,
-        client: u64,
+        (client, asked): (u64, Asked),
         describe: impl FnOnce() -> Option<[String; 3]>,
     ) -> Option<Counted<'_>> {
         let counts = self.of(route).get(core)?.get_or_init(|| {
             Arc::new(Counts {
+                route: route.map_or(0, |number| self.keys[number]),
+                finished: self.finished[core].clone(),
                 started: AtomicU64::new(0),
                 answers: Default::default(),
                 latencies: [const { AtomicU64::new(0) }; _],
@@ -129,9 +146,8 @@ impl ResponseCounters {
                 sample: Mutex::default(),
             })
         });
-        let group = (client % CLIENT_GROUPS as u64) as u8;
         add_one(&counts.started);
-        add_one(&counts.clients[usize::from(group)].started);
+        add_one(&counts.of_client(client).started);
         if !counts.has_sample.load(Relaxed)
             && let Some(mut sample) = counts.sample.try_lock()
         {
@@ -140,9 +156,18 @@ impl ResponseCounters {
         }
         Some(Counted {
             counts,
-            group,
-            started: clock::instant(),
-            answer: ResponseClass::Failed,
+            request: Finished {
+                route: counts.route,
+                client,
+                asked,
+                started: clock::instant(),
+                waited_us: 0,
+                status: 0,
+                class: ResponseClass::Failed,
+                responder: Responder::Agent(None),
+                weight: 1,
+            },
+            is_passed_on: false,
         })
     }
 
@@ -195,17 +220,39 @@ impl ResponseCounters {
     }
 }
 
+impl Counts {
+    #[inline]
+    fn of_client(&self, client: u64) -> &ClientCounts {
+        &self.clients[(client % CLIENT_GROUPS as u64) as usize]
+    }
+
+    #[inline]
+    fn finish(&self, request: Finished) {
+        if self.route != 0 {
+            self.finished.0.add(request);
+        }
+    }
+}
+
 /// A request that has been counted for its route but has no response yet. If this value is dropped
 /// without a call to `end`, the client has disconnected and the request counts as failed.
 #[derive(Debug)]
 pub struct Counted<'a> {
     counts: &'a Arc<Counts>,
-    group: u8,
-    started: Instant,
-    answer: ResponseClass,
+    request: Finished,
+    /// Whether a [`ServedResponse`] finishes the request.
+    is_passed_on: bool,
 }
 
 impl Counted<'_> {
+    /// Records the response's status code, and who made the response.
+    #[doc(hidden)]
+    #[inline]
+    pub fn responded(&mut self, status: u16, responder: Responder) {
+        self.request.status = status;
+        self.request.responder = responder;
+    }
+
     /// Records the request's outcome once the response headers are ready.
     #[inline]
     pub fn end(mut self, answer: ResponseClass) {
@@ -216,25 +263,28 @@ impl Counted<'_> {
     /// the rest of the response.
     #[inline]
     pub fn served(mut self, delivery: Delivery) -> ServedResponse {
+        self.is_passed_on = true;
         ServedResponse {
             was_served_well: self.record(ResponseClass::Served, delivery),
             counts: self.counts.clone(),
-            group: self.group,
+            request: self.request,
         }
     }
 
     /// Returns whether the request was served promptly and directly.
     #[inline]
     fn record(&mut self, answer: ResponseClass, delivery: Delivery) -> bool {
-        self.answer = answer;
-        let group = &self.counts.clients[usize::from(self.group)];
+        let waited = clock::elapsed(self.request.started);
+        self.request.class = answer;
+        self.request.waited_us = waited.as_micros().try_into().unwrap_or(u32::MAX);
+        let group = self.counts.of_client(self.request.client);
         if answer == ResponseClass::ClientError {
             add_one(&group.client_errors);
         }
         if answer != ResponseClass::Served {
             return false;
         }
-        let bucket = bucket_of(clock::elapsed(self.started));
+        let bucket = bucket_of(waited);
         add_one(&self.counts.latencies[bucket]);
         let is_prompt = bucket < self.counts.slow_bucket.load(Relaxed);
         match delivery {
@@ -247,21 +297,32 @@ impl Counted<'_> {
     }
 }
 
+impl Drop for Counted<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        add_one(&self.counts.answers[self.request.class as usize]);
+        if !self.is_passed_on {
+            self.counts.finish(self.request);
+        }
+    }
+}
+
 /// A response that was counted as served, but whose body or trailers can still bring an error. The
 /// value must stay on the core that counted the request.
 #[derive(Debug)]
 pub struct ServedResponse {
     counts: Arc<Counts>,
-    group: u8,
+    request: Finished,
     was_served_well: bool,
 }
 
 impl ServedResponse {
     /// Records that the response ended with an error of the given class.
     #[cold]
-    pub fn fail(self, class: ResponseClass) {
+    pub fn fail(mut self, class: ResponseClass) {
+        self.request.class = class;
         add_one(&self.counts.late_errors[class as usize]);
-        let group = &self.counts.clients[usize::from(self.group)];
+        let group = self.counts.of_client(self.request.client);
         group
             .served_well
             .fetch_sub(self.was_served_well.into(), Relaxed);
@@ -271,10 +332,10 @@ impl ServedResponse {
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for ServedResponse {
     #[inline]
     fn drop(&mut self) {
-        add_one(&self.counts.answers[self.answer as usize]);
+        self.counts.finish(self.request);
     }
 }
 
