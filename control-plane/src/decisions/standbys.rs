@@ -81,12 +81,13 @@ impl Standbys {
         self.findings.lock().unreachable.contains_key(name)
     }
 
-    /// Returns why an endpoint of an idle backend accepts no connections, if that is known.
-    pub(crate) fn endpoint_error(&self, name: &BackendName, endpoint: &str) -> Option<String> {
+    /// Returns the endpoints of an idle backend that accept no connections, each with its error.
+    pub(crate) fn endpoint_errors(&self, name: &BackendName) -> Vec<(String, String)> {
         let findings = self.findings.lock();
-        let mut failing = findings.failing(findings.idle.get(name)?);
-        let (_, error) = failing.find(|(one, _)| *one == endpoint)?;
-        Some(error.to_owned())
+        let idle = findings.idle.get(name).into_iter();
+        let failing = idle.flat_map(|idle| findings.failing(idle));
+        let owned = failing.map(|(endpoint, error)| (endpoint.to_owned(), error.to_owned()));
+        owned.collect()
     }
 
     /// Returns the verdict of the check with this ID.

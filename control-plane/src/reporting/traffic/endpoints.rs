@@ -151,6 +151,10 @@ impl Reader<'_> {
     /// Returns the conditions of the drained and unhealthy endpoints, by URL.
     fn drained_or_unhealthy(&self, name: &BackendName) -> BTreeMap<String, Condition> {
         let mut all = BTreeMap::new();
+        for (url, error) in self.ctx.standbys().endpoint_errors(name) {
+            let detail = format!("because it accepts no connections: {error}");
+            all.insert(url, (State::Unhealthy, detail, None));
+        }
         if let Some(seen) = self.ctx.snapshots().get(name) {
             for (url, unhealthy) in health_checks::unhealthy(&self.fleet.file, name, &seen.figures)
             {

@@ -32,7 +32,7 @@ async fn plane(endpoints: &str) -> Arc<Plane> {
     let store = Arc::new(MemoryStore::new(name.clone()));
     let plane = Plane::new(name, store, "memory".to_owned());
     configure(&plane, ROUTES, endpoints).await;
-    plane
+    Arc::new(plane)
 }
 
 /// Returns a row of `count` responses with one status code.
