@@ -51,7 +51,7 @@ impl Outcome {
         )
     }
 
-    pub(super) fn is_error(self) -> bool {
+    pub(in crate::rollout) fn is_error(self) -> bool {
         !matches!(self, Self::Served | Self::ServedEarlier) && !self.is_diversion()
     }
 }
