@@ -108,17 +108,17 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn four_gateways_take_back_a_wrong_route_that_hurts_only_one() {
-    takes_back_wrong_files(2, 2, 1).await;
+async fn four_gateways_take_back_a_wrong_route_and_a_redirect_that_hurt_only_one() {
+    takes_back_wrong_files(2, 2, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: .ci/slow runs this test"]
-async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
-    takes_back_wrong_files(4, 5, 4).await;
+async fn twenty_gateways_take_back_five_wrong_files_that_hurt_only_one() {
+    takes_back_wrong_files(4, 5, 5).await;
 }
 
-/// Applies the first `count` of four faulty fleet files, and checks that each is rolled back.
+/// Applies the first `count` of five faulty fleet files, and checks that each is rolled back.
 async fn takes_back_wrong_files(pops: usize, agents_per_pop: usize, count: usize) {
     let redis = RedisServer::start(&[]);
     let site = Site::start(pops, agents_per_pop, Some(&redis)).await;
@@ -128,6 +128,12 @@ async fn takes_back_wrong_files(pops: usize, agents_per_pop: usize, count: usize
             json!([{"hosts": ["127.0.0.1"], "path_prefix": "/"}]),
             "would go to flags",
             "for pay got a 4xx",
+        ),
+        (
+            "services.pay.https_redirect",
+            json!(true),
+            "",
+            "for pay were redirected by the agent",
         ),
         (
             "services.pay.routes",
