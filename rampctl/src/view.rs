@@ -17,6 +17,7 @@ pub(crate) mod plans;
 pub(crate) mod regions;
 pub(crate) mod rollouts;
 pub(crate) mod services;
+pub(crate) mod shadow;
 pub(crate) mod splits;
 pub(crate) mod status;
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! backup of the records that are decisions.
 
 pub(crate) mod records;
+pub(crate) mod shadow_records;
 mod table;
 
 use std::time::Duration;
@@ -17,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{
         Approval, Command, KnownReplica, LastServed, Loss, Order, OtherStore, OutageRecord, Peak,
-        RosterEntry, ShadowHour,
+        RosterEntry, ShadowHour, ShadowIncident, ShadowTraffic,
     },
     v1,
 };
@@ -76,6 +77,8 @@ pub(crate) struct Tables {
     pub(crate) region_outages: Table<v1::RegionOutage>,
     pub(crate) peaks: Table<Peak>,
     pub(crate) shadow_hours: Table<ShadowHour>,
+    pub(crate) shadow_traffic: Table<ShadowTraffic>,
+    pub(crate) shadow_incidents: Table<ShadowIncident>,
     pub(crate) hosts: Table<v1::Host>,
     pub(crate) roster: Table<RosterEntry>,
     pub(crate) last_served: Table<LastServed>,
@@ -96,7 +99,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 20] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 22] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -115,6 +118,8 @@ impl Tables {
             &mut self.region_outages,
             &mut self.peaks,
             &mut self.shadow_hours,
+            &mut self.shadow_traffic,
+            &mut self.shadow_incidents,
             &mut self.hosts,
             &mut self.roster,
             &mut self.last_served,

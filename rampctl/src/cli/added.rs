@@ -92,8 +92,8 @@ pub(crate) enum Added {
     },
     /// Estimate what switching from SHADOW to ENFORCE mode would have done
     ///
-    /// For each service in SHADOW mode, shows how many failed requests ENFORCE mode would have
-    /// saved, and how many requests it would have rejected.
+    /// Lists each incident of the services in SHADOW mode with what clients got, and estimates how
+    /// many requests failover and the concurrency limit would have saved and rejected.
     #[command(display_order = 2, after_help = "Example:\n  rampctl shadow --last 7d")]
     Shadow {
         /// The period to report on, up to 7d

@@ -13,7 +13,7 @@ use crate::{
     cli::{AddedFlags, Drain, Output},
     client::Client,
     failure::Failure,
-    view::regions,
+    view::{regions, shadow},
 };
 
 pub(super) async fn list(client: &Client, output: Output, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -113,5 +113,5 @@ pub(super) async fn shadow(
             .get_shadow_report(client.request(request))
             .await,
     )?;
-    io.answer(output, &answer, regions::shadow)
+    io.answer(output, &answer, shadow::report)
 }

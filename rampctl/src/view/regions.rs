@@ -1,10 +1,9 @@
-//! Renders region outages, predictions of a region's loss, region-wide drills, and the report on
-//! SHADOW mode.
+//! Renders region outages, predictions of a region's loss, and region-wide drills.
 
-use breaker_core::text::{escape, whole};
+use breaker_core::text::escape;
 use rampmeter_api::v1::{
-    Drill, DrillState, Fate, GetShadowReportResponse, ListDrillsResponse, ListRegionsResponse,
-    LossTotal, PredictLossResponse, Prediction, RegionOutage, Survival,
+    Drill, DrillState, Fate, ListDrillsResponse, ListRegionsResponse, LossTotal,
+    PredictLossResponse, Prediction, RegionOutage, Survival,
 };
 
 use super::{Eye, drills::state};
@@ -199,32 +198,6 @@ pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
         ]);
     }
     table.render(eye.colour)
-}
-
-pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
-    let mut table = Table::new(&[
-        "SERVICE",
-        "SAVED",
-        "REJECTED",
-        "REJECTED BUT SERVED IN SHADOW",
-    ]);
-    for one in &report.services {
-        table.row([
-            Word::plain(&one.service),
-            whole(one.saved).into(),
-            whole(one.refused).into(),
-            whole(one.harmed).into(),
-        ]);
-    }
-    let summary = escape(&report.summary);
-    if report.services.is_empty() {
-        format!("{summary}\n")
-    } else {
-        format!(
-            "{summary}.\nThese estimates assume that the other regions were healthy.\n\n{}",
-            table.render(eye.colour)
-        )
-    }
 }
 
 #[cfg(test)]

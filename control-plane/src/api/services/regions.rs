@@ -18,7 +18,7 @@ use crate::{
         outages::region,
         what_if::{self, shadow},
     },
-    state::{StateContext, journal::records},
+    state::{StateContext, journal::shadow_records},
 };
 
 pub(super) struct Regions(pub(super) Arc<Plane>);
@@ -86,7 +86,7 @@ impl ShadowService for Regions {
             .into_inner()
             .span
             .map_or(Ok(Duration::from_hours(24)), |span| {
-                duration_up_to("span", Some(&span), records::SHADOW_HISTORY)
+                duration_up_to("span", Some(&span), shadow_records::SHADOW_HISTORY)
             });
         let span = span.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(shadow::report(self.0.as_ref(), &fleet, span)))

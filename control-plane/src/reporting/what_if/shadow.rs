@@ -1,47 +1,51 @@
-//! Estimates, hour by hour, what ENFORCE mode would have done for the services in SHADOW mode.
-//! Every replica counts the same requests, so the journal merges their counts by keeping the
-//! highest.
+//! Records what the clients of services in SHADOW mode got, and estimates what ENFORCE mode would
+//! have changed.
+//!
+//! * `sample.rs` defines what is known about a backend at one moment.
+//! * `overload.rs` finds out how many requests an overloaded backend can serve.
+//! * `estimate.rs` estimates the effect of ENFORCE mode on one backend's requests.
+//! * `record.rs` adds the measurements and estimates up, by hour and by incident.
+//! * `report.rs` and `words.rs` build the report from those records.
+//!
+//! Only this file does I/O. Every replica sees the whole fleet's statistics, and keeps its own copy
+//! of each record. The journal keeps the copy that covers the most time.
+
+mod estimate;
+mod overload;
+mod record;
+mod report;
+mod sample;
+mod words;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
-    BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName, plan::plan, text::whole,
-};
-use fleet_config::model::Service;
-use rampmeter_api::{convert::backend::since, store::ShadowHour, v1};
+use breaker_core::{BackendName, Mode, Timestamp, Window, breaker::StateName, ids::ServiceName};
+use fleet_config::model::{Backend, Service};
+use rampmeter_api::{convert::backend::since, v1};
 
-use super::{EVERY, input};
+use self::{
+    overload::Overload,
+    record::Second,
+    sample::{COMPLETE_AFTER, Latency, Restriction, Sample},
+};
 use crate::{
     aggregation::{snapshots::BackendSnapshot, statistics::SPAN},
+    decisions::alternatives,
     reporting::ReportingContext,
-    state::{
-        StateContext,
-        config::ActiveConfig,
-        journal::{Record, records::HOUR_MS},
-    },
+    state::{StateContext, config::ActiveConfig},
+    store::ServiceView,
 };
 
-/// The delay after which all agents' reports about a given moment have arrived.
-const COMPLETE_AFTER: Duration = Duration::from_millis(1500);
-
+/// What this replica remembers about each backend in SHADOW mode. `before` is from the previous
+/// round of samples, so that a backend without a sample is forgotten.
 #[derive(Debug, Default)]
 pub(super) struct Estimator {
-    /// For each backend whose breaker would be open in ENFORCE mode, the time up to which its
-    /// requests have been included in the estimate. `counted` holds the times from the previous
-    /// sampling round, and `counting` collects those of the current round.
-    counted: BTreeMap<BackendName, Timestamp>,
-    counting: BTreeMap<BackendName, Timestamp>,
-    /// This replica's own hourly totals of the requests that ENFORCE mode would have saved or
-    /// rejected. `sums` is from the previous sampling round, and `summing` is for the current
-    /// round. They are kept apart from the totals merged from all replicas, because adding to those
-    /// would count requests twice.
-    sums: BTreeMap<String, ShadowHour>,
-    summing: BTreeMap<String, ShadowHour>,
+    before: BTreeMap<BackendName, Overload>,
+    current: BTreeMap<BackendName, Overload>,
 }
 
 impl Estimator {
-    /// Estimates what ENFORCE mode would have done with one service's requests after the previous
-    /// sample, and adds the result to the current hour's totals.
+    /// Samples one service, and adds the result to its records.
     pub(super) fn observe(
         &mut self,
         ctx: &dyn ReportingContext,
@@ -49,151 +53,117 @@ impl Estimator {
         name: &ServiceName,
         service: &Service,
     ) {
-        let Some(rates) = ctx
-            .snapshots()
-            .services
-            .get(name.as_str())
-            .filter(|seen| !seen.figures.is_idle())
-            .map(|seen| seen.figures.rates)
-        else {
-            return;
-        };
-        let backends = service
-            .backends
-            .values()
-            .filter_map(|backend| Some((&backend.name, ctx.snapshots().get(&backend.name)?)));
-        let backends = Vec::from_iter(
-            backends.filter(|(_, seen)| seen.breaker.mode(&service.breaker) == Mode::Shadow),
-        );
-        if backends.is_empty() {
+        let backends = service.backends.values();
+        let backends = backends.filter_map(|one| Some((one, ctx.snapshots().get(&one.name)?)));
+        let backends = Vec::from_iter(backends);
+        let is_shadow =
+            |seen: &BackendSnapshot| seen.breaker.mode(&service.breaker) == Mode::Shadow;
+        if !backends.iter().any(|(_, seen)| is_shadow(seen)) {
             return;
         }
         let now = ctx.clock().now();
-        let plan = plan(
-            &input(ctx, fleet, name, service, &ctx.what_if().demand(name)),
-            None,
-            now,
-        );
-        // With `capacity_rps` set, the failover plan can shed requests even while all regions are
-        // healthy.
-        let mut saved = 0.0;
-        let mut refused = plan.shed * EVERY.as_secs_f64();
-        let mut failed_anyway = 0.0;
-        for (backend, seen) in backends
+        let of_service = ctx.snapshots().services.get(name.as_str());
+        let figures = &of_service.unwrap_or_default().figures;
+        let samples = backends
             .iter()
-            .filter(|(_, seen)| seen.breaker.fleet.state() != StateName::Closed)
-        {
-            let from = self
-                .counted
-                .get(*backend)
-                .copied()
-                .unwrap_or_else(|| since(&seen.breaker.fleet).max(now - SPAN / 2));
-            let to = from.max(now - COMPLETE_AFTER);
-            self.counting.insert((*backend).clone(), to);
-            let hurt = hurt(seen, rates.failed, from, now) - hurt(seen, rates.failed, to, now);
-            let origins = plan.origins.iter().filter(|(order, _)| {
-                order
-                    .first()
-                    .is_some_and(|first| first.as_str() == backend.region())
-            });
-            let (fits, all) = origins.fold((0.0, 0.0), |(fits, all), (_, origin)| {
-                (
-                    fits + origin.demand * origin.shares.iter().sum::<f64>(),
-                    all + origin.demand,
-                )
-            });
-            let moves = if all > 0.0 { fits / all } else { 0.0 };
-            saved += hurt * moves;
-            failed_anyway += hurt * (1.0 - moves);
-        }
-        refused *= f64::from(plan.sheds());
+            .map(|(backend, seen)| sample(ctx, fleet, (service, figures), (backend, seen), now));
+        let samples = Vec::from_iter(samples);
+        let mut second = Second::measure(figures.rates, &samples, now);
 
-        let mut hour = ShadowHour::default();
-        hour.service = name.to_string();
-        hour.start_ms = now.as_millis() / HOUR_MS * HOUR_MS;
-        let key = hour.key();
-        let hours = &mut ctx.journal().lock().shadow_hours;
-        let mut hour = self
-            .sums
-            .remove(&key)
-            .or_else(|| hours.get(&key).cloned())
-            .unwrap_or(hour);
-        hour.saved += saved;
-        hour.refused += refused;
-        hour.failed_anyway += failed_anyway;
-        if saved + refused > 0.0 {
-            hours.merge(hour.clone());
+        let journal = &mut *ctx.journal().lock();
+        let incidents = &mut journal.shadow_incidents;
+        for ((backend, seen), sample) in backends.iter().zip(&samples) {
+            if !is_shadow(seen) {
+                continue;
+            }
+            let backend = &backend.name;
+            let mut overload = self.before.remove(backend).unwrap_or_else(|| {
+                Overload::resume(record::throughput(incidents, backend, now), now)
+            });
+            let effect = estimate::effect(sample, &mut overload, second.noticed_share);
+            second.effects.push((backend.to_string(), effect));
+            self.current.insert(backend.clone(), overload);
         }
-        self.summing.insert(key, hour);
+        record::add_to_incident(incidents, name.as_str(), &second);
+        record::add_to_hour(&mut journal.shadow_traffic, name.as_str(), &second);
     }
 
     pub(super) fn end_look(&mut self) {
-        self.counted = std::mem::take(&mut self.counting);
-        self.sums = std::mem::take(&mut self.summing);
+        self.before = std::mem::take(&mut self.current);
     }
 }
 
-/// Estimates how many of a backend's requests since `from` ended with the client getting an error
-/// or giving up. Retries hide some backend failures from clients, so the backend's count is scaled
-/// down to match `failed`, the rate of failures that the service's clients actually saw.
-fn hurt(seen: &BackendSnapshot, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
-    let recent = seen.figures.seen_since(now - SPAN).counts;
-    let own = seen.figures.seen_since(from);
-    let felt =
-        (failed * SPAN.as_secs_f64() / (recent.failures + recent.overloads).max(1) as f64).min(1.0);
-    let given_up = if seen.figures.failures().abandoned > recent.requests {
-        own.overdue
+fn sample(
+    ctx: &dyn ReportingContext,
+    fleet: &ActiveConfig,
+    (service, of_service): (&Service, &ServiceView),
+    (backend, seen): (&Backend, &BackendSnapshot),
+    now: Timestamp,
+) -> Sample {
+    let (figures, breaker) = (&seen.figures, &seen.breaker);
+    let mean_demand = figures.demand_milli as f64 / 1000.0;
+    // The service's demand follows a spike sooner than the backend's own, but does not include the
+    // requests that a drain or a failed connection sends to a later region.
+    let origins = of_service.origins.iter();
+    let preferred = origins
+        .filter(|(order, _)| {
+            order
+                .first()
+                .is_some_and(|first| first.as_str() == backend.name.region())
+        })
+        .map(|(_, rates)| rates.total())
+        .reduce(|a, b| a + b);
+    let restriction = if breaker.fleet.state() != StateName::Closed
+        && now.since(since(&breaker.fleet)) >= COMPLETE_AFTER
+    {
+        Restriction::Open
+    } else if breaker.is_unrestricted() {
+        Restriction::None
     } else {
-        0
+        Restriction::Partial
     };
-    (own.counts.failures + own.counts.overloads) as f64 * felt + given_up as f64
+    let seconds = |sum_us: u64| sum_us as f64 / figures.timed as f64 / 1e6;
+    let mut sample = Sample {
+        now,
+        outcomes: Window::sum(figures.fleet.pops.iter().map(|pop| &pop.total)),
+        demand: preferred
+            .filter(|_| mean_demand > 0.0)
+            .unwrap_or(mean_demand),
+        mean_demand,
+        waiting: figures.waiting as f64,
+        latency: (figures.timed > 0).then(|| Latency {
+            recent: seconds(figures.took_us),
+            baseline: seconds(figures.usual_us),
+        }),
+        failures: figures.failures(),
+        disconnects: figures.client_gone_milli as f64 / 1000.0 * SPAN.as_secs_f64(),
+        is_slow: ctx.snapshots().queue(&backend.name).is_slow(),
+        restriction,
+        capacity: ctx.shared_resources().capacity(backend),
+        room: 0.0,
+        has_limit: service.breaker.overload_throttle,
+        queue_timeout: service
+            .fixed_queue_timeout
+            .then_some(service.limits.queue_timeout),
+    };
+    if mean_demand > 0.0 {
+        let others = alternatives::of(ctx, fleet, &backend.name, breaker);
+        sample.room = others.absorbed.max(others.overflow);
+    }
+    sample
 }
 
-/// Builds the report on how many requests ENFORCE mode would have saved and rejected for the
-/// services in SHADOW mode, over the period `span` up to now.
+/// Builds the report for the period `span` up to now.
 pub(crate) fn report(
     ctx: &dyn StateContext,
     fleet: &ActiveConfig,
     span: Duration,
 ) -> v1::GetShadowReportResponse {
-    let in_shadow = fleet
-        .file
-        .services
-        .iter()
-        .filter(|(_, service)| service.breaker.mode == Mode::Shadow);
-    let mut sums = BTreeMap::from_iter(
-        in_shadow.map(|(name, _)| (name.to_string(), v1::ShadowEstimate::default())),
-    );
-    let first = (ctx.clock().now() - span).as_millis();
-    for hour in ctx
-        .journal()
-        .lock()
-        .shadow_hours
-        .all()
-        .filter(|hour| hour.start_ms + HOUR_MS > first)
-    {
-        let sum = sums.entry(hour.service.clone()).or_default();
-        sum.saved += hour.saved.round();
-        sum.refused += hour.refused.round();
-        sum.harmed += (hour.refused - hour.failed_anyway).max(0.0).round();
-    }
-    let mut report = v1::GetShadowReportResponse::default();
-    for (service, mut sum) in sums {
-        sum.service = service;
-        report.services.push(sum);
-    }
-    report.services.sort_by(|a, b| b.saved.total_cmp(&a.saved));
-    let total = |of: fn(&v1::ShadowEstimate) -> f64| whole(report.services.iter().map(of).sum());
-    report.summary = if report.services.is_empty() {
-        "no service is in SHADOW mode".to_owned()
-    } else {
-        format!(
-            "ENFORCE mode would have saved {} requests from failing and rejected {}; {} of the \
-             rejected requests were in fact served successfully",
-            total(|one| one.saved),
-            total(|one| one.refused),
-            total(|one| one.harmed)
-        )
-    };
-    report
+    let services = fleet.file.services.iter();
+    let in_shadow = services.filter(|(_, service)| service.breaker.mode == Mode::Shadow);
+    let names = in_shadow.map(|(name, _)| name.as_str());
+    report::build(&ctx.journal().lock(), names, span, ctx.clock().now())
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,7 +9,7 @@ use rampmeter_api::{
     convert::timestamp,
     store::{
         Approval, Command, FailedTrials, KnownReplica, LastServed, Loss, Order, OtherStore,
-        OutageRecord, Peak, ShadowHour,
+        OutageRecord, Peak,
     },
     v1::{self, RegionOutage},
 };
@@ -384,33 +384,6 @@ impl Record for Peak {
         if (height(&other), other.time_ms) > (height(self), self.time_ms) {
             *self = other;
         }
-    }
-}
-
-/// The longest period that can be covered by the report on what ENFORCE mode would have done for
-/// services in SHADOW mode.
-pub(crate) const SHADOW_HISTORY: Duration = Duration::from_hours(7 * 24);
-
-pub(crate) const HOUR_MS: u64 = 3_600_000;
-
-impl Record for ShadowHour {
-    const KIND: &'static str = "shadow_hour";
-    const IS_DECISION: bool = false;
-    const MOST: usize = 30_000;
-    const KEPT_FOR: Duration = SHADOW_HISTORY.saturating_add(Duration::from_hours(1));
-
-    fn key(&self) -> String {
-        format!("{}@{}", self.service, self.start_ms / HOUR_MS)
-    }
-
-    fn time(&self) -> Timestamp {
-        Timestamp::from_millis(self.start_ms)
-    }
-
-    fn merge_copy(&mut self, other: Self) {
-        self.saved = self.saved.max(other.saved);
-        self.refused = self.refused.max(other.refused);
-        self.failed_anyway = self.failed_anyway.max(other.failed_anyway);
     }
 }
 
