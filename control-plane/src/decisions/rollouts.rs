@@ -176,7 +176,7 @@ pub(crate) async fn begin(
     live: &ActiveConfig,
     next: Revision,
     teams: Option<BTreeSet<String>>,
-    (confirmations, predictions): (&Confirmations, &[v1::Prediction]),
+    (confirmations, predictions): (&Confirmations, &[v1::PredictedEffect]),
     warnings: &[String],
     ticket: &Ticket<'_>,
 ) -> Result<v1::Rollout, ChangeError> {
@@ -261,7 +261,7 @@ fn keep_file(
     rollout: &v1::Rollout,
     live: &ActiveConfig,
     next: &Revision,
-    predictions: &[v1::Prediction],
+    predictions: &[v1::PredictedEffect],
 ) {
     let mut file = v1::StagedFile::default();
     let caller = next.caller.clone();

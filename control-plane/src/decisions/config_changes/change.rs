@@ -63,7 +63,7 @@ pub(crate) struct Change {
 pub(crate) struct Changed {
     pub(crate) applied: Applied,
     pub(crate) file_warnings: Vec<String>,
-    pub(crate) predictions: Vec<v1::Prediction>,
+    pub(crate) predictions: Vec<v1::PredictedEffect>,
     pub(crate) rollout: Option<v1::Rollout>,
 }
 

@@ -176,11 +176,11 @@ impl Requests {
 
 impl Impact {
     /// Returns one prediction for each effect and service.
-    pub(super) fn predictions(&self, confirmations: &Confirmations) -> Vec<v1::Prediction> {
+    pub(super) fn predictions(&self, confirmations: &Confirmations) -> Vec<v1::PredictedEffect> {
         let mut all = Vec::new();
         for (outcome, services) in &self.0 {
             for (service, affected) in services {
-                let mut prediction = v1::Prediction::default();
+                let mut prediction = v1::PredictedEffect::default();
                 prediction.name = name_of(outcome.effect, service.as_str());
                 prediction.description = describe(outcome, affected.routes.values());
                 prediction.requests_per_second = affected.per_second();

@@ -88,7 +88,7 @@ impl Confirmations {
     }
 
     /// Returns the names that confirm one of `predictions`, followed by the other names.
-    fn partition(&self, predictions: &[v1::Prediction]) -> (Vec<String>, Vec<String>) {
+    fn partition(&self, predictions: &[v1::PredictedEffect]) -> (Vec<String>, Vec<String>) {
         self.names.iter().cloned().partition(|name| {
             let mut predicted = predictions.iter().map(|one| &one.name);
             predicted.any(|of| of == name || of.split(':').next() == Some(name.as_str()))
@@ -96,12 +96,12 @@ impl Confirmations {
     }
 
     /// Returns the names that confirm one of `predictions`.
-    pub(super) fn used(&self, predictions: &[v1::Prediction]) -> Vec<String> {
+    pub(super) fn used(&self, predictions: &[v1::PredictedEffect]) -> Vec<String> {
         self.partition(predictions).0
     }
 
     /// Returns a warning for each name that confirms none of `predictions`.
-    pub(crate) fn warn_of_unused(&self, predictions: &[v1::Prediction]) -> Vec<String> {
+    pub(crate) fn warn_of_unused(&self, predictions: &[v1::PredictedEffect]) -> Vec<String> {
         let warnings = self.partition(predictions).1.into_iter().map(|name| {
             let name = escape(&shorten(&name, 100));
             format!("{name} confirms nothing, because the change has no such predicted effect")
@@ -121,7 +121,7 @@ pub(super) struct Intent {
 }
 
 impl Intent {
-    pub(super) fn new(predictions: &[v1::Prediction], allow_rejections: bool) -> Self {
+    pub(super) fn new(predictions: &[v1::PredictedEffect], allow_rejections: bool) -> Self {
         let mut intent = Self::default();
         let mut predicted = Predicted::default();
         for prediction in predictions {
@@ -201,10 +201,10 @@ impl Intent {
 mod tests {
     use super::*;
 
-    fn prediction(name: &str, confirmed: bool) -> v1::Prediction {
+    fn prediction(name: &str, confirmed: bool) -> v1::PredictedEffect {
         let mut route = v1::PredictedRoute::default();
         (route.route, route.methods) = (7, method_bit(Method::Post));
-        let mut prediction = v1::Prediction::default();
+        let mut prediction = v1::PredictedEffect::default();
         prediction.name = name.to_owned();
         prediction.confirmed = confirmed;
         prediction.routes.push(route);
