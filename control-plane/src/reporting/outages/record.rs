@@ -57,9 +57,12 @@ pub(super) fn advance(
     let mut not_before = Timestamp::default();
     let mut current = None;
     if let Some(mut latest) = latest {
-        // A drill (a simulated outage) and a real outage never share a record, so check whether the
-        // current outage needs a different record than the latest one.
-        let is_other = is_trouble && latest.drill_id != drill;
+        // A drill (a simulated outage) and a real outage never share a record. Nor does a backend
+        // that goes down continue the record of an overload, unless that overload has just begun.
+        let is_after_overload = !has_been_down(&latest)
+            && situation.state >= Some(OutageState::DownAtPops)
+            && (end(&latest).is_some() || now.since(start(&latest)) >= CONTINUES_WITHIN);
+        let is_other = is_trouble && (latest.drill_id != drill || is_after_overload);
         not_before = (start(&latest) + Duration::from_secs(1)).max(latest.time());
         match end(&latest) {
             None if is_other => {
@@ -90,6 +93,11 @@ pub(super) fn advance(
         changed.push(outage);
     }
     changed
+}
+
+/// Returns whether the backend has been down during an outage, and not only overloaded.
+pub(super) fn has_been_down(outage: &OutageRecord) -> bool {
+    outage.worst_state >= OutageState::DownAtPops.into()
 }
 
 fn begin(

@@ -14,7 +14,11 @@ use rampmeter_api::{
     v1::{AffectedService, Fate, RegionOutage},
 };
 
-use super::{describe, end, hurt_per_second, record::CONTINUES_WITHIN, start};
+use super::{
+    describe, end, hurt_per_second,
+    record::{CONTINUES_WITHIN, has_been_down},
+    start,
+};
 use crate::{
     aggregation::AggregationContext,
     reporting::{
@@ -225,6 +229,7 @@ fn count(
         .of(name.as_str())
         .rev()
         .take_while(|record| end(record).is_none_or(|at| at > began))
+        .filter(|record| !is_earlier_overload(record, began))
     {
         service.failed_requests += record.failed.round() as u64;
         service.refused_requests += record.refused.round() as u64;
@@ -340,12 +345,39 @@ pub(crate) fn backend_outages(journal: &Journal, outage: &RegionOutage) -> Vec<O
 }
 
 fn overlap(outage: &RegionOutage, record: &OutageRecord) -> bool {
-    time(outage.start_time) <= record.time() && start(record) <= outage.time()
+    time(outage.start_time) <= record.time()
+        && start(record) <= outage.time()
+        && !is_earlier_overload(record, time(outage.start_time))
+}
+
+/// Returns whether a record is about an overload that is older than a region's outage, which `began`
+/// at the given time and so cannot have caused it.
+fn is_earlier_overload(record: &OutageRecord, began: Timestamp) -> bool {
+    !has_been_down(record) && start(record) < began
 }
 
 #[cfg(test)]
 mod tests {
+    use rampmeter_api::v1::OutageState;
+
     use super::*;
+
+    #[test]
+    fn an_earlier_overload_is_no_part_of_a_regions_outage() {
+        let mut outage = RegionOutage::default();
+        outage.start_time = Some(timestamp(Timestamp::from_millis(200_000)));
+        outage.update_time = Some(timestamp(Timestamp::from_millis(300_000)));
+        let mut record = OutageRecord::default();
+        record.update_ms = 203_000;
+        for (start_ms, worst, belongs) in [
+            (100_000, OutageState::Throttled, false),
+            (201_000, OutageState::Throttled, true),
+            (100_000, OutageState::Down, true),
+        ] {
+            (record.start_ms, record.worst_state) = (start_ms, worst.into());
+            assert_eq!(overlap(&outage, &record), belongs, "{record:?}");
+        }
+    }
 
     #[test]
     fn older_clients_can_split_the_summary_into_headline_and_details() {

@@ -105,6 +105,35 @@ fn it_ends_when_traffic_is_back_and_continues_if_trouble_returns_at_once() {
 }
 
 #[test]
+fn a_backend_that_goes_down_continues_only_an_overload_that_has_just_begun() {
+    let overload = Situation {
+        state: Some(OutageState::Throttled),
+        refused: 5.0,
+        ..down(OutageCause::Slow, 0)
+    };
+    // The overload ends, may briefly return, and the backend goes down.
+    for (ends, returns, goes_down, records) in [
+        (20, 50, 50, 2),
+        (30, 78, 80, 2),
+        (90, 90, 90, 2),
+        (9, 9, 9, 1),
+    ] {
+        let mut watcher = Watcher::default();
+        watcher.watch(0..ends, &overload);
+        watcher.watch(ends..returns, &Situation::default());
+        watcher.watch(returns..goes_down, &overload);
+        watcher.watch(goes_down..120, &down(OutageCause::Timeout, goes_down));
+        let said = watcher.said(120);
+        assert_eq!(said.len(), records, "{said:?}");
+        assert_eq!(
+            said[records - 1].contains("rejected"),
+            records == 1,
+            "{said:?}"
+        );
+    }
+}
+
+#[test]
 fn failures_without_a_kind_are_the_cause_only_until_one_is_known() {
     let mut watcher = Watcher::default();
     watcher.watch(0..10, &down(OutageCause::Failures, 0));
