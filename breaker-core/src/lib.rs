@@ -25,6 +25,7 @@ pub mod health;
 pub mod heavy_clients;
 pub mod histogram;
 pub mod ids;
+pub mod incident;
 pub mod kinds;
 pub mod latency;
 pub mod load;

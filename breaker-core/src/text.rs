@@ -1,6 +1,9 @@
 //! Escapes user-supplied text so that it is safe to show in logs, terminals and web pages.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, fmt::Display};
+
+/// The number of names that [`some_of`] lists.
+const LISTED: usize = 3;
 
 /// Returns whether a character is a line break, a terminal control character, or a text direction
 /// mark.
@@ -63,6 +66,17 @@ pub fn whole(value: f64) -> String {
         text.push(digit);
     }
     text
+}
+
+/// Lists the first few of `names` and counts the rest, as in "a, b, c and 12 more".
+pub fn some_of(names: impl IntoIterator<Item = impl Display>) -> String {
+    let mut names = names.into_iter();
+    let first = names.by_ref().take(LISTED).map(|name| name.to_string());
+    let first = Vec::from_iter(first).join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
 }
 
 #[cfg(test)]

@@ -43,6 +43,8 @@ pub(crate) trait DecisionContext: AggregationContext {
     fn concurrency_limits(&self) -> &ConcurrencyLimits;
     /// The endpoints that the fleet has ejected.
     fn ejections(&self) -> &FleetEjections;
+    /// The kinds of request that the fleet sends to other regions.
+    fn moved_kinds(&self) -> &kinds::MovedKinds;
     /// The idle backends, and the results of connection checks.
     fn standbys(&self) -> &Standbys;
     /// The agents' use of the resources that the whole fleet shares.

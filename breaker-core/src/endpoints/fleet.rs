@@ -3,6 +3,7 @@
 
 mod inquiry;
 mod scope;
+mod spared;
 mod trials;
 
 use std::{
@@ -13,6 +14,7 @@ use std::{
 pub use self::{
     inquiry::Inquiry,
     scope::Scope,
+    spared::Spared,
     trials::{Trial, Trials},
 };
 use super::{

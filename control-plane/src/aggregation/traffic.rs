@@ -23,6 +23,7 @@ use prost::Message;
 use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
 use tokio::sync::Notify;
 
+pub(crate) use self::totals::Total;
 use self::{forwarding::Forwarding, totals::Totals, traced::Traced};
 use crate::{state::config::ActiveConfig, store::ReplicaId};
 

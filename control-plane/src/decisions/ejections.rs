@@ -6,7 +6,9 @@
 //! again, and agents keep their ejections until then.
 
 mod evaluate;
+mod faulty;
 mod listing;
+mod log;
 mod register;
 mod words;
 
@@ -22,7 +24,11 @@ use prost::Message;
 use rampmeter_api::{convert::duration, v1};
 use tokio::sync::watch;
 
-pub(crate) use self::evaluate::run;
+pub(crate) use self::{
+    evaluate::run,
+    faulty::{Faulty, faulty, has_recovered},
+    words::evidence,
+};
 use super::shared_resources::Others;
 use crate::{state::sessions::AgentIdentity, store::ReplicaId};
 
@@ -131,6 +137,12 @@ impl FleetEjections {
             *sequence += 1;
             state.suspected.insert(name.clone(), (*sequence, now));
         });
+    }
+
+    /// Returns whether this replica decides on ejections. It also records the events that every
+    /// replica finds in the statistics by endpoint and route, so that each is recorded once.
+    pub(crate) fn leads(&self, now: Timestamp) -> bool {
+        now >= self.state.lock().follows_until
     }
 
     /// Returns the number of a backend's endpoints that at least one POP avoids.

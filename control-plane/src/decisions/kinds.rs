@@ -15,6 +15,7 @@ use breaker_core::{
     report_requests::pace,
     traffic::Method,
 };
+use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 
 use crate::{
@@ -31,6 +32,16 @@ const UNDER_WAY: Duration = Duration::from_millis(200);
 /// The interval at which unchanged moves are sent again, and how long they apply without that.
 const REPEATED_EVERY: Duration = Duration::from_secs(10);
 const VALID_FOR: Duration = Duration::from_secs(30);
+
+/// The kinds of request that avoid each backend, for people to read.
+#[derive(Debug, Default)]
+pub(crate) struct MovedKinds(Mutex<BTreeMap<BackendName, Vec<Move>>>);
+
+impl MovedKinds {
+    pub(crate) fn of(&self, name: &BackendName) -> Vec<Move> {
+        self.0.lock().get(name).cloned().unwrap_or_default()
+    }
+}
 
 /// The state of the backends that have recent failures or moved kinds.
 #[derive(Debug, Default)]
@@ -56,10 +67,13 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
         let Some(fleet) = ctx.config() else { continue };
         let changes = backends.decide(ctx, &fleet);
         backends.tell(ctx);
+        let sent = backends.known.iter();
+        let sent = sent.filter_map(|(name, known)| Some((name.clone(), known.sent.clone()?)));
+        *ctx.moved_kinds().0.lock() = sent.collect();
         for (name, change) in changes {
             let summary = describe(&fleet, &name, &change);
             tracing::info!(backend = %name, "{summary}");
-            if ctx.peers().is_first(ctx.name()) {
+            if ctx.ejections().leads(ctx.clock().now()) {
                 // Released clients know no better kind for traffic that changes its region.
                 let event = events::of_backend(ctx, &name, v1::EventKind::PlanChanged, summary);
                 events::append(ctx, name, vec![event]).await;

@@ -17,7 +17,7 @@ use crate::{
     auth::{Access, AuthContext},
     decisions::{
         DecisionContext, autoscaling::needed::EndpointsNeeded, candidate::Candidates,
-        concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
+        concurrency_limits::ConcurrencyLimits, ejections::FleetEjections, kinds::MovedKinds,
         published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
         shared_resources::SharedResources, standbys::Standbys,
     },
@@ -201,6 +201,10 @@ impl DecisionContext for Plane {
 
     fn standbys(&self) -> &Standbys {
         &self.standbys
+    }
+
+    fn moved_kinds(&self) -> &MovedKinds {
+        &self.moved_kinds
     }
 
     fn shared_resources(&self) -> &SharedResources {

@@ -5,18 +5,22 @@
 //! of a service get, whatever its breakers and limits are doing at that moment.
 
 mod advice;
+mod causes;
+mod endpoints;
 mod facts;
+mod routes;
+mod statuses;
 mod tracker;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use breaker_core::{BackendName, ids::ServiceName};
 use parking_lot::Mutex;
-use rampmeter_api::v1::{Harm, Incident};
+use rampmeter_api::v1::Incident;
 
-use self::{facts::Facts, tracker::Tracker};
-use super::{ReportingContext, outages::describe::clock};
-use crate::state::{isolation::is_deciding, journal::time, shutdown::pause};
+use self::{causes::Causes, facts::Facts, tracker::Tracker};
+use super::ReportingContext;
+use crate::state::{events, isolation::is_deciding, shutdown::pause};
 
 /// The interval at which all services are evaluated.
 const EVERY: Duration = Duration::from_secs(1);
@@ -44,28 +48,28 @@ impl Incidents {
             .is_some_and(|tracker| tracker.is_overloaded(name))
     }
 
-    /// Describes each incident that affects clients now. The dashboard recognises these lines
-    /// by the words "clients of".
-    pub(crate) fn sentences(&self, now: Timestamp) -> Vec<String> {
-        let harmful = self
-            .list()
-            .into_iter()
-            .filter(|one| one.harm() > Harm::Recent);
-        harmful
-            .map(|one| {
-                let began = clock(time(one.start_time), now);
-                format!(
-                    "clients of {} are affected since {began}: {}. {}",
-                    one.service, one.summary, one.advice
-                )
-            })
-            .collect()
+    /// Describes each incident that affects clients or names a cause, the most severe first. The
+    /// dashboard recognises these lines by the words "clients of".
+    pub(crate) fn sentences(&self) -> Vec<String> {
+        let trackers = self.0.lock();
+        let all = trackers.values();
+        let mut all = Vec::from_iter(all.filter_map(|one| Some((one.incident()?, one.line()?))));
+        all.sort_by_key(|(incident, _)| Reverse(incident.severity));
+        all.into_iter().map(|(_, line)| line.to_owned()).collect()
+    }
+
+    /// Describes the causes that concern a backend, in sentences that each begin with a space.
+    pub(crate) fn explain(&self, name: &BackendName) -> String {
+        let trackers = self.0.lock();
+        let tracker = trackers.get(name.service());
+        tracker.map_or_else(String::new, |tracker| tracker.explain(name))
     }
 }
 
 /// Updates the incidents until the process exits.
 pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
     let trackers = &ctx.incidents().0;
+    let mut causes = BTreeMap::<ServiceName, Causes>::new();
     while pause(ctx.as_ref(), EVERY).await {
         // The statistics are stale while this replica makes no decisions.
         let Some(fleet) = ctx.config().filter(|_| is_deciding(ctx.as_ref())) else {
@@ -75,15 +79,23 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
         trackers
             .lock()
             .retain(|name, _| services.contains_key(name));
+        causes.retain(|name, _| services.contains_key(name));
+        let mut totals = ctx.traffic().totals();
         for (name, service) in services {
             tokio::task::consume_budget().await;
+            let totals = totals.remove(name.as_str()).unwrap_or_default();
+            let known = causes.entry(name.clone()).or_default();
+            let (found, news) = known.update(ctx.as_ref(), &fleet, (name, service), totals);
             let now = ctx.clock().now();
-            let facts = Facts::of(ctx.as_ref(), name, service, now);
+            let facts = Facts::of(ctx.as_ref(), name, service, now).with_causes(found);
             trackers
                 .lock()
                 .entry(name.clone())
                 .or_default()
                 .update(name.as_str(), &facts, now);
+            if !news.is_empty() {
+                events::append(ctx.as_ref(), name.clone(), news).await;
+            }
         }
     }
 }

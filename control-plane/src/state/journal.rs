@@ -17,8 +17,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{
-        Approval, Command, KnownReplica, LastServed, Loss, Order, OtherStore, OutageRecord, Peak,
-        RosterEntry, ShadowHour, ShadowIncident, ShadowTraffic,
+        Approval, ChangedStatuses, Command, KnownReplica, LastServed, Loss, Order, OtherStore,
+        OutageRecord, Peak, RosterEntry, ShadowHour, ShadowIncident, ShadowTraffic,
     },
     v1,
 };
@@ -75,6 +75,7 @@ pub(crate) struct Tables {
     pub(crate) tokens: Table<v1::Token>,
     pub(crate) outages: Table<OutageRecord>,
     pub(crate) region_outages: Table<v1::RegionOutage>,
+    pub(crate) changed_statuses: Table<ChangedStatuses>,
     pub(crate) peaks: Table<Peak>,
     pub(crate) shadow_hours: Table<ShadowHour>,
     pub(crate) shadow_traffic: Table<ShadowTraffic>,
@@ -99,7 +100,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 22] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 23] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -116,6 +117,7 @@ impl Tables {
             &mut self.tokens,
             &mut self.outages,
             &mut self.region_outages,
+            &mut self.changed_statuses,
             &mut self.peaks,
             &mut self.shadow_hours,
             &mut self.shadow_traffic,

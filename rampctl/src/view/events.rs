@@ -120,6 +120,7 @@ pub(crate) fn what(event: &Event) -> Word {
             };
             Word::new(format_args!("{from} → {to}"), tone)
         }
+        EventKind::Unspecified => Word::new("NOTICE", Tone::Warn),
         kind => Word::new(words::kind(kind), tone(kind)),
     }
 }

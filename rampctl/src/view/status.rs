@@ -49,7 +49,7 @@ pub(crate) fn render(
     if !problems.is_empty() {
         out += "\n";
         for problem in problems {
-            Word::new(problem, Tone::Bad).write(&mut out, 0, eye.colour);
+            Word::new(problem, tone(problem)).write(&mut out, 0, eye.colour);
             out += "\n";
         }
     }
@@ -58,6 +58,15 @@ pub(crate) fn render(
         out += &pops(&fleet.pops).render(eye.colour);
     }
     out
+}
+
+/// Returns amber for a problem that leaves clients served, and red for any other.
+fn tone(problem: &str) -> Tone {
+    if problem.contains(" served, but ") || problem.starts_with("standby ") {
+        Tone::Warn
+    } else {
+        Tone::Bad
+    }
 }
 
 fn store(fleet: &GetFleetResponse) -> Word {

@@ -20,6 +20,8 @@ pub(crate) struct Total {
     pub(crate) statuses: BTreeMap<u16, u64>,
     /// The requests that failed or got an overload response.
     pub(crate) failures: u64,
+    /// The requests that got a response such as 404, or its equivalent in gRPC.
+    pub(crate) client_errors: u64,
 }
 
 /// The totals by service, and then by route and method.
@@ -37,6 +39,7 @@ impl Totals {
         let routes = self.services.entry(service.to_owned()).or_default();
         let total = routes.entry(route).or_default();
         total.failures += u64::from(summary.tally.errors());
+        total.client_errors += u64::from(summary.tally.client_errors);
         for (status, count) in summary.responses() {
             let fits = total.statuses.len() < MAX_STATUSES || total.statuses.contains_key(&status);
             let status = if fits || status < 100 {

@@ -37,6 +37,9 @@ const AFTER: Duration = Duration::from_secs(10);
 /// A region's report includes operators' actions on this many of the most affected backends.
 const ACTIONS_OF: usize = 10;
 
+/// A region's report includes this many events about each backend's endpoints.
+const ENDPOINT_EVENTS: usize = 12;
+
 /// The number of graph points per response page, which is about 1 MiB.
 const POINTS: usize = 20_000;
 
@@ -175,6 +178,11 @@ impl HistoryService for History {
     }
 }
 
+fn is_about_endpoints(event: &v1::Event) -> bool {
+    use v1::EventKind::{EndpointHealthy, EndpointUnhealthy};
+    matches!(event.kind(), EndpointHealthy | EndpointUnhealthy)
+}
+
 impl History {
     /// Checks that `name` is a configured backend or service. Call this only if no outages were
     /// found for the name, because a backend that has been removed can still have outage records.
@@ -186,13 +194,19 @@ impl History {
         }
     }
 
-    /// Returns the operators' actions and configuration changes around the first few `outages`, or
-    /// `None` if the store is unreachable.
+    /// Returns the operators' actions, configuration changes and lost endpoints around the first few
+    /// `outages`, or `None` if the store is unreachable.
     async fn actions(&self, outages: &[OutageRecord]) -> Option<Vec<v1::Event>> {
         let mut actions = Vec::new();
         for outage in outages.iter().take(ACTIONS_OF) {
             let events = self.events(outage).await?.into_iter();
-            actions.extend(events.filter_map(|folded| folded.event).filter(|event| {
+            let events = events.filter_map(|folded| folded.event);
+            let (of_endpoints, others): (Vec<_>, Vec<_>) = events.partition(is_about_endpoints);
+            let during = of_endpoints.into_iter();
+            let during =
+                during.filter(|one| time(one.event_time) >= outages::start(outage) - AFTER);
+            actions.extend(during.take(ENDPOINT_EVENTS));
+            actions.extend(others.into_iter().filter(|event| {
                 !event.actor_reason.is_empty() || event.kind() == v1::EventKind::ConfigApplied
             }));
         }
@@ -220,10 +234,11 @@ impl History {
                     .rev(),
             );
         }
-        // Drop the events from well before the outage began, unless they record an operator's
-        // action.
+        // Of the events from well before the outage, keep operators' actions and lost endpoints.
         events.retain(|event| {
-            time(event.event_time) >= start - AFTER || !event.actor_reason.is_empty()
+            time(event.event_time) >= start - AFTER
+                || !event.actor_reason.is_empty()
+                || is_about_endpoints(event)
         });
         let config = store_calls::measure(self.0.metrics(), "config", self.0.store.config())
             .await

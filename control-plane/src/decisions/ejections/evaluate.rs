@@ -16,10 +16,10 @@ use breaker_core::{
     traffic::{Subject, Table},
     trial::TrialCandidate,
 };
-use bytes::Bytes;
 use fleet_config::{features, model::Service};
+use rampmeter_api::v1::EventKind;
 
-use super::{Decided, words};
+use super::{Decided, log::Log, words};
 use crate::{
     decisions::DecisionContext,
     state::{events, peers::is_connected, shutdown::pause},
@@ -51,6 +51,7 @@ struct Watched {
     inquiry: Inquiry,
     due: Option<Timestamp>,
     earliest: Timestamp,
+    log: Log,
 }
 
 impl Watched {
@@ -76,17 +77,19 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
         }
         all.retain(|name, one| {
             let is_used = one.due.is_some() || now < one.earliest || !one.inquiry.is_idle(now);
-            is_used && service(name).is_some()
+            (is_used || !one.log.is_idle(now)) && service(name).is_some()
         });
         for (name, watched) in &mut all {
+            let mut news = watched.log.take_due(name, now);
             if watched.due.take_if(|due| *due <= now).is_some()
                 && let Some(service) = service(name)
             {
-                let news = evaluate(ctx, name, service, watched);
-                if !news.is_empty() {
-                    events::append(ctx, name.clone(), news).await;
-                }
+                news.extend(evaluate(ctx, name, service, watched));
                 tokio::task::yield_now().await;
+            }
+            if !news.is_empty() {
+                let event = |(kind, summary)| events::of_backend(ctx, name, kind, summary);
+                events::append(ctx, name.clone(), news.into_iter().map(event).collect()).await;
             }
         }
         let next = all.values().filter_map(|one| one.due).min();
@@ -108,7 +111,7 @@ fn evaluate(
     name: &BackendName,
     service: &Service,
     watched: &mut Watched,
-) -> Vec<Bytes> {
+) -> Vec<(EventKind, String)> {
     let now = ctx.clock().now();
     let (before, leads) = {
         let state = ctx.ejections().state.lock();
@@ -144,7 +147,8 @@ fn evaluate(
         let one = decided.ejections.endpoints.get(&key)?;
         let (kind, summary) = words::event(name, decided.address(key), one, change);
         tracing::info!(backend = %name, kind = kind.as_str_name(), "{summary}");
-        Some(events::of_backend(ctx, name, kind, summary))
+        let is_single = watched.log.admits(kind, decided.address(key), now);
+        is_single.then_some((kind, summary))
     });
     let news = news.collect();
     decided.changed = now.max(before.changed + Duration::from_millis(1));

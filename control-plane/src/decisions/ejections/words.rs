@@ -5,6 +5,7 @@ use breaker_core::{
     endpoints::{
         ejection::EjectionReason,
         fleet::{Change, Ejected, Return},
+        outliers::Outlier,
     },
 };
 use rampmeter_api::v1::EventKind;
@@ -73,10 +74,15 @@ pub(super) fn place(one: &Ejected) -> String {
 }
 
 pub(super) fn why(one: &Ejected) -> String {
-    let verb = match one.outlier.reason {
+    format!("it {}", evidence(&one.outlier))
+}
+
+/// Says what an endpoint did, as in "failed 5 of 5 requests, compared with …".
+pub(crate) fn evidence(outlier: &Outlier) -> String {
+    let verb = match outlier.reason {
         EjectionReason::RefusesMoreOften => "rejected",
         EjectionReason::SlowerThanSiblings => "hung or was slow for",
         _ => "failed",
     };
-    format!("it {verb} {}", one.outlier)
+    format!("{verb} {outlier}")
 }

@@ -4,11 +4,20 @@
 use breaker_core::{BackendName, Timestamp};
 use rampmeter_api::v1::Harm;
 
-use super::facts::{Facts, State};
+use super::{
+    causes::Cause,
+    facts::{Facts, State},
+};
 use crate::reporting::outages::JUST_AFTER;
 
 /// Returns the advice for an incident that began at `start`. `slow` lists the slow backends.
-pub(super) fn advice(harm: Harm, facts: &Facts, slow: &[BackendName], start: Timestamp) -> String {
+pub(super) fn advice(
+    harm: Harm,
+    facts: &Facts,
+    main: Option<&Cause>,
+    slow: &[BackendName],
+    start: Timestamp,
+) -> String {
     if facts.awaits_approval {
         return "Review and approve the failover plan, because no traffic moves until then.".into();
     }
@@ -20,9 +29,11 @@ pub(super) fn advice(harm: Harm, facts: &Facts, slow: &[BackendName], start: Tim
             "Repair or drain {backend}, because its breaker is not in ENFORCE mode and moves no traffic."
         );
     }
-    let action = match harm {
-        Harm::Unserved | Harm::Slow => against_harm(facts, slow),
-        Harm::OverQuota => "Find the clients that exceed the quota, or raise the quota".into(),
+    let action = match (harm, main) {
+        (Harm::OverQuota, _) => "Find the clients that exceed the quota, or raise the quota".into(),
+        (Harm::Unserved | Harm::Slow, Some(cause)) => cause.advice.clone(),
+        (Harm::Unserved | Harm::Slow, None) => against_harm(facts, slow),
+        (_, Some(cause)) => return format!("{}.", cause.advice),
         _ => return without_harm(facts) + ".",
     };
     match facts.last_change {
@@ -36,8 +47,8 @@ pub(super) fn advice(harm: Harm, facts: &Facts, slow: &[BackendName], start: Tim
 }
 
 fn against_harm(facts: &Facts, slow: &[BackendName]) -> String {
-    let lacks_capacity = facts.rates.refused > 0.0 || !slow.is_empty();
-    if facts.is_at_limit {
+    let lacks_capacity = facts.is_rejecting() || !slow.is_empty();
+    if facts.is_at_limit && facts.is_rejecting() {
         "Raise the service's `limits` if its backends can take more, or add instances".into()
     } else if lacks_capacity && let Some(backend) = facts.find(State::TakenOut) {
         format!("End the drain or override of {backend}, or add capacity in another region")

@@ -1,8 +1,13 @@
 //! Captures the current state of a service, reduced to the facts that its incident needs.
 
-use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName};
+use std::time::Duration;
+
+use breaker_core::{
+    BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName, incident::rejections_matter,
+};
 use fleet_config::model::Service;
 
+use super::causes::{Cause, Effect};
 use crate::{
     aggregation::{
         snapshots::{BackendSnapshot, services::ServiceSnapshot},
@@ -15,7 +20,14 @@ use crate::{
 
 /// The share of failed requests from which a backend or a service counts as failing. The alert
 /// `RampmeterRequestsFail` uses the same share.
-pub(super) const NOTABLE: f64 = 0.05;
+const NOTABLE: f64 = 0.05;
+
+/// Fewer failed requests than this within [`SPAN`] are ordinary errors, even at a low-traffic service.
+const FEWEST_REQUESTS: f64 = 3.0;
+
+/// An ejected endpoint explains failed or slow requests for this long, because the requests that
+/// hang there take time to end.
+const EXPLAINS_FOR: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -27,6 +39,8 @@ pub(super) struct Facts {
     pub(super) is_at_limit: bool,
     /// The configuration revision that last changed the service, and the time of that change.
     pub(super) last_change: Option<(u64, Timestamp)>,
+    /// The endpoints, routes and status codes that are at fault, the worst first.
+    pub(super) causes: Vec<Cause>,
 }
 
 #[derive(Debug)]
@@ -91,7 +105,64 @@ impl Facts {
             awaits_approval: snapshot.steering.proposed.is_some(),
             is_at_limit: rates.refused > 0.0 && at_limit.sum::<f64>() > rates.refused / 2.0,
             last_change: config::last_change(ctx.config_locks(), name.as_str()),
+            causes: Vec::new(),
         }
+    }
+
+    /// Adds the causes that are not just symptoms of a backend's outage, or of load shedding.
+    pub(super) fn with_causes(mut self, mut causes: Vec<Cause>) -> Self {
+        causes.retain(|Cause { named, .. }| {
+            let is_route = named.status == 0 && !named.method.is_empty();
+            let is_out = self.backends.iter().any(|one| {
+                one.name.as_str() == named.backend
+                    && matches!(
+                        one.state,
+                        State::Down | State::DownUnprotected | State::TakenOut | State::Drill
+                    )
+            });
+            !(is_out || (is_route && self.is_rejecting()))
+        });
+        self.causes = causes;
+        self
+    }
+
+    /// Returns the cause to act on first, unless a backend's state or its load is the likelier cause.
+    pub(super) fn main_cause(&self, is_slow: bool, now: Timestamp) -> Option<&Cause> {
+        let is_minor =
+            |one: &BackendFacts| matches!(one.state, State::Up | State::Failing | State::TakenOut);
+        self.causes.first().filter(|cause| match cause.effect {
+            Effect::Severe if !self.is_unserved() => true,
+            _ if self.is_rejecting() || !self.backends.iter().all(is_minor) => false,
+            Effect::Avoided if self.is_unserved() || is_slow => {
+                now.since(cause.avoided_since) < EXPLAINS_FOR
+            }
+            _ => true,
+        })
+    }
+
+    /// Returns whether the service as a whole fails or rejects enough requests for an incident.
+    pub(super) fn is_unserved(&self) -> bool {
+        let rates = &self.rates;
+        // A single request is evidence enough if the cause is known and nothing else succeeds.
+        let serves_nothing = self.is_abnormal() && rates.failed + rates.refused > rates.succeeded;
+        self.is_notable(rates.failed)
+            || self.is_rejecting()
+            || serves_nothing
+            || self.has_no_region()
+    }
+
+    pub(super) fn is_rejecting(&self) -> bool {
+        rejections_matter(self.rates.refused, self.requests())
+    }
+
+    pub(super) fn is_notable(&self, rate: f64) -> bool {
+        self.share(rate) >= NOTABLE && (rate * SPAN.as_secs_f64()).round() >= FEWEST_REQUESTS
+    }
+
+    /// Returns whether a breaker or an operator restricts some backend's traffic.
+    pub(super) fn is_abnormal(&self) -> bool {
+        let mut states = self.backends.iter().map(|one| one.state);
+        states.any(|state| !matches!(state, State::Up | State::Failing))
     }
 
     /// Returns the first backend that is in `state`.
@@ -108,9 +179,12 @@ impl Facts {
 
     /// Returns `rate` as a share of all the service's requests.
     pub(super) fn share(&self, rate: f64) -> f64 {
+        rate / self.requests().max(f64::MIN_POSITIVE)
+    }
+
+    fn requests(&self) -> f64 {
         let rates = &self.rates;
-        rate / (rates.succeeded + rates.failed + rates.refused + rates.over_quota)
-            .max(f64::MIN_POSITIVE)
+        rates.succeeded + rates.failed + rates.refused + rates.over_quota
     }
 }
 

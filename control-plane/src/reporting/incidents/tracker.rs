@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp};
+use breaker_core::{BackendName, Timestamp, text::some_of};
 use rampmeter_api::{
     convert::timestamp,
     v1::{Harm, Incident},
@@ -14,9 +14,12 @@ use rampmeter_api::{
 
 use super::{
     advice::advice,
-    facts::{Facts, NOTABLE, State},
+    causes::{Cause, Effect, percent},
+    facts::{Facts, State},
 };
-use crate::{aggregation::statistics::SPAN, state::journal::time};
+use crate::{
+    aggregation::statistics::SPAN, reporting::outages::describe::clock, state::journal::time,
+};
 
 /// An incident stays open for this long after clients were last affected.
 const HOLD: Duration = Duration::from_secs(30);
@@ -25,13 +28,16 @@ const HOLD: Duration = Duration::from_secs(30);
 /// not an incident.
 const SLOW_EVALUATIONS: u8 = 3;
 
-/// Fewer failed requests than this within [`SPAN`] are ordinary errors, even at a low-traffic service.
-const FEWEST_REQUESTS: f64 = 3.0;
+/// The maximum number of causes that an incident lists.
+const CAUSES: usize = 5;
 
 /// The incident of one service, with the history that is needed to update it.
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
     incident: Option<Incident>,
+    /// The incident's line in `rampctl status`, if it has one.
+    line: Option<String>,
+    causes: Vec<Cause>,
     last_harm: Option<Timestamp>,
     /// The backends that were slow within the last [`SPAN`].
     slow: BTreeMap<BackendName, Slowness>,
@@ -49,6 +55,21 @@ impl Tracker {
         self.incident.as_ref()
     }
 
+    pub(super) fn line(&self) -> Option<&str> {
+        self.line.as_deref()
+    }
+
+    /// Describes the causes that concern a backend. Its ejected and unhealthy endpoints are left out,
+    /// because `rampctl explain` describes them anyway.
+    pub(super) fn explain(&self, name: &BackendName) -> String {
+        let relevant = self.causes.iter().filter(|one| {
+            ["", name.as_str()].contains(&one.named.backend.as_str())
+                && (one.effect > Effect::Avoided || !one.named.method.is_empty())
+        });
+        let sentences = relevant.map(|one| format!(" {} {}", one.sentence(), one.mitigation));
+        sentences.collect()
+    }
+
     pub(super) fn is_overloaded(&self, name: &BackendName) -> bool {
         self.slow.get(name).is_some_and(|slow| slow.was_limited)
     }
@@ -57,6 +78,8 @@ impl Tracker {
     pub(super) fn update(&mut self, service: &str, facts: &Facts, now: Timestamp) {
         let slow = self.slow_backends(facts, now);
         let before = self.incident.take();
+        self.line = None;
+        self.causes = facts.causes.iter().take(CAUSES).cloned().collect();
         let was_harmed = self.last_harm.is_some_and(|at| now.since(at) < HOLD);
         let Some(harm) = harm(facts, !slow.is_empty(), was_harmed) else {
             return;
@@ -70,11 +93,25 @@ impl Tracker {
         let incident = self.incident.insert(Incident::default());
         incident.service = service.to_owned();
         incident.set_harm(harm);
-        incident.summary = summary(harm, facts, !slow.is_empty());
-        incident.advice = advice(harm, facts, &slow, start);
+        let main = facts.main_cause(!slow.is_empty(), now);
+        let main = main.filter(|_| harm != Harm::OverQuota);
+        let overall = summary(harm, facts, !slow.is_empty());
+        incident.summary = match (&overall, main.or(facts.causes.first())) {
+            (Some(overall), Some(cause)) if main.is_some() => {
+                format!("{overall}; {}", cause.headline)
+            }
+            (None, Some(cause)) => cause.headline.clone(),
+            _ => overall.clone().unwrap_or_default(),
+        };
+        incident.advice = advice(harm, facts, main, &slow, start);
+        incident.causes = self.causes.iter().map(|one| one.named.clone()).collect();
+        incident
+            .mitigation
+            .extend(self.causes.first().map(|one| one.mitigation.as_str()));
         incident.start_time = Some(timestamp(start));
         incident.severity = severity(harm, facts);
         incident.slow_backends = slow.iter().map(ToString::to_string).collect();
+        self.line = line(incident, overall, &facts.causes, now);
     }
 
     /// Records which backends are slow now, and returns those that are reported as slow.
@@ -100,31 +137,23 @@ impl Tracker {
 
 /// Returns the effect on the service's clients, or `None` if the service needs no attention.
 fn harm(facts: &Facts, is_slow: bool, was_harmed: bool) -> Option<Harm> {
-    let rates = &facts.rates;
-    let is_notable = |rate: f64| {
-        facts.share(rate) >= NOTABLE && (rate * SPAN.as_secs_f64()).round() >= FEWEST_REQUESTS
-    };
     let has = |state| facts.find(state).is_some();
-    let is_abnormal = facts
-        .backends
-        .iter()
-        .any(|one| !matches!(one.state, State::Up | State::Failing));
-    // A single failure is evidence enough if the cause is known and nothing else succeeds.
-    let fails = is_notable(rates.failed) || (is_abnormal && rates.failed > rates.succeeded);
+    let worst = facts.causes.first().map(|cause| cause.effect);
     let needs_operator = facts.awaits_approval
+        || worst.is_some()
         || [State::Drill, State::TakenOut, State::DownUnprotected]
             .into_iter()
             .any(has);
     [
         (
             Harm::Unserved,
-            fails || rates.refused > 0.0 || facts.has_no_region(),
+            facts.is_unserved() || worst == Some(Effect::Severe),
         ),
         (Harm::Slow, is_slow),
-        (Harm::OverQuota, is_notable(rates.over_quota)),
+        (Harm::OverQuota, facts.is_notable(facts.rates.over_quota)),
         (Harm::Moved, has(State::Down) && !needs_operator),
         (Harm::Recent, was_harmed),
-        (Harm::None, is_abnormal || needs_operator),
+        (Harm::None, facts.is_abnormal() || needs_operator),
     ]
     .into_iter()
     .find_map(|(harm, applies)| applies.then_some(harm))
@@ -134,24 +163,25 @@ fn harm(facts: &Facts, is_slow: bool, was_harmed: bool) -> Option<Harm> {
 /// service that serves nobody thus precedes a larger one that loses a few requests. The logarithm
 /// keeps small fluctuations from changing the order.
 fn severity(harm: Harm, facts: &Facts) -> u32 {
-    let lost = facts.rates.failed + facts.rates.refused;
-    let weight = lost * SPAN.as_secs_f64() * facts.share(lost);
+    let uncounted: f64 = facts.causes.iter().map(|cause| cause.uncounted).sum();
+    let lost = facts.rates.failed + facts.rates.refused + uncounted;
+    let weight = lost * SPAN.as_secs_f64() * facts.share(lost).min(1.0);
     100 * harm as u32 + (1.0 + weight).log2().min(99.0) as u32
 }
 
-fn summary(harm: Harm, facts: &Facts, is_slow: bool) -> String {
+/// Describes what the service's clients get overall, or returns `None` if its worst cause says it all.
+fn summary(harm: Harm, facts: &Facts, is_slow: bool) -> Option<String> {
     let rates = &facts.rates;
-    let percent = |rate| match 100.0 * facts.share(rate) {
-        ..1.0 => "under 1%".to_owned(),
-        percent => format!("{percent:.0}%"),
-    };
-    match harm {
+    let percent = |rate| percent(facts.share(rate));
+    Some(match harm {
+        Harm::Unserved if !facts.is_unserved() => return None,
+        Harm::Recent | Harm::None if !facts.causes.is_empty() => return None,
         Harm::Unserved => {
             let outcome = match (rates.failed > 0.0, rates.refused > 0.0) {
                 (true, true) => "fail or are rejected",
                 (true, false) => "fail",
                 (false, true) => "are rejected",
-                (false, false) => return "no region is available".to_owned(),
+                (false, false) => return Some("no region is available".to_owned()),
             };
             let slow = if is_slow {
                 ", and responses are slow"
@@ -168,5 +198,42 @@ fn summary(harm: Harm, facts: &Facts, is_slow: bool) -> String {
         Harm::Recent => "clients are being served again".to_owned(),
         Harm::Moved => "other regions serve the clients".to_owned(),
         _ => "no clients are affected".to_owned(),
-    }
+    })
+}
+
+/// Returns an incident's line in `rampctl status`. `overall` is the result of [`summary`].
+fn line(
+    incident: &Incident,
+    overall: Option<String>,
+    causes: &[Cause],
+    now: Timestamp,
+) -> Option<String> {
+    let what = match (overall, causes.first()) {
+        (Some(overall), Some(cause)) => format!("{overall}. {}", cause.sentence()),
+        (None, Some(cause)) => format!("{}.", cause.named.summary),
+        (overall, None) => format!("{}.", overall?),
+    };
+    let state = match incident.harm() {
+        harm if harm > Harm::Recent => {
+            format!("affected since {}:", clock(time(incident.start_time), now))
+        }
+        _ if causes.first()?.effect == Effect::Avoided => "served, but".to_owned(),
+        _ => "mostly served, but".to_owned(),
+    };
+    let also = match some_of(causes.iter().skip(1).map(|cause| &cause.headline)) {
+        none if none.is_empty() => none,
+        others => format!("Also, {others}."),
+    };
+    let parts = [&what, &incident.mitigation, &incident.advice, &also];
+    let parts = Vec::from_iter(
+        parts
+            .into_iter()
+            .map(String::as_str)
+            .filter(|part| !part.is_empty()),
+    );
+    Some(format!(
+        "clients of {} are {state} {}",
+        incident.service,
+        parts.join(" ")
+    ))
 }

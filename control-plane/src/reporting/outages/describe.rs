@@ -235,6 +235,7 @@ fn row(folded: &v1::FoldedEvent) -> Option<String> {
             event.from_state().word(),
             event.to_state().word()
         ),
+        EventKind::Unspecified => "NOTICE".to_owned(),
         kind => kind.word().to_owned(),
     };
     let first = clock(folded.first_time);

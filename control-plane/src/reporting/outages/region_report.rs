@@ -22,7 +22,7 @@ use crate::state::journal::{records::date_and_time, time};
 const NAMED: usize = 10;
 
 /// Renders the report. `records` are the outages of the region's backends. `actions` are operators'
-/// actions and configuration changes, or `None` if they could not be read from the store.
+/// actions, configuration changes and events about endpoints, or `None` if they could not be read from the store.
 pub(crate) fn markdown(
     outage: &RegionOutage,
     records: &[OutageRecord],

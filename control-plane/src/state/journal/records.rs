@@ -8,8 +8,8 @@ use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
     store::{
-        Approval, Command, FailedTrials, KnownReplica, LastServed, Loss, Order, OtherStore,
-        OutageRecord, Peak,
+        Approval, ChangedStatuses, Command, FailedTrials, KnownReplica, LastServed, Loss, Order,
+        OtherStore, OutageRecord, Peak,
     },
     v1::{self, RegionOutage},
 };
@@ -339,6 +339,21 @@ pub(crate) fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a 
 pub(crate) fn date_and_time(at: Timestamp) -> String {
     let text = timestamp(at).to_string();
     text.get(..19).unwrap_or(&text).replace('T', " ")
+}
+
+impl Record for ChangedStatuses {
+    const KIND: &'static str = "changed-statuses";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = breaker_core::incident::ACCEPTED_AFTER.saturating_mul(2);
+
+    fn key(&self) -> String {
+        self.service.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
 }
 
 impl Record for RegionOutage {

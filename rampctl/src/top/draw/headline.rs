@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 
+use breaker_core::incident::rejections_matter;
 use rampmeter_api::v1::{Backend, Harm, Incident};
 
 use crate::{
@@ -21,6 +22,8 @@ pub(super) fn headline(fleet: &Fleet) -> Word {
     let harmed = incidents.partition_point(|one| one.harm() > Harm::Recent);
     let (down, _) = regions::separate(&fleet.all.problems, &fleet.region_outages);
     let affected = format!("of {} are affected", words::count(harmed as u32, "service"));
+    let is_notable = |one: &&Incident| one.harm() == Harm::Recent || !one.causes.is_empty();
+    let notable = incidents.iter().copied().find(is_notable);
     let (shape, text) = match (down.first(), &incidents[..harmed]) {
         (Some(region), []) => (Shape::Open, region.headline.to_owned()),
         (Some(region), _) => (
@@ -32,9 +35,12 @@ pub(super) fn headline(fleet: &Fleet) -> Word {
             of_incident(worst).0,
             format!("Clients {affected}, {} the most", worst.service),
         ),
-        (None, []) => match (of_backends(fleet), incidents.first()) {
-            ((Shape::Open, text), Some(_)) => (Shape::Part, text + "; clients are being served"),
-            ((Shape::Closed, _), Some(one)) if one.harm() == Harm::Recent => of_incident(one),
+        (None, []) => match (of_backends(fleet), notable) {
+            ((Shape::Open, text), _) if !incidents.is_empty() => {
+                (Shape::Part, text + "; clients are being served")
+            }
+            ((Shape::Closed, _), Some(one)) => of_incident(one),
+            ((Shape::Part, _), Some(one)) if !one.causes.is_empty() => of_incident(one),
             (healthy @ (Shape::Closed, _), _) => of_rejections(fleet).unwrap_or(healthy),
             (other, _) => other,
         },
@@ -54,8 +60,11 @@ fn of_incident(incident: &Incident) -> (Shape, String) {
 /// Names a service that rejects requests, for control planes that do not report incidents.
 fn of_rejections(fleet: &Fleet) -> Option<(Shape, String)> {
     let mut services = fleet.services.values();
-    let rejecting =
-        services.find(|one| one.traffic.is_some_and(|all| all.refused_per_second > 0.0))?;
+    let rejecting = services.find(|one| {
+        let all = one.traffic.unwrap_or_default();
+        let requests = all.succeeded_per_second + all.failed_per_second + all.refused_per_second;
+        rejections_matter(all.refused_per_second, requests)
+    })?;
     Some((
         Shape::Part,
         format!("{} is rejecting requests", rejecting.name),

@@ -20,7 +20,7 @@ use crate::{
     decisions::{DecisionContext, health_checks},
     grpc_errors,
     plane::Plane,
-    reporting::outages,
+    reporting::{ReportingContext, outages},
     state::{
         StateContext,
         config::{self, ActiveConfig},
@@ -133,6 +133,7 @@ pub(super) async fn explain(
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
     text.push_str(&plane.ejections().explain(name, now));
+    text.push_str(&plane.incidents().explain(name));
     text.push_str(&endpoint_drains::sentences(plane, name));
     text.push_str(&weights::sentences(plane, fleet, name));
     Ok(v1::ExplainBackendResponse {

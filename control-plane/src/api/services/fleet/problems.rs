@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::explain;
+use breaker_core::{explain, incident::rejections_matter};
 use rampmeter_api::v1;
 
 use super::render;
@@ -59,8 +59,8 @@ pub(super) fn all(
         "regions are down",
     );
     add(
-        plane.incidents().sentences(plane.clock().now()),
-        "services have affected clients: `rampctl services`",
+        plane.incidents().sentences(),
+        "services have affected clients or a fault: `rampctl top`",
     );
     add(
         outages::sentences(plane),
@@ -173,7 +173,7 @@ fn refusing(plane: &Plane) -> Vec<String> {
         let rates = &seen.figures.rates;
         let refused = rates.refused + rates.over_quota;
         let wanted = rates.succeeded + rates.failed + refused;
-        (refused > 0.0).then(|| {
+        rejections_matter(refused, wanted).then(|| {
             format!(
                 "{name} is rejecting {refused:.1} of {wanted:.1} requests/s: `rampctl service \
                  {name}`"
