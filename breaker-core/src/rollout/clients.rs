@@ -254,3 +254,6 @@ impl AddAssign for ClientGroups {
         self.others.fade(1.0, other.others);
     }
 }
+
+#[cfg(test)]
+mod tests;

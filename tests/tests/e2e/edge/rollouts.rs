@@ -394,6 +394,30 @@ async fn what_an_urgent_change_breaks_is_shown_and_reverted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deny_rule_is_rolled_back_until_it_is_confirmed_at_any_replica() {
+    let redis = RedisServer::start(&[]);
+    let mut site = Site::start(1, 2, Some(&redis)).await;
+    site.file["rollout"]["stage_time"] = "3s".into();
+    let file = site.with("services.pay.access.deny", json!(["127.0.0.0/8"]));
+    let (code, said) = site.apply(&file, " --confirm redirect:pay").await;
+    assert!(
+        code == 6
+            && said.contains("would be denied if they come from 127.0.0.0/8")
+            && said.contains("redirect:pay confirms nothing")
+            && said.contains("apply the file again with --confirm deny:pay"),
+        "{said}"
+    );
+    let (code, said) = site
+        .apply(&file, " --strict --confirm deny:pay --no-wait")
+        .await;
+    assert_eq!(code, 0, "{said}");
+    site.fleet.control_planes.reverse();
+    site.until_says("rollout", "deny:pay").await;
+    site.fleet.control_planes[1].process.kill();
+    site.until_says("rollout", "is active as revision 2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_queued_change_says_what_it_waits_for_and_is_then_applied() {
     let site = Site::start(1, 1, None).await;
     let first = site.with("services.pay.request_id", true.into());
