@@ -7,6 +7,7 @@ use memchr::memmem;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    task::JoinSet,
 };
 
 /// A path whose response body is 1 KiB.
@@ -26,18 +27,28 @@ struct Answers {
     large: Vec<u8>,
 }
 
-/// Serves on a free port until the process is killed, and prints the address as
-/// `listening on ADDRESS`.
+/// Serves on `ports` free ports until the process is killed, and prints the addresses as
+/// `listening on ADDRESS ADDRESS...`.
 ///
 /// # Errors
 /// Fails if no port is free or accepting a connection fails.
-pub async fn run() -> io::Result<()> {
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    println!("listening on {}", listener.local_addr()?);
+pub async fn run(ports: u16) -> io::Result<()> {
     let answers = Arc::new(Answers {
         small: answer(&[b'x'; 1024]),
         large: answer(&[b'x'; 100 * 1024]),
     });
+    let mut servers = JoinSet::new();
+    let mut addresses = Vec::new();
+    for _ in 0..ports {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        addresses.push(listener.local_addr()?.to_string());
+        servers.spawn(accept(listener, answers.clone()));
+    }
+    println!("listening on {}", addresses.join(" "));
+    servers.join_next().await.transpose()?.unwrap_or(Ok(()))
+}
+
+async fn accept(listener: TcpListener, answers: Arc<Answers>) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;

@@ -54,6 +54,8 @@ pub struct Duty {
     /// The backend for all requests. With `None`, the gateway itself responds to every request with
     /// 503.
     pub backend: Option<SocketAddr>,
+    /// Further endpoints of the backend, which only an agent is given.
+    pub siblings: Vec<SocketAddr>,
     /// Whether clients use HTTP/2 with prior knowledge.
     pub http2: bool,
     /// The PEM file with the certificate and key, if clients connect over TLS.
@@ -241,7 +243,9 @@ async fn start_agent(kind: Kind, duty: &Duty, dir: &Path) -> anyhow::Result<Gate
             dead.insert(socket).local_addr()?
         }
     };
-    let mut file = FleetFile::new(1, &["us-east"]).service("lab", &[("us-east", backend)]);
+    let endpoints = [&[backend], &duty.siblings[..]].concat();
+    let endpoints = Vec::from_iter(endpoints.into_iter().map(|address| ("us-east", address)));
+    let mut file = FleetFile::new(1, &["us-east"]).service("lab", &endpoints);
     if duty.backend.is_none() {
         // Keep the breaker open for an hour, because trial requests would disturb the measurement.
         file = file

@@ -36,6 +36,8 @@ pub struct Lab {
     pub seconds: u64,
     /// The address of the backend.
     pub backend: SocketAddr,
+    /// The backend's further addresses.
+    siblings: Vec<SocketAddr>,
     /// The backend process, which is killed when the `Lab` is dropped.
     _backend: Process,
     dir: TempDir,
@@ -57,20 +59,34 @@ pub struct Sample {
 }
 
 impl Lab {
-    /// Starts the backend by running this same executable as a child process.
+    /// Starts a backend with `endpoints` addresses, by running this same executable as a child
+    /// process.
     ///
     /// # Errors
     /// Fails if the backend does not start.
-    pub async fn new(kinds: Vec<Kind>, rounds: u32, seconds: u64) -> anyhow::Result<Self> {
+    pub async fn new(
+        kinds: Vec<Kind>,
+        rounds: u32,
+        seconds: u64,
+        endpoints: u16,
+    ) -> anyhow::Result<Self> {
         let mut command = Command::new(env::current_exe()?);
-        let mut process = Process::start("backend", command.arg(BACKEND_ARGUMENT))?;
+        command.args([
+            BACKEND_ARGUMENT,
+            "--alone",
+            "--endpoints",
+            &endpoints.to_string(),
+        ]);
+        let mut process = Process::start("backend", &mut command)?;
         let line = process.line("listening on ").await?;
-        let address = line.trim_start_matches("listening on ");
+        let addresses = line.trim_start_matches("listening on ").split(' ');
+        let mut addresses = addresses.map(str::parse);
         Ok(Self {
             kinds,
             rounds,
             seconds,
-            backend: address.parse()?,
+            backend: addresses.next().context("the backend has no address")??,
+            siblings: addresses.collect::<Result<_, _>>()?,
             _backend: process,
             dir: TempDir::with_prefix("rampmeter-gateways-")?,
         })
@@ -86,6 +102,7 @@ impl Lab {
     pub fn forward(&self) -> Duty {
         Duty {
             backend: Some(self.backend),
+            siblings: self.siblings.clone(),
             ..Duty::default()
         }
     }

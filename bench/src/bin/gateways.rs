@@ -56,6 +56,9 @@ struct Args {
     /// Measure only the agent, without the other gateways
     #[arg(long)]
     alone: bool,
+    /// The number of the backend's endpoints
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "alone", value_parser = value_parser!(u16).range(1..=1000))]
+    endpoints: u16,
     /// Run as the benchmark's backend
     #[arg(long, hide = true)]
     backend: bool,
@@ -93,7 +96,7 @@ type Goal = (Kind, f64);
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     if args.backend {
-        return Ok(backend::run().await?);
+        return Ok(backend::run(args.endpoints).await?);
     }
     let mut terminate = signal(SignalKind::terminate())?;
     // Handle the signals here, so that child processes are killed however the run ends.
@@ -106,11 +109,13 @@ async fn main() -> anyhow::Result<()> {
 
 async fn run(args: &Args) -> anyhow::Result<()> {
     leave_the_gateways_core()?;
-    raise_descriptors(if args.alone && !args.includes(Measure::Idle) {
-        FEW_DESCRIPTORS
-    } else {
-        DESCRIPTORS
-    })?;
+    raise_descriptors(
+        if args.alone && args.endpoints == 1 && !args.includes(Measure::Idle) {
+            FEW_DESCRIPTORS
+        } else {
+            DESCRIPTORS
+        },
+    )?;
     // Check for missing load generators early, rather than after the first benchmarks have run.
     load::check()?;
     let mut kinds = vec![Kind::Agent];
@@ -133,7 +138,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     {
         println!("This is a debug build, whose backend is slow: of no use but for trying.");
     }
-    let lab = Lab::new(kinds, args.rounds, args.seconds).await?;
+    let lab = Lab::new(kinds, args.rounds, args.seconds, args.endpoints).await?;
     println!(
         "{} × {} s of each in turn: medians (lowest–highest)",
         lab.rounds, lab.seconds
