@@ -103,7 +103,7 @@ impl Confirmations {
     /// Returns a warning for each name that confirms none of `predictions`.
     pub(crate) fn warn_of_unused(&self, predictions: &[v1::PredictedEffect]) -> Vec<String> {
         let warnings = self.partition(predictions).1.into_iter().map(|name| {
-            let name = escape(&shorten(&name, 100));
+            let name = shorten(&escape(&name), 100);
             format!("{name} confirms nothing, because the change has no such predicted effect")
         });
         warnings.collect()
