@@ -448,6 +448,12 @@ fn the_headline_follows_the_clients_although_every_breaker_is_closed() {
         );
         assert!(shown.contains("Advice  Check the database."), "{shown}");
     }
+    let mut ejected = incident.clone();
+    ejected.set_harm(Harm::None);
+    ejected.causes.push(Default::default());
+    fleet.hear(News::Incidents(vec![ejected]), eye().now);
+    assert!(show(&fleet).starts_with("▲ payments: its summary"));
+
     incident.slow_backends = vec!["payments/us-east".into()];
     fleet.hear(News::Incidents(vec![incident]), eye().now);
     assert!(show(&fleet).contains("payments/us-east ▲ CLOSED, slow"));

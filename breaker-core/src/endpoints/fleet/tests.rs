@@ -269,6 +269,36 @@ fn one_agent_client_or_url_ejects_nothing_for_the_others() {
 }
 
 #[test]
+fn an_outlier_that_stays_in_use_is_listed_with_the_reason() {
+    let reasons = |fleet: &Fleet| {
+        let spared = fleet.ejections.spared(&Peers {
+            table: &fleet.table,
+            members: &fleet.ejections.members(&fleet.table),
+            settings: &fleet.settings,
+            has_affinity: false,
+            in_flight: 0,
+            now: fleet.now,
+        });
+        Vec::from_iter(spared.into_values().map(|(_, why)| why))
+    };
+    let mut fleet = Fleet::new(10, 1);
+    fleet.settings.max_ejection = 0.1;
+    fleet.run(20, fails_if(|request| request.endpoint < 2));
+    assert_eq!(reasons(&fleet), [Spared::AtLimit]);
+
+    let mut fleet = Fleet::new(3, 1);
+    fleet.run(20, fails_if(|one| one.endpoint == 0 && one.agent == 0));
+    assert_eq!(reasons(&fleet), [Spared::OneSource]);
+
+    let mut fleet = Fleet::new(3, 1);
+    fleet.settings.consecutive_failures = 0;
+    fleet.run(20, fails_if(|request| request.luck < 0.2));
+    assert_eq!(reasons(&fleet), []);
+    fleet.run(20, fails_if(|request| request.endpoint == 0));
+    assert_eq!(reasons(&fleet), [Spared::Disabled]);
+}
+
+#[test]
 fn a_service_with_a_single_client_and_url_is_protected() {
     let mut fleet = Fleet::new(6, 5);
     (fleet.clients, fleet.urls) = (1, 1);

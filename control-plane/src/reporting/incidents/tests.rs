@@ -1,5 +1,7 @@
 //! Tests the life cycle, order and advice of incidents, in virtual time.
 
+mod causes;
+
 use breaker_core::{BackendName, Timestamp};
 use rampmeter_api::{
     convert::timestamp,
@@ -75,7 +77,9 @@ fn an_overload_whose_limit_comes_and_goes_is_one_incident() {
 }
 
 #[test]
-fn ordinary_errors_and_a_brief_pause_are_no_incident() {
+fn ordinary_errors_one_rejection_and_a_brief_pause_are_no_incident() {
+    assert_eq!(incident(&facts(&[Up], [0.0, 0.0, 0.1])), None);
+    assert_eq!(incident(&facts(&[Up], [9.0, 0.0, 0.1])), None);
     assert_eq!(incident(&facts(&[Up], [100.0, 1.0, 0.0])), None);
     assert_eq!(incident(&facts(&[Failing], [0.0, 0.1, 0.0])), None);
     let mut paused = facts(&[Up], [5.0, 0.0, 0.0]);
