@@ -10,6 +10,7 @@ mod rules;
 mod sharing;
 mod site;
 mod sizes;
+mod standbys;
 
 use std::sync::Arc;
 
