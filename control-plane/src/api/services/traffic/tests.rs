@@ -242,7 +242,7 @@ async fn a_thousand_endpoints_are_paged_and_have_few_series() {
         // The worst row changes between the pages.
         report(&plane, [at(page * 100, 500, 1)]);
         let list = list(&plane, |ask| {
-            (ask.sort_by_name, ask.page_token) = (true, token.clone())
+            (ask.sort_by_name, ask.page_token) = (true, token.clone());
         });
         let list = list.await.expect("a list");
         seen.extend(list.endpoints.into_iter().map(|row| row.address));
