@@ -50,11 +50,9 @@ pub(crate) fn of(
         found.overflow = 0.0;
         found.elsewhere.room = 0.0;
     }
-    let others = service
-        .backends
-        .values()
-        .filter(|other| other.name != *name);
-    found.elsewhere.sends_callers = others
+    let backends = service.backends.values();
+    found.elsewhere.sends_callers = backends
+        .filter(|other| other.name != *name)
         .filter_map(|other| snapshots.get(&other.name))
         .any(|other| !other.breaker.is_unrestricted());
     found
@@ -88,8 +86,9 @@ fn standby(
     let seen = ctx.snapshots().get(name);
     let availability = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
         let checks = health_checks::unhealthy(&fleet.file, name, &seen.figures);
+        let is_unhealthy = health_checks::is_hopeless(&fleet.file, name, &checks, None);
         Availability::of(&seen.breaker, seen.evidence.as_ref(), &service.breaker, now)
-            .unhealthy(health_checks::is_hopeless(&fleet.file, name, &checks, None))
+            .unhealthy(is_unhealthy || ctx.standbys().is_unreachable(name))
     });
     let availability = availability
         .drained(steering.is_drained(name.region(), now))

@@ -128,6 +128,45 @@ async fn it_lists_the_outage_in_which_it_would_have_opened() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn it_moves_nothing_to_a_region_that_is_drained_unlisted_or_unapproved() {
+    let manual = "    failover: {mode: manual}\n    backends:";
+    for (case, from, to) in [
+        ("drained", "", ""),
+        ("unlisted", "[us-east, us-west]", "[us-east]"),
+        ("unapproved", "    backends:", manual),
+    ] {
+        let replica = Replica::alone(&patient().replace(from, to)).await;
+        let mut crew = crew(&replica).await;
+        if case == "drained" {
+            let drain = v1::DrainRegionRequest {
+                region: "us-west".into(),
+                reason: "maintenance".into(),
+                expires_in: Some(prost_types::Duration {
+                    seconds: 600,
+                    nanos: 0,
+                }),
+                ..v1::DrainRegionRequest::default()
+            };
+            let mut operator = replica.operator().await;
+            operator.drain_region(drain).await.expect("a drain");
+        }
+        let file = candidate(&FLEET.replace(from, to));
+        set(&replica, file).await.expect("valid");
+        let east = soon(case, async || {
+            for agent in &mut crew {
+                agent.report(EAST, 5, 5).await;
+            }
+            let answer = get(&replica, "pay").await.expect("an answer");
+            let east = answer.backends.into_iter().find(|b| b.name == EAST)?;
+            (east.would_have_rejected > 0).then_some(east)
+        })
+        .await;
+        let mut moved = east.episodes.iter().map(|e| e.would_have_moved_per_second);
+        assert!(moved.all(|rate| rate == 0.0), "{case}: {east:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn it_changes_nothing_for_agents_and_ends_when_dropped_or_put_in_force() {
     let replica = Replica::alone(&patient()).await;
     let mut agent = replica.agent("a", "fra1").await;
