@@ -7,9 +7,9 @@
 mod calls;
 mod feed;
 mod files;
-
 mod origin;
 mod picture;
+mod shorten;
 
 use std::{sync::Arc, time::SystemTime};
 

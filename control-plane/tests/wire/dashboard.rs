@@ -307,6 +307,9 @@ async fn the_feed_begins_with_everything_and_goes_on_with_what_changes() {
             json!("BREAKER_STATE_CLOSED")
         );
         assert_eq!(whole["fleet"]["all"]["backends"], json!(2));
+        // The feed counts a backend's endpoints instead of listing them.
+        assert_eq!(whole["endpointCounts"][EAST], json!({"listed": 1}));
+        assert_eq!(whole["backends"][EAST].get("endpoints"), None);
     }
     call(replica.http, OVERRIDE, &[], &force_open(EAST)).await;
     let began = std::time::Instant::now();

@@ -9,152 +9,121 @@ use tonic::{Status, body::Body};
 
 use super::calls;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// Returns the name and the source of each of these files in `page/`.
+macro_rules! sources {
+    ($($name:literal,)*) => {
+        &[$(($name, include_str!(concat!("page/", $name)))),*]
+    };
+}
 
-/// The URL path, content type and content of each static file of the dashboard.
-static FILES: [(&str, &str, &[u8]); 23] = [
-    (
-        "/",
-        "text/html; charset=utf-8",
-        include_bytes!("page/index.html"),
-    ),
-    (
-        "/dashboard/style.css",
-        "text/css; charset=utf-8",
-        include_bytes!("page/style.css"),
-    ),
-    (
-        "/dashboard/icon.svg",
-        "image/svg+xml",
-        include_bytes!("page/icon.svg"),
-    ),
-    ("/dashboard/fold.js", SCRIPT, include_bytes!("page/fold.js")),
-    (
-        "/dashboard/graphs.js",
-        SCRIPT,
-        include_bytes!("page/graphs.js"),
-    ),
-    (
-        "/dashboard/outages.js",
-        SCRIPT,
-        include_bytes!("page/outages.js"),
-    ),
-    (
-        "/dashboard/regions.js",
-        SCRIPT,
-        include_bytes!("page/regions.js"),
-    ),
-    (
-        "/dashboard/rollouts.js",
-        SCRIPT,
-        include_bytes!("page/rollouts.js"),
-    ),
-    (
-        "/dashboard/incidents.js",
-        SCRIPT,
-        include_bytes!("page/incidents.js"),
-    ),
-    (
-        "/dashboard/service.js",
-        SCRIPT,
-        include_bytes!("page/service.js"),
-    ),
-    ("/dashboard/main.js", SCRIPT, include_bytes!("page/main.js")),
-    ("/dashboard/draw.js", SCRIPT, include_bytes!("page/draw.js")),
-    ("/dashboard/live.js", SCRIPT, include_bytes!("page/live.js")),
-    (
-        "/dashboard/words.js",
-        SCRIPT,
-        include_bytes!("page/words.js"),
-    ),
-    (
-        "/dashboard/parts.js",
-        SCRIPT,
-        include_bytes!("page/parts.js"),
-    ),
-    (
-        "/dashboard/fleet.js",
-        SCRIPT,
-        include_bytes!("page/fleet.js"),
-    ),
-    (
-        "/dashboard/flows.js",
-        SCRIPT,
-        include_bytes!("page/flows.js"),
-    ),
-    (
-        "/dashboard/backend.js",
-        SCRIPT,
-        include_bytes!("page/backend.js"),
-    ),
-    (
-        "/dashboard/timeline.js",
-        SCRIPT,
-        include_bytes!("page/timeline.js"),
-    ),
-    (
-        "/dashboard/agents.js",
-        SCRIPT,
-        include_bytes!("page/agents.js"),
-    ),
-    (
-        "/dashboard/events.js",
-        SCRIPT,
-        include_bytes!("page/events.js"),
-    ),
-    (
-        "/dashboard/by-hand.js",
-        SCRIPT,
-        include_bytes!("page/by-hand.js"),
-    ),
-    (
-        "/dashboard/change.js",
-        SCRIPT,
-        include_bytes!("page/change.js"),
-    ),
+static SOURCES: &[(&str, &str)] = sources![
+    "index.html",
+    "style.css",
+    "icon.svg",
+    "agents.js",
+    "backend.js",
+    "by-hand.js",
+    "change.js",
+    "draw.js",
+    "endpoints.js",
+    "events.js",
+    "fleet.js",
+    "flows.js",
+    "fold.js",
+    "graphs.js",
+    "incidents.js",
+    "listing.js",
+    "live.js",
+    "main.js",
+    "outages.js",
+    "parts.js",
+    "regions.js",
+    "rollouts.js",
+    "service.js",
+    "timeline.js",
+    "words.js",
 ];
 
-/// The path and `ETag` of each static file.
-pub(super) struct Files(Vec<(&'static str, HeaderValue)>);
+struct File {
+    path: String,
+    content_type: &'static str,
+    content: Bytes,
+    etag: HeaderValue,
+}
+
+impl File {
+    fn new(&(name, source): &(&str, &'static str)) -> Self {
+        let (content_type, content) = match name.rsplit('.').next() {
+            Some("html") => ("text/html; charset=utf-8", source.into()),
+            Some("svg") => ("image/svg+xml", source.into()),
+            Some("css") => ("text/css; charset=utf-8", compact(source)),
+            _ => ("text/javascript; charset=utf-8", compact(source)),
+        };
+        // The conversion cannot fail, because hexadecimal digits are valid in a header.
+        let etag = HeaderValue::from_str(&format!("\"{}\"", hash(&content)));
+        Self {
+            path: match name {
+                "index.html" => "/".to_owned(),
+                _ => format!("/dashboard/{name}"),
+            },
+            content_type,
+            content,
+            etag: etag.unwrap_or(HeaderValue::from_static("\"\"")),
+        }
+    }
+}
+
+/// Removes indentation and the comments that begin a line, which browsers do not need. Line numbers
+/// stay as they are. The sources must therefore have no string that spans several lines.
+fn compact(source: &str) -> Bytes {
+    let mut code = String::new();
+    let mut is_comment = false;
+    for mut line in source.lines().map(str::trim_start) {
+        if is_comment || line.starts_with("/*") {
+            let after = line.split_once("*/").map(|(_, after)| after);
+            (is_comment, line) = (after.is_none(), after.unwrap_or_default());
+        }
+        if !line.starts_with("//") {
+            code.push_str(line);
+        }
+        code.push('\n');
+    }
+    code.into()
+}
+
+/// The static files, as they are served.
+pub(super) struct Files(Vec<File>);
 
 impl Files {
     pub(super) fn new() -> Self {
-        let tags = FILES.iter().map(|(path, _, content)| {
-            let tag = format!("\"{}\"", hash(content));
-            // The conversion cannot fail, because hexadecimal digits are valid in a header.
-            let tag = HeaderValue::from_str(&tag);
-            (*path, tag.unwrap_or(HeaderValue::from_static("\"\"")))
-        });
-        Self(tags.collect())
+        Self(SOURCES.iter().map(File::new).collect())
     }
 
     /// Returns a hash of all of the dashboard's static files. When the hash changes, a page that is
     /// open in a browser knows that it is out of date.
     pub(super) fn version(&self) -> String {
-        let tags = self.0.iter().flat_map(|(_, tag)| tag.as_bytes());
+        let tags = self.0.iter().flat_map(|file| file.etag.as_bytes());
         hash(&tags.copied().collect::<Vec<u8>>())
     }
 
     pub(super) fn answer(&self, path: &str, headers: &HeaderMap) -> Response<Body> {
-        let files = FILES.iter().zip(&self.0);
-        let mut files = files.filter(|((known, ..), _)| *known == path);
-        let Some(((_, kind, content), (_, tag))) = files.next() else {
+        let Some(file) = self.0.iter().find(|file| file.path == path) else {
             return calls::refused(&Status::not_found("there is no such file"));
         };
-        let is_known = headers.get(header::IF_NONE_MATCH) == Some(tag);
+        let is_known = headers.get(header::IF_NONE_MATCH) == Some(&file.etag);
         let mut answer = if is_known {
             Response::new(Body::empty())
         } else {
-            Response::new(Body::new(Full::new(Bytes::from_static(content))))
+            Response::new(Body::new(Full::new(file.content.clone())))
         };
         if is_known {
             *answer.status_mut() = StatusCode::NOT_MODIFIED;
         }
-        let ask_again = HeaderValue::from_static("no-cache");
+        let content_type = HeaderValue::from_static(file.content_type);
         for (name, value) in [
-            (header::CONTENT_TYPE, HeaderValue::from_static(kind)),
-            (header::ETAG, tag.clone()),
-            (header::CACHE_CONTROL, ask_again),
+            (header::CONTENT_TYPE, content_type),
+            (header::ETAG, file.etag.clone()),
+            (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
             // The response depends on `Accept`, because clients other than browsers get plain text
             // for `/`.
             (header::VARY, HeaderValue::from_static("accept")),
@@ -177,19 +146,22 @@ mod tests {
 
     #[test]
     fn the_whole_page_is_small_and_loads_nothing_that_is_missing() {
-        let size: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
+        let Files(files) = Files::new();
+        let size: usize = files.iter().map(|file| file.content.len()).sum();
         assert!(size < 128 << 10, "{size} bytes");
-        let names: Vec<_> = FILES.iter().map(|(path, ..)| *path).collect();
-        for (path, _, content) in FILES {
-            let text = std::str::from_utf8(content).expect("UTF-8");
-            let loaded = text
-                .split("\"./")
-                .skip(1)
-                .filter_map(|s| s.split('"').next());
-            for name in loaded.filter(|name| name.ends_with(".js")) {
-                let name = format!("/dashboard/{name}");
-                assert!(names.contains(&&*name), "{path} loads {name}");
+        for (name, source) in SOURCES {
+            for import in source.split("from './").skip(1) {
+                let import = import.split('\'').next().unwrap();
+                let is_served = SOURCES.iter().any(|(served, _)| *served == import);
+                assert!(is_served, "{name} loads {import}");
             }
         }
+    }
+
+    #[test]
+    fn comments_are_removed_and_code_keeps_its_line() {
+        let source = "// a\n/**\n * b\n */\n  f('//c', /* d */ 2\n  * 3);\n/** e */ g();\n";
+        let code = "\n\n\n\nf('//c', /* d */ 2\n* 3);\n g();\n";
+        assert_eq!(compact(source), code);
     }
 }

@@ -1,17 +1,18 @@
 //! Builds the dashboard's snapshot of the fleet, and the changes since the previous snapshot.
 //!
 //! The snapshot holds API messages as JSON, grouped by kind and name. It omits the details that
-//! only a backend's own page shows. Only changed values are sent, so statistics are rounded to two
-//! digits to make them change less often.
+//! only a backend's or service's own page shows, such as its endpoints and routes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use breaker_core::BackendName;
 use bytes::Bytes;
 use prost::Message;
 use rampmeter_api::{json, v1};
 use serde_json::{Map, Value};
 use tokio::{sync::watch, time::Instant};
 
+use super::shorten::{shorten, two_digits};
 use crate::{
     api::services::{
         configs,
@@ -59,6 +60,9 @@ struct Known {
     encoded: Vec<u8>,
     fields: Map<String, Value>,
 }
+
+/// Converts an encoded message to its JSON fields.
+type Decode<'a> = dyn Fn(&[u8]) -> Map<String, Value> + 'a;
 
 impl DashboardState {
     /// Creates an empty snapshot of the fleet. `version` is the hash of the dashboard's static
@@ -108,6 +112,7 @@ impl DashboardState {
     /// server-sent event for open dashboards.
     pub(super) async fn look(&mut self, plane: &Plane) -> Bytes {
         let mut overview = self.reader.overview();
+        let counts = endpoint_counts(plane, &overview.backends);
         shorten(&mut overview);
         let Overview {
             fleet,
@@ -122,12 +127,16 @@ impl DashboardState {
         };
         let hosts = hosts_of(plane, &agents);
         let mut changes = Map::new();
-        let mut compare = |kind, message, now: Vec<(String, Vec<u8>)>| {
-            let known = self.known.entry(kind).or_default();
-            let changed = changed(known, message, now);
+        let mut update = |kind, decode: &Decode<'_>, now: Vec<(String, Vec<u8>)>| {
+            let changed = changed(self.known.entry(kind).or_default(), decode, now);
             if !changed.is_empty() {
                 changes.insert(kind.to_owned(), changed.into());
             }
+        };
+        let from_json = |text: &[u8]| serde_json::from_slice(text).unwrap_or_default();
+        update("endpointCounts", &from_json, counts);
+        let mut compare = |kind, message: &str, now: Vec<(String, Vec<u8>)>| {
+            update(kind, &|encoded: &[u8]| fields(message, encoded), now);
         };
         compare(
             "fleet",
@@ -149,14 +158,15 @@ impl DashboardState {
         let drains = endpoint_drains::in_force(plane);
         let drained = |d: &v1::EndpointDrain| format!("{} {}", d.backend, d.endpoint);
         compare("endpointDrains", "EndpointDrain", named(drains, drained));
-        compare(
-            "rollouts",
-            "Rollout",
-            named(
-                [rollouts::problems(plane), rollouts::watched(plane)].concat(),
-                |one| one.id.clone(),
-            ),
-        );
+        let standbys = named(standbys(plane), |one| one.backend.clone());
+        compare("standbys", "Standby", standbys);
+        let rollouts = [
+            rollouts::problems(plane),
+            rollouts::watched(plane),
+            rollouts::lately_finished(plane),
+        ];
+        let rollouts = named(rollouts.concat(), |one| one.id.clone());
+        compare("rollouts", "Rollout", rollouts);
         compare(
             "splits",
             "Split",
@@ -224,6 +234,37 @@ impl DashboardState {
     }
 }
 
+/// Returns, as JSON, how many endpoints of each backend are in the fleet file, unhealthy and
+/// ejected. Like the API's messages, the JSON omits zeros.
+fn endpoint_counts(plane: &Plane, backends: &[v1::Backend]) -> Vec<(String, Vec<u8>)> {
+    let now = plane.clock().now();
+    let of = |backend: &v1::Backend| {
+        let checked = backend.endpoint_status.iter();
+        let name = BackendName::parse(&backend.name).ok()?;
+        let ejections = plane.ejections().listed(&name, now);
+        let counts = [
+            ("listed", backend.endpoints.len()),
+            ("unhealthy", checked.filter(|one| !one.healthy).count()),
+            ("ejected", ejections.iter().filter(|one| one.is_out).count()),
+        ];
+        let counts = Value::from_iter(counts.into_iter().filter(|(_, count)| *count > 0));
+        Some((backend.name.clone(), counts.to_string().into_bytes()))
+    };
+    backends.iter().filter_map(of).collect()
+}
+
+/// Returns the idle backends. Only those with a fault keep their summary, which changes as time
+/// passes.
+fn standbys(plane: &Plane) -> Vec<v1::Standby> {
+    let mut all = plane.standbys().list();
+    for standby in &mut all {
+        if standby.unreachable_endpoints.is_empty() {
+            standby.summary.clear();
+        }
+    }
+    all
+}
+
 /// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard
 /// updates small.
 fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
@@ -260,7 +301,7 @@ fn named<M: Message>(
 /// fields that changed, keyed by message name, with `null` for a field or message that was removed.
 fn changed(
     known: &mut BTreeMap<String, Known>,
-    message: &str,
+    decode: &Decode<'_>,
     now: Vec<(String, Vec<u8>)>,
 ) -> Map<String, Value> {
     let mut changes = Map::new();
@@ -274,7 +315,7 @@ fn changed(
             Some(other) => other.fields,
             None => Map::new(),
         };
-        let fields = fields(message, &encoded);
+        let fields = decode(&encoded);
         let gone = was.keys().filter(|key| !fields.contains_key(*key));
         let gone = gone.map(|key| (key.clone(), Value::Null));
         let new = fields
@@ -305,136 +346,9 @@ fn message(mut fields: Map<String, Value>, plane: &Plane) -> Bytes {
     format!("data: {}\n\n", Value::Object(fields)).into()
 }
 
-/// Removes the fields that change constantly or that the dashboard's overview does not show, to
-/// keep dashboard updates small.
-fn shorten(all: &mut Overview) {
-    for replica in &mut all.fleet.replicas {
-        replica.last_heard = None;
-    }
-    for service in &mut all.services {
-        // Drop the service summary, because its countdowns would change every second. The page can
-        // show the failover plan's summary instead.
-        service.summary.clear();
-        service.quotas.clear();
-        if let Some(of) = &mut service.service {
-            of.traffic = None;
-        }
-        if let Some(traffic) = &mut service.traffic {
-            shorten_traffic(traffic);
-        }
-    }
-    for backend in &mut all.backends {
-        shorten_backend(backend);
-    }
-    for agent in &mut all.agents {
-        agent.round_trip = None;
-        // Send `last_heard` only for agents that have lost contact, and round it down to minutes so
-        // that it rarely causes a dashboard update.
-        let silence = agent.last_heard.take().filter(|_| agent.lost);
-        agent.last_heard = silence.map(|silence| prost_types::Duration {
-            seconds: silence.seconds / 60 * 60,
-            nanos: 0,
-        });
-    }
-}
-
-fn shorten_traffic(traffic: &mut v1::ServiceTraffic) {
-    let demand = traffic.demand.get_or_insert_default();
-    for rate in [
-        &mut demand.critical,
-        &mut demand.high,
-        &mut demand.normal,
-        &mut demand.low,
-        &mut traffic.succeeded_per_second,
-        &mut traffic.failed_per_second,
-        &mut traffic.refused_per_second,
-        &mut traffic.shed_per_second,
-        &mut traffic.shadowed_per_second,
-        &mut traffic.over_quota_per_second,
-    ] {
-        *rate = two_digits(*rate);
-    }
-}
-
-fn shorten_backend(backend: &mut v1::Backend) {
-    backend.mix = None;
-    // Remove the outage description at the start of `last_change`, because the dashboard shows
-    // outages separately.
-    if let Some((_, last)) = backend.last_change.rsplit_once(". Last change: ") {
-        backend.last_change = last.to_owned();
-    }
-    backend.admission = backend.admission.map(share);
-    backend.capacity_per_second = backend.capacity_per_second.map(two_digits);
-    for pop in &mut backend.pops {
-        pop.admission = pop.admission.map(share);
-    }
-    for lease in &mut backend.trial_leases {
-        lease.expires_in = None;
-    }
-    backend.endpoint_status.retain(|status| !status.healthy);
-    for status in &mut backend.endpoint_status {
-        status.probers.clear();
-        status.probes_per_second = 0.0;
-    }
-    for pop in &mut backend.pop_traffic {
-        pop.requests_per_second = two_digits(pop.requests_per_second);
-        pop.failure_rate = share(pop.failure_rate);
-    }
-    if let Some(traffic) = &mut backend.traffic {
-        traffic.outcomes = None;
-        traffic.in_flight = 0;
-        traffic.failure_rate = traffic.failure_rate.map(share);
-        for rate in [
-            &mut traffic.requests_per_second,
-            &mut traffic.demand_per_second,
-            &mut traffic.rejected_per_second,
-            &mut traffic.retries_per_second,
-            &mut traffic.client_gone_per_second,
-        ] {
-            *rate = two_digits(*rate);
-        }
-    }
-}
-
-/// Rounds a share (0 to 1) to two digits. A share below 1 is never rounded up to 1, because that
-/// would hide that some requests are being restricted.
-fn share(share: f64) -> f64 {
-    if share < 1.0 {
-        two_digits(share).min(0.999)
-    } else {
-        share
-    }
-}
-
-fn two_digits(value: f64) -> f64 {
-    if value == 0.0 {
-        return value;
-    }
-    let digits = 1 - value.abs().log10().floor() as i32;
-    // Scale by a whole power of ten, so that the result prints with the fewest digits.
-    match digits {
-        0.. => (value * 10f64.powi(digits)).round() / 10f64.powi(digits),
-        _ => (value / 10f64.powi(-digits)).round() * 10f64.powi(-digits),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn figures_have_two_digits_and_only_all_is_all() {
-        for (value, short) in [
-            (0.0, 0.0),
-            (0.012_34, 0.012),
-            (1.0, 1.0),
-            (9.96, 10.0),
-            (1234.5, 1200.0),
-        ] {
-            assert_eq!(two_digits(value), short);
-        }
-        assert_eq!((share(0.9999), share(1.0), share(0.0)), (0.999, 1.0, 0.0));
-    }
 
     #[test]
     fn only_changed_fields_are_sent() {
@@ -448,7 +362,8 @@ mod tests {
             named([backend], |b| b.name.clone())
         };
         let mut known = BTreeMap::new();
-        let mut look = |now| Value::Object(changed(&mut known, "Backend", now));
+        let decode = |encoded: &[u8]| fields("Backend", encoded);
+        let mut look = |now| Value::Object(changed(&mut known, &decode, now));
         assert_eq!(
             look(backend("a/x", 1, "it failed")),
             serde_json::json!({"a/x": {"name": "a/x", "trips": 1, "lastChange": "it failed"}})

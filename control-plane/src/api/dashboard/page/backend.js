@@ -2,14 +2,15 @@
 
 import { change } from './change.js';
 import { h } from './draw.js';
+import { endpoints } from './endpoints.js';
 import { fold, summaryOf } from './fold.js';
 import { graphs } from './graphs.js';
 import { call, fleet, link, now } from './live.js';
 import {
-  condition, drillAt, facts, hurt, label, linksOf, mayChange, next, shape, table, time, toService, what, withCommands,
+  avoided, condition, drillAt, facts, hurt, isUnreachable, label, linksOf, mayChange, next, shape, standby, table, time, toService, what, withCommands,
 } from './parts.js';
 import { chosen, timeline } from './timeline.js';
-import { count, notes, percent, rate, reasonOf, since, span, until, version } from './words.js';
+import { count, notes, percent, rate, reasonOf, sentence, since, span, version } from './words.js';
 
 /** How old an explanation may be while figures change. */
 const FRESH = 2000;
@@ -36,13 +37,16 @@ export function backendPage(redraw, [service, region]) {
     .sort((a, b) => (a.id < b.id ? 1 : -1));
   const is = condition(backend);
   const outage = fleet.outages[name];
+  const causes = outage ? [] : fleet.incidents[service]?.causes?.filter((cause) => [name, undefined].includes(cause.backend)) ?? [];
   // The explanation begins with the outage, too.
   const explained = (answer?.summary ?? backend.lastChange ?? '').replace(/^\S+ is (down|throttled|recovering|in a drill)\b.*?(requests? failed[^.]*)\. /, '');
   return [
     h('section', { key: name, class: `headline ${is.tone}` },
       h('h1', {}, shape(is.shape, is.tone), name, h('span', { class: 'pill' }, label(is))),
       outage && h('p', { class: 'why lead' }, h('span', {}, withCommands(outage.summary)), h('a', { href: `#/outages/${outage.id}` }, 'Timeline as Markdown')),
-      h('p', { class: `why ${outage ? 'faint' : ''}` }, explained),
+      causes.map(({ summary }) => h('p', { class: 'why lead' }, sentence(summary))),
+      standby(name) && h('p', { class: `why ${isUnreachable(name) ? 'lead' : ''}` }, standby(name)),
+      h('p', { class: `why ${outage || causes.length || standby(name) ? 'faint' : ''}` }, explained),
       h('dl', { class: 'story' },
         h('div', {}, h('dt', {}, 'Impact'), h('dd', {}, hurt(service))),
         h('div', {}, h('dt', {}, 'Next'), h('dd', {}, next(backend))),
@@ -50,9 +54,9 @@ export function backendPage(redraw, [service, region]) {
       shown.error && h('p', { class: 'error', role: 'alert' }, shown.error),
       actions(backend)),
     h('div', { key: 'panels', class: 'panels' },
-      timeline(backend, all, graph ? Date.parse(graph.configureTime) : now(), redraw),
+      timeline(backend, all, graph ? Date.parse(graph.configureTime) : now(), redraw), endpoints(name, redraw),
       h('div', { key: 'graphs', class: 'graphs wide' }, graphs(graph?.points ?? [], all, chosen)), answer && [how(answer), state(backend, answer)],
-      answer?.evidence && vantages(answer.evidence), endpoints(answer?.backend ?? backend), history(all)),
+      answer?.evidence && vantages(answer.evidence), history(all)),
   ];
 }
 
@@ -126,7 +130,7 @@ function state(backend, { backend: exact, policy, evidence, configRevision }) {
     ['rejected', `${rate(traffic.rejectedPerSecond)}/s`],
     ['capacity', backend.capacityPerSecond && `${rate(backend.capacityPerSecond)}/s`],
     ['trips', backend.trips && `${backend.trips} consecutive`],
-    ['note', notes(backend, now()).join('; ')],
+    ['note', [avoided(backend.name), ...notes(backend, now())].filter(Boolean).join('; ')],
     ['evidence', evidence && `${reasonOf(evidence.rule)}: score ${evidence.score.toFixed(1)} (threshold ${evidence.scoreThreshold.toFixed(1)})`],
     ['opens at', policy && `${percent(policy.failureRateThreshold)} failures over ${span(policy.window)}, with at least ${count(policy.minRequestVolume, 'request')}`],
     ['stays open', policy && `for ${span(policy.openDuration)}, backing off to ${span(policy.maxOpenDuration)}; closes after ${count(policy.halfOpenSuccesses, 'successful trial')}; ramps up over ${span(policy.rampDuration)}`],
@@ -148,23 +152,6 @@ function vantages({ pops, suspects, popsFailing, popsActive, popsNeeded, coverag
       table('Suspect agents', ['Agent', 'POP', 'Failed or slow', 'Requests', 'Score'], suspects.map((one) => (
         { key: one.agent, tone: 'warn', cells: [one.agent, one.pop, one.bad, one.requests, one.score.toFixed(1)] }))),
     ]);
-}
-
-function endpoints({ name, endpoints: all = [], endpointStatus: status = [] }) {
-  const found = new Map(status.map((one) => [one.endpoint, one]));
-  return h('section', { class: 'panel wide' }, h('header', {}, h('h2', {}, 'Endpoints')),
-    table('Endpoints', ['Endpoint', 'Health', 'Error', 'Drain'], all.map((endpoint) => {
-      const one = found.get(endpoint);
-      const ill = one && (!one.healthy || one.unhealthyPops?.length > 0);
-      const word = !one ? 'not checked' : !one.healthy ? 'unhealthy' : ill ? `unhealthy at ${one.unhealthyPops.join(', ')}` : 'healthy';
-      const tone = !one ? '' : ill ? 'bad' : 'good';
-      const drain = fleet.endpointDrains[`${name} ${endpoint}`];
-      const drained = [drain && `by ${drain.actor}, expires ${until(drain.expireTime, now())}: ${drain.reason} `,
-        mayChange(name.split('/')[0]) && (drain || all.length > 1) && h('button', {
-          type: 'button', onclick: () => change(drain ? 'undrainEndpoint' : 'drainEndpoint', { backend: name, endpoint }),
-        }, drain ? 'End the drain…' : 'Drain endpoint…')];
-      return { key: endpoint, cells: [endpoint, h('span', { class: `badge ${tone}` }, one && shape(ill ? 'OPEN' : 'CLOSED', tone), word), one?.error || '–', drained] };
-    })));
 }
 
 function history(events) {

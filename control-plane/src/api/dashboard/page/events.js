@@ -4,7 +4,7 @@ import { h } from './draw.js';
 import { fold, summaryOf } from './fold.js';
 import { call, fleet, link, now } from './live.js';
 import { about, facts, table, time, what } from './parts.js';
-import { clock, reasonOf, version } from './words.js';
+import { clock, kindOf, reasonOf, version } from './words.js';
 
 const HOUR = 3_600_000;
 const SPANS = [['', 'All stored events'], ['15m', 'Last 15 minutes'], ['1h', 'Last hour'], ['6h', 'Last 6 hours'], ['24h', 'Last day'], ['at', 'Custom range']];
@@ -41,7 +41,7 @@ export function eventsPage(redraw, [id], query) {
   };
   const found = all.filter((event) => {
     const at = Date.parse(event.eventTime);
-    const text = `${event.backend} ${event.service} ${event.kind} ${event.summary} ${event.actor} ${event.actorReason}`.toLowerCase();
+    const text = `${event.backend} ${event.service} ${kindOf(event)} ${event.summary} ${event.actor} ${event.actorReason}`.toLowerCase();
     return at >= from && at <= to && wanted.every((word) => text.includes(word));
   });
   const rows = query.has('each') ? found.map((event) => ({ event, count: 1 })) : fold(found);

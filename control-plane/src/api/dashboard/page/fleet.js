@@ -3,10 +3,10 @@
 import { h, remember } from './draw.js';
 import { flows } from './flows.js';
 import { harmed, incidentCards, incidents, severity, toneOf } from './incidents.js';
-import { fleet, isPartialView } from './live.js';
-import { backendsOf, condition, drillAt, isOf, label, shape, toBackend, toService, withCommands } from './parts.js';
+import { fleet, isPartialView, now } from './live.js';
+import { avoided, backendsOf, condition, drillAt, isOf, isUnreachable, label, shape, toBackend, toService, withCommands } from './parts.js';
 import { changeCards, changeHeadline } from './rollouts.js';
-import { byName, callers, count, percent, rate, regionOf, serviceOf, span, total } from './words.js';
+import { byName, callers, count, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
 
 /** Returns the ongoing region outages. A record from an older replica has no headline, and is shown only as a problem. */
 const regionsDown = () => Object.values(fleet.regionOutages).filter((outage) => outage.headline);
@@ -19,10 +19,11 @@ export function fleetPage(redraw, _, query) {
   const isOthers = (name) => name in fleet.services && !isOf(owner, name);
   const worst = backends.map((backend) => ({ backend, is: condition(backend) }))
     .filter(({ is }) => is.rank < 9);
-  // Outages, rollouts and splits have cards.
+  // Outages, standbys, rollouts and splits have cards.
   const problems = (fleet.all.problems ?? []).filter((text) => !isPartialView(text) && !regionsDown().some((outage) => text.startsWith(outage.headline)))
     .filter((text) => !/`rampctl (rollout|split resume)/.test(text) && !isOthers(serviceOf(text.split(' ')[0])))
     .filter((text) => !/^clients of |^\d+ more (services have affected|services are rejecting|backends have an outage|backends are slow)/.test(text))
+    .filter((text) => !fleet.standbys[/^(?:standby|backend) (\S+) /.exec(text)?.[1]]?.unreachableEndpoints)
     .filter((text) => !fleet.outages[text.split(' ')[0]] && !/^\S+ is (slow,|rejecting) /.test(text));
   return [
     headline(worst, backends, owner),
@@ -51,6 +52,8 @@ function headline(worst, backends, owner) {
   else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is down${served}`, ofDown];
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are down${served}`, ofDown];
   else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`${worst[0].backend.name} is in a drill`, 'hand'];
+  else if (first?.causes && worst.every(({ backend }) => serviceOf(backend.name) === first.service)) [text, tone] = [`${first.service}: ${first.causes[0].summary}`, 'warn'];
+  else if (worst.length === 1 && isUnreachable(worst[0].backend.name)) [text, tone] = [`The ${fleet.standbys[worst[0].backend.name].summary.split(' (')[0]}`, 'warn'];
   else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs attention`, 'warn'];
   else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need attention`, 'warn'];
   else if (first?.harm === 'HARM_RECENT') [text, tone] = [`${first.service}: ${first.summary}`, 'warn'];
@@ -64,7 +67,7 @@ function headline(worst, backends, owner) {
   if (tone === 'good' && unrouted > wanted / 20) [text, tone] = [`${percent(unrouted / wanted)} of requests match no route`, 'warn'];
   const figures = [
     ['requests/s', rate(wanted)],
-    ['not served', lost ? percent(lost / wanted) : '0%', lost > 0],
+    ['failed or rejected', lost ? percent(lost / wanted) : '0%', lost > 0],
     ...(unrouted ? [['no route', `${rate(unrouted)}/s`, true]] : []),
     ['agents in sync', `${all.agentsInSync ?? 0} of ${all.agents ?? 0}`, all.agentsInSync !== all.agents],
     ['store', all.storeAvailable ? 'available' : 'NOT available', !all.storeAvailable],
@@ -99,20 +102,28 @@ function services(redraw, owner) {
       h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, 'Service'),
         regions.map((region) => h('th', { scope: 'col', key: region }, region)))),
       h('tbody', {}, names.map(({ name }) => h('tr', { key: name },
-        h('th', { scope: 'row' }, h('a', { class: 'name', href: toService(name) }, name), serviceLine(fleet.services[name])),
+        h('th', { scope: 'row' }, h('a', { class: 'name', href: toService(name) }, name), serviceLine(name)),
         regions.map((region) => {
           const backend = fleet.backends[`${name}/${region}`];
           return h('td', { key: region, class: backend ? '' : 'none' }, backend && cell(backend));
         }))))));
 }
 
-const serviceLine = remember(({ traffic = {} }) => {
+function serviceLine(name) {
+  const incident = fleet.incidents[name];
+  return incident?.causes && toneOf(incident) ? h('span', { class: 'figures warn' }, incident.summary) : trafficLine(fleet.services[name]);
+}
+
+const trafficLine = remember(({ traffic = {} }) => {
   const lost = (traffic.failedPerSecond ?? 0) + (traffic.refusedPerSecond ?? 0) + (traffic.overQuotaPerSecond ?? 0);
   return h('span', { class: `figures ${lost ? 'warn' : ''}` }, total(traffic.demand) || lost ? callers(traffic) : 'no traffic');
 });
 
 /** A drill or an outage changes a cell, though its backend stays the same. */
-const cell = (backend) => (drillAt(backend.name) || fleet.outages[backend.name] || severity(serviceOf(backend.name)) ? describe(backend) : calmCell(backend));
+function cell(backend) {
+  const { name } = backend;
+  return drillAt(name) || fleet.outages[name] || fleet.standbys[name] || avoided(name) || severity(serviceOf(name)) ? describe(backend) : calmCell(backend);
+}
 
 const calmCell = remember(describe);
 
@@ -121,6 +132,7 @@ function describe(backend) {
   const traffic = backend.traffic ?? {};
   const failing = traffic.failureRate ?? 0;
   const part = backend.admission < 1 && backend.admission > 0;
+  const served = fleet.standbys[backend.name]?.lastServedTime;
   return h('a', { class: `cell ${is.tone}`, href: toBackend(backend.name) },
     h('span', { class: 'state' }, shape(is.shape, is.tone), label(is),
       part && h('span', { class: 'share' }, percent(backend.admission))),
@@ -129,5 +141,5 @@ function describe(backend) {
       h('span', {}, `${rate(traffic.requestsPerSecond)}/s`),
       h('span', { class: failing >= 0.05 ? 'warn' : '' }, percent(failing)),
       h('span', {}, span(traffic.latencyP99)))
-      : h('span', { class: 'figures' }, 'no requests'));
+      : h('span', { class: 'figures' }, served ? `last served ${since(served, now())} ago` : 'no requests'));
 }

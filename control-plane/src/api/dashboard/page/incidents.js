@@ -3,8 +3,10 @@
 import { change } from './change.js';
 import { h } from './draw.js';
 import { fleet, now } from './live.js';
-import { backendsOf, badge, condition, drillAt, isOf, linksOf, mayChange, next, shape, toBackend, toService, withCommands } from './parts.js';
-import { byName, callers, count, drilled, regionOf, since } from './words.js';
+import {
+  avoided, backendsOf, badge, clients, condition, drillAt, isOf, isUnreachable, linksOf, mayChange, next, shape, standby, toBackend, toService, withCommands,
+} from './parts.js';
+import { byName, count, drilled, regionOf, sentence, since } from './words.js';
 
 /** @typedef {Record<string, any>} Message */
 
@@ -58,25 +60,39 @@ function cause({ name, override, drain }) {
   // The counts after the first semicolon are on the backend's page.
   const outage = fleet.outages[name]?.summary.split(';')[0];
   if (forced) return `${forced.actor}: ${forced.reason}${outage ? `. The backend is ${outage}` : ''}`;
-  return outage?.replace(/^(down|throttled|recovering,) /, '');
+  return outage?.replace(/^(down|throttled|recovering,) /, '') ?? standby(name) ?? avoided(name);
 }
+
+/** A cause with several endpoints names only their backend. @param {Message} cause */
+const isAboutEndpoints = ({ backend, endpoint, route, status }) => Boolean(endpoint || (backend && !route && !status));
+
+/** Returns the advice for a backend whose service has no incident. @param {Message} backend */
+const adviceFor = ({ name }) => (isUnreachable(name)
+  ? `Start ${name} or correct its endpoints in the fleet file, because it could not take over now.`
+  : `Select Explain to check the requests and endpoints of ${name}.`);
 
 /** @param {string} service */
 export function card(service) {
   const [incident, backends] = [fleet.incidents[service], unhealthy(service)];
-  const { traffic, proposedPlan: plan } = fleet.services[service];
+  const { proposedPlan: plan } = fleet.services[service];
   const [worst] = backends;
+  const causes = /** @type {Message[]} */ (incident?.causes ?? []);
+  const withEndpoints = causes.find(isAboutEndpoints)?.backend;
+  const explained = withEndpoints ?? worst?.name;
   const tone = toneOf(incident) ?? (worst && condition(worst).tone === 'hand' ? 'hand' : 'warn');
   return h('article', { key: `card ${service}`, class: `card ${tone}` },
     h('header', {}, h('h2', {}, h('a', { href: toService(service) }, service)),
       incident && [h('b', { class: 'hurt' }, incident.summary), h('span', { class: 'faint' }, `began ${since(incident.startTime, now())} ago`)]),
-    h('p', { class: 'advice' }, withCommands(incident?.advice ?? `Select Explain to check the requests and endpoints of ${worst.name}.`)),
+    causes.length > 0 && h('ul', { class: 'causes' }, causes.map(({ summary }) => h('li', {}, sentence(summary)))),
+    incident?.mitigation && h('p', { class: 'mitigation' }, withCommands(incident.mitigation)),
+    h('p', { class: 'advice' }, withCommands(incident?.advice ?? adviceFor(worst))),
     h('dl', {},
-      h('dt', {}, 'Clients'), h('dd', {}, callers(traffic)),
+      h('dt', {}, 'Clients'), h('dd', {}, clients(service)),
       backends.map((one) => [h('dt', {}, h('a', { href: toBackend(one.name) }, regionOf(one.name))), h('dd', {}, badge(one), ' ', cause(one))]),
-      (plan || worst) && [h('dt', {}, 'Next'), h('dd', {}, plan ? `a failover plan is waiting for approval: ${plan.summary}` : next(worst))]),
+      (plan || (worst && !(incident?.mitigation && condition(worst).plain === 'degraded'))) && [h('dt', {}, 'Next'), h('dd', {}, plan ? `a failover plan is waiting for approval: ${plan.summary}` : next(worst))]),
     h('footer', {}, mayChange(service) && actions(service, backends),
-      worst && [h('a', { class: 'button', href: toBackend(worst.name) }, 'Explain'), linksOf(worst.name)]));
+      !causes.every(isAboutEndpoints) && location.hash !== toService(service) && h('a', { class: 'button', href: toService(service) }, 'Show routes'),
+      explained && [h('a', { class: 'button', href: toBackend(explained) }, withEndpoints ? 'Show endpoints' : 'Explain'), linksOf(explained)]));
 }
 
 /**
@@ -90,12 +106,13 @@ function actions(service, backends) {
   const button = (kind, text, backend) => h('button', {
     key: text, type: 'button', class: kind === 'approve' && 'main', onclick: () => change(kind, { backend, service, plan, drill: backend && drillAt(backend) }),
   }, `${text}…`);
-  const hasHealthyRegion = backends.length < backendsOf(service).length;
+  // Draining a whole region is the wrong remedy for one endpoint or route.
+  const canMove = backends.length < backendsOf(service).length && !fleet.incidents[service]?.causes;
   return [plan && button('approve', 'Approve'), backends.map((one) => {
     const [{ name }, region] = [one, regionOf(one.name)];
     if (drillAt(name)) return button('stop', 'Stop the drill', name);
     if (one.override) return button('clear', `Clear the override of ${region}`, name);
     if (one.drain) return button('undrain', `End the drain of ${region}`, name);
-    return hasHealthyRegion && condition(one).rank === 2 && button('drain', `Drain ${region}`, name);
+    return canMove && condition(one).rank === 2 && button('drain', `Drain ${region}`, name);
   })];
 }

@@ -3,7 +3,7 @@
 import { h } from './draw.js';
 import { fleet, link, now } from './live.js';
 import {
-  callers, clock, kindOf, modeOf, notes, percent, regionOf, serviceOf, stateOf, until,
+  callers, clock, count, kindOf, modeOf, notes, percent, regionOf, serviceOf, since, stateOf, until,
 } from './words.js';
 
 /** Each state has a shape of its own, for those who do not see its colour. */
@@ -28,6 +28,30 @@ export function drillAt(name) {
 /** A lost agent needs a look for an hour. */
 export const isLately = (agent) => parseFloat(agent.lastHeard ?? '0') < 3600;
 
+export const isUnreachable = (name) => fleet.standbys[name]?.reachability === 'REACHABILITY_UNREACHABLE';
+
+/** Says what is known about an idle backend. Returns undefined for a backend with traffic. */
+export function standby(name) {
+  const one = fleet.standbys[name];
+  if (!one) return undefined;
+  const bad = one.unreachableEndpoints?.join(', ');
+  const state = isUnreachable(name) ? `No endpoint accepts connections (${one.error})`
+    : bad ? `Connections to ${bad} fail (${one.error})`
+      : one.reachability === 'REACHABILITY_REACHABLE' ? 'The backend accepts connections'
+        : `Connections to the backend ${one.notChecked ? 'are not checked' : 'have not been checked by enough agents'}`;
+  return `${state}. ${one.lastServedTime ? `It last served a request ${since(one.lastServedTime, now())} ago` : 'It has no served request on record'}.`;
+}
+
+/** Returns words such as "1 endpoint ejected" if some of a backend's endpoints get no requests. */
+export function avoided(name) {
+  const { ejected, unhealthy } = fleet.endpointCounts[name] ?? {};
+  return [ejected && `${count(ejected, 'endpoint')} ejected`, unhealthy && `${count(unhealthy, 'endpoint')} unhealthy`].filter(Boolean).join(', ');
+}
+
+/** Says what a service's clients get. A response is not called served while the status codes are an incident. */
+export const clients = (service) => callers(fleet.services[service]?.traffic,
+  fleet.incidents[service]?.causes?.some(({ status }) => status > 0 && status < 500) ? 'got a response' : 'served');
+
 /** How urgent a backend is, the most urgent first, with its shape and tone. */
 export function condition(backend) {
   const state = stateOf(backend);
@@ -50,9 +74,11 @@ export function condition(backend) {
   if (outage || backend.admission < 1 || backend.pops?.length > 0) return warn('recovering');
   // A single failed request of a low-traffic backend is an ordinary error.
   if (failing >= 0.05 && failing * backend.traffic.requestsPerSecond > 0.15) return warn('failing');
-  const isIll = backend.endpointStatus?.length > 0 || backend.agentsOpenLocally > 0;
+  if (isUnreachable(backend.name)) return warn('unreachable', 4);
+  const isIll = avoided(backend.name) || fleet.standbys[backend.name]?.unreachableEndpoints || backend.agentsOpenLocally > 0
+    || fleet.incidents[serviceOf(backend.name)]?.causes?.some((cause) => cause.backend === backend.name);
   if (isIll) return warn('degraded', 5);
-  return { rank: 9, shape: 'CLOSED', tone: 'good', word: state, plain: 'up' };
+  return { rank: 9, shape: 'CLOSED', tone: 'good', word: state, plain: backend.name in fleet.standbys ? 'idle' : 'up' };
 }
 
 /** Returns a condition's plain word, such as "down", followed by the breaker's state. */
@@ -67,7 +93,7 @@ export function badge(backend) {
 export function what(event) {
   const kind = kindOf(event);
   if (kind !== 'TRANSITION') {
-    const tone = /REFUSED|EXHAUSTED|UNHEALTHY|SUSPECT|SHADOW_TRIP|PROPOSED|LOST|SHED_STARTED/.test(kind)
+    const tone = /REFUSED|EXHAUSTED|UNHEALTHY|SUSPECT|SHADOW_TRIP|PROPOSED|LOST|SHED_STARTED|NOTICE/.test(kind)
       ? 'warn' : '';
     return h('span', { class: `kind ${tone}` }, kind);
   }
@@ -149,6 +175,8 @@ export function next(backend) {
   if (backend.throttle !== undefined) return 'the throttle is raised as the backend accepts more requests';
   if (backend.admission < 1) return `traffic is ramping up, now at ${percent(backend.admission)}`;
   if (condition(backend).plain === 'overloaded') return 'more requests are admitted as the backend speeds up';
+  if (isUnreachable(backend.name)) return 'failover counts on this backend again once it accepts a connection';
+  if (fleet.endpointCounts[backend.name]?.ejected) return 'an ejected endpoint returns once its trial requests succeed';
   return notes(backend, now()).join('; ') || 'no change is expected';
 }
 
@@ -160,7 +188,9 @@ export function hurt(service) {
     + (traffic.overQuotaPerSecond ?? 0);
   if (!lost && !traffic.succeededPerSecond) return `none: ${service} has no traffic`;
   if (!lost && fleet.incidents[service]?.slowBackends) return `${callers(traffic)}, but slowly`;
-  return lost ? h('span', { class: 'hurt bad' }, `clients of ${service}: ${callers(traffic)}`) : `none: ${callers(traffic)}`;
+  const { harm, summary } = fleet.incidents[service] ?? {};
+  if (harm === 'HARM_UNSERVED') return h('span', { class: 'hurt bad' }, `clients of ${service}: ${summary} (${clients(service)})`);
+  return `${lost ? `clients of ${service}` : 'none'}: ${callers(traffic)}`;
 }
 
 export const time = (at) => h('time', { datetime: at, title: new Date(at).toString() }, clock(at));

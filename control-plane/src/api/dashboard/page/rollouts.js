@@ -17,8 +17,12 @@ const rollouts = (owner) => Object.values(fleet.rollouts).filter((one) => !owner
 const splits = (owner) => Object.values(fleet.splits).filter((one) => isOf(owner, one.service));
 
 /** @param {Message} rollout */
-const stateOf = (rollout) => (rollout.watch?.state === 'WATCH_STATE_BACKGROUND' ? 'watching'
-  : rollout.state.replace('ROLLOUT_STATE_', '').replace('TAKEN_BACK', 'rolled back').toLowerCase());
+function stateOf({ state, watch, verified, notVerified }) {
+  if (watch?.state === 'WATCH_STATE_BACKGROUND') return 'watching';
+  if (state !== 'ROLLOUT_STATE_DONE') return state.replace('ROLLOUT_STATE_', '').replace('TAKEN_BACK', 'rolled back').toLowerCase();
+  // An operator's promotion and an older replica's rollout verify nothing.
+  return !verified ? 'not verified' : notVerified ? 'partly verified' : 'verified';
+}
 
 /** @param {string} owner */
 export function changeHeadline(owner) {
@@ -45,22 +49,29 @@ function inWords(counts) {
  * @param {Record<string, string>} buttons the button labels, keyed by the kind of change
  */
 function card({ title, state, when, target }, facts, buttons) {
-  const [tone, form] = state.endsWith('back') ? ['warn', 'PART'] : ['hand', 'HAND'];
+  const [tone, form] = state === 'verified' ? ['good', 'CLOSED'] : /back|verified/.test(state) ? ['warn', 'PART'] : ['hand', 'HAND'];
   return h('article', { key: title, class: `card ${tone}` },
     h('header', {}, h('span', { class: `badge ${tone}` }, shape(form), state), h('h2', {}, title), h('span', { class: 'faint' }, when)),
     h('dl', {}, facts.filter(([, value]) => value).map(([name, value]) => [h('dt', {}, name), h('dd', {}, value)])),
-    mayChange(target.service) && h('footer', {}, Object.entries(buttons).map(([kind, text]) =>
+    mayChange(target.service) && Object.keys(buttons).length > 0 && h('footer', {}, Object.entries(buttons).map(([kind, text]) =>
       h('button', { key: kind, type: 'button', onclick: () => change(kind, target) }, `${text}…`))));
 }
 
+/** @param {string[]} lines @param {string} form @param {string} tone */
+const marked = (lines, form, tone) => lines.map((line) => h('div', { class: 'marked' }, shape(form, tone), line));
+
 /** @param {Message} rollout */
 function ofRollout(rollout) {
-  const { id, summary, changes, source, notes } = rollout;
+  const { id, summary, changes, source, verified, notVerified, confirmed } = rollout;
+  // The notes repeat `notVerified` for older clients.
+  const notes = rollout.notes?.filter((/** @type {string} */ note) => !notVerified || !note.startsWith('not verified'));
   const state = stateOf(rollout);
   const when = state === 'running' ? `${since(rollout.stageStartTime, now())} of ${span(rollout.stageTime)}` : `${since(rollout.updateTime, now())} ago`;
   const first = { running: { pause: 'Pause' }, paused: { resume: 'Resume' } }[state];
   return card({ title: `Rollout ${id}`, state, when, target: { id } }, [
-    ['Stage', summary.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes], ['Owners', rollout.owners?.join(', ')], ['Source', source],
+    ['Stage', summary.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes],
+    ['Verified', verified && marked([verified.join(', ')], 'CLOSED', 'good')], ['Not verified', notVerified && marked(notVerified, 'PART', 'warn')],
+    ['Confirmed', confirmed?.join(', ')], ['Owners', rollout.owners?.join(', ')], ['Source', source],
     ['New config', inWords(rollout.staged)], ['Old config', inWords(rollout.others)], ['Note', notes?.join('. ')],
   ], first ? { ...(!rollout.watch && first), promote: 'Promote', abort: 'Abort' } : state === 'watching' ? { abort: 'Abort' } : {});
 }

@@ -4,7 +4,7 @@
 const bare = (value, type) => (value ?? '').replace(`${type}_`, '') || '?';
 export const stateOf = (of) => bare(of.state, 'BREAKER_STATE');
 export const modeOf = (of) => bare(of.mode, 'MODE');
-export const kindOf = (event) => bare(event.kind, 'EVENT_KIND');
+export const kindOf = (event) => bare(event.kind ?? 'NOTICE', 'EVENT_KIND').replace('UNSPECIFIED', 'NOTICE');
 export const reasonOf = (reason) =>
   bare(reason, 'TRIP_REASON').toLowerCase().replaceAll('_', ' ');
 
@@ -23,6 +23,8 @@ export function rate(value = 0) {
 }
 
 export const count = (n, of) => `${n} ${of}${n === 1 ? '' : 's'}`;
+
+export const sentence = (clause) => `${clause.replace(/^./, (first) => first.toUpperCase())}.`;
 
 /** Two units are enough: `3m 12s`. */
 export function duration(ms) {
@@ -83,8 +85,8 @@ export function drilled(drill) {
 }
 
 /** What callers of a service get, in figures. */
-export function callers(traffic = {}) {
-  const parts = [`${rate(traffic.succeededPerSecond)}/s served`];
+export function callers(traffic = {}, served = 'served') {
+  const parts = [`${rate(traffic.succeededPerSecond)}/s ${served}`];
   const add = (value, what) => value > 0 && parts.push(`${rate(value)}/s ${what}`);
   add(traffic.failedPerSecond, 'failed');
   add(traffic.refusedPerSecond, 'rejected');
@@ -117,8 +119,6 @@ export function notes(backend, now) {
   ]) {
     if (value > 0 && value >= notable) all.push(`${rate(value)}/s ${what}`);
   }
-  const ill = (backend.endpointStatus ?? []).filter((status) => !status.healthy).length;
-  if (ill) all.push(`${ill} of ${backend.endpoints?.length} endpoints unhealthy`);
   const { override: over, drain } = backend;
   if (over) {
     const ends = until(over.expireTime, now);
