@@ -98,6 +98,13 @@ pub(crate) fn response_buffer_bytes(limits: &UpstreamLimits) -> usize {
     limits.max_header_bytes as usize + lines
 }
 
+/// Returns the limit on the number of headers that hyper must be given, or `None` if `max_headers`
+/// is hyper's own default. With any explicit limit, hyper fills two arrays for every message.
+pub(crate) fn custom_header_count(max_headers: u32) -> Option<usize> {
+    const HYPER_DEFAULT: u32 = 100;
+    (max_headers != HYPER_DEFAULT).then_some(max_headers as usize)
+}
+
 /// Returns the HTTP/2 header list size to accept for responses, which is twice the configured
 /// limit.
 pub(crate) fn response_list_bytes(limits: &UpstreamLimits) -> u32 {

@@ -356,9 +356,11 @@ fn http1_builder(limits: &HostLimits) -> http1::Builder {
     let header = header_buffer_bytes(limits);
     builder
         .header_read_timeout(None)
-        .max_headers(limits.max_headers as usize)
         .max_header_size(header)
         .max_buf_size(header.max(MAX_BUFFER_BYTES));
+    if let Some(count) = crate::limits::custom_header_count(limits.max_headers) {
+        builder.max_headers(count);
+    }
     builder
 }
 

@@ -403,9 +403,11 @@ pub(crate) fn http1_builder(limits: &UpstreamLimits) -> http1::Builder {
     let mut builder = http1::Builder::new();
     let header = response_buffer_bytes(limits);
     builder
-        .max_headers(limits.max_headers as usize)
         .max_header_size(header)
         .max_buf_size(header.max(MAX_BUFFER_BYTES));
+    if let Some(count) = crate::limits::custom_header_count(limits.max_headers) {
+        builder.max_headers(count);
+    }
     builder
 }
 
