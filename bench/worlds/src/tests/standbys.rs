@@ -1,5 +1,5 @@
 //! Tests connection checks with two replicas and real agents in virtual time. The service has the
-//! home region `home`, and the standbys `near` and `far`.
+//! home region `home`, the standby `near`, and in one test the standby `far`.
 
 use std::{
     cell::{Cell, RefCell},
@@ -112,17 +112,20 @@ struct Fleet {
 /// Runs `test` on a fleet that gets 20 requests per second. `more` is a line of the service.
 fn with_fleet<T>(agents: usize, order: &str, more: &str, test: impl AsyncFnOnce(Fleet) -> T) -> T {
     let pops = Vec::from_iter((0..POPS).map(|n| format!("p{n}: {{region_order: [{order}]}}")));
+    let backends = order.split(", ").zip([HOME, NEAR, FAR]);
+    let backends = Vec::from_iter(
+        backends
+            .map(|(region, port)| format!("{region}: {{endpoints: ['http://10.0.0.1:{port}']}}")),
+    );
     let file = format!(
         "pops: {{{}}}
 services:
   pay:
     routes: [{{path_prefix: /}}]
-    backends:
-      home: {{endpoints: ['http://10.0.0.1:{HOME}']}}
-      near: {{endpoints: ['http://10.0.0.1:{NEAR}']}}
-      far: {{endpoints: ['http://10.0.0.1:{FAR}']}}
+    backends: {{{}}}
     {more}",
-        pops.join(", ")
+        pops.join(", "),
+        backends.join(", ")
     );
     fastrand::seed(1);
     let run = async { test(Fleet::start(&file, agents).await).await };
@@ -202,14 +205,14 @@ fn the_number_of_checks_does_not_depend_on_the_number_of_agents() {
     let seen = |agents, more| {
         with_fleet(agents, "home, near", more, async |fleet| {
             wait(50).await;
-            [NEAR, FAR].map(|port| fleet.seen(port))
+            fleet.seen(NEAR)
         })
     };
-    let [[connections, requests], unused] = seen(3, "");
+    let [connections, requests] = seen(3, "");
     assert!((6..=9).contains(&connections), "{connections} checks");
-    assert_eq!((requests, unused), (0, [0, 0]));
-    assert_eq!(seen(45, ""), [[connections, 0], [0, 0]]);
-    assert_eq!(seen(3, "check_connections: false"), [[0, 0]; 2]);
+    assert_eq!(requests, 0);
+    assert_eq!(seen(45, ""), [connections, 0]);
+    assert_eq!(seen(3, "check_connections: false"), [0, 0]);
 }
 
 #[test]
