@@ -156,8 +156,8 @@ fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.by(all.gauge("rampmeter_agent_avoided", help), "reason", |w| {
         AVOID_REASONS.map(|reason| (reason.as_str(), w.backend.shared.avoid.holds(reason, now)))
     });
-    let help = "Number of URLs that fail only at this backend, and are therefore sent to another region \
-         first.";
+    let help = "Number of kinds of request (URLs, or methods on a route) that fail only at this \
+         backend, and are therefore sent to another region first.";
     listed.each(all.gauge("rampmeter_agent_moved_urls", help), |w| {
         w.backend.shared.moved.count()
     });
