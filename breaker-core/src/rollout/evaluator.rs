@@ -238,9 +238,8 @@ impl StageEvaluator {
                 .filter(|symptom| history.findings[*symptom as usize] == Finding::Harmful)
                 .min_by_key(|symptom| *symptom == Symptom::Slow);
             let lock_out = history.lock_out(service, name);
-            let has_outage = service.has_outage() || history.findings.contains(&Finding::Outage);
             let routes = self.routes.entry(name.clone()).or_default();
-            let of_routes = routes.evaluate(name, evidence, has_outage);
+            let of_routes = routes.evaluate(name, evidence, history.outage_share(service));
             harmed.extend(match symptom {
                 Some(symptom) => Some(comparison.describe(symptom, name)),
                 None => of_routes
@@ -325,6 +324,17 @@ impl History {
             .criteria
             .fails_health_checks
             .then(|| self.at_failed_checks.unwrap_or(service.staged));
+    }
+
+    /// Returns the share of a service's requests that an outage hits. An outage that agents with the old
+    /// file confirm counts as total, because it can explain any loss.
+    fn outage_share(&self, service: &ServiceEvidence) -> f64 {
+        let of_outage = Symptom::ALL
+            .into_iter()
+            .filter(|symptom| self.findings[*symptom as usize] == Finding::Outage);
+        of_outage
+            .map(|symptom| symptom.share(service.staged).rate())
+            .fold(f64::from(service.has_outage()), f64::max)
     }
 
     /// Detects an established client that the change locks out, unless an outage can explain that.

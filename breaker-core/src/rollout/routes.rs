@@ -7,6 +7,7 @@
 //! groups by inventing paths.
 
 mod case;
+mod established;
 mod outcomes;
 mod rule;
 mod tracker;
@@ -156,7 +157,7 @@ impl RouteEvidence {
     pub fn with_baseline(&self, last_stage: &Self) -> Self {
         let baselines = last_stage.groups().map(|(group, evidence)| {
             let baseline = GroupEvidence {
-                before: evidence.baseline(),
+                before: evidence.with_old_file(),
                 ..GroupEvidence::default()
             };
             (group, baseline)

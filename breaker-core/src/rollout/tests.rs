@@ -60,6 +60,47 @@ fn the_loss_of_all_writes_exports_or_websockets_is_found() {
 }
 
 #[test]
+fn a_quiet_services_failing_writes_do_not_pass_for_an_outage() {
+    let found = (0..20).filter(|seed| {
+        let scenario = Scenario {
+            load: 0.1,
+            ..selective(Harm::Answers(ResponseClass::Failed), Sort::Write)
+        };
+        scenario.rollback(*seed).is_some()
+    });
+    let found = found.count();
+    assert!(found >= 18, "{found}");
+}
+
+#[test]
+fn the_agents_own_responses_are_found_after_the_commit_although_the_routes_changed() {
+    for seed in 0..6 {
+        let scenario = Scenario {
+            harm: Some((Harm::Own(Effect::Respond), COMMIT)),
+            has_other_routes: true,
+            ..selective(Harm::Own(Effect::Respond), Sort::Export)
+        };
+        let (_, why) = scenario.rollback(seed).unwrap();
+        assert!(why.contains("a fixed response from the agent"), "{why}");
+    }
+}
+
+#[test]
+fn denying_one_small_client_causes_a_rollback_only_if_it_was_served_before() {
+    for (seed, served_before) in (0..10).zip([true, false].into_iter().cycle()) {
+        let scenario = Scenario {
+            denied_client: Some(served_before),
+            predicted: Some((Effect::Deny, false)),
+            has_routes: true,
+            load: 3.0,
+            ..Scenario::default()
+        };
+        let rollback = scenario.rollback(seed);
+        assert_eq!(rollback.is_some(), served_before, "{seed}: {rollback:?}");
+    }
+}
+
+#[test]
 fn the_agents_own_responses_cause_a_rollback_unless_they_are_confirmed() {
     for effect in Effect::ALL.into_iter().filter(|one| *one != Effect::Move) {
         for (seed, is_confirmed) in (0..6).zip([false, true].into_iter().cycle()) {

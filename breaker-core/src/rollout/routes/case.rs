@@ -1,13 +1,13 @@
 //! Combines one service's outcomes with what the two fleet files say about its routes, and finds the
 //! harm of which the new file is the certain cause.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{GroupEvidence, Outcome, Outcomes, RequestGroup, RouteChange, RouteEvidence};
 use crate::{
     comparison::Share,
     rollout::{
-        Criteria, Effect, Evidence, Finding,
+        Criteria, Effect, Evidence, Finding, Reference,
         evaluator::{COMPARABLE, CONVINCING},
         evidence::MIN_REQUESTS,
     },
@@ -15,6 +15,8 @@ use crate::{
 
 /// The part that stands for all requests with one method on one route.
 pub(super) const WHOLE: u8 = u8::MAX;
+
+const ANY_ROUTE: &str = "any route";
 
 /// A kind of harm to a group of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +63,10 @@ pub(super) struct Case<'a> {
     /// The outcomes of each group, and under [`WHOLE`] those of each route and method.
     pub(super) groups: BTreeMap<RequestGroup, GroupEvidence>,
     total: GroupEvidence,
+    /// What the change does to all routes together, if they are compared as one.
+    joined: Option<RouteChange>,
+    /// The groups whose requests may go to another service in a stage before the commit.
+    pub(super) moved: BTreeSet<RequestGroup>,
 }
 
 fn whole(group: RequestGroup) -> RequestGroup {
@@ -84,6 +90,35 @@ fn is_intended(
         }
         Outcome::ClientError | Outcome::Rejected => criteria.allows_rejections,
         _ => false,
+    }
+}
+
+/// Puts all of a service's routes under the key 0, and returns what the change does to them.
+fn join_routes(all: &mut RouteEvidence, evidence: &Evidence) -> RouteChange {
+    let Evidence {
+        predicted,
+        route_changes,
+        ..
+    } = evidence;
+    let routes = all.0.keys().map(|group| group.route);
+    let old = BTreeSet::from_iter(routes.filter(|route| route_changes.contains_key(route)));
+    // A new route may respond to requests that the service never had, which is no loss.
+    for (group, of) in (all.0.iter_mut()).filter(|(group, _)| !old.contains(&group.route)) {
+        let takes_over = |effect| {
+            let is_predicted = |route: &u64| predicted.is_predicted(*route, group.method, effect);
+            effect == Effect::Timeout
+                || (is_predicted(&group.route) && old.iter().any(is_predicted))
+        };
+        (of.staged).excuse(|one| matches!(one, Outcome::Own(effect) if !takes_over(effect)));
+    }
+    *all = all.regrouped(|group| RequestGroup { route: 0, ..group });
+    let changes = || old.iter().filter_map(|route| route_changes.get(route));
+    let mut impossible_before = Effect::ALL.to_vec();
+    impossible_before.retain(|effect| changes().all(|of| of.impossible_before.contains(effect)));
+    RouteChange {
+        name: ANY_ROUTE.to_owned(),
+        impossible_before,
+        shorter_timeout: changes().filter_map(|of| of.shorter_timeout).min(),
     }
 }
 
@@ -117,23 +152,29 @@ impl<'a> Case<'a> {
             of.staged
                 .excuse(|outcome| is_intended(outcome, *group, evidence, criteria));
         }
-        if criteria.has_other_routes {
-            all = all.regrouped(|group| RequestGroup { route: 0, ..group });
-        }
+        let joined = (criteria.has_other_routes).then(|| join_routes(&mut all, evidence));
         let mut groups = all.regrouped(whole).0;
         let mut total = GroupEvidence::default();
         groups.values().for_each(|of| total.merge(of));
         groups.append(&mut all.0);
+        let moved = groups.keys().copied().filter(|group| {
+            criteria.reference != Reference::Past
+                && (evidence.predicted).is_predicted(group.route, group.method, Effect::Move)
+        });
+        let moved = moved.collect();
         Self {
             service,
             evidence,
             groups,
             total,
+            joined,
+            moved,
         }
     }
 
     fn change(&self, group: RequestGroup) -> Option<&RouteChange> {
-        self.evidence.route_changes.get(&group.route)
+        let own = self.evidence.route_changes.get(&group.route);
+        self.joined.as_ref().or(own)
     }
 
     /// Returns whether the old file served requests that the new timeout would have ended.
@@ -188,7 +229,7 @@ impl<'a> Case<'a> {
             let (worst, _) = hit.iter().max_by(|a, b| bad(a.1).total_cmp(&bad(b.1)))?;
             let old = Some(sum.with_old_file()).filter(|old| old.requests() >= MIN_REQUESTS);
             let old = old.unwrap_or_else(|| self.total.with_old_file());
-            let of_others = (sum.staged).share_without_worst_client(|one| loss.includes(one), &old);
+            let of_others = (sum.staged).share_without_worst_client(loss, &old);
             let finding = if bad(&sum) >= MIN_REQUESTS && of_others.bad >= MIN_REQUESTS - 1.0 {
                 Finding::Harmful
             } else if bad(&sum) < MIN_REQUESTS || of_others.bad > 0.0 {
@@ -232,7 +273,7 @@ impl<'a> Case<'a> {
         of: &GroupEvidence,
     ) -> (f64, String) {
         let [now, old] = [&of.staged, &of.with_old_file()].map(|outcomes| loss.share(outcomes));
-        let route = self.change(group).map_or("any route", |of| &of.name);
+        let route = self.change(group).map_or(ANY_ROUTE, |of| &of.name);
         let method = group.method.as_str();
         let which = match group.part {
             WHOLE | RequestGroup::ANY_PATH => format!("{method} on {route}"),

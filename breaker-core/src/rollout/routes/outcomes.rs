@@ -2,10 +2,18 @@
 
 use std::time::Duration;
 
+use super::case::Loss;
 use crate::{
     comparison::Share,
     rollout::{CLIENT_GROUPS, Effect, evidence::MIN_REQUESTS},
 };
+
+/// This is added to the number of a group of clients where the agent itself responded to a client that
+/// it used to serve.
+pub(super) const ESTABLISHED_CLIENT: u8 = CLIENT_GROUPS as u8;
+
+/// The number of values that can stand for the clients of a count.
+const CLIENT_NUMBERS: usize = 2 * CLIENT_GROUPS;
 
 /// What a client got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,15 +98,15 @@ impl Outcomes {
     pub fn numbered(&self) -> impl Iterator<Item = (u32, u32)> {
         self.counts.iter().filter_map(|&(outcome, clients, count)| {
             let at = Outcome::all().position(|one| one == outcome)?;
-            Some(((at * CLIENT_GROUPS) as u32 + u32::from(clients), count))
+            Some(((at * CLIENT_NUMBERS) as u32 + u32::from(clients), count))
         })
     }
 
     /// Adds a count from [`Self::numbered`], unless its number is unknown.
     pub fn add_numbered(&mut self, number: u32, count: u32) {
         let number = number as usize;
-        if let Some(outcome) = Outcome::all().nth(number / CLIENT_GROUPS) {
-            self.add(outcome, (number % CLIENT_GROUPS) as u8, count);
+        if let Some(outcome) = Outcome::all().nth(number / CLIENT_NUMBERS) {
+            self.add(outcome, (number % CLIENT_NUMBERS) as u8, count);
         }
     }
 
@@ -135,20 +143,23 @@ impl Outcomes {
     }
 
     /// Returns the share of bad requests without the group of clients that has the most, so that one
-    /// client cannot cause a rollback. The exception is a client that was the only one in `old`.
-    pub(super) fn share_without_worst_client(
-        &self,
-        is_bad: impl Fn(Outcome) -> bool,
-        old: &Self,
-    ) -> Share {
-        let mut by_clients = [0.0; CLIENT_GROUPS];
+    /// client cannot cause a rollback. The exceptions are a client that was the only one in `old`, and
+    /// an established client that a setting locks out.
+    pub(super) fn share_without_worst_client(&self, loss: Loss, old: &Self) -> Share {
+        let is_bad = |outcome| loss.includes(outcome);
+        let mut by_clients = [0.0; CLIENT_NUMBERS];
         for &(outcome, clients, count) in &self.counts {
             by_clients[usize::from(clients)] += f64::from(is_bad(outcome)) * f64::from(count);
         }
         let is_known = old.count(|outcome| !outcome.is_error()) >= MIN_REQUESTS;
+        let left_out = |clients: usize| {
+            let established = by_clients[clients + usize::from(ESTABLISHED_CLIENT)];
+            let is_locked_out = matches!(loss, Loss::Own(_)) && established >= MIN_REQUESTS;
+            by_clients[clients] + f64::from(!is_locked_out) * established
+        };
         let worst = (0..CLIENT_GROUPS)
             .filter(|clients| !is_known || old.served_clients != 1 << clients)
-            .fold(0.0, |worst, clients| by_clients[clients].max(worst));
+            .fold(0.0, |worst, clients| left_out(clients).max(worst));
         let share = self.share(is_bad);
         Share {
             bad: share.bad - worst,

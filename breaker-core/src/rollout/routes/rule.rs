@@ -16,7 +16,7 @@ use crate::{
     comparison::{CERTAIN, MORE_FAILED, Share},
     rollout::{
         Counts, Effect, Evidence, Finding,
-        evaluator::{CONVINCING, NEARLY_ALL, SUGGESTIVE},
+        evaluator::{COMPARABLE, CONVINCING, NEARLY_ALL, SUGGESTIVE},
         evidence::MIN_REQUESTS,
     },
     traffic::Method,
@@ -25,6 +25,10 @@ use crate::{
 /// A group's share of errors or redirects must rise by this much to count as harm. The value is
 /// large because there are many groups, and each is another chance of a false alarm.
 const MARGIN: f64 = 0.25;
+
+/// The strength of evidence needed if requests go wrong after the change has sent them to another
+/// service. The value is low because only the stages can see those requests.
+const PLAUSIBLE: f64 = 2.0 * SUGGESTIVE;
 
 /// A group with this many served requests in its baseline must be checked before its route counts as
 /// verified.
@@ -39,8 +43,8 @@ pub(in crate::rollout) struct RouteEvaluator {
     latest: RouteEvidence,
     /// For each group, the first requests with the new file, for as long as they showed no loss.
     first: BTreeMap<(RequestGroup, Loss), Share>,
-    /// Whether the service has had an outage, whose errors stay in the counts.
-    had_outage: bool,
+    /// The largest share of the service's requests that an outage has hit. Its errors stay in the counts.
+    outage: f64,
     pub(in crate::rollout) finding: Finding,
     /// Whether each route and method has been checked. `None` if no agent reports its routes.
     pub(in crate::rollout) checked: Option<BTreeMap<(u64, Method), bool>>,
@@ -85,21 +89,21 @@ impl RouteEvaluator {
     }
 
     /// Evaluates the routes of `service`. If the change harms some, returns the number of harmed
-    /// requests and a description.
+    /// requests and a description. `outage` is the share of its requests that an outage hits.
     pub(in crate::rollout) fn evaluate(
         &mut self,
         service: &str,
         evidence: &Evidence,
-        has_outage: bool,
+        outage: f64,
     ) -> Option<(f64, String)> {
-        self.had_outage |= has_outage;
+        self.outage = self.outage.max(outage);
         let criteria = evidence.services.get(service)?.criteria;
         self.latest.clone_from(evidence.routes.get(service)?);
         let mut all = self.latest.clone();
         all.extend(&self.earlier);
         let case = Case::new(service, evidence, criteria, all);
         let mut findings = BTreeMap::new();
-        let mut harms = case.certain_harm(self.had_outage, &mut findings);
+        let mut harms = case.certain_harm(self.outage >= COMPARABLE, &mut findings);
         for (group, of) in &case.groups {
             let old = of.with_old_file();
             for loss in case.possible_losses(*group) {
@@ -127,11 +131,13 @@ impl RouteEvaluator {
     ) -> Finding {
         let of = &case.groups[&group];
         let [usual, all] = [old, &of.staged].map(|outcomes| loss.share(outcomes));
-        let now = (of.staged).share_without_worst_client(|outcome| loss.includes(outcome), old);
+        let now = of.staged.share_without_worst_client(loss, old);
+        let is_moved = case.moved.contains(&group);
         let (margin, required) = match loss {
             Loss::Own(_) => (0.0, CONVINCING),
-            _ if now.rate() >= NEARLY_ALL => (MARGIN, CONVINCING + (case.groups.len() as f64).ln()),
-            _ => (MARGIN, CERTAIN),
+            _ if now.rate() < NEARLY_ALL => (MARGIN, CERTAIN),
+            _ if is_moved => (MARGIN, PLAUSIBLE + (case.moved.len() as f64).ln()),
+            _ => (MARGIN, CONVINCING + (case.groups.len() as f64).ln()),
         };
         let first = self
             .first
@@ -148,6 +154,8 @@ impl RouteEvaluator {
         }
         let began_later = minus(fresh, *first).evidence(*first, margin) >= SUGGESTIVE;
 
+        // The first one or two losses cannot show whether they are those of a single client.
+        let now = if all.bad < MIN_REQUESTS { all } else { now };
         let evidence = now.evidence(usual, margin);
         let own_baseline = loss.share(&of.before);
         let is_confirmed =
@@ -159,10 +167,13 @@ impl RouteEvaluator {
         let has_risen = |share: Share| share.evidence(baseline, MORE_FAILED) >= SUGGESTIVE;
         let just_before = loss.share(&of.just_before);
         let began_earlier = has_risen(just_before) && just_before.rate() >= now.rate() / 2.0;
-        let hits_service = loss == Loss::Errors && (self.had_outage || case.is_widespread(of, now));
+        // The loss of a small group must not pass for an outage that explains that same loss.
+        let hits_service = loss == Loss::Errors
+            && (self.outage >= COMPARABLE * now.rate() || case.is_widespread(of, now));
+        let lost = if is_moved { all.bad } else { now.bad };
         if began_later || began_earlier || hits_service || has_risen(loss.share(&of.others)) {
             Finding::Outage
-        } else if evidence >= required && now.bad >= MIN_REQUESTS {
+        } else if evidence >= required && lost >= MIN_REQUESTS && now.bad >= MIN_REQUESTS - 1.0 {
             Finding::Harmful
         } else if now.rate() >= NEARLY_ALL || evidence >= required / 2.0 {
             Finding::Suspicious
@@ -176,7 +187,7 @@ impl RouteEvaluator {
         let mut checked = BTreeMap::new();
         self.awaits_requests = false;
         for (group, of) in &case.groups {
-            let least = if group.part == WHOLE {
+            let least = if group.part == WHOLE || of.staged.count(Outcome::is_error) > 0.0 {
                 1.0
             } else {
                 ESTABLISHED

@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{GroupEvidence, Outcome, Outcomes, RequestGroup, RouteEvidence};
+use super::{
+    GroupEvidence, Outcome, Outcomes, RequestGroup, RouteEvidence, established::EstablishedClients,
+    outcomes::ESTABLISHED_CLIENT,
+};
 use crate::{
     Timestamp,
-    rollout::CLIENT_GROUPS,
+    rollout::{CLIENT_GROUPS, Effect},
     traffic::{Attempt, Method},
 };
 
@@ -25,6 +28,7 @@ const SWITCHES_WITHIN: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub struct RouteTracker {
     history: BTreeMap<RequestGroup, History>,
+    established: EstablishedClients,
     /// When the current stage began, or `None` outside of rollouts.
     stage_began: Option<Timestamp>,
     stage: BTreeMap<RequestGroup, GroupEvidence>,
@@ -59,12 +63,21 @@ impl RouteTracker {
                 outcomes.slowest_ms = outcomes.slowest_ms.max(waited as u32);
             }
         };
+        // Whether a request exceeds a quota or a timeout depends on more than who sends it.
+        let may_lock_out = self.stage_began.is_some()
+            && matches!(outcome, Outcome::Own(of) if !matches!(of, Effect::Quota | Effect::Timeout));
+        let is_established =
+            may_lock_out && self.established.contains(response.route, response.client);
+        if !is_staged && !may_lock_out {
+            (self.established).record(response.route, response.client, !outcome.is_error());
+        }
         if let Some(began) = self.stage_began
             && let Some(GroupEvidence { staged, .. }) = entry(&mut self.stage, group)
         {
             // Errors are quicker than successes. Without the successes that were in flight when the
             // stage began, a route with long polls would seem to have only errors at first.
             match (outcome, response.began < began) {
+                _ if is_established => count(staged, outcome, ESTABLISHED_CLIENT + clients),
                 (Outcome::Own(_), _) => count(staged, outcome, clients),
                 (_, true) if outcome.is_error() => {}
                 (_, true) => count(staged, Outcome::ServedEarlier, 0),

@@ -72,6 +72,7 @@ impl Flow {
         client: usize,
         dice: &mut Rng,
     ) {
+        let (identity, client) = (client, client % CLIENT_GROUPS);
         let totals = &mut self.totals;
         totals.started += 1;
         totals.clients[client].started += 1;
@@ -101,7 +102,7 @@ impl Flow {
         if matches!(harm, Some(Harm::FailsInTrailers)) && !outcome.is_error() {
             outcome = Outcome::Failed;
         }
-        let response = kind.response(client, latency, self.now);
+        let response = kind.response(identity, latency, self.now);
         self.routes
             .record(&response, (kind.group.part, outcome), 1, self.is_staged);
     }

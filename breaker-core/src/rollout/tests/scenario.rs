@@ -23,6 +23,9 @@ const END: u64 = COMMIT + 3 * STAGE;
 
 const MIN_REQUESTS: f64 = 20.0;
 
+/// A client that is not among the usual ones, and shares its group with the first of them.
+const NEW_CLIENT: usize = CLIENT_GROUPS;
+
 /// Each kind of harm, with words from its description. All but the last can be caused by an outage.
 pub(super) const HARMS: [(Harm, &str); 8] = [
     (Harm::Answers(ResponseClass::Failed), "failed"),
@@ -61,6 +64,8 @@ pub(super) struct Scenario {
     pub(super) outage: Option<Outage>,
     /// What happens to one client that floods the agents with the new file.
     pub(super) noisy_client: Option<Harm>,
+    /// A further client that the file denies, and whether the old file served that client.
+    pub(super) denied_client: Option<bool>,
     /// Whether the services have several routes, methods and paths, and agents report them.
     pub(super) has_routes: bool,
     /// The factor by which the services' traffic differs from [`RATES`].
@@ -86,6 +91,7 @@ impl Default for Scenario {
             has_own_region: false,
             outage: None,
             noisy_client: None,
+            denied_client: None,
             has_routes: false,
             load: 1.0,
             only: None,
@@ -130,7 +136,8 @@ impl Scenario {
             outage: seed.is_multiple_of(2).then_some(outage),
             has_routes: true,
             load: [1.0, 0.3, 0.05][dice.usize(..3)],
-            predicted: (dice.u8(..3) == 0).then_some((Effect::Deny, false)),
+            predicted: [Some(Effect::Deny), Some(Effect::Move), None][dice.usize(..3)]
+                .map(|effect| (effect, false)),
             timeout: (dice.u8(..3) == 0).then_some(Duration::from_secs(20)),
             has_other_routes: dice.u8(..4) == 0,
             ..Self::default()
@@ -189,8 +196,14 @@ impl Scenario {
                     if has_change && self.noisy_client.is_some() {
                         for _ in 0..20 {
                             let kind = flow.mix.pick();
-                            flow.request(kind, self.noisy_client, 0, dice);
+                            flow.request(kind, self.noisy_client, NEW_CLIENT, dice);
                         }
+                    }
+                    if let Some(served_before) = self.denied_client {
+                        let is_denied = has_change || !served_before;
+                        let harm = is_denied.then_some(Harm::Own(Effect::Deny));
+                        let kind = flow.mix.pick();
+                        flow.request(kind, harm, NEW_CLIENT, dice);
                     }
                     flow.tracker.observe(&flow.totals, flow.is_staged, now);
                 }

@@ -393,7 +393,8 @@ impl Driver {
         }
         let Some(live) = ctx.config() else { return };
         let traffic = route_usage::by_route(ctx, &live, &ctx.shared_resources().other_replicas());
-        let mut parts = unchecked::after_stages(plan, evidence, |key| traffic.contains_key(&key));
+        let has_traffic = |key| traffic.contains_key(&key);
+        let mut parts = unchecked::after_stages(plan, evidence, &self.evaluator, has_traffic);
         parts.extend(endpoints.untested);
         let last_stage = plan.scope.needs_watch().then(|| evidence.into());
         let why = "its stages showed no regression".to_owned();

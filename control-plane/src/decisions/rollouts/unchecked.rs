@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{
-    rollout::{Evidence, ServiceEvidence, StageEvaluator},
+    rollout::{Effect, Evidence, ServiceEvidence, StageEvaluator},
     traffic::Method,
 };
 use fleet_config::{Kind, features};
@@ -26,6 +26,7 @@ const LONGEST_LIST: usize = 300;
 /// The feature level from which agents report by route, and replicas know about confirmations.
 pub(super) const ROUTES_LEVEL: usize = 7;
 
+const TOO_FEW_OF_SOME: &str = "too few requests of some kinds";
 const WITHOUT_REPORTS: &str = "agents whose requests are not evaluated";
 const WITHOUT_ROUTES: &str = "older agents, which do not report single routes and clients";
 
@@ -109,6 +110,7 @@ pub(super) fn note_agents(rollout: &mut v1::Rollout, peers: &Peers) {
 pub(super) fn after_stages(
     plan: &Plan,
     last_stage: &Evidence,
+    evaluator: &StageEvaluator,
     has_traffic: impl Fn(u64) -> bool,
 ) -> Vec<UncheckedPart> {
     let scope = &plan.scope;
@@ -127,12 +129,29 @@ pub(super) fn after_stages(
         let requests = tested.map_or(0.0, |service| service.staged.requests);
         if requests < scope.settings().min_requests.into() {
             parts.push(whole(name, "too little traffic in the stages"));
+        } else {
+            parts.extend(moved_unchecked(name, last_stage, evaluator));
         }
     }
     let reason = "predicted effects that are not confirmed";
     let untested = plan.intent.untested();
     parts.extend(untested.map(|(service, name)| part(service, reason, &name)));
     parts
+}
+
+/// Returns the kinds of request that another service takes over, and that the stages did not see served.
+fn moved_unchecked(
+    name: &str,
+    last_stage: &Evidence,
+    evaluator: &StageEvaluator,
+) -> Option<UncheckedPart> {
+    let routes = evaluator.checked_routes(name);
+    let unchecked = routes.filter_map(|(key, method, is_checked)| {
+        let route = &last_stage.route_changes.get(&key)?.name;
+        (!is_checked && last_stage.predicted.is_predicted(key, method, Effect::Move))
+            .then(|| format!("{} {route}", method.as_str()))
+    });
+    of_routes(name, TOO_FEW_OF_SOME, &Vec::from_iter(unchecked))
 }
 
 fn idle_routes(
@@ -192,7 +211,7 @@ impl Remainder {
                 quiet.push(method.as_str().to_owned());
             }
         }
-        let mut pending = Vec::from_iter(of_routes(name, "too few requests of some kinds", &quiet));
+        let mut pending = Vec::from_iter(of_routes(name, TOO_FEW_OF_SOME, &quiet));
         let criteria = service.criteria;
         if !criteria.allows_rejections
             && !criteria.allows_lock_out
