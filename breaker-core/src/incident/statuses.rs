@@ -180,6 +180,10 @@ impl Counts {
         self.share(status) >= usual.share(status) + SHARP
     }
 
+    fn is_more_frequent(&self, status: u16, usual: &Self) -> bool {
+        self.of(status) * usual.seconds > MORE_OFTEN * usual.of(status) * self.seconds
+    }
+
     /// Returns whether the rate of `count` differs from its usual rate by more than chance.
     fn differs(&self, usual: &Self, count: impl Fn(&Self) -> f64) -> bool {
         let rate = (count(self) + count(usual)) / (self.seconds + usual.seconds);
@@ -190,7 +194,7 @@ impl Counts {
 
     /// Returns whether `status` has taken the place of other responses.
     fn is_displaced_by(&self, status: u16, usual: &Self, quietest: &Self) -> bool {
-        self.of(status) / self.seconds >= MORE_OFTEN * usual.of(status) / usual.seconds
+        self.is_more_frequent(status, usual)
             && self.differs(usual, |counts| counts.of(status))
             && self.others_per_second() <= QUIETER * quietest.others_per_second()
             && self.differs(usual, |counts| counts.others)
@@ -272,11 +276,14 @@ impl Watch {
         let (quietest, newest) = (self.quietest()?, self.window.back()?);
         let mut recent = Counts::default();
         self.window.iter().rev().find_map(|first| {
+            // The first part may hold a report that covers a much longer time.
+            let later = recent.clone();
             recent.add(first);
             let parts = [first, &recent, newest];
             let status = newest.watched.keys().copied().find(|status| {
                 recent.seconds >= quietest.seconds
                     && parts.iter().all(|part| part.is_raised(*status, usual))
+                    && later.is_more_frequent(*status, usual)
                     && recent.is_displaced_by(*status, usual, quietest)
             })?;
             Some(StatusChange {
