@@ -27,7 +27,7 @@ async fn a_drill_is_followed_to_its_report_and_succeeds_if_it_passed() {
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     insta::assert_snapshot!(outcome.out, @r"
     drill d1: pay/first is unreachable, until 1970-01-01 00:01:00.000 UTC at the latest; press Ctrl-C to stop
-    1970-01-01 00:00:03.000  pay                       -               UNSPECIFIED             event 3
+    1970-01-01 00:00:03.000  pay                       -               NOTICE                  event 3
 
     the summary
 

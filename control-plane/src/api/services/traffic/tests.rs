@@ -184,7 +184,7 @@ async fn no_endpoint_is_called_idle_while_some_agents_do_not_report() {
     let replica = |name: &str, version: &str, agents: &[(&str, &str)]| {
         let agents = agents.iter().map(|(name, version)| AgentPresence {
             agent: AgentId::new(name).expect("a name"),
-            instance: String::new(),
+            instance: "1".to_owned(),
             pop: PopId::new("p").expect("a name"),
             version: (*version).to_owned(),
             address: String::new(),
