@@ -157,7 +157,7 @@ impl RouteEvidence {
     pub fn with_baseline(&self, last_stage: &Self) -> Self {
         let baselines = last_stage.groups().map(|(group, evidence)| {
             let baseline = GroupEvidence {
-                before: evidence.with_old_file(),
+                before: evidence.baseline(),
                 ..GroupEvidence::default()
             };
             (group, baseline)
