@@ -181,14 +181,12 @@ pub(crate) fn service_loss(
     let peak = Some(demand::peak(ctx.journal(), name))
         .filter(|peak| demand::total(peak) > demand::total(&now));
     let predict = |demand: &Demand| {
-        let input = input(ctx, fleet, name, service, demand);
-        let mut prediction = prediction::predict(input, region, obstacle);
-        ctx.standbys().annotate(&mut prediction, service, region);
-        prediction
+        prediction::predict(input(ctx, fleet, name, service, demand), region, obstacle)
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();
-    loss.now = Some(predict(&now));
+    let current = loss.now.insert(predict(&now));
+    ctx.standbys().annotate(current, service, region);
     loss.peak = Some(predict(peak.as_ref().unwrap_or(&now)));
     Some(loss)
 }
