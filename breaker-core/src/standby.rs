@@ -65,7 +65,8 @@ pub struct Checkers<'a> {
 
 impl<'a> Checkers<'a> {
     /// Chooses agents in up to [`CHECKERS`] POPs. The POPs that prefer the region most come first,
-    /// because they are the most likely to have a working path to it.
+    /// because they are the most likely to have a working path to it. The last POP is one that prefers
+    /// it least, whose path only a failover would otherwise test.
     pub fn choose(region: &str, mut callers: Vec<Caller<'a>>) -> Self {
         callers.retain(|caller| caller.agents > 0);
         let agents: usize = callers.iter().map(|caller| caller.agents).sum();
@@ -79,8 +80,11 @@ impl<'a> Checkers<'a> {
             (caller.preference, shuffled)
         });
         let hash = |agent: &'a AgentId| (fnv1a(agent.as_str().as_bytes()), agent);
-        let able = callers.iter().filter_map(|caller| caller.able);
-        let pops = able.take(CHECKERS).map(|agents| {
+        let mut able = Vec::from_iter(callers.iter().filter_map(|caller| caller.able));
+        if able.len() > CHECKERS {
+            able.drain(CHECKERS - 1..able.len() - 1);
+        }
+        let pops = able.into_iter().map(|agents| {
             let all = Vec::from_iter(agents.iter().map(hash));
             heaviest(key, &all, SHORTLIST).map(hash).collect()
         });
@@ -136,7 +140,8 @@ impl Reachability {
 pub struct Results<'a> {
     has_passed: bool,
     failed_agents: usize,
-    failed_pops: BTreeSet<&'a str>,
+    /// The POPs in which an agent cannot connect.
+    pub failed_pops: BTreeSet<&'a str>,
     /// The reason for the first failure that was added.
     pub error: &'a str,
 }

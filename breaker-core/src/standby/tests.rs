@@ -52,6 +52,17 @@ fn ten_thousand_agents_run_as_many_checks_as_ten() {
 }
 
 #[test]
+fn a_pop_that_would_fail_over_to_the_region_checks_it_too() {
+    let fleet = fleet(6, 6);
+    let callers = fleet.iter().map(|(pop, agents)| {
+        Caller::new(pop, usize::from(pop.as_str() == "pop4"), 1, Some(agents))
+    });
+    let chosen = Checkers::choose("west", callers.collect()).of(1);
+    assert_eq!(chosen.len(), CHECKERS);
+    assert_eq!(chosen[CHECKERS - 1].as_str(), "pop4-4");
+}
+
+#[test]
 fn one_broken_path_does_not_make_an_endpoint_unreachable() {
     let quorum = |pops, agents| checkers(&fleet(pops, agents)).quorum;
     let (a, b) = (("a", "refused"), ("b", "refused"));

@@ -69,8 +69,10 @@ struct Findings {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub(crate) reachability: Reachability,
-    /// The reason why an unreachable endpoint accepts no connections.
+    /// The reason why an agent cannot connect, if there is such an agent.
     pub(crate) error: String,
+    /// The POPs of the agents that cannot connect.
+    pub(crate) failed_pops: Vec<String>,
     /// Whether no connected agent is able to run the check.
     pub(crate) lacks_agents: bool,
 }

@@ -17,7 +17,7 @@ use identity::expiry::{Expiry, check_replacement};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
-    client::WebPkiServerVerifier,
+    client::{Resumption, WebPkiServerVerifier},
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
@@ -137,6 +137,27 @@ impl Tls {
         }
         self.srv_name = name;
         self
+    }
+
+    /// Returns a copy whose handshakes never resume a session, and so always verify the certificates.
+    pub(crate) fn without_resumption(&self) -> Self {
+        let copy = |config: &ClientConfig| {
+            let mut config = config.clone();
+            config.resumption = Resumption::disabled();
+            Arc::new(config)
+        };
+        let loaded = self.loaded.as_ref().map(|loaded| Loaded {
+            roots: loaded.roots.clone(),
+            http1: copy(&loaded.http1),
+            http2: copy(&loaded.http2),
+        });
+        Self {
+            settings: self.settings.clone(),
+            srv_name: self.srv_name.clone(),
+            loaded: loaded.map_err(String::clone),
+            stamps: self.stamps.clone(),
+            expiries: self.expiries.clone(),
+        }
     }
 
     fn client_expiry(&self) -> Option<&Expiry> {

@@ -110,13 +110,15 @@ struct Fleet {
 }
 
 /// Runs `test` on a fleet that gets 20 requests per second. `more` is a line of the service.
+/// A backend in the region `pods` uses service discovery.
 fn with_fleet<T>(agents: usize, order: &str, more: &str, test: impl AsyncFnOnce(Fleet) -> T) -> T {
     let pops = Vec::from_iter((0..POPS).map(|n| format!("p{n}: {{region_order: [{order}]}}")));
     let backends = order.split(", ").zip([HOME, NEAR, FAR]);
-    let backends = Vec::from_iter(
-        backends
-            .map(|(region, port)| format!("{region}: {{endpoints: ['http://10.0.0.1:{port}']}}")),
-    );
+    let backends = Vec::from_iter(backends.map(|(region, port)| {
+        let source = (region == "pods").then_some(", kubernetes: {service: shop/pay, port: http}");
+        let source = source.unwrap_or_default();
+        format!("{region}: {{endpoints: ['http://10.0.0.1:{port}']{source}}}")
+    }));
     let file = format!(
         "pops: {{{}}}
 services:
@@ -195,7 +197,7 @@ impl Fleet {
             let fleet = replica.reader().get_fleet(request).await;
             all.extend(fleet.expect("a response").into_inner().problems);
         }
-        all.retain(|problem| problem.contains("is unreachable"));
+        all.retain(|problem| problem.starts_with("standby "));
         all
     }
 }
@@ -220,7 +222,9 @@ fn a_standby_is_unreachable_only_while_no_pop_can_connect() {
     with_fleet(6, "home, near", "", async |fleet| {
         fleet.break_paths(NEAR, POPS - 1);
         wait(40).await;
-        assert_eq!(fleet.problems().await, [""; 0]);
+        let problem = "standby pay/near cannot be reached by an agent in p0 and in p1 \
+                       (http://10.0.0.1:2: connection refused); it has no served request on record";
+        assert_eq!(fleet.problems().await, [problem; 2]);
         fleet.break_paths(NEAR, POPS);
         wait(25).await;
         let problem = "standby pay/near is unreachable (http://10.0.0.1:2: connection refused); it \
@@ -229,6 +233,17 @@ fn a_standby_is_unreachable_only_while_no_pop_can_connect() {
         fleet.break_paths(NEAR, 0);
         wait(5).await;
         assert_eq!(fleet.problems().await, [""; 0]);
+    });
+}
+
+#[test]
+fn agents_outside_a_cluster_check_the_address_that_they_would_use() {
+    with_fleet(3, "home, pods", "", async |fleet| {
+        fleet.break_paths(NEAR, POPS);
+        wait(30).await;
+        let problem = "standby pay/pods is unreachable (discovered endpoints: connection refused); \
+                       it has no served request on record";
+        assert_eq!(fleet.problems().await, [problem; 2]);
     });
 }
 

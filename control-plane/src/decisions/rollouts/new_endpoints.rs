@@ -44,9 +44,9 @@ struct ChangedBackend {
     checks: Vec<Check>,
     /// The IDs of the checks that the old file did not have.
     added: BTreeSet<u64>,
-    /// The checks under the old file, if the change adds no address. Such a change is not to blame
-    /// for a backend that was already unreachable.
-    before: Option<Vec<Check>>,
+    /// The checks under the old file, which show whether the change is to blame for failures.
+    before: Vec<Check>,
+    adds_address: bool,
 }
 
 /// What the connection checks say about a change at the end of its last stage.
@@ -114,16 +114,18 @@ impl Changes {
             if old_sets.contains(&ids(&checks)) && !has_new_source {
                 return None;
             }
-            let before = earlier
-                .filter(|earlier| has_all_addresses(earlier, backend))
-                .map(|earlier| checks::of(old.service(backend.name.service()), earlier));
-            if !checks::is_checked(service, backend) {
+            // Agents discover endpoints only for the fleet file that they have.
+            if service.skips_connection_checks || backend.is_discovered() {
                 checks.clear();
             }
+            let before = earlier
+                .filter(|_| !checks.is_empty())
+                .map(|earlier| checks::of(old.service(backend.name.service()), earlier));
             Some(ChangedBackend {
                 name: backend.name.clone(),
                 added: &ids(&checks) - &old_ids,
-                before: before.filter(|_| !checks.is_empty()),
+                before: before.unwrap_or_default(),
+                adds_address: earlier.is_none_or(|earlier| !has_all_addresses(earlier, backend)),
                 checks,
             })
         });
@@ -136,7 +138,7 @@ impl Changes {
     /// Returns the new fleet file, and the checks that the rollout needs.
     pub(crate) fn checks(&self) -> (&Fleet, Vec<&Check>) {
         let backends = self.backends.iter();
-        let checks = backends.flat_map(|one| one.checks.iter().chain(one.before.iter().flatten()));
+        let checks = backends.flat_map(|one| one.checks.iter().chain(&one.before));
         (&self.file, checks.collect())
     }
 
@@ -162,8 +164,10 @@ impl Changes {
                 untested(format!("{name} (connection checks do not apply)"));
             }
             let now = reachability(&backend.checks);
-            let before = backend.before.as_deref().map(reachability);
-            let is_to_blame = before.is_none_or(|before| before == Reachability::Reachable);
+            // If a backend serves requests although the checks cannot reach its old endpoints either,
+            // those requests come from other POPs, and the checks say nothing about the change.
+            let is_to_blame = reachability(&backend.before) == Reachability::Reachable
+                || (backend.adds_address && !is_busy(name));
             for check in &backend.checks {
                 if now == Reachability::Reachable && !backend.added.contains(&check.message.id) {
                     continue;

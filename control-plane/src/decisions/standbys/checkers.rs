@@ -193,6 +193,7 @@ impl Checkers {
             let verdict = Verdict {
                 reachability: reachability.unwrap_or_default(),
                 error: results.error.to_owned(),
+                failed_pops: results.failed_pops.into_iter().map(str::to_owned).collect(),
                 lacks_agents: quorum.is_none(),
             };
             (*id, verdict)

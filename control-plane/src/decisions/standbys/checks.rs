@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use breaker_core::shed::ShedKey;
 use fleet_config::{
     Scheme, UpstreamProtocol,
-    model::{Backend, Endpoint, Service},
+    model::{Backend, Service},
 };
 use prost::Message;
 use rampmeter_api::v1;
@@ -17,37 +17,57 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connection check of one endpoint.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Check {
-    pub(crate) endpoint: Endpoint,
+    /// The endpoint's URL, or words that stand for a backend's discovered endpoints.
+    pub(crate) endpoint: String,
     pub(crate) region: String,
     pub(crate) message: v1::ConnectionCheck,
 }
 
-/// Returns whether a backend gets connection checks. With service discovery, the fleet file does not
-/// say which endpoints agents use.
-pub(crate) fn is_checked(service: &Service, backend: &Backend) -> bool {
-    !service.skips_connection_checks && !backend.is_discovered()
+/// Returns the checks of a backend in the active fleet file. Only agents know the endpoints from
+/// service discovery, so those get a single check that names none.
+pub(super) fn of_active(service: &Service, backend: &Backend) -> Vec<Check> {
+    if service.skips_connection_checks {
+        return Vec::new();
+    }
+    if !backend.is_discovered() {
+        return of(service, backend);
+    }
+    let mut message = v1::ConnectionCheck::default();
+    message.backend = backend.name.to_string();
+    message.tls = Some(tls(service, backend));
+    let endpoint = "discovered endpoints".to_owned();
+    vec![complete(message, endpoint, service, backend)]
 }
 
 /// Returns a check for each of a backend's configured endpoints.
 pub(crate) fn of(service: &Service, backend: &Backend) -> Vec<Check> {
-    let region = backend.name.region();
-    let timeout = service.timeouts.connect.max(MIN_TIMEOUT);
     let checks = backend.endpoints.iter().map(|endpoint| {
         let mut message = v1::ConnectionCheck::default();
-        message.backend = region.to_owned();
-        message.host = endpoint.host.clone();
+        backend.name.region().clone_into(&mut message.backend);
+        message.host.clone_from(&endpoint.host);
         message.port = endpoint.port.into();
         message.tls = (endpoint.scheme == Scheme::Https).then(|| tls(service, backend));
-        message.id = ShedKey::of(&message.encode_to_vec()).bits();
-        message.backend = backend.name.to_string();
-        message.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        Check {
-            endpoint: endpoint.clone(),
-            region: region.to_owned(),
-            message,
-        }
+        complete(message, endpoint.to_string(), service, backend)
     });
     checks.collect()
+}
+
+/// Completes a check. Checks whose `message` is equal so far get the same ID, and run only once.
+fn complete(
+    mut message: v1::ConnectionCheck,
+    endpoint: String,
+    service: &Service,
+    backend: &Backend,
+) -> Check {
+    let timeout = service.timeouts.connect.max(MIN_TIMEOUT);
+    message.id = ShedKey::of(&message.encode_to_vec()).bits();
+    message.backend = backend.name.to_string();
+    message.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    Check {
+        endpoint,
+        region: backend.name.region().to_owned(),
+        message,
+    }
 }
 
 fn tls(service: &Service, backend: &Backend) -> v1::ConnectionTls {

@@ -22,11 +22,17 @@ impl Standbys {
         all
     }
 
-    /// Returns a sentence for each idle backend that has unreachable endpoints.
+    /// Returns a sentence for each idle backend that has unreachable endpoints, or that some POP
+    /// cannot reach. The unreachable backends come first.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let faulty = self.list().into_iter();
-        let faulty = faulty.take_while(|one| !one.unreachable_endpoints.is_empty());
-        faulty.map(|one| one.summary).collect()
+        let findings = self.findings.lock();
+        let mut faulty = Vec::from_iter(findings.idle.iter().filter(|(_, backend)| {
+            findings.failing(backend).next().is_some() || findings.broken_path(backend).is_some()
+        }));
+        faulty.sort_by_key(|(name, _)| !findings.unreachable.contains_key(*name));
+        let faulty = faulty.into_iter();
+        let summaries = faulty.map(|(name, backend)| findings.describe(name, backend).summary);
+        summaries.collect()
     }
 
     /// Adds to the prediction for the loss of the region `lost` which of the service's other regions
@@ -46,25 +52,45 @@ impl Standbys {
             if findings.unreachable.contains_key(&backend.name) {
                 prediction.summary += &format!("; {region} is unreachable, and {served}");
             } else if destinations.any(|to| to.region == region.as_str()) {
-                prediction.summary += &format!("; {region} {served}");
+                prediction.summary += &match findings.broken_path(idle) {
+                    Some(path) => format!("; {region} {path}, and {served}"),
+                    None => format!("; {region} {served}"),
+                };
             }
         }
     }
 }
 
 impl Findings {
+    /// Names the POPs in which agents cannot connect to any of a backend's endpoints. That changes no
+    /// decision, because other POPs can connect or have not been heard, but it may break a failover.
+    fn broken_path(&self, backend: &IdleBackend) -> Option<String> {
+        let (endpoint, id) = backend.checks.first()?;
+        let first = self.verdicts.get(id)?;
+        let fails_all = |pop: &&String| {
+            let mut verdicts = backend.checks.iter().map(|(_, id)| self.verdicts.get(id));
+            verdicts.all(|verdict| verdict.is_some_and(|of| of.failed_pops.contains(pop)))
+        };
+        let pops = first.failed_pops.iter().filter(fails_all);
+        let pops = Vec::from_iter(pops.map(String::as_str)).join(" and in ");
+        let error = &first.error;
+        (!pops.is_empty())
+            .then(|| format!("cannot be reached by an agent in {pops} ({endpoint}: {error})"))
+    }
+
     fn describe(&self, name: &BackendName, backend: &IdleBackend) -> v1::Standby {
         let failing = Vec::from_iter(self.failing(backend));
         let (reachability, all) = (self.reachability(backend), backend.checks.len());
-        let state = match (reachability, failing.first()) {
-            (Reachability::Unreachable, Some((endpoint, error))) => {
+        let state = match (reachability, failing.first(), self.broken_path(backend)) {
+            (Reachability::Unreachable, Some((endpoint, error)), _) => {
                 format!("is unreachable ({endpoint}: {error})")
             }
-            (_, Some((endpoint, error))) => format!(
+            (_, Some((endpoint, error)), _) => format!(
                 "is unreachable at {} of {all} endpoints ({endpoint}: {error})",
                 failing.len()
             ),
-            (Reachability::Reachable, None) => "accepts connections".to_owned(),
+            (_, None, Some(path)) => path,
+            (Reachability::Reachable, ..) => "accepts connections".to_owned(),
             _ if all == 0 => "is not checked".to_owned(),
             _ => "has not been checked by enough agents".to_owned(),
         };

@@ -79,11 +79,10 @@ impl Activity {
             }
             let service = fleet.service(name.service());
             let mut listed = Vec::new();
-            if now < times.checked_until && checks::is_checked(service, backend) {
-                for check in checks::of(service, backend) {
-                    let endpoint = check.endpoint.to_string();
-                    if !drained.contains(&(name.as_str(), endpoint.as_str())) {
-                        listed.push((endpoint, check.message.id));
+            if now < times.checked_until {
+                for check in checks::of_active(service, backend) {
+                    if !drained.contains(&(name.as_str(), check.endpoint.as_str())) {
+                        listed.push((check.endpoint.clone(), check.message.id));
                         wanted.push(check);
                     }
                 }

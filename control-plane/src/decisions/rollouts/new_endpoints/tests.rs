@@ -20,7 +20,7 @@ services:
 fn verdict(check: &Check) -> Verdict {
     let tls = check.message.tls.as_ref();
     let has_wrong_name = tls.is_some_and(|tls| tls.server_name.is_some());
-    let reachability = match check.endpoint.port {
+    let reachability = match check.message.port {
         ..10 if !has_wrong_name => Reachability::Reachable,
         ..20 => Reachability::Unreachable,
         _ => Reachability::Unknown,
@@ -28,7 +28,8 @@ fn verdict(check: &Check) -> Verdict {
     Verdict {
         reachability,
         error: "refused".to_owned(),
-        lacks_agents: check.endpoint.port == 99,
+        lacks_agents: check.message.port == 99,
+        ..Verdict::default()
     }
 }
 
@@ -76,6 +77,15 @@ fn a_change_is_not_blamed_for_a_standby_that_was_already_unreachable() {
         ),
     ] {
         assert_eq!(outcome(old, &next, true), expected, "{old:?}");
+    }
+}
+
+#[test]
+fn checks_that_cannot_reach_a_backend_that_serves_requests_roll_nothing_back() {
+    for (old, is_rolled_back) in [(1, true), (12, false)] {
+        let changes = Changes::between(&file("pay", &[old], ""), &file("pay", &[11], ""));
+        let found = changes.evaluate(verdict, |_| true, false, false);
+        assert_eq!(found.unreachable.is_some(), is_rolled_back, "{old}");
     }
 }
 
