@@ -2,7 +2,7 @@
 //! service's state is read from the store before each change, so that the checks never use stale
 //! data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{
     BackendName, BreakerPolicy, Mode, Timestamp,
@@ -12,7 +12,10 @@ use breaker_core::{
 use tonic::Status;
 
 use crate::{
-    decisions::commit::{BackendRecord, ServiceRecord},
+    decisions::{
+        DecisionContext,
+        commit::{BackendRecord, ServiceRecord},
+    },
     grpc_errors,
     plane::Plane,
     state::{config::ActiveConfig, store_calls},
@@ -29,6 +32,8 @@ pub(super) struct StoredService<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) known: ServiceRecord,
     backends: BTreeMap<RegionName, BackendRecord>,
+    /// The regions whose backends are idle and accept no connections.
+    unreachable: BTreeSet<RegionName>,
 }
 
 impl<'a> StoredService<'a> {
@@ -82,11 +87,15 @@ impl<'a> StoredService<'a> {
                     continue;
                 };
                 let regions = service.backends.iter();
+                let unreachable = regions
+                    .clone()
+                    .filter(|(_, b)| plane.standbys().is_unreachable(&b.name));
                 let known = regions
                     .filter_map(|(region, b)| Some((region.clone(), known.remove(&b.name)?)));
                 standings.push(Self {
                     policy: &service.breaker,
                     backends: known.collect(),
+                    unreachable: unreachable.map(|(region, _)| region.clone()).collect(),
                     known: ServiceRecord::of(state),
                 });
             }
@@ -106,13 +115,15 @@ impl<'a> StoredService<'a> {
     }
 
     /// Returns whether the service has a region other than `region` that admits requests, meaning
-    /// that it is not drained and its breaker is not open.
+    /// that it is not drained and its breaker is not open. An unreachable region does not count, unless
+    /// `region` is unreachable too, so that nothing is lost.
     fn others_admitted(&self, region: &str, now: Timestamp) -> bool {
         let others = self.backends.iter().filter(|(r, _)| r.as_str() != region);
         others.into_iter().any(|(other, known)| {
             let drained = self.known.steering.drains.get(other);
             let drained = drained.is_some_and(|drain| drain.expires > now);
-            !drained && known.breaker.admission(self.policy, None, now) > 0.0
+            let is_worse = self.unreachable.contains(other) && !self.unreachable.contains(region);
+            !drained && !is_worse && known.breaker.admission(self.policy, None, now) > 0.0
         })
     }
 
@@ -231,6 +242,9 @@ impl<'a> StoredService<'a> {
                 (None, Some(over)) if over.mode == Mode::ForcedOpen => {
                     format!("{other} is forced open by {}", over.actor)
                 }
+                (None, _) if self.unreachable.contains(other) => {
+                    format!("{other} accepts no connections")
+                }
                 (None, _) => {
                     let state = known.breaker.fleet.state().as_str();
                     format!("{other} is {state}")
@@ -318,6 +332,22 @@ mod tests {
         (name, BackendRecord::of(state))
     }
 
+    fn standing(policy: &BreakerPolicy, west: Option<Ramp>) -> StoredService<'_> {
+        let state = ServiceState {
+            name: ServiceName::new("pay").expect("a name"),
+            epoch: 1,
+            version: None,
+            record: None,
+            others: Vec::new(),
+        };
+        StoredService {
+            policy,
+            known: ServiceRecord::of(state),
+            backends: [region("east", None), region("west", west)].into(),
+            unreachable: BTreeSet::new(),
+        }
+    }
+
     #[test]
     fn a_drain_that_leaves_a_ramping_region_has_a_warning() {
         let policy = BreakerPolicy::default();
@@ -326,23 +356,27 @@ mod tests {
             from_at: NOW - Duration::from_secs(3),
             duration: Duration::from_secs(30),
         };
-        let state = ServiceState {
-            name: ServiceName::new("pay").expect("a name"),
-            epoch: 1,
-            version: None,
-            record: None,
-            others: Vec::new(),
-        };
-        let standing = StoredService {
-            policy: &policy,
-            known: ServiceRecord::of(state),
-            backends: [region("east", None), region("west", Some(ramp))].into(),
-        };
+        let standing = standing(&policy, Some(ramp));
         let warning = standing.others_ramp("east", NOW).expect("west ramps");
         assert!(
             warning.starts_with("pay: west admits only 20 % of its requests now"),
             "{warning}"
         );
         assert_eq!(standing.others_ramp("west", NOW), None);
+    }
+
+    #[test]
+    fn drains_and_drills_do_not_count_on_an_unreachable_standby() {
+        let policy = BreakerPolicy::default();
+        let mut standing = standing(&policy, None);
+        let [east, west] = ["east", "west"].map(|name| RegionName::new(name).unwrap());
+        standing.unreachable.insert(west);
+        let refusal = standing.may_lose("east", "it", false, NOW).unwrap_err();
+        assert!(refusal.message().contains("(west accepts no connections)"));
+        assert!(standing.may_drill("east", NOW).is_err());
+        assert!(standing.may_lose("east", "it", true, NOW).unwrap());
+        assert!(!standing.may_lose("west", "it", false, NOW).unwrap());
+        standing.unreachable.insert(east);
+        assert!(!standing.may_lose("east", "it", false, NOW).unwrap());
     }
 }
