@@ -130,9 +130,11 @@ async fn it_lists_the_outage_in_which_it_would_have_opened() {
 #[tokio::test(flavor = "multi_thread")]
 async fn it_moves_nothing_to_a_region_that_is_drained_unlisted_or_unapproved() {
     let manual = "    failover: {mode: manual}\n    backends:";
+    let both = "[us-east, us-west]}\n  iad1: {region_order: [us-east, us-west]}";
+    let apart = "[us-east]}\n  iad1: {region_order: [us-east]}\n  sfo1: {region_order: [us-west]}";
     for (case, from, to) in [
         ("drained", "", ""),
-        ("unlisted", "[us-east, us-west]", "[us-east]"),
+        ("unlisted", both, apart),
         ("unapproved", "    backends:", manual),
     ] {
         let replica = Replica::alone(&patient().replace(from, to)).await;

@@ -305,6 +305,8 @@ async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_its_first_reque
     )
     .await;
     site.file["rollout"]["stage_time"] = "3s".into();
+    // Connection checks would find the wrong port before the commit.
+    site.file["services"]["flags"]["check_connections"] = false.into();
     let (code, said) = site
         .apply(
             &site.with(
