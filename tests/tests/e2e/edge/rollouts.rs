@@ -274,7 +274,7 @@ async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_
         .await;
     site.file["rollout"]["stage_time"] = "3s".into();
     fs::write(&site.fleet.file, site.with("defaults.gzip", true.into())).unwrap();
-    site.until_says("rollout", "not verified (too little traffic): flags")
+    site.until_says("rollout", "too little traffic: flags")
         .await;
     assert!(site.load.since(restarted).iter().all(|one| one.is_served()));
 }
