@@ -19,8 +19,10 @@ use super::sample::Sample;
 const SLOWER: f64 = 2.0;
 const NOISE: f64 = 0.1;
 
-/// The longest period over which throughput is measured.
+/// Throughput is measured over the responses' latency, up to `MEASURED_OVER`, and over the `LONGER`
+/// multiples of that period.
 const MEASURED_OVER: Duration = Duration::from_secs(5);
+const LONGER: [f64; 4] = [1.125, 1.25, 1.375, 1.5];
 
 /// Fewer responses than this say too little about the throughput.
 const LEAST_RESPONSES: f64 = 3.5;
@@ -128,7 +130,8 @@ impl Overload {
     /// Measures the throughput while the latest responses, which took `latency` seconds, were queued.
     fn measure(&mut self, sample: &Sample, latency: f64) -> Option<f64> {
         let span = Duration::from_secs_f64(latency.min(MEASURED_OVER.as_secs_f64()));
-        let rate = sample.served_in(span, sample.last_served()?);
+        let end = sample.last_served()?;
+        let rate = sample.served_in(span, end);
         if rate * span.as_secs_f64() < LEAST_RESPONSES {
             return None;
         }
@@ -136,15 +139,22 @@ impl Overload {
             self.began = Some((sample.now, sample.waiting));
             self.counted = sample.waiting;
         }
+        // Workers often finish in bursts, and the period ends with one, which makes `rate` too high.
+        // A slightly longer period includes the pause before the first burst.
+        let lowest = LONGER.map(|factor| sample.served_in(span.mul_f64(factor), end));
+        let lowest = lowest.into_iter().fold(rate, f64::min);
         // Once clients time out, responses go unseen, so only a higher rate is news. The maximum of
         // many noisy measurements would be too high, so only the first few count.
         let is_news = self.losing_since.is_none_or(|since| {
             sample.now.since(since) < MEASURED_OVER
-                && self.throughput.is_none_or(|known| rate > known.rate)
+                && self.throughput.is_none_or(|known| lowest > known.rate)
         });
         if is_news {
             let is_maximum = rate < KEEPS_UP * sample.demand || self.has_grown(sample, 2.0);
-            self.throughput = Some(Throughput { rate, is_maximum });
+            self.throughput = Some(Throughput {
+                rate: lowest,
+                is_maximum,
+            });
         }
         Some(rate)
     }

@@ -59,7 +59,11 @@ pub(super) fn build<'a>(
     incidents.truncate(MOST_LISTED);
     incidents.sort_by_key(|one| one.start_time.map(|at| (at.seconds, at.nanos)));
     report.incidents = incidents;
-    report.start_time = Some(timestamp(Timestamp::from_millis(first_ms)));
+    // Do not claim a period that began before anything was recorded.
+    let hours = journal.shadow_traffic.all().map(|hour| hour.start_ms);
+    let older = journal.shadow_hours.all().map(|hour| hour.start_ms);
+    let start_ms = first_ms.max(hours.chain(older).min().unwrap_or_default());
+    report.start_time = Some(timestamp(Timestamp::from_millis(start_ms)));
     words::describe(&mut report, saved_earlier);
     report
 }

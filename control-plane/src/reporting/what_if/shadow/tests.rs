@@ -268,6 +268,19 @@ fn requests_that_time_out_in_an_overload_are_not_served() {
 }
 
 #[test]
+fn workers_that_finish_in_bursts_do_not_inflate_the_throughput() {
+    let report = Scenario {
+        timeout: 2.9,
+        ..OVERLOAD
+    }
+    .report();
+    let throughput = report.incidents[0].throughput_per_second;
+    assert!((3.7..4.3).contains(&throughput), "{report:?}");
+    assert!(report.summary.contains("went unserved anyway. In total, "));
+    assert_eq!(report.start_time.unwrap().seconds, 1000 * 3600);
+}
+
+#[test]
 fn the_gain_of_a_limit_is_estimated_at_any_scale() {
     for (rate, workers, work, timeout) in [
         (8.0, 4, 1.0, 3.0),
@@ -275,7 +288,7 @@ fn the_gain_of_a_limit_is_estimated_at_any_scale() {
         (5.0, 2, 0.8, 2.0),
         (20.0, 12, 0.7, 3.0),
         (30.0, 4, 0.4, 8.0),
-        (200.0, 10, 0.2, 1.0),
+        (100.0, 50, 1.0, 3.0),
     ] {
         let scenario = Scenario {
             rate,
@@ -284,14 +297,25 @@ fn the_gain_of_a_limit_is_estimated_at_any_scale() {
             timeout,
             ..OVERLOAD
         };
-        let report = scenario.report();
-        assert_near(
-            gain(&report),
-            scenario.gain_of_limit(),
-            0.25,
-            (scenario, &report),
-        );
+        // The estimate justifies ENFORCE mode, so it should rather be too low than too high.
+        let share = gain(&scenario.report()) / scenario.gain_of_limit();
+        assert!((0.7..1.15).contains(&share), "{share}: {scenario:?}");
     }
+}
+
+#[test]
+fn a_backend_that_recovers_behind_its_backlog_is_credited_only_with_what_it_showed() {
+    let scenario = Scenario {
+        rate: 40.0,
+        workers: 2,
+        work: 0.2,
+        timeout: 1.0,
+        ..OVERLOAD
+    };
+    // The backlog outlasts the fault by 30 s, and no response reveals that the fault has ended.
+    let estimated = gain(&scenario.report());
+    assert_near(estimated, 10.0 * 90.0, 0.1, scenario);
+    assert!(estimated < scenario.gain_of_limit());
 }
 
 #[test]

@@ -27,12 +27,20 @@ pub(super) fn describe(report: &mut v1::GetShadowReportResponse, saved_earlier: 
     report.summary = if report.services.is_empty() {
         "no service is in SHADOW mode".to_owned()
     } else if incidents + saved > 0.0 {
+        let (refused, harmed) = (total(|one| one.refused), total(|one| one.harmed));
+        // The figures of older versions have no measurements to compare them with.
+        let shares = (saved_earlier == 0.0 && (saved - harmed).abs() >= 1.0).then(|| {
+            let before = unserved(Some(all));
+            let [before, after] =
+                [before, before - saved + harmed].map(|n| percent(n, all.requests));
+            format!(". In total, {after} of requests would have gone unserved instead of {before}")
+        });
         format!(
-            "ENFORCE mode would have saved {} from failing and rejected {}; {} of the rejected \
-             requests were in fact served successfully",
+            "ENFORCE mode would have saved {} from failing and rejected {}{}{}",
             requests(saved),
-            whole(total(|one| one.refused)),
-            whole(total(|one| one.harmed))
+            whole(refused),
+            of_rejected(refused, harmed),
+            shares.unwrap_or_default()
         )
     } else if all.requests > 0.0 {
         format!(
@@ -108,31 +116,59 @@ pub(super) fn describe_incident(incident: &mut v1::ShadowIncident, unobserved: D
     incident.estimated = estimated(incident);
 }
 
-/// Describes measured outcomes, such as "Of 380 requests, 37 were served and 343 (90%) were not: 343
-/// abandoned by the client."
+/// Describes measured outcomes, such as "Of 380 requests, 343 (90%) failed."
 fn clients_got(outcomes: v1::ShadowOutcomes) -> String {
     let all = requests(outcomes.requests);
     let unserved = unserved(Some(outcomes));
-    if unserved == 0.0 {
-        return format!("Of {all}, none went unserved.");
-    }
-    let share = match 100.0 * unserved / outcomes.requests {
-        ..0.01 => "under 0.01".to_owned(),
-        share @ ..1.0 => format!("{share:.2}"),
-        share => format!("{share:.0}"),
-    };
+    let part = format!(
+        "{} ({})",
+        whole(unserved),
+        percent(unserved, outcomes.requests)
+    );
     let kinds = [
         (outcomes.failed, "failed"),
-        (outcomes.abandoned, "abandoned by the client"),
-        (outcomes.rejected, "rejected by a limit or an operator"),
+        (
+            outcomes.abandoned,
+            "timed out or got cancelled at the client",
+        ),
+        (outcomes.rejected, "got rejected by a limit or an operator"),
     ];
-    let kinds = kinds.iter().filter(|(count, _)| *count > 0.0);
-    let kinds = Vec::from_iter(kinds.map(|(count, kind)| format!("{} {kind}", whole(*count))));
-    format!(
-        "Of {all}, {} ({share}%) went unserved: {}.",
-        whole(unserved),
-        kinds.join(", ")
-    )
+    match &Vec::from_iter(kinds.into_iter().filter(|(count, _)| *count > 0.0))[..] {
+        [] => format!("Of {all}, none went unserved."),
+        [(_, kind)] => format!("Of {all}, {part} {kind}."),
+        kinds => {
+            let kinds = kinds
+                .iter()
+                .map(|(count, kind)| format!("{} {kind}", whole(*count)));
+            format!(
+                "Of {all}, {part} went unserved: {}.",
+                Vec::from_iter(kinds).join(", ")
+            )
+        }
+    }
+}
+
+fn percent(part: f64, all: f64) -> String {
+    match 100.0 * part / all {
+        ..=0.0 => "0%".to_owned(),
+        ..0.01 => "under 0.01%".to_owned(),
+        share @ ..1.0 => format!("{share:.2}%"),
+        share => format!("{share:.0}%"),
+    }
+}
+
+/// Continues a sentence about `refused` requests with what SHADOW mode did with them.
+fn of_rejected(refused: f64, harmed: f64) -> String {
+    if harmed > 0.0 {
+        format!(
+            "; {} of the rejected requests were in fact served successfully",
+            whole(harmed)
+        )
+    } else if refused > 0.0 {
+        ", which went unserved anyway".to_owned()
+    } else {
+        String::new()
+    }
 }
 
 fn estimated(incident: &v1::ShadowIncident) -> String {
@@ -151,10 +187,9 @@ fn estimated(incident: &v1::ShadowIncident) -> String {
             .then(|| format!("Failover would have saved {}.", requests(failed_over))),
         (incident.refused > 0.0).then(|| {
             format!(
-                "Agents would have rejected {} for which no region had room; {} of them were in \
-                 fact served.",
+                "For lack of room, agents would have rejected {}{}.",
                 requests(incident.refused),
-                whole(incident.harmed)
+                of_rejected(incident.refused, incident.harmed)
             )
         }),
         (incident.not_estimated > 0.0).then(|| {
