@@ -6,6 +6,7 @@
 
 mod advice;
 mod causes;
+mod confirmed;
 mod endpoints;
 mod facts;
 mod routes;

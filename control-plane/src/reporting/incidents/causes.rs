@@ -9,6 +9,7 @@ use fleet_config::model::Service;
 use rampmeter_api::v1::IncidentCause;
 
 use super::{
+    confirmed::confirms,
     endpoints::Endpoints,
     routes::{Key, Routes},
     statuses,
@@ -90,6 +91,11 @@ impl Causes {
         }
         (self.routes.routes).retain(|(key, _), _| *key == 0 || fleet.route_keys.contains(key));
         self.routes.update(totals, now);
+        self.routes.accept(|change| {
+            let journal = ctx.journal().lock();
+            let mut rollouts = journal.rollouts.all();
+            rollouts.any(|rollout| confirms(rollout, name.as_str(), change, now))
+        });
         let changes = self.routes.changes();
         let mut causes = statuses::causes(ctx, fleet, (name, service), &changes);
         let mut events = Vec::new();

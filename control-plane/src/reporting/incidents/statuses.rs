@@ -37,6 +37,9 @@ const MAX_CHANGES: usize = 8;
 /// times as many such responses as all the others.
 const DOMINATES: f64 = 4.0;
 
+/// No route is named as the source of a status code that has this share of the service's responses.
+const NEARLY_ALL: f64 = 0.95;
+
 /// The number of responses that the others need, to show that they are not affected.
 const FEWEST_OTHERS: f64 = 20.0;
 
@@ -155,7 +158,7 @@ fn response(status: u16) -> String {
 pub(super) fn most_precise(changes: &[Found]) -> Vec<Found> {
     let explains = |route: &Found, service: &Found| {
         let (own, all) = (route.1.per_second, service.1.per_second);
-        own >= DOMINATES * (all - own)
+        own >= DOMINATES * (all - own) && service.1.share < NEARLY_ALL
     };
     let kept = changes.iter().filter(|one| {
         let mut same = changes

@@ -9,7 +9,10 @@ use breaker_core::{
     incident::StatusChange,
     traffic::Method,
 };
-use rampmeter_api::v1::{EndpointRow, EndpointState};
+use rampmeter_api::{
+    convert::timestamp,
+    v1::{EndpointRow, EndpointState, Rollout, RolloutState},
+};
 
 use super::*;
 use crate::{
@@ -17,6 +20,7 @@ use crate::{
     decisions::ejections::Faulty,
     reporting::incidents::{
         causes::{Cause, Effect},
+        confirmed::confirms,
         endpoints::{self, Endpoints},
         routes::Routes,
         statuses::{self, Source},
@@ -156,11 +160,43 @@ fn grpc_client_errors_on_one_route_are_found_and_survive_a_restart() {
 }
 
 #[test]
+fn a_change_that_a_rollout_confirmed_is_no_incident() {
+    for (confirmed, status, onset, is_reported) in [
+        ("redirect:pay", 308, 320, false),
+        ("deny", 403, 320, false),
+        ("redirect:cart", 308, 320, true),
+        ("redirect:pay", 404, 320, true),
+        ("redirect:pay", 308, 100, true),
+        ("redirect:pay", 308, 600, true),
+    ] {
+        let mut rollout = Rollout::default();
+        rollout.set_state(RolloutState::Done);
+        rollout.confirmed.push(confirmed.to_owned());
+        rollout.start_time = Some(timestamp(at(300)));
+        rollout.update_time = Some(timestamp(at(360)));
+        let mut routes = Routes::default();
+        for second in 1..700_u64 {
+            let after = second.saturating_sub(onset);
+            let total = Total {
+                statuses: [(200, 9 * (second - after)), (status, 9 * after)].into(),
+                ..Total::default()
+            };
+            routes.update([((1, Method::Get), total)].into(), at(second));
+            routes.accept(|change| confirms(&rollout, "pay", change, at(second)));
+        }
+        let is_found = !routes.changes().is_empty();
+        assert_eq!(is_found, is_reported, "{confirmed}, {status} at {onset} s");
+    }
+}
+
+#[test]
 fn a_status_code_has_one_event_when_it_rises_and_one_when_it_ends_or_becomes_normal() {
-    let change = StatusChange::new(404, 0.0, 1.0, at(0));
+    let change = StatusChange::new(404, 0.0, 0.8, at(0));
     let all = [None, Some((1, Method::Get)), Some((2, Method::Get))].map(|key| (key, change));
     assert_eq!(statuses::most_precise(&all), all[..1]);
     assert_eq!(statuses::most_precise(&all[..2]), all[1..2]);
+    let whole = (None, StatusChange::new(404, 0.0, 1.0, at(0)));
+    assert_eq!(statuses::most_precise(&[whole, all[1]]), [whole]);
     let mut cause = Cause::default();
     cause.named.status = 404;
     let news = |before: usize, after: usize, second| {
