@@ -8,6 +8,7 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use breaker_core::{
     Timestamp,
+    text::some_of,
     traffic::{HISTORY, Period, Summary},
 };
 use fleet_config::features;
@@ -15,7 +16,6 @@ use rampmeter_api::{convert::duration, v1};
 
 use crate::{
     decisions::DecisionContext,
-    grpc_errors,
     state::{config::ActiveConfig, endpoint_drains},
 };
 
@@ -63,7 +63,7 @@ impl<'a> Reader<'a> {
         let mut missing = Vec::new();
         if !self.unreporting.is_empty() {
             let count = self.unreporting.len();
-            let names = grpc_errors::few("", self.unreporting.iter().map(String::as_str));
+            let names = some_of(&self.unreporting);
             missing.push(format!(
                 "Requests through Envoy, HAProxy and older versions are not included. This \
                  concerns {count} of the connected agents: {names}."
