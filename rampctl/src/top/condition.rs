@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use rampmeter_api::v1::{Agent, Backend, BreakerState, Mode, ServiceTraffic};
+use rampmeter_api::v1::{Agent, Backend, BreakerState, Harm, Incident, Mode, ServiceTraffic};
 
 use crate::{
     style::{Tone, Word},
@@ -93,6 +93,12 @@ impl Condition {
         word: "CLOSED, slow",
     };
 
+    pub(super) const DEGRADED: Self = Self {
+        rank: 5,
+        shape: Shape::Part,
+        word: "CLOSED",
+    };
+
     pub(super) fn of(backend: &Backend) -> Self {
         let state = backend.state();
         let mode = backend.mode();
@@ -130,8 +136,8 @@ impl Condition {
     }
 }
 
-/// Describes why a backend is in its current state, without repeating the backend's name.
-pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
+/// Describes why a backend is in its current state. `fault` is a problem that opens no breaker.
+pub(super) fn why(backend: &Backend, outages: &Ongoing, fault: Option<&str>) -> String {
     let by = |actor: &str, reason: &str| format!("{actor}: {reason}");
     if let Some(over) = &backend.r#override {
         return by(&over.actor, &over.reason);
@@ -141,6 +147,9 @@ pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
     }
     if let Some(outage) = outages.get(&backend.name) {
         return outage.summary.clone();
+    }
+    if let Some(fault) = fault {
+        return fault.to_owned();
     }
     let change = backend.last_change.as_str();
     let change = change.strip_prefix(&backend.name).unwrap_or(change).trim();
@@ -156,7 +165,16 @@ pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
 
 /// Describes what the clients of `service` currently experience, such as failed or rejected
 /// requests, for the "Impact" line of `rampctl top`.
-pub(super) fn hurt(service: &str, traffic: Option<&ServiceTraffic>) -> String {
+pub(super) fn hurt(
+    service: &str,
+    traffic: Option<&ServiceTraffic>,
+    incident: Option<&Incident>,
+) -> String {
+    // The rates count redirects and 4xx responses as served, and hide the loss of a small route.
+    let incident = incident.filter(|one| one.harm() == Harm::Unserved && !one.causes.is_empty());
+    if let Some(incident) = incident {
+        return format!("clients of {service}: {}", incident.summary);
+    }
     let Some(traffic) = traffic else {
         return "none: the service has no traffic".to_owned();
     };

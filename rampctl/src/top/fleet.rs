@@ -197,6 +197,9 @@ impl Fleet {
             Some(outage) if !outage.drill_id.is_empty() => Condition::DRILL,
             _ => match Condition::of(backend) {
                 healthy if healthy.is_well() && self.is_slow(backend) => Condition::SLOW,
+                healthy if healthy.is_well() && self.fault(backend).is_some() => {
+                    Condition::DEGRADED
+                }
                 condition => condition,
             },
         }
@@ -204,6 +207,22 @@ impl Fleet {
 
     pub(super) fn incident(&self, service: &str) -> Option<&Incident> {
         self.incidents.get(service)
+    }
+
+    /// Describes a backend's fault that its breaker does not show, such as an ejected endpoint or a
+    /// standby that accepts no connections.
+    pub(super) fn fault(&self, backend: &Backend) -> Option<&str> {
+        let incident = self.incident(service_of(&backend.name));
+        let mut causes = incident.into_iter().flat_map(|one| &one.causes);
+        let cause = causes.find(|one| one.backend == backend.name);
+        let is_about_it = |problem: &&String| {
+            let mut words = problem.split(' ');
+            matches!(words.next(), Some("standby" | "backend"))
+                && words.next() == Some(backend.name.as_str())
+        };
+        let text = cause.map(|one| &one.summary);
+        text.or_else(|| self.all.problems.iter().find(is_about_it))
+            .map(String::as_str)
     }
 
     fn is_slow(&self, backend: &Backend) -> bool {

@@ -458,3 +458,33 @@ fn the_headline_follows_the_clients_although_every_breaker_is_closed() {
     fleet.hear(News::Incidents(vec![incident]), eye().now);
     assert!(show(&fleet).contains("payments/us-east ▲ CLOSED, slow"));
 }
+
+#[test]
+fn a_fault_that_opens_no_breaker_is_shown_with_its_backend() {
+    let mut fleet = fleet();
+    let backends = vec![well("auth/us-east"), well("payments/us-east")];
+    fleet.hear(News::Backends(backends), eye().now);
+    let show = |fleet: &Fleet| picture(fleet, &mut Screen::default(), (80, 24), eye());
+    let mut incident = Incident::default();
+    incident.service = "payments".into();
+    incident.summary = "all get 401".into();
+    incident.set_harm(Harm::Unserved);
+    incident.severity = 1;
+    let mut cause = IncidentCause::default();
+    cause.backend = "payments/us-east".into();
+    cause.summary = "one endpoint sends 401".into();
+    incident.causes.push(cause);
+    fleet.hear(News::Incidents(vec![incident]), eye().now);
+    let shown = show(&fleet);
+    for line in [
+        "payments/us-east ▲ CLOSED",
+        "Cause   one endpoint sends 401",
+        "Impact  clients of payments: all get 401",
+    ] {
+        assert!(shown.contains(line), "{shown}");
+    }
+
+    fleet.hear(News::Incidents(Vec::new()), eye().now);
+    fleet.all.problems = vec!["standby auth/us-east is unreachable".into()];
+    assert!(show(&fleet).starts_with("▲ auth/us-east needs attention"));
+}

@@ -180,14 +180,17 @@ fn story(
         condition::since(backend, &fleet.outages, eye.now)
     );
     let mut lines = vec![Line::raw(title).style(Modifier::BOLD)];
+    let incident = fleet.incident(service);
+    let mut causes = incident.into_iter().flat_map(|one| &one.causes);
+    let of_service = causes.find(|one| one.backend.is_empty());
+    let of_service = of_service.map(|one| one.summary.as_str());
+    let fault = fleet.fault(backend).or(of_service);
     let answers = [
-        ("Cause ", condition::why(backend, &fleet.outages), 2),
-        ("Impact", condition::hurt(service, traffic), 1),
+        ("Cause ", condition::why(backend, &fleet.outages, fault), 2),
+        ("Impact", condition::hurt(service, traffic, incident), 1),
         ("Next  ", condition::next(backend, eye), 1),
     ];
-    let advice = fleet
-        .incident(service)
-        .map(|incident| ("Advice", incident.advice.clone(), 2));
+    let advice = incident.map(|incident| ("Advice", incident.advice.clone(), 2));
     for (name, answer, most) in answers.into_iter().chain(advice) {
         let words = [
             Word::new(name, Tone::Faint),
