@@ -52,7 +52,7 @@ function headline(worst, backends, owner) {
   else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is down${served}`, ofDown];
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are down${served}`, ofDown];
   else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`${worst[0].backend.name} is in a drill`, 'hand'];
-  else if (first?.causes && worst.every(({ backend }) => serviceOf(backend.name) === first.service)) [text, tone] = [`${first.service}: ${first.causes[0].summary}`, 'warn'];
+  else if (first?.causes && worst.every(({ backend }) => serviceOf(backend.name) === first.service)) [text, tone] = [`${first.service}: ${first.summary}`, 'warn'];
   else if (worst.length === 1 && isUnreachable(worst[0].backend.name)) [text, tone] = [`The ${fleet.standbys[worst[0].backend.name].summary.split(' (')[0]}`, 'warn'];
   else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs attention`, 'warn'];
   else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need attention`, 'warn'];

@@ -78,6 +78,7 @@ export function card(service) {
   const [worst] = backends;
   const causes = /** @type {Message[]} */ (incident?.causes ?? []);
   const withEndpoints = causes.find(isAboutEndpoints)?.backend;
+  const suspectsRoutes = causes.length ? !causes.every(isAboutEndpoints) : worst && condition(worst).plain === 'failing';
   const explained = withEndpoints ?? worst?.name;
   const tone = toneOf(incident) ?? (worst && condition(worst).tone === 'hand' ? 'hand' : 'warn');
   return h('article', { key: `card ${service}`, class: `card ${tone}` },
@@ -91,7 +92,7 @@ export function card(service) {
       backends.map((one) => [h('dt', {}, h('a', { href: toBackend(one.name) }, regionOf(one.name))), h('dd', {}, badge(one), ' ', cause(one))]),
       (plan || (worst && !(incident?.mitigation && condition(worst).plain === 'degraded'))) && [h('dt', {}, 'Next'), h('dd', {}, plan ? `a failover plan is waiting for approval: ${plan.summary}` : next(worst))]),
     h('footer', {}, mayChange(service) && actions(service, backends),
-      !causes.every(isAboutEndpoints) && location.hash !== toService(service) && h('a', { class: 'button', href: toService(service) }, 'Show routes'),
+      suspectsRoutes && location.hash !== toService(service) && h('a', { class: 'button', href: toService(service) }, 'Show routes'),
       explained && [h('a', { class: 'button', href: toBackend(explained) }, withEndpoints ? 'Show endpoints' : 'Explain'), linksOf(explained)]));
 }
 

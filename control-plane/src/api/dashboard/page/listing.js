@@ -103,7 +103,7 @@ const NOTABLE = 0.05;
  * @param {Message} [of]
  */
 export function statistics(of) {
-  if (!of) return STATISTICS.map(() => '–');
+  if (!of) return ['–', '–', '–', '–', ''];
   const { requestsPerSecond, failureRate, latencyP50, latencyP99, statuses } = of;
   return [
     requestsPerSecond < 0.05 ? '<0.1/s' : `${rate(requestsPerSecond)}/s`,

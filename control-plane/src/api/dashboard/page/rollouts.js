@@ -4,7 +4,7 @@ import { change } from './change.js';
 import { h } from './draw.js';
 import { fleet, now } from './live.js';
 import { isOf, mayChange, shape } from './parts.js';
-import { percent, since, span } from './words.js';
+import { count, percent, since, span } from './words.js';
 
 /** @typedef {Record<string, any>} Message */
 
@@ -40,7 +40,8 @@ export function changeCards(owner) {
 function inWords(counts) {
   if (!counts?.requests) return counts && 'no requests';
   const bad = Object.entries(SYMPTOMS).filter(([key]) => counts[key]).map(([key, word]) => `${percent(Math.min(1, counts[key] / counts.requests))} ${word}`);
-  return `${Math.round(counts.requests)} requests: ${bad.join(', ') || 'no problems'}`;
+  // These counts do not show every problem, such as an agent's own redirects.
+  return `${count(Math.round(counts.requests), 'request')}${bad.length ? `: ${bad.join(', ')}` : ''}`;
 }
 
 /**
@@ -63,13 +64,14 @@ const marked = (lines, form, tone) => lines.map((line) => h('div', { class: 'mar
 /** @param {Message} rollout */
 function ofRollout(rollout) {
   const { id, summary, changes, source, verified, notVerified, confirmed } = rollout;
-  // The notes repeat `notVerified` for older clients.
+  // The summary and the notes repeat `notVerified` for older clients.
+  const stage = notVerified ? summary.split('; not verified (')[0] : summary;
   const notes = rollout.notes?.filter((/** @type {string} */ note) => !notVerified || !note.startsWith('not verified'));
   const state = stateOf(rollout);
   const when = state === 'running' ? `${since(rollout.stageStartTime, now())} of ${span(rollout.stageTime)}` : `${since(rollout.updateTime, now())} ago`;
   const first = { running: { pause: 'Pause' }, paused: { resume: 'Resume' } }[state];
   return card({ title: `Rollout ${id}`, state, when, target: { id } }, [
-    ['Stage', summary.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes],
+    ['Stage', stage.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes],
     ['Verified', verified && marked([verified.join(', ')], 'CLOSED', 'good')], ['Not verified', notVerified && marked(notVerified, 'PART', 'warn')],
     ['Confirmed', confirmed?.join(', ')], ['Owners', rollout.owners?.join(', ')], ['Source', source],
     ['New config', inWords(rollout.staged)], ['Old config', inWords(rollout.others)], ['Note', notes?.join('. ')],

@@ -10,6 +10,9 @@ import { count } from './words.js';
 /** The time before a failed call is repeated, in milliseconds. */
 const RETRY = 3000;
 
+/** A longer value, such as a list of many endpoints, is folded. */
+const LONG = 300;
+
 /** @typedef {{key: string, value: string}} Setting */
 
 /** @type {{key: string, retryAt: number, settings?: Record<string, any>, routes?: Map<string, Setting[]>, error?: string}} */
@@ -58,7 +61,8 @@ function describe({ route, method, statistics: of }) {
 const panel = (title, ...kids) => h('section', { key: title, class: 'panel' }, h('header', {}, h('h2', {}, title)), kids);
 
 /** @param {Setting[]} settings */
-const list = (settings) => h('dl', { class: 'settings' }, settings.map(({ key, value }) => h('div', {}, h('dt', {}, key), h('dd', {}, value))));
+const list = (settings) => h('dl', { class: 'settings' }, settings.map(({ key, value }) => h('div', {}, h('dt', {}, key), h('dd', {},
+  value.length > LONG ? h('details', {}, h('summary', {}, `${value.slice(0, 60)}…`), value) : value))));
 
 /** @param {string} service @param {() => void} redraw */
 async function load(service, redraw) {
