@@ -12,11 +12,15 @@ export async function measureCost(browser) {
   const server = await serve();
   const found = {};
   try {
-    for (const hash of ['', 'agents', 'backend/payments/us-east']) {
+    for (const hash of ['', 'agents', 'backend/payments/us-east', 'service/payments']) {
       const page = await browser.newPage({ viewport: { width: 1920, height: 1080 } });
       await page.goto(`${server.url}#/${hash}`);
       await page.waitForSelector('.age.good');
       const paint = await page.evaluate(() => performance.getEntriesByName('first-contentful-paint')[0].startTime);
+      for (const count of hash.includes('/') ? [100, 1000] : []) {
+        await page.click('text=Show more');
+        await page.waitForSelector(`.listing tr:nth-child(${count})`);
+      }
       const session = await page.context().newCDPSession(page);
       await session.send('Performance.enable', { timeDomain: 'threadTicks' });
       const busy = async () => {

@@ -12,6 +12,9 @@ const POPS = { fra1: ['us-east', 'eu-central', 'us-west'], iad1: ['us-east', 'us
 const SERVICES = ['payments', 'search', 'login', 'catalog'];
 const REGIONS = POPS.fra1;
 
+/** Endpoints besides the one that each service has in each region. No POP prefers the region `standby`. */
+const MORE = ['catalog/us-east#2', 'catalog/us-east#3', 'search/standby'];
+
 /** Requests a second of each service at each POP. */
 const RATE = 12;
 
@@ -35,20 +38,29 @@ export async function startFleet() {
     return child;
   };
   const backends = {};
-  for (const service of SERVICES) {
-    for (const region of REGIONS) {
-      const port = await freePort();
-      backends[`${service}/${region}`] = port;
-      start(`${process.env.BIN}/rampmeter-demo`, ['backend', '--listen', `127.0.0.1:${port}`, '--name', region]);
-    }
+  const servers = {};
+  const serve = (name) => {
+    servers[name] = start(`${process.env.BIN}/rampmeter-demo`, ['backend', '--listen', `127.0.0.1:${backends[name]}`, '--name', name.split(/[/#]/)[1]]);
+  };
+  for (const name of [...SERVICES.flatMap((service) => REGIONS.map((region) => `${service}/${region}`)), ...MORE]) {
+    backends[name] = await freePort();
+    serve(name);
   }
+  const regionsOf = (service) => {
+    const regions = {};
+    for (const [name, port] of Object.entries(backends)) {
+      const [of, region] = name.split(/[/#]/);
+      if (of === service) (regions[region] ??= { endpoints: [] }).endpoints.push(`http://127.0.0.1:${port}`);
+    }
+    return regions;
+  };
   const file = join(folder, 'fleet.yaml');
   writeFileSync(file, JSON.stringify({
-    pops: Object.fromEntries(Object.entries(POPS).map(([pop, order]) => [pop, { region_order: order }])),
+    pops: Object.fromEntries(Object.entries(POPS).map(([pop, order]) => [pop, { region_order: [...order, 'standby'] }])),
     services: Object.fromEntries(SERVICES.map((service) => [service, {
       routes: [{ path_prefix: `/${service}` }],
       breaker: { open_duration: '2m', slow_call_factor: 0, ramp_duration: '10s' },
-      backends: Object.fromEntries(REGIONS.map((region) => [region, { endpoints: [`http://127.0.0.1:${backends[`${service}/${region}`]}`] }])),
+      backends: regionsOf(service),
     }])),
   }));
   const [grpc, http] = [await freePort(), await freePort()];
@@ -85,8 +97,14 @@ export async function startFleet() {
       });
       return answer.json();
     },
-    /** How a backend answers from now on: `refuse`, `ok`. */
+    address: (backend) => `127.0.0.1:${backends[backend]}`,
+    /** Sets how a backend responds, such as `500` or `ok`. Only a restart ends `refuse`. */
     script: (backend, how) => fetch(`http://127.0.0.1:${backends[backend]}/_script/${how}`, { method: 'POST' }),
+    async restart(backend) {
+      servers[backend].kill();
+      await once(servers[backend], 'exit');
+      serve(backend);
+    },
     async stopControlPlane() {
       plane.kill();
       if (plane.exitCode === null) await once(plane, 'exit');

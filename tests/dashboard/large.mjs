@@ -10,6 +10,9 @@ const TYPES = { html: 'text/html', js: 'text/javascript', css: 'text/css', svg: 
 const REGIONS = ['eu-central', 'us-east', 'us-west', 'ap-south'];
 const NAMES = ['payments', 'search', 'catalog', 'login', 'media', 'orders', 'reviews', 'mail', 'maps', 'stock'];
 
+/** The number of endpoints of a backend, and of routes of a service. */
+const ROWS = 1000;
+
 /** Figures that move, the same in each run. */
 let seed = 7;
 const random = () => {
@@ -26,7 +29,7 @@ function fleetOf(agents, services, regionOutages) {
   const start = new Date(now - 7_200_000).toISOString();
   const backend = (name, region) => ({
     name: `${name}/${region}`, state: 'BREAKER_STATE_CLOSED', mode: 'MODE_ENFORCE', admission: 1,
-    stateTime: start, endpoints: ['http://10.0.0.1:80'],
+    stateTime: start,
   });
   return {
     whole: true, page: '1', links: [{ name: 'Grafana', url: 'https://grafana.example.com/?b={backend}' }],
@@ -39,6 +42,7 @@ function fleetOf(agents, services, regionOutages) {
       service: { name, backends: REGIONS.map((region) => `${name}/${region}`) },
     }])),
     backends: Object.fromEntries(names.flatMap((name) => REGIONS.map((region) => [`${name}/${region}`, backend(name, region)]))),
+    endpointCounts: { 'payments/us-east': { listed: ROWS } },
     agents: Object.fromEntries(Array.from({ length: agents }, (_, i) => [`edge-${i}`, {
       name: `edge-${i}`, pop: pops[i % 8], version: '0.1.0', inSync: i > 1, configRevision: '3', replica: 'cp-a', connectTime: start,
     }])),
@@ -68,8 +72,20 @@ function second(fleet) {
   return changes;
 }
 
+/** Returns a page of endpoints or routes. The first one fails, and the last one has no statistics. */
+function listed(field, { filter, pageSize }, describe) {
+  const statistics = (failures) => ({
+    requestsPerSecond: 20 * random(), failureRate: failures / 1000, latencyP50: '0.02s', latencyP99: `${(0.05 + random() / 9).toFixed(3)}s`,
+    statuses: [{ code: '200', count: 990 - failures }, ...['500', '404', '304', '401', 'none'].map((code, i) => ({ code, count: i ? 2 : failures }))].filter(({ count }) => count),
+  });
+  const rows = Array.from({ length: ROWS }, (_, i) => ({ ...describe(i), statistics: i < ROWS - 1 ? statistics(i ? 0 : 400) : undefined }))
+    .filter((row) => (row.address ?? row.route).includes(filter));
+  return { [field]: rows.slice(0, pageSize), totalSize: rows.length, coverage: { window: '60s' } };
+}
+
 /** Answers of the API that the pages need. */
-function answer(method, { name } = {}) {
+function answer(method, request) {
+  const { name, backend } = request;
   const at = (secondsAgo) => new Date(Date.now() - 1000 * secondsAgo).toISOString();
   const turn = (id, ago, from, to, summary) => ({
     id, eventTime: at(ago), backend: name, kind: 'EVENT_KIND_TRANSITION', scope: 'SCOPE_FLEET',
@@ -79,6 +95,12 @@ function answer(method, { name } = {}) {
     case 'GetCaller': return { role: 'admin' };
     case 'ListOwners': return { owners: [] };
     case 'ListGraphs': return { graphs: [] };
+    case 'GetServiceSettings': return { revision: '3', configured: [], defaults: [], routes: [] };
+    case 'ListRoutes': return listed('routes', request, (i) => ({ route: `path_prefix /v1/items/${i}`, method: 'GET' }));
+    case 'ListEndpoints': return listed('endpoints', request, (i) => {
+      const address = `10.0.${i >> 8}.${i & 255}:8080`;
+      return { backend, address, endpoint: `http://${address}`, state: `ENDPOINT_STATE_${i ? 'ACTIVE' : 'FAILING'}`, detail: i ? '' : '400 of 1000 requests' };
+    });
     case 'ListOutages': return { outages: [] };
     case 'ListEvents': return { nextPageToken: '', events: [
       turn('4', 20, 'CLOSED', 'OPEN', 'opened for the fleet: 214 of 240 requests failed'),
@@ -102,11 +124,11 @@ function answer(method, { name } = {}) {
 const event = (message) => `data: ${JSON.stringify(message)}\n\n`;
 
 /** Serves the page with such a fleet; gives its address. */
-export async function serve({ port = 0, agents = 1000, services = 50, regionOutages = [], incidents = {} } = {}) {
+export async function serve({ port = 0, agents = 1000, services = 50, regionOutages = [], incidents = {}, rollouts = {} } = {}) {
   const server = createServer(async (request, response) => {
     const { url } = request;
     if (url === '/dashboard/feed') {
-      const fleet = { ...fleetOf(agents, services, regionOutages), incidents, began: new Date().toISOString() };
+      const fleet = { ...fleetOf(agents, services, regionOutages), incidents, rollouts, began: new Date().toISOString() };
       response.writeHead(200, { 'content-type': 'text/event-stream' });
       response.write(event({ ...fleet, time: Date.now() }));
       response.write(event(second(fleet)));

@@ -5,10 +5,13 @@ import { existsSync, mkdirSync, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
 
+import { checkBadEndpoint, checkStandby, checkStatusCodes } from './causes.mjs';
 import { measureCost } from './cost.mjs';
 import { startFleet } from './fleet.mjs';
 import { checkIncidents } from './incidents.mjs';
+import { checkListings } from './listing.mjs';
 import { checkRegionOutages } from './regions.mjs';
+import { checkRollouts } from './rollouts.mjs';
 
 const tools = createRequire(join(process.env.HOME_OF_TOOLS, 'x.js'));
 const { chromium } = tools('playwright-core');
@@ -93,7 +96,12 @@ try {
     await page.waitForSelector('.ribbon');
     await picture('well', '#/');
   });
+  const session = { page, fleet, picture, at };
+  await test('it names an unreachable standby', () => checkStandby(session));
+  await test('it names a bad endpoint, and an operator drains it', () => checkBadEndpoint(session));
+  await test('it names a service that returns only 404', () => checkStatusCodes(session));
   await test('it shows a broken backend within a second', async () => {
+    await at('#/');
     await fleet.script(BACKEND, 'refuse');
     const seen = page.waitForSelector(`.cell.bad[href="#/backend/${BACKEND}"]`, { timeout: 60_000 }).then(() => Date.now());
     const shown = await seen;
@@ -176,6 +184,8 @@ try {
 }
 await test('a region outage is the headline', () => checkRegionOutages(browser));
 await test('the headline and the cards follow the harm to clients', () => checkIncidents(browser));
+await test('a finished rollout says what was verified', () => checkRollouts(browser));
+await test('a thousand endpoints and routes stay usable', () => checkListings(browser));
 if (!process.argv.includes('--pictures')) {
   await test('the page stays fast with a large fleet', async () => JSON.stringify(await measureCost(browser)));
 }
