@@ -369,5 +369,7 @@ mod tests {
         assert_eq!(lines.weights.heavy_path(), None, "nothing was measured");
         spend(&mut lines, 3.0, 3.0);
         assert_eq!(lines.weights.heavy_path(), None);
+        spend(&mut lines, 9.0, 3.0);
+        assert_eq!(lines.weights.heavy_path().unwrap().0, "/report/*");
     }
 }

@@ -74,7 +74,7 @@ pub(super) struct Weights {
 /// The kind of request that was last expected to demand more than half of the backend's time.
 ///
 /// That expectation rests on baselines, and a rare kind may have learned its baseline during the
-/// overload. Operators are therefore shown the time that was measured since.
+/// overload. The kind is therefore named only if the time that was measured since confirms it.
 #[derive(Debug, Default)]
 struct HeavyKind {
     counter: usize,
@@ -83,7 +83,17 @@ struct HeavyKind {
     /// The seconds that the backend has recently spent on this kind, and on all requests.
     own_time: f32,
     all_time: f32,
+    /// The numbers of recent attempts of this kind, and of all kinds.
+    own_attempts: f32,
     attempts: f32,
+}
+
+impl HeavyKind {
+    /// Returns whether several requests of this kind took half as long again as the other requests.
+    fn is_slower(&self) -> bool {
+        let others = (self.all_time - self.own_time) / (self.attempts - self.own_attempts);
+        self.own_attempts > DOUBT / 2.0 && self.own_time / self.own_attempts > 1.5 * others
+    }
 }
 
 impl Default for Weights {
@@ -184,7 +194,9 @@ impl Weights {
     pub(super) fn spent(&mut self, url: u64, seconds: f32) {
         if let Some(heavy) = &mut self.heavy {
             let kept = 1.0 - 1.0 / HALVED_AFTER as f32;
-            heavy.own_time = heavy.own_time * kept + if url == heavy.url { seconds } else { 0.0 };
+            let own = f32::from(u8::from(url == heavy.url));
+            heavy.own_time = heavy.own_time * kept + own * seconds;
+            heavy.own_attempts = heavy.own_attempts * kept + own;
             heavy.all_time = heavy.all_time * kept + seconds;
             heavy.attempts = heavy.attempts * kept + 1.0;
         }
@@ -195,8 +207,12 @@ impl Weights {
     pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
         let heavy = self.heavy.as_ref().filter(|heavy| heavy.attempts > DOUBT)?;
         let dominates = |share: f32| share > DOMINANT && share < 1.0;
-        let share = heavy.own_time / heavy.all_time;
-        (dominates(self.kinds[heavy.counter] / self.all) && dominates(share))
-            .then(|| (heavy.path.clone(), share))
+        let expected = self.kinds[heavy.counter] / self.all;
+        let measured = heavy.own_time / heavy.all_time;
+        // The backend's own queue adds the same wait to every request, which can hide an expensive
+        // kind's share, but not that the kind is slower.
+        let confirmed = heavy.is_slower().then_some(expected);
+        let share = dominates(measured).then_some(measured).or(confirmed)?;
+        dominates(expected).then(|| (heavy.path.clone(), share))
     }
 }
