@@ -12,7 +12,7 @@ use std::{
 };
 
 pub use self::{
-    inquiry::Inquiry,
+    inquiry::{Inquiry, Suspect},
     scope::Scope,
     spared::Spared,
     trials::{Trial, Trials},
@@ -147,9 +147,9 @@ impl Ejections {
         members.collect()
     }
 
-    /// Returns the endpoints about which a decision may be due once the agents' successes are known,
+    /// Returns the suspects about which a decision may be due once the agents' successes are known,
     /// each with the time of the latest cause. See [`Inquiry::ask`].
-    pub fn suspects(&self, peers: &Peers<'_>) -> Vec<(u64, Timestamp)> {
+    pub fn suspects(&self, peers: &Peers<'_>) -> Vec<(Suspect, Timestamp)> {
         let mut suspects = Vec::new();
         self.each_outlier(peers, Successes::Missing, |is_counted, outlier| {
             let entry = peers.table.get(Subject::Endpoint(outlier.key));
@@ -158,13 +158,14 @@ impl Ejections {
             let pops = pops.filter(|(pop, _)| is_counted(pop));
             let pops = pops.filter(|(pop, _)| out.is_none_or(|out| !out.scope.includes(pop)));
             let faults = pops.flat_map(|(_, record)| record.faults());
-            suspects.extend(faults.map(|fault| (outlier.key, fault.at)).max());
+            let latest = faults.map(|fault| fault.at).max();
+            suspects.extend(latest.map(|at| (Suspect::Endpoint(outlier.key), at)));
         });
         // Siblings that only become slower report no fault, so they are asked regularly.
         let doubtful = self.endpoints.values().filter(|one| {
             one.is_out() && (one.outlier.latency.is_some() || !one.is_helping(peers))
         });
-        suspects.extend(doubtful.map(|one| (one.outlier.key, peers.now)));
+        suspects.extend(doubtful.map(|one| (Suspect::Ejection(one.outlier.key), peers.now)));
         suspects.sort_unstable_by(|a, b| b.cmp(a));
         suspects.dedup_by_key(|(key, _)| *key);
         suspects

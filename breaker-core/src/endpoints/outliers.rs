@@ -4,6 +4,9 @@
 //! An endpoint and its siblings are compared over the same period, which begins at one of the
 //! endpoint's faults. A fault that all endpoints share therefore has no effect, and the same few
 //! faults suffice at any request rate.
+//!
+//! A late response is better than an error. Slow siblings therefore do not excuse an endpoint's
+//! failures, and a failing sibling is no reason to eject an endpoint that is merely slow.
 
 pub(super) mod counts;
 mod review;
@@ -194,7 +197,21 @@ impl<'a> Peers<'a> {
             return Vec::new();
         }
         let all = self.seen(is_counted);
-        let usual = significance::usual_share(&all);
+        let mut outliers = self.outliers_among(&all, successes);
+        if all.iter().any(Seen::has_delays) {
+            let all = Vec::from_iter(all.into_iter().map(Seen::without_delays));
+            let mut failing = self.outliers_among(&all, successes);
+            failing.retain(|one| {
+                let is_new = outliers.iter().all(|known| known.key != one.key);
+                is_new && one.reason == EjectionReason::FailsMoreOften
+            });
+            outliers.extend(failing);
+        }
+        outliers
+    }
+
+    fn outliers_among(&self, all: &[Seen<'a>], successes: Successes) -> Vec<Outlier> {
+        let usual = significance::usual_share(all);
         let periods = all.iter().map(|seen| self.periods(seen, usual, successes));
         let mut worst = Vec::from_iter(all.iter().zip(periods).filter(|(_, p)| !p.is_empty()));
         worst.sort_by(|(_, a), (_, b)| b[0].surprise.total_cmp(&a[0].surprise));
@@ -267,6 +284,15 @@ impl<'a> Peers<'a> {
                 return None;
             }
         }
+        let is_merely_slow = reason == EjectionReason::SlowerThanSiblings
+            && successes == Successes::Known
+            && seen.tally(onset).served > 0;
+        // A flaky sibling may have had no error in a short period.
+        let starts = [onset, self.now - WINDOW];
+        let is_failing =
+            |other: &Seen<'_>| starts.iter().any(|from| fails_more(other, seen, *from));
+        let siblings = siblings.iter();
+        let siblings = siblings.filter(|other| !(is_merely_slow && is_failing(other)));
         let rest = significance::better_siblings(seen, own, siblings, onset, successes)?;
         Some(Outlier {
             key: seen.key,
@@ -284,6 +310,16 @@ impl<'a> Peers<'a> {
 /// Returns whether `own` has clearly more faults than `others`, which serve requests.
 fn is_clearly_worse(own: Share, others: Share) -> bool {
     others.all > others.bad && own.rate() > MORE_OFTEN * others.rate()
+}
+
+/// Returns whether `one` has had many errors since `from`, and clearly more than `other`.
+fn fails_more(one: &Seen<'_>, other: &Seen<'_>, from: Timestamp) -> bool {
+    let rate = |seen: &Seen<'_>| {
+        let tally = seen.tally(from);
+        f64::from(tally.errors()) / f64::from(tally.requests().max(1))
+    };
+    let own = rate(one);
+    own >= LEAST_SHARE && own > MORE_OFTEN * rate(other)
 }
 
 const fn whole(share: Share) -> (u32, u32) {

@@ -11,7 +11,7 @@ use crate::Timestamp;
 /// for a second.
 const ANSWERED_FOR: Duration = Duration::from_millis(800);
 
-/// The number of questions about one endpoint that need no pause. The pause then doubles from 1 s to
+/// The number of questions about one suspect that need no pause. The pause then doubles from 1 s to
 /// `LONGEST_PAUSE`, so that an endpoint with a few errors does not keep all agents reporting.
 const FREE_QUESTIONS: u32 = 5;
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);
@@ -19,21 +19,32 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(16);
 /// The time after which the questions about an endpoint are forgotten.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
+/// What a question is about. Each suspect has its own pauses, so the regular questions about an
+/// ejection do not delay the decision that further POPs must avoid the endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Suspect {
+    /// The endpoint with this key may have to be ejected.
+    Endpoint(u64),
+    /// The ejection of the endpoint with this key may not help.
+    Ejection(u64),
+}
+
 /// One replica's recent questions about a backend.
 #[derive(Debug, Default)]
 pub struct Inquiry {
     /// The period in which the successes are known.
     complete: Range<Timestamp>,
     /// For each suspect, the time of the last question and the number of questions.
-    asked: BTreeMap<u64, (Timestamp, u32)>,
+    asked: BTreeMap<Suspect, (Timestamp, u32)>,
 }
 
 impl Inquiry {
-    /// Returns whether to ask now. `suspects` gives each suspected endpoint with the time of its
-    /// latest fault, and the answers take `wait` to arrive.
+    /// Returns whether to ask now. `suspects` gives each suspect with the time of its latest
+    /// fault, and the answers take `wait` to arrive.
     pub fn ask(
         &mut self,
-        suspects: &[(u64, Timestamp)],
+        suspects: &[(Suspect, Timestamp)],
         wait: impl FnOnce() -> Duration,
         now: Timestamp,
     ) -> bool {
@@ -74,7 +85,7 @@ impl Inquiry {
     }
 
     /// Returns whether reports are still arriving, or a newer fault needs another request for them.
-    pub fn is_open(&self, suspects: &[(u64, Timestamp)], now: Timestamp) -> bool {
+    pub fn is_open(&self, suspects: &[(Suspect, Timestamp)], now: Timestamp) -> bool {
         now < self.complete.end || suspects.iter().any(|(_, at)| *at >= self.complete.end)
     }
 }

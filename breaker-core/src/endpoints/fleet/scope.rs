@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     PopId,
     comparison::Share,
-    endpoints::outliers::{
-        LEAST_SHARE, Outlier, Peers,
-        counts::{self, Seen},
+    endpoints::{
+        ejection::EjectionReason,
+        outliers::{
+            LEAST_SHARE, Outlier, Peers,
+            counts::{self, Seen},
+        },
     },
     traffic::Fault,
 };
@@ -54,7 +57,11 @@ impl Scope {
         is_counted: &dyn Fn(&PopId) -> bool,
         outlier: &Outlier,
     ) -> Option<Self> {
-        let all = peers.seen(is_counted);
+        let mut all = peers.seen(is_counted);
+        // Other agents' slow requests must not confirm one agent's failures.
+        if outlier.reason == EjectionReason::FailsMoreOften {
+            all = all.into_iter().map(Seen::without_delays).collect();
+        }
         let own = all.iter().find(|seen| seen.key == outlier.key)?;
         has_several_sources(own, &all, outlier, peers.has_affinity)
             .then(|| Self::find(own, outlier))

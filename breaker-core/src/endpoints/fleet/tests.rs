@@ -31,6 +31,8 @@ struct Fleet {
     clients: u64,
     urls: u64,
     latency: Duration,
+    /// Whether a request is slow if it is served.
+    is_slow: fn(Request) -> bool,
     /// The time between two requests.
     gap: Duration,
     now: Timestamp,
@@ -56,6 +58,7 @@ impl Fleet {
             clients: 1000,
             urls: 40,
             latency: Duration::from_millis(10),
+            is_slow: |_| false,
             gap: Duration::from_millis(20),
             now: Timestamp::from_millis(1_000_000),
             dice: fastrand::Rng::with_seed(seed),
@@ -111,7 +114,7 @@ impl Fleet {
             began: self.now,
             at: self.now,
             latency: Some(self.latency),
-            slow: false,
+            slow: (self.is_slow)(request),
             was_overdue: false,
             url: request.url,
             client: request.client,
@@ -218,6 +221,63 @@ fn a_flaky_endpoint_is_ejected_also_among_other_errors() {
         assert_eq!(fleet.everywhere(), [0]);
         assert!(faults <= most, "beside {shared}: {faults}");
     }
+}
+
+#[test]
+fn a_flaky_endpoint_seldom_passes_its_trials_by_luck() {
+    let flaky = fails_if(|r| r.endpoint == 0 && r.luck < 0.3);
+    let returns = (0..20).filter(|seed| {
+        let mut fleet = Fleet::new(6, *seed);
+        fleet.until_ejected(1, &flaky);
+        fleet.run(50, &flaky);
+        fleet
+            .changes
+            .contains(&(0, Change::Returned(Return::Passed)))
+    });
+    assert!(returns.count() <= 3);
+}
+
+#[test]
+fn a_flaky_endpoint_returns_once_it_has_recovered() {
+    let mut fleet = Fleet::new(6, 1);
+    fleet.until_ejected(1, fails_if(|r| r.endpoint == 0 && r.luck < 0.3));
+    fleet.run(60, |_| End::Served);
+    let returned = Change::Returned(Return::Passed);
+    assert_eq!(fleet.changes.last(), Some(&(0, returned)));
+}
+
+#[test]
+fn slow_siblings_do_not_delay_the_ejection_of_a_failing_endpoint() {
+    let mut fleet = Fleet::new(6, 1);
+    fleet.is_slow = |r| r.client % 10 < 7;
+    fleet.run(5, |_| End::Served);
+    let began = fleet.now;
+    fleet.until_ejected(1, fails_if(|r| r.endpoint == 0));
+    assert!(fleet.now.since(began) <= Duration::from_secs(2));
+}
+
+#[test]
+fn slow_requests_confirm_neither_rare_failures_nor_those_of_one_agent() {
+    let faults: [fn(Request) -> bool; 2] = [|r| r.luck < 0.02, |r| r.endpoint == 0 && r.agent == 0];
+    for (seed, is_bad) in (0..).zip(faults) {
+        let mut fleet = Fleet::new(3, seed);
+        fleet.is_slow = |_| true;
+        fleet.run(15, fails_if(is_bad));
+        assert_eq!(fleet.changes, []);
+    }
+}
+
+#[test]
+fn a_slow_endpoint_is_not_ejected_in_favour_of_a_failing_one() {
+    let mut fleet = Fleet::new(2, 1);
+    fleet.settings.consecutive_failures = 0;
+    let flaky = fails_if(|r| r.endpoint == 0 && r.luck < 0.3);
+    fleet.run(20, &flaky);
+    fleet.is_slow = |r| r.endpoint == 1;
+    fleet.run(5, &flaky);
+    fleet.settings = Ejection::default();
+    fleet.run(5, &flaky);
+    assert_eq!(fleet.changes, [(0, Change::Ejected)]);
 }
 
 #[test]
@@ -403,11 +463,12 @@ fn questions_about_the_same_suspect_become_rare() {
     let mut inquiry = Inquiry::default();
     let wait = || Duration::from_millis(100);
     let times = (1..600).map(|tenth| Timestamp::from_millis(100 * tenth));
-    let asked = Vec::from_iter(times.filter(|now| inquiry.ask(&[(1, *now)], wait, *now)));
+    let old = Suspect::Ejection(1);
+    let asked = Vec::from_iter(times.filter(|now| inquiry.ask(&[(old, *now)], wait, *now)));
     assert!((8..=12).contains(&asked.len()), "{asked:?}");
     let now = Timestamp::from_millis(61_000);
     assert!(
-        inquiry.ask(&[(2, now)], wait, now),
+        inquiry.ask(&[(Suspect::Endpoint(1), now)], wait, now),
         "a new one does not wait"
     );
     assert!(!inquiry.is_answered(now) && inquiry.is_answered(now + wait()));

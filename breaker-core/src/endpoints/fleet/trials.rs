@@ -13,8 +13,9 @@ use crate::{
     trial::TrialCandidate,
 };
 
-/// The number of trials in a row that must succeed.
-const PASSES_NEEDED: u32 = 3;
+/// As many trials in a row must succeed as used to bring this many faults. An endpoint that fails
+/// only some requests then passes by luck at most once in twenty times.
+const FAULTS_MISSED: u64 = 3;
 
 /// The time after which a trial without a result is given to another agent.
 const TRIAL_TIME: Duration = Duration::from_secs(5);
@@ -99,7 +100,7 @@ impl Ejected {
         {
             self.count(trial, has_passed, peers);
         }
-        if self.trials.passed >= PASSES_NEEDED {
+        if self.has_passed_enough() {
             return Some(Return::Passed);
         }
         if self.needs_warming(entry, peers) {
@@ -116,6 +117,12 @@ impl Ejected {
             self.trials.running = next.map(|one| Trial::new(one.agent, one.pop, at));
         }
         None
+    }
+
+    fn has_passed_enough(&self) -> bool {
+        let (faults, requests) = self.outlier.own;
+        let passed = u64::from(self.trials.passed);
+        passed * u64::from(faults.max(1)) >= FAULTS_MISSED * u64::from(requests.max(1))
     }
 
     fn count(&mut self, trial: &Trial, has_passed: bool, peers: &Peers<'_>) {

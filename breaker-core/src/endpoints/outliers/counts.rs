@@ -10,7 +10,7 @@ use super::Member;
 use crate::{
     PopId, Timestamp,
     comparison::Share,
-    traffic::{FAULTS_PER_ROW, Fault, Record, Subject, Table, Tally, WINDOW},
+    traffic::{End, FAULTS_PER_ROW, Fault, Record, Subject, Table, Tally, WINDOW},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -28,6 +28,8 @@ pub(in crate::endpoints) struct Seen<'a> {
     /// The listed faults, starting with the request that began last.
     faults: Vec<Fault>,
     last_served: Option<Timestamp>,
+    /// Whether overdue and slow requests count as served.
+    ignores_delays: bool,
 }
 
 impl<'a> Seen<'a> {
@@ -60,7 +62,22 @@ impl<'a> Seen<'a> {
             last_served: records.iter().filter_map(|(_, r)| r.last_served()).max(),
             records,
             faults,
+            ignores_delays: false,
         })
+    }
+
+    /// Returns whether a listed fault is an overdue or slow request.
+    pub(super) fn has_delays(&self) -> bool {
+        self.faults.iter().any(is_delay)
+    }
+
+    /// Counts overdue and slow requests as served, so that the only faults are errors.
+    pub(in crate::endpoints) fn without_delays(mut self) -> Self {
+        let latest = self.faults.iter().find(|fault| is_delay(fault));
+        self.last_served = self.last_served.max(latest.map(|fault| fault.began));
+        self.faults.retain(|fault| !is_delay(fault));
+        self.ignores_delays = true;
+        self
     }
 
     /// Returns this endpoint as seen by those POPs that `is_counted` accepts.
@@ -70,7 +87,12 @@ impl<'a> Seen<'a> {
             key: self.key,
             since: self.since,
         };
-        Self::new(member, records.copied().collect(), self.now)
+        let seen = Self::new(member, records.copied().collect(), self.now)?;
+        Some(if self.ignores_delays {
+            seen.without_delays()
+        } else {
+            seen
+        })
     }
 
     pub(super) fn at_pops_of(&self, other: &Self) -> Option<Self> {
@@ -128,8 +150,8 @@ impl<'a> Seen<'a> {
     pub(in crate::endpoints) fn at_worst(&self, onset: Timestamp) -> Share {
         let within = self.tally(second_from(onset));
         let listed = self.faults_from(onset).len();
-        // A report lists only some of its faults, so a long list may have gaps.
-        let counted = if listed < FAULTS_PER_ROW {
+        // A report lists only some of its faults, so a long or filtered list may have gaps.
+        let counted = if listed < FAULTS_PER_ROW && !self.ignores_delays {
             f64::from(within.faults())
         } else {
             f64::from(self.tally(onset).faults())
@@ -138,9 +160,10 @@ impl<'a> Seen<'a> {
             .records
             .iter()
             .filter(|(_, r)| r.last_served() >= Some(onset));
-        let good = match serving.count() {
-            0 => f64::from(within.client_errors),
-            serving => good_in(&within).max(serving as f64),
+        let good = if self.last_served >= Some(onset) {
+            good_in(&within).max(serving.count().max(1) as f64)
+        } else {
+            f64::from(within.client_errors)
         };
         let bad = counted.max(listed as f64) + f64::from(within.abandoned);
         share(bad, good * self.stretch(onset))
@@ -190,6 +213,9 @@ impl<'a> Seen<'a> {
         for (_, record) in &self.records {
             sum += record.since(from);
         }
+        if self.ignores_delays {
+            (sum.overdue, sum.slow, sum.late) = (0, 0, 0);
+        }
         sum
     }
 
@@ -216,6 +242,10 @@ impl<'a> Seen<'a> {
     fn stretch(&self, onset: Timestamp) -> f64 {
         self.now.since(onset).div_duration_f64(WINDOW).max(1.0)
     }
+}
+
+const fn is_delay(fault: &Fault) -> bool {
+    matches!(fault.end, End::Overdue | End::Served)
 }
 
 pub(super) fn good_in(tally: &Tally) -> f64 {

@@ -85,17 +85,15 @@ impl Group {
 ///
 /// Up to half of the endpoints may be bad together. The worst siblings then join the endpoint in a
 /// group, and the evidence is reduced by the number of groups that could have been picked.
-pub(super) fn better_siblings(
+pub(super) fn better_siblings<'a>(
     seen: &Seen<'_>,
     own: Share,
-    siblings: &[Seen<'_>],
+    siblings: impl Iterator<Item = &'a Seen<'a>>,
     onset: Timestamp,
     successes: Successes,
 ) -> Option<Share> {
     let is_known = successes == Successes::Known;
-    let siblings = siblings
-        .iter()
-        .filter(|one| !is_known || one.is_active(onset));
+    let siblings = siblings.filter(|one| !is_known || one.is_active(onset));
     let mut parts = vec![Part {
         period: own,
         lately: seen.lately(),
