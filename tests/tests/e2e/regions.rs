@@ -143,7 +143,7 @@ async fn a_loss_is_predicted_told_as_one_outage_and_ends_when_the_endpoints_are_
         settled(scene.json("shadow")["services"][0]["saved"].as_f64()? > RATE)
     })
     .await;
-    scene.says("shadow --last 7d", 0, "and rejected 0;");
+    scene.says("shadow --last 7d", 0, "and rejected 0.");
 
     let new = ScriptedBackend::local("east").await.expect("a free port");
     let file = std::fs::read_to_string(&scene.fleet.file).expect("the file");

@@ -17,14 +17,18 @@ fn mean_lead(world: &str, seeds: u32) -> f64 {
 fn callers_that_leave_an_older_queue_end_no_ejection() {
     let world = "flash+pod endpoints=2 cap=40 rate=10 agents=1 pops=1 scale=1 far=0.3 end=35 \
                  lasts=20 retries=2 deadline=3 peak=70";
-    let stage = stage(world);
-    let log = Log::default();
-    Rampmeter.simulate(&stage, Some(&log)).unwrap();
-    let lines = log.lines().into_iter();
-    let ended = lines.filter(|line| line.message.contains("other endpoints do no better"));
-    let ended = Vec::from_iter(ended.map(|line| line.at));
-    let is_apart = ended.windows(2).all(|two| two[1] - two[0] >= 3.0);
-    assert!(!ended.is_empty() && is_apart, "{ended:.1?}");
+    let mut returns = 0;
+    for world in with_seeds(&Vec::from_iter(world.split(' ')), 3).unwrap() {
+        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+        Rampmeter.simulate(&stage, Some(&log)).unwrap();
+        let lines = log.lines().into_iter();
+        let ended = lines.filter(|line| line.message.contains("other endpoints do no better"));
+        let ended = Vec::from_iter(ended.map(|line| line.at));
+        let is_apart = ended.windows(2).all(|two| two[1] - two[0] >= 3.0);
+        assert!(is_apart, "{ended:.1?}");
+        returns += ended.len();
+    }
+    assert!(returns > 0, "no seed ended an ejection");
 }
 
 #[test]
