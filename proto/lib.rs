@@ -20,6 +20,7 @@ pub mod envoy;
 mod fold;
 #[cfg(feature = "json")]
 pub mod json;
+mod released;
 
 pub use agent_message::{AgentMessage, PlaneMessage};
 pub use fold::fold;
