@@ -41,7 +41,7 @@ pub struct Inquiry {
 
 impl Inquiry {
     /// Returns whether to ask now. `suspects` gives each suspect with the time of its latest
-    /// fault, and the answers take `wait` to arrive.
+    /// fault, and the agents' reports take `wait` to arrive.
     pub fn ask(
         &mut self,
         suspects: &[(Suspect, Timestamp)],

@@ -28,7 +28,7 @@ pub(super) fn describe(report: &mut v1::GetShadowReportResponse, saved_earlier: 
         "no service is in SHADOW mode".to_owned()
     } else if incidents + saved > 0.0 {
         let (refused, harmed) = (total(|one| one.refused), total(|one| one.harmed));
-        // The figures of older versions have no measurements to compare them with.
+        // Older versions did not record what clients got, so their estimates give no shares.
         let shares = (saved_earlier == 0.0 && (saved - harmed).abs() >= 1.0).then(|| {
             let before = unserved(Some(all));
             let [before, after] =
