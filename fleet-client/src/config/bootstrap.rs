@@ -89,14 +89,14 @@ impl Control {
             return;
         };
         let is_due = self.bootstrap.due.is_some_and(|due| now >= due);
-        let (source, fleet) = if self.is_rejected && self.is_ready() {
+        let (source, fleet) = if self.contact.is_rejected && self.is_ready() {
             tracing::error!(
                 "no longer using the bootstrap file, because a control plane rejected this agent"
             );
             let mut without_routes = Fleet::default();
             without_routes.pops.clone_from(&fleet.pops);
             (ConfigSource::None, Arc::new(without_routes))
-        } else if !self.is_rejected && is_due && !self.bootstrap.is_served {
+        } else if !self.contact.is_rejected && is_due && !self.bootstrap.is_served {
             tracing::warn!(
                 "no control plane has sent a configuration; using the bootstrap file until one does"
             );
@@ -156,7 +156,7 @@ mod tests {
     fn the_file_is_not_served_while_the_agent_is_rejected() {
         let (mut control, due) = started_with(fleet(""));
         for is_rejected in [true, false, true, false] {
-            control.is_rejected = is_rejected;
+            control.contact.is_rejected = is_rejected;
             control.turn(due);
             assert_eq!(control.is_ready(), !is_rejected);
             assert_eq!(control.table.load().services.is_empty(), is_rejected);
@@ -173,7 +173,7 @@ mod tests {
         installed.unwrap();
         for (text, is_rejected) in [("[".to_owned(), true), (fleet(""), false)] {
             control.set_bootstrap(parse("boot.yaml", text), due);
-            control.is_rejected = is_rejected;
+            control.contact.is_rejected = is_rejected;
             control.turn(due);
             assert_eq!(control.bootstrap_error().is_some(), is_rejected);
             assert_eq!(control.config_revision(), 7);

@@ -24,27 +24,20 @@ const HANDOVER: Duration = Duration::from_secs(15);
 impl Control {
     /// Returns the regions that this agent's contingency plans avoid.
     pub fn lost_regions(&self) -> &BTreeSet<String> {
-        &self.lost_regions
-    }
-
-    /// Records the time if a control plane that had counted the agents has stopped responding.
-    pub(super) fn note_silence(&mut self, now: Timestamp) {
-        if self.is_silent() && !self.replica.pops.is_empty() {
-            self.unguided_at = Some(now);
-        }
+        &self.contact.lost_regions
     }
 
     /// Records which regions are lost, and recomputes the contingency plans.
     pub(super) fn set_lost_regions(&mut self, lost: BTreeSet<String>) {
-        if lost.is_empty() && self.lost_regions.is_empty() {
+        if lost.is_empty() && self.contact.lost_regions.is_empty() {
             return;
         }
         if lost.is_empty() {
             tracing::info!("no longer following contingency plans");
-        } else if lost != self.lost_regions {
+        } else if lost != self.contact.lost_regions {
             tracing::warn!(regions = ?lost, "the control plane and a region are unreachable; following contingency plans");
         }
-        self.lost_regions = lost;
+        self.contact.lost_regions = lost;
         let now = self.clock.now();
         for name in Vec::from_iter(self.services.keys().cloned()) {
             self.steer(&name, now);
@@ -82,7 +75,7 @@ impl Control {
         name: &BackendName,
         now: Timestamp,
     ) -> Option<ContingencyLimit> {
-        let unguided_at = self.unguided_at?;
+        let unguided_at = self.contact.lost_at?;
         let regions = &self.services.get(name.service())?.service.regions;
         let takes_overflow = regions
             .iter()
@@ -126,7 +119,7 @@ impl Control {
 
     /// Returns a service's plan for the lost regions, or `None` if its last plan still applies.
     pub(super) fn contingency_plan(&self, name: &ServiceName, now: Timestamp) -> Option<Plan> {
-        if self.lost_regions.is_empty() {
+        if self.contact.lost_regions.is_empty() {
             return None;
         }
         let table = self.table.load();
@@ -137,7 +130,7 @@ impl Control {
             let configured = service.breaker.mode;
             let held = self.decisions.get(backend.name.as_str());
             let mode = held.map_or(configured, |held| held.decision.mode(configured, now));
-            let is_lost = self.lost_regions.contains(region.as_str())
+            let is_lost = self.contact.lost_regions.contains(region.as_str())
                 && matches!(mode, Mode::Enforce | Mode::ForcedOpen);
             is_affected |= is_lost;
             if is_lost || mode == Mode::ForcedOpen {

@@ -32,6 +32,7 @@ use crate::{
         discovery::Discovery,
         ejections::ReceivedEjections,
         endpoint_drains::EndpointDrains,
+        guidance::Contact,
         link::{Connected, Link, LinkStatus},
         local::Identity,
         report::Pace,
@@ -71,32 +72,12 @@ pub struct Control {
     pub steerings: Decisions<ServiceName, Steering>,
     pub services: BTreeMap<ServiceName, Box<ServiceState>>,
     pub valid_for: Duration,
-    /// The services whose requests have been rejected because of a control plane decision since the
-    /// control plane stopped responding. Their decisions expire sooner, so that a recovered backend
-    /// is not kept blocked.
-    pub(super) refusing: BTreeSet<ServiceName>,
-    /// When a decision from the control plane last caused this agent to reject requests. Shortly
-    /// after that, the agent checks more often that the control plane is still responding.
-    pub(super) refused_at: Option<Timestamp>,
-    /// The time until which heartbeats do not extend the validity of stored decisions. It is set
-    /// when the control plane's store recovers from an outage, because decisions from before the
-    /// outage may be outdated.
-    pub(super) unconfirmed_until: Timestamp,
-    /// Whether the control plane has failed to respond to a heartbeat.
-    pub(super) is_unanswered: bool,
     /// The identity of the fleet that the stored decisions belong to. It is empty until a control
     /// plane sends it.
     pub(crate) fleet: String,
     pub(crate) link: Option<Link>,
     pub status: LinkStatus,
-    /// The status of the connected replica. Its POP sizes outlast the stream.
-    pub(super) replica: v1::ReplicaStatus,
-    /// Whether the last replica that responded rejected this agent.
-    pub(crate) is_rejected: bool,
-    /// The regions that accept no connections while no control plane decides for this agent.
-    pub(super) lost_regions: BTreeSet<String>,
-    /// The last time at which this agent had lost its control plane.
-    pub(super) unguided_at: Option<Timestamp>,
+    pub(crate) contact: Contact,
     pub probing: Findings,
     pub(super) extension: ExtensionSlot,
     /// A slot in which the proxy stores its own state for use by the background task.
@@ -189,17 +170,10 @@ impl Control {
             steerings: Decisions::default(),
             services: BTreeMap::new(),
             valid_for: VALID_FOR,
-            refusing: BTreeSet::new(),
-            refused_at: None,
-            unconfirmed_until: Timestamp::default(),
-            is_unanswered: false,
             fleet: String::new(),
             link: None,
             status: LinkStatus::default(),
-            replica: v1::ReplicaStatus::default(),
-            is_rejected: false,
-            lost_regions: BTreeSet::new(),
-            unguided_at: None,
+            contact: Contact::default(),
             probing: Findings::new(clock.now()),
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
@@ -269,7 +243,7 @@ impl Control {
 
     /// Returns whether the connected replica decides for this agent without its store.
     pub fn has_isolated_replica(&self) -> bool {
-        self.replica.isolated
+        self.contact.replica.isolated
     }
 
     /// Returns whether the agent has no address for any endpoint, because no name has resolved.
@@ -301,7 +275,7 @@ impl Control {
         self.link = Some(link);
         self.status.connected = Some(connected);
         self.status.streams += 1;
-        self.is_rejected = false;
+        self.contact.is_rejected = false;
         self.status.last_error = None;
         for backend_state in self.backends.values_mut() {
             backend_state.local.rejoined();
@@ -321,9 +295,9 @@ impl Control {
         self.usage.disconnected();
         self.status.connected = None;
         (
-            self.replica.store,
-            self.replica.isolated,
-            self.replica.superseded,
+            self.contact.replica.store,
+            self.contact.replica.isolated,
+            self.contact.replica.superseded,
         ) = Default::default();
         self.status.last_error = why.or(self.status.last_error.take());
         self.connect_probes(false, self.clock.now());

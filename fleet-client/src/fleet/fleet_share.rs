@@ -21,7 +21,13 @@ impl Control {
         let plan = held.and_then(|held| held.decision.plan.as_ref());
         let pop = self.identity.pop.as_str();
         let own = plan.and_then(|plan| {
-            agent_demand(plan, table.fleet(), name.as_str(), pop, &self.replica.pops)
+            agent_demand(
+                plan,
+                table.fleet(),
+                name.as_str(),
+                pop,
+                &self.contact.replica.pops,
+            )
         });
         for backend in table.fleet().region_order(pop, name.as_str()) {
             if let Some(state) = self.backends.get_mut(&backend.name) {

@@ -27,11 +27,6 @@ const MAX_LEASE: Duration = Duration::from_secs(3601);
 /// A longer grant is ignored as invalid.
 const MAX_GRANT: Duration = Duration::from_secs(60);
 
-/// The time that the control plane gets to replace outdated decisions after its store recovers from
-/// an outage. During this time, heartbeats do not extend the validity of the agent's stored
-/// decisions.
-const DECIDES_AGAIN: Duration = Duration::from_secs(3);
-
 impl Control {
     /// Records which fleet the connected control plane belongs to. If the fleet has changed, the
     /// previous fleet's decisions are dropped, even if their versions are higher. Older control
@@ -65,32 +60,9 @@ impl Control {
         self.refresh_all(now);
     }
 
-    /// Records the connected replica's status. A replica that has just started has not counted the
-    /// agents yet, so the previous counts then stay.
-    pub(crate) fn take_replica_status(&mut self, mut status: v1::ReplicaStatus) {
-        if status.pops.is_empty() {
-            status.pops.clone_from(&self.replica.pops);
-        }
-        let is_recounted = status.pops != self.replica.pops;
-        self.replica = status;
-        if is_recounted {
-            for name in Vec::from_iter(self.services.keys().cloned()) {
-                self.update_fleet_shares(&name);
-            }
-        }
-    }
-
-    /// Returns whether the replica evaluates reports, either with its store or in isolation.
-    pub(super) fn replica_decides(&self) -> bool {
-        !self.status.store_unavailable || self.replica.isolated
-    }
-
     /// Applies decisions from the control plane. Returns how many were new.
     pub fn apply(&mut self, message: &v1::Decisions, now: Timestamp) -> usize {
-        if !self.replica_decides() && !message.store_unavailable {
-            self.unconfirmed_until = now + DECIDES_AGAIN;
-        }
-        self.status.store_unavailable = message.store_unavailable;
+        self.take_store_status(message.store_unavailable, now);
         let mut applied = 0;
         for wire in &message.decisions {
             match decision::from_decision(wire, now) {
@@ -189,16 +161,6 @@ impl Control {
                     );
                 }
             }
-        }
-    }
-
-    /// Renews the validity of the stored decisions, because the control plane has been heard from.
-    /// Does nothing if the replica cannot decide or has only just regained its store, because
-    /// the decisions may then be outdated.
-    pub fn heard(&mut self, now: Timestamp) {
-        if self.replica_decides() && now >= self.unconfirmed_until {
-            self.decisions.heard(now);
-            self.steerings.heard(now);
         }
     }
 

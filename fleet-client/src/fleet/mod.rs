@@ -15,6 +15,7 @@ pub mod drive;
 mod ejections;
 mod endpoint_drains;
 mod fleet_share;
+mod guidance;
 mod install;
 mod kinds;
 mod limit;

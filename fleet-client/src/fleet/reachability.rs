@@ -30,7 +30,7 @@ use tokio::{
 use crate::{
     addresses::TargetAddress,
     admit::service::Service,
-    fleet::{control::Control, drive::Shared},
+    fleet::{control::Control, drive::Shared, guidance::Guidance},
 };
 
 /// How often the agent checks whether it has a control plane.
@@ -65,7 +65,7 @@ pub(super) async fn run(control: &Shared) -> Infallible {
     let mut due = Instant::now();
     loop {
         sleep(POLL_LINK_EVERY).await;
-        let is_guided = control.lock().is_guided();
+        let is_guided = control.lock().guidance() == Guidance::Guided;
         let is_newly_lost = std::mem::replace(&mut was_guided, is_guided) && !is_guided;
         if is_guided {
             suspects.clear();
@@ -104,7 +104,7 @@ async fn probe(control: &Shared, suspects: Vec<Suspect>) -> Vec<Suspect> {
     }
 
     let mut control = control.lock();
-    if reachable.is_empty() || control.is_guided() {
+    if reachable.is_empty() || control.guidance() == Guidance::Guided {
         lost.clear();
     }
     control.set_lost_regions(lost);
@@ -178,11 +178,6 @@ fn connect_simulated(endpoint: &Endpoint) -> Option<JoinSet<io::Result<()>>> {
 }
 
 impl Control {
-    /// Returns whether a control plane is responding and able to make decisions.
-    pub(super) fn is_guided(&self) -> bool {
-        !self.is_silent() && self.replica_decides()
-    }
-
     /// Chooses the most recently used services that have several regions.
     fn suspects(&self) -> Vec<Suspect> {
         let now = self.clock.now();

@@ -1,7 +1,5 @@
 //! Determines, from this agent's view, whether other regions could serve a backend's requests.
 
-use std::time::Duration;
-
 use breaker_core::{
     BackendName, Steering, Timestamp,
     alternatives::{Alternatives, ServiceRegions, alternatives},
@@ -10,11 +8,6 @@ use breaker_core::{
 };
 
 use crate::fleet::control::Control;
-
-/// How long a decision that rejects requests stays valid once the control plane stops responding.
-/// It is short because the agent would otherwise keep rejecting requests after the backend has
-/// recovered.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
 
 /// The latency, in seconds, assumed for a region that has not responded to this agent yet. The
 /// region may be on another continent.
@@ -73,61 +66,5 @@ impl Control {
         let order = regions.iter().map(|(region, _)| region.clone()).collect();
         let regions = ServiceRegions::new(regions.into_iter().collect(), [(order, 1.0)], 1.0);
         alternatives(name.region(), &leaving, &regions)
-    }
-
-    /// Returns whether the control plane is disconnected or not responding.
-    pub(super) fn is_silent(&self) -> bool {
-        self.link.is_none() || self.is_unanswered
-    }
-
-    /// Returns how long the control plane's decisions about `service` stay valid without
-    /// confirmation. The time is shorter if those decisions reject requests while the control plane
-    /// is not responding.
-    pub(super) fn valid_for(&self, service: &str) -> Duration {
-        if self.refusing.contains(service) {
-            self.valid_for.min(REFUSED_FOR)
-        } else {
-            self.valid_for
-        }
-    }
-
-    /// Records that the control plane is responding again.
-    pub(super) fn answered(&mut self) {
-        self.is_unanswered = false;
-        self.refusing.clear();
-    }
-
-    /// Returns whether a decision from the control plane has caused this agent to reject requests
-    /// within the last `REFUSED_FOR`.
-    pub(super) fn is_refusing(&self, now: Timestamp) -> bool {
-        self.refused_at
-            .is_some_and(|at| now.since(at) < REFUSED_FOR)
-    }
-
-    /// Records whether a decision is causing this backend's requests to be rejected, so that the
-    /// decision expires sooner if the control plane is silent.
-    pub(super) fn note_refusing(&mut self, name: &BackendName, is_alone: bool, now: Timestamp) {
-        let Some(held) = self.decisions.get(name.as_str()) else {
-            return;
-        };
-        let is_shut = held
-            .decision
-            .for_pop(&self.identity.pop)
-            .circuit(now)
-            .admission(now)
-            <= 0.0;
-        let is_limited = self
-            .backends
-            .get(name)
-            .is_some_and(|state| state.backend.shared.stall.held() > 0);
-        if !is_limited && held.decision.throttle.is_none() && !(is_shut && is_alone) {
-            return;
-        }
-        self.refused_at = Some(now);
-        if self.is_silent()
-            && let Some((service, _)) = self.services.get_key_value(name.service())
-        {
-            self.refusing.insert(service.clone());
-        }
     }
 }

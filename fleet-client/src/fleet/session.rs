@@ -164,7 +164,7 @@ impl<'a> Session<'a> {
                     if has_others && began.elapsed() >= CONFIGURED_WITHIN && self.lacks_config() {
                         return End::Lost("the control plane has no configuration".to_owned());
                     }
-                    self.control.lock().is_unanswered = self.activity.unanswered > 0;
+                    self.control.lock().contact.is_unanswered = self.activity.unanswered > 0;
                     self.report_diversions();
                     self.report_host();
                     if self.is_busy() {

@@ -16,7 +16,7 @@ use crate::{
         counts::split::{GroupCounts, SplitState},
         snapshot::Snapshot,
     },
-    fleet::control::Control,
+    fleet::{control::Control, guidance::Guidance},
 };
 
 /// The interval between reports about a traffic split, while neither the original service nor the
@@ -196,7 +196,10 @@ impl Control {
     /// Reports the request outcomes of traffic splits to the control plane when they are due. If no
     /// control plane is available, the agent decides by itself whether to roll each split back.
     pub(super) fn watch_splits(&mut self, now: Timestamp) {
-        let link = self.link.as_ref().filter(|_| self.is_guided());
+        let link = self
+            .link
+            .as_ref()
+            .filter(|_| self.guidance() == Guidance::Guided);
         let mut report = v1::UsageReport::default();
         let mut has_changed = false;
         for split in &mut self.splits.all {

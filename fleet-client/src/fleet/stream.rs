@@ -122,7 +122,7 @@ impl Dialer {
                 Ok(connection) => self.call((&to, place), connection, &mut stop).await,
                 Err(end) => end,
             };
-            self.control.lock().is_rejected |=
+            self.control.lock().contact.is_rejected |=
                 matches!(&end, End::Refused(status) if status.code() != Code::AlreadyExists);
             self.is_settled &= matches!(end, End::Spread(_));
             self.control.lock().disconnected(describe(&end));

@@ -6,7 +6,10 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 
 use super::{Control, unix_hour};
-use crate::{admit::backend::BackendIndex, fleet::backend_state::Context};
+use crate::{
+    admit::backend::BackendIndex,
+    fleet::{backend_state::Context, guidance::Guidance},
+};
 
 /// The number of times per second that the background task runs. Each run also checks a few idle
 /// backends, because their state can change without any request or message, for example when a
@@ -30,7 +33,7 @@ impl Control {
         if now.since(last_turn) > STOOD_STILL {
             self.stood_still = Some((now, last_turn));
         }
-        self.note_silence(now);
+        self.note_guidance(now);
         self.follow_bootstrap(now);
         self.expire_endpoint_drains(now);
         self.wake_up();
@@ -123,7 +126,7 @@ impl Control {
         let valid_for = self.valid_for(name.service());
         let obeys_fleet = self.apply_contingency_limit(name, now)
             || (self.usage.grants_limits
-                && !self.is_silent()
+                && self.guidance() != Guidance::Lost
                 && !self.stage.isolates(name.service()));
         let Some(backend_state) = self.backends.get_mut(name) else {
             return;

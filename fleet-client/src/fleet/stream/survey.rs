@@ -31,7 +31,7 @@ impl Replica {
         Self {
             response_time: Duration::ZERO,
             has_store: !control.status.store_unavailable,
-            status: control.replica.clone(),
+            status: control.contact.replica.clone(),
         }
     }
 
