@@ -181,7 +181,7 @@ impl Control {
             let mut states = self.backends.values_mut();
             schedule.is_unfinished = states.any(|state| is_full(state, unless_after));
         } else if now >= schedule.ask_from {
-            for name in &self.awake {
+            for name in &self.agenda.awake {
                 let state = self.backends.get_mut(name);
                 if state.is_some_and(|state| is_full(state, now - 2 * interval)) {
                     break;

@@ -6,7 +6,7 @@ mod reporting;
 mod tick;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
@@ -20,6 +20,7 @@ use rampmeter_api::{
 };
 use tokio::sync::Notify;
 
+use self::tick::Agenda;
 use crate::{
     admit::{gate::CoreGate, snapshot::Snapshot},
     clock::{Clock, unix_ms},
@@ -92,17 +93,7 @@ pub struct Control {
     /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
-    /// The backends that the background task must evaluate on every run, because they have
-    /// requests, failures, a decision that changes over time, or something to report.
-    /// `awake_services` lists such services.
-    pub(super) awake: BTreeSet<BackendName>,
-    awake_services: BTreeSet<ServiceName>,
-    /// The index of the next backend in the round-robin check of idle backends.
-    patrol: usize,
-    /// When the background task last ran. A long gap reveals that the process was suspended.
-    last_turn: Timestamp,
-    /// The last period during which the agent's process was suspended, as (end, start).
-    stood_still: Option<(Timestamp, Timestamp)>,
+    pub(super) agenda: Agenda,
     results: VecDeque<v1::TrialResult>,
     pub source: ConfigSource,
     pub(crate) yaml: Option<(u64, String)>,
@@ -184,11 +175,7 @@ impl Control {
             backup: ReceivedBackup::default(),
             discovery: BTreeMap::new(),
             pace: Pace::default(),
-            awake: BTreeSet::new(),
-            awake_services: BTreeSet::new(),
-            patrol: 0,
-            last_turn: clock.now(),
-            stood_still: None,
+            agenda: Agenda::new(clock.now()),
             results: VecDeque::new(),
             source: ConfigSource::None,
             yaml: None,

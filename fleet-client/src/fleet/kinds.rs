@@ -134,7 +134,7 @@ impl FleetMoves {
 impl Control {
     /// Evaluates new failures, expires the fleet's moves and reports the samples that are due.
     pub(super) fn move_kinds(&mut self, now: Timestamp) {
-        for name in &self.awake {
+        for name in &self.agenda.awake {
             let Some(state) = self
                 .backends
                 .get_mut(name)
@@ -202,7 +202,7 @@ impl Control {
                     moved.test_at(one.kind, due + turn(place, message.agents));
                 }
             }
-            self.awake.insert(state.backend.name.clone());
+            self.agenda.awake.insert(state.backend.name.clone());
         }
     }
 }

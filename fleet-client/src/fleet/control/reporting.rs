@@ -24,7 +24,7 @@ impl Control {
             if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
                 backend_state.drain(now);
                 backend_state.pending.asked(now);
-                self.awake.insert(backend_state.backend.name.clone());
+                self.agenda.awake.insert(backend_state.backend.name.clone());
             }
         }
         self.flush(now);
@@ -64,9 +64,15 @@ impl Control {
         }
         let backends = &mut self.backends;
         let services = &mut self.services;
-        let awake = || self.awake.iter().filter_map(|name| backends.get(name));
+        let awake = || {
+            self.agenda
+                .awake
+                .iter()
+                .filter_map(|name| backends.get(name))
+        };
         let awake_services = || {
-            self.awake_services
+            self.agenda
+                .awake_services
                 .iter()
                 .filter_map(|name| services.get(name))
         };

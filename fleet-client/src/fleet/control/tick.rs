@@ -1,7 +1,7 @@
 //! Runs the periodic work of the background task, which recomputes the admission rules of the
 //! backends and services that need it.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 
@@ -24,43 +24,70 @@ const PATROLLED: usize = 40;
 /// process or machine was suspended and that requests have piled up.
 const STOOD_STILL: Duration = Duration::from_millis(500);
 
+/// What the next run of the background task must evaluate.
+#[derive(Debug)]
+pub(in crate::fleet) struct Agenda {
+    /// The backends that have requests, failures, a decision that changes over time, or something
+    /// to report. `awake_services` lists such services.
+    pub(in crate::fleet) awake: BTreeSet<BackendName>,
+    pub(super) awake_services: BTreeSet<ServiceName>,
+    /// The index of the next backend in the round-robin check of idle backends.
+    patrol: usize,
+    /// When the background task last ran. A long gap reveals that the process was suspended.
+    last_turn: Timestamp,
+    /// The last period during which the agent's process was suspended, as (end, start).
+    stood_still: Option<(Timestamp, Timestamp)>,
+}
+
+impl Agenda {
+    pub(super) const fn new(now: Timestamp) -> Self {
+        Self {
+            awake: BTreeSet::new(),
+            awake_services: BTreeSet::new(),
+            patrol: 0,
+            last_turn: now,
+            stood_still: None,
+        }
+    }
+}
+
 impl Control {
     /// Runs one background tick: collects the counters, advances local breakers, recomputes
     /// admission rules and sends the reports that are due.
     pub fn turn(&mut self, now: Timestamp) {
         self.hour.store(unix_hour(), Relaxed);
-        let last_turn = std::mem::replace(&mut self.last_turn, now);
+        let last_turn = std::mem::replace(&mut self.agenda.last_turn, now);
         if now.since(last_turn) > STOOD_STILL {
-            self.stood_still = Some((now, last_turn));
+            self.agenda.stood_still = Some((now, last_turn));
         }
         self.note_guidance(now);
         self.follow_bootstrap(now);
         self.expire_endpoint_drains(now);
         self.wake_up();
-        for name in std::mem::take(&mut self.awake) {
+        for name in std::mem::take(&mut self.agenda.awake) {
             let Some(backend_state) = self.backends.get_mut(&name) else {
                 continue;
             };
             let hot = self.link.as_ref().map(|link| link.hot);
             if hot.is_some_and(|hot| backend_state.unreported.is_left_over(now, hot)) {
-                self.awake.insert(name.clone());
+                self.agenda.awake.insert(name.clone());
             }
             if backend_state.drain(now) || !backend_state.is_quiet() {
                 self.refresh(&name, now);
             } else if backend_state.is_awake(now) {
-                self.awake.insert(name);
+                self.agenda.awake.insert(name);
             }
         }
-        for name in std::mem::take(&mut self.awake_services) {
+        for name in std::mem::take(&mut self.agenda.awake_services) {
             let valid_for = self.valid_for(name.as_str());
             let Some(service_state) = self.services.get_mut(&name) else {
                 continue;
             };
-            service_state.drain(now, self.stood_still);
+            service_state.drain(now, self.agenda.stood_still);
             let held = self.steerings.get(name.as_str());
             let outdated = service_state.is_outdated(held, valid_for, now);
             if service_state.is_awake() {
-                self.awake_services.insert(name.clone());
+                self.agenda.awake_services.insert(name.clone());
             }
             if outdated {
                 self.steer(&name, now);
@@ -79,15 +106,16 @@ impl Control {
         let table = self.table.load();
         let all = table.numbers();
         let some = all.div_ceil(TURNS).min(PATROLLED);
-        let patrol = (0..some).map(|offset| (self.patrol + offset) % all);
+        let patrol = (0..some).map(|offset| (self.agenda.patrol + offset) % all);
         for at in table.dirty_set.take().chain(patrol) {
             let name = &table.backend(BackendIndex(at as u32)).name;
             let service = self.services.get_key_value(name.service());
-            self.awake_services
+            self.agenda
+                .awake_services
                 .extend(service.map(|(name, _)| name.clone()));
-            self.awake.insert(name.clone());
+            self.agenda.awake.insert(name.clone());
         }
-        self.patrol = (self.patrol + some) % all.max(1);
+        self.agenda.patrol = (self.agenda.patrol + some) % all.max(1);
     }
 
     pub(crate) fn refresh_all(&mut self, now: Timestamp) {
@@ -146,7 +174,7 @@ impl Control {
         };
         let ended = backend_state.refresh(&context);
         if backend_state.is_awake(now) {
-            self.awake.insert(name.clone());
+            self.agenda.awake.insert(name.clone());
         }
         for (lease, outcome) in ended {
             self.result(name.as_str(), &lease.id, outcome, lease.was_slow());
