@@ -3,8 +3,7 @@
 //! limit.
 //!
 //! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
-//! one leading replica. Of the replicas that carry a large share of the backend's traffic, the one
-//! whose name sorts first leads.
+//! the [leading replica](super::leader).
 
 mod pool;
 
@@ -93,6 +92,13 @@ impl ConcurrencyLimits {
     /// Returns a backend's adaptive concurrency limit, or `None` if no limit is active.
     pub(crate) fn get(&self, name: &BackendName) -> Option<Limit> {
         self.0.lock().pools.get(name)?.limit
+    }
+
+    /// Returns whether this replica sets a backend's limit, or `None` if no limit is active.
+    pub(super) fn leads(&self, name: &BackendName) -> Option<bool> {
+        let state = self.0.lock();
+        let pool = state.pools.get(name)?;
+        pool.limit.map(|_| pool.leads)
     }
 
     /// Returns the phase of a backend's limit algorithm, and its estimate of the backend's workers.

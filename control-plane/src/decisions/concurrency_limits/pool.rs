@@ -20,6 +20,7 @@ use rampmeter_api::v1;
 
 use crate::{
     aggregation::{AggregationContext, snapshots::Snapshots},
+    decisions::leader,
     state::{config, sessions::Session},
     store::ReplicaId,
 };
@@ -59,6 +60,8 @@ pub(super) struct Pool {
     granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
+    /// Whether the other replicas copy this replica's limit, instead of the reverse.
+    pub(super) leads: bool,
     /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
     /// The sum of the concurrency limits that agents already had when they connected. The sum is
@@ -206,7 +209,14 @@ impl Pool {
         if self.limit.is_some() {
             terms.endpoints = self.endpoints();
         }
-        terms.leader = self.leader(ctx.name(), others).or(self.restored.take());
+        let loads = others
+            .iter()
+            .map(|(replica, register)| (*replica, f64::from(register.mean_in_flight)));
+        let chosen = leader::choose(loads.chain([(ctx.name(), self.demand.mean_in_flight)]));
+        let followed = others.iter().find(|(replica, _)| Some(*replica) == chosen);
+        self.leads = followed.is_none();
+        let memory = followed.and_then(|(_, register)| register.memory);
+        terms.leader = memory.map(LearnedState::from).or(self.restored.take());
         self.limit = self.algorithm.decide(&terms, seconds(now));
     }
 
@@ -259,28 +269,6 @@ impl Pool {
         }
         terms.confirmed = longest[1].map(|wait| wait.as_secs_f64());
         terms
-    }
-
-    /// Returns the limit algorithm's state at the leading replica, which all replicas copy so that
-    /// they agree on the backend's limit. Returns `None` if this replica is the leader.
-    fn leader(
-        &self,
-        me: &ReplicaId,
-        others: &[(&ReplicaId, &v1::LimitRegister)],
-    ) -> Option<LearnedState> {
-        let own = (me, self.demand.mean_in_flight, None);
-        let all = others
-            .iter()
-            .map(|(replica, register)| (*replica, register.mean_in_flight.into(), register.memory))
-            .chain([own]);
-        let most = all
-            .clone()
-            .map(|(_, in_flight, _)| in_flight)
-            .fold(0.0, f64::max);
-        let (.., memory) = all
-            .filter(|(_, in_flight, _)| *in_flight >= most / 2.0)
-            .min_by_key(|(replica, ..)| *replica)?;
-        memory.map(LearnedState::from)
     }
 
     /// Sends each agent its share of the backend's concurrency limit, if that share has changed.

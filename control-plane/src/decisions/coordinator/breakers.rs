@@ -17,6 +17,7 @@ use crate::{
     decisions::{
         alternatives,
         commit::{Attempt, BackendRecord},
+        leader,
     },
     state::{
         StateContext,
@@ -143,25 +144,22 @@ impl Coordinator {
         self.memory.get(name).map(|m| m.queue).unwrap_or_default()
     }
 
-    /// Returns whether this replica is responsible for setting a backend's throttle (the fraction
-    /// of requests admitted). A replica qualifies if its agents' demand for the backend is at least
-    /// half that of the busiest replica. Of the qualifying replicas, the one whose name sorts first
-    /// is chosen.
+    /// Returns whether this replica sets a backend's throttle. The throttle is derived from the
+    /// concurrency limit while there is one, so the limit's leader then sets both.
     fn meters(&self, state: &BackendState) -> bool {
-        let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
-        let own = (self.ctx.name(), own.map_or(0, |view| view.demand_milli));
-        let others = state
-            .others
-            .iter()
-            .map(|(id, view)| (id, view.demand_milli));
-        let most = others
-            .clone()
-            .map(|(_, demand)| demand)
-            .fold(own.1, u64::max);
-        let busy = others
-            .chain([own])
-            .filter(|(_, demand)| *demand >= most / 2);
-        busy.map(|(id, _)| id).min() == Some(own.0)
+        let leads = self.ctx.concurrency_limits().leads(&state.name);
+        leads.unwrap_or_else(|| {
+            let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
+            let own = (
+                self.ctx.name(),
+                own.map_or(0.0, |view| view.demand_milli as f64),
+            );
+            let others = state
+                .others
+                .iter()
+                .map(|(id, view)| (id, view.demand_milli as f64));
+            leader::choose(others.chain([own])) == Some(own.0)
+        })
     }
 
     /// Sums a backend's statistics over all replicas, and adds the counts of known, reporting and
