@@ -69,6 +69,7 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     fields.read("split", &mut route.split, split::read);
     fields.read("mirror", &mut route.mirror, split::shares);
     fields.read("repeatable", &mut route.repeatable, Repeatable::read);
+    route.long_poll = fields.optional("long_poll", boolean);
     route.filters = service.filters.clone();
     route.filters.read(&mut fields);
     fields.finish();

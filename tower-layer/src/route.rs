@@ -84,6 +84,8 @@ impl Route {
             0,
             breaker_core::traffic::Method::of(request.method().as_str()),
         );
+        let head = (request.method(), request.uri(), request.headers());
+        let kind = kind.with_wait_hint(None, grpc, head);
         let idempotent = request.method().is_idempotent();
         self.ranking
             .info(request.headers(), kind, idempotent, || self.caller)

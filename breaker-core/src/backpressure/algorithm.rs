@@ -64,6 +64,8 @@ pub struct LimitAlgorithm {
     fleet_share: Option<f64>,
     /// The last time, in seconds, at which the backend needed a concurrency limit.
     needed_at: f64,
+    /// The time of the baseline's first measurement. An adopted baseline counts as old.
+    measured_since: Option<f64>,
     /// The last time at which requests were seen queueing inside the backend.
     queued_at: f64,
     /// The time since which the backend has had pending requests without sending any response.
@@ -138,6 +140,7 @@ impl LimitAlgorithm {
                 cohort.ignore_overtaken(self.backend.base + QUICK * self.allowed(terms));
             }
             cohort.latency = cohort.latency.min(confirmed);
+            self.measured_since.get_or_insert(now);
             self.measure(cohort, &all, terms);
         }
         if self.throughput.refutes_queue(&all, self.concurrency) {

@@ -283,6 +283,22 @@ fn a_stall_is_probed_and_is_no_lasting_overload() {
 }
 
 #[test]
+fn a_pause_starts_no_limit_from_a_young_baseline_but_a_flood_does() {
+    let young = || {
+        let mut rig = Rig::default();
+        rig.run(3.0, 30.0, 10, 0.1);
+        rig
+    };
+    for (mut rig, is_limited) in [(young(), false), (Rig::warm(), true)] {
+        rig.run(2.0, 30.0, 0, 0.1);
+        assert_eq!(rig.limit.is_some(), is_limited, "{:?}", rig.limit);
+    }
+    let mut rig = young();
+    rig.run(4.0, 300.0, 10, 0.1);
+    assert!(rig.limit.is_some());
+}
+
+#[test]
 fn a_silence_that_callers_bear_ends_the_limit() {
     let mut rig = Rig::warm();
     rig.run(10.0, 30.0, 10_000, 60.0);

@@ -16,6 +16,18 @@ const LEAST_MORE_US: u32 = 20_000;
 const FAR_APART: u32 = 40;
 const QUICK_US: u32 = 10_000;
 
+/// The mean latency, in microseconds, from which requests seem to wait for events if their 95th
+/// percentile is `WAIT_SPREAD` times their 5th. Waits for random events have a ratio of 19 to 58.
+const WAITS_US: u32 = 1_000_000;
+const WAIT_SPREAD: u32 = 16;
+
+/// The mean latency, in microseconds, from which requests seem to wait even if all take equally
+/// long, as idle long polls do.
+const HELD_US: u32 = 10_000_000;
+
+/// If even the quickest responses take this many microseconds, the backend works on them.
+const WORKS_US: u32 = 500_000;
+
 /// The number of histogram buckets per doubling of the latency, which keeps the error within 10 %.
 const PER_OCTAVE: u32 = 4;
 /// The base-2 logarithm of 256 µs, which is the upper bound of the first bucket.
@@ -59,6 +71,21 @@ impl NormalLatency {
         let least = self.measure_us.saturating_add(LEAST_MORE_US);
         let least = Duration::from_micros(least.max(self.most_us).into());
         self.times(factor).max(least)
+    }
+
+    /// Returns whether the latencies look like waits for an event.
+    pub(super) fn looks_like_waiting(self) -> bool {
+        let is_spread = self.most_us / WAIT_SPREAD >= self.least_us;
+        self.mean_us >= if is_spread { WAITS_US } else { HELD_US }
+    }
+
+    /// Returns whether the latencies look like work that always takes a while.
+    pub(super) fn looks_like_long_work(self) -> bool {
+        self.least_us >= WORKS_US && !self.looks_like_waiting()
+    }
+
+    pub(super) const fn is_prompt(self) -> bool {
+        self.mean_us < WAITS_US
     }
 
     /// Returns a multiple of the reference latency.

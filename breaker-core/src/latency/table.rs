@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     history::Basis,
-    keys::{Key, Keys},
+    keys::{Key, Keys, Scope},
     normal::NormalLatency,
 };
 
@@ -71,6 +71,31 @@ impl Table {
     /// Returns the baseline of a kind of request, even if it rests on very few responses.
     pub fn so_far(&self, kind: Key) -> Option<NormalLatency> {
         self.get(kind, |basis| basis != Basis::Distant)
+    }
+
+    /// Returns whether some kinds of request look like long polls, while the backend responds
+    /// promptly to others. Without those others, the backend may just be slow.
+    pub fn has_long_polls(&self) -> bool {
+        let any = |scopes: &[Scope], test: fn(NormalLatency) -> bool| {
+            self.0.iter().any(|(key, normal, basis)| {
+                *basis != Basis::Few && scopes.contains(&key.scope()) && test(*normal)
+            })
+        };
+        any(&[Scope::Kind], NormalLatency::looks_like_waiting)
+            && any(&[Scope::Kind, Scope::Neighbours], NormalLatency::is_prompt)
+    }
+
+    /// Returns whether a kind of request is one of the backend's [long polls](Self::has_long_polls),
+    /// if it has any.
+    pub fn is_long_poll(&self, kind: Key) -> bool {
+        self.get(kind, |basis| basis != Basis::Few)
+            .is_some_and(NormalLatency::looks_like_waiting)
+    }
+
+    /// Returns whether the responses so far show that a kind of request always takes a while.
+    pub fn is_long_work(&self, kind: Key) -> bool {
+        self.so_far(kind)
+            .is_some_and(NormalLatency::looks_like_long_work)
     }
 
     /// Returns the threshold for a request, or `None` if nothing is known about the backend.

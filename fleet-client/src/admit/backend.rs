@@ -35,7 +35,10 @@ use crate::{
             waits::WaitCounts,
         },
         departure::Departure,
-        latency::{baseline::Baselines, round_trip::RoundTrip, stall::Stall, streams::Streams},
+        latency::{
+            baseline::Baselines, long_polls::LongPolls, round_trip::RoundTrip, stall::Stall,
+            streams::Streams,
+        },
         outliers::{
             endpoints::FailedEndpoints,
             samples::{Moved, RecentRequests},
@@ -104,6 +107,7 @@ impl Backend {
             stall: Stall::default(),
             streams: Streams::default(),
             baselines: Baselines::default(),
+            long_polls: LongPolls::default(),
             round_trip: RoundTrip::default(),
             failover: FailoverRoom(learned_slots.clone()),
             learned_slots,
@@ -233,6 +237,7 @@ pub struct SharedState {
     pub stall: Stall,
     streams: Streams,
     pub(crate) baselines: Baselines,
+    pub(crate) long_polls: LongPolls,
     pub round_trip: RoundTrip,
     /// Gives access to the learned concurrency limit. This field exists only for compatibility with
     /// the released API.

@@ -4,8 +4,10 @@ pub(super) mod baseline;
 #[doc(hidden)]
 pub mod bodies;
 pub(super) mod deadline;
+pub(crate) mod long_polls;
 pub mod overdue;
 pub mod request_class;
 pub mod round_trip;
 pub(crate) mod stall;
 pub mod streams;
+mod wait_hint;

@@ -27,7 +27,10 @@ use crate::admit::{
         diversion::MovedFrom,
         recorder::{Counts, Tally},
     },
-    latency::overdue::Waited,
+    latency::{
+        long_polls::{Handling, WaitingPoll},
+        overdue::Waited,
+    },
     lease::Lease,
     outliers::endpoints::FailedAt,
     rejection::RejectionReason,
@@ -50,8 +53,10 @@ pub struct Permit(pub(crate) Box<Admitted>);
 /// to move.
 #[derive(Debug)]
 pub struct Admitted {
-    /// Whether the request is waiting for response headers.
+    /// Whether the request is waiting for response headers, and is no long poll.
     pub(crate) waits: bool,
+    pub(crate) handling: Handling,
+    pub(crate) waiting_poll: Option<WaitingPoll>,
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
     /// is released.
     pub(crate) slot_taken_at: cell::Cell<Option<Timestamp>>,
@@ -171,7 +176,7 @@ impl Permit {
     /// Counts the request as waiting for the backend again, because a failed attempt is being
     /// retried. The request's age is still measured from its admission.
     pub(super) fn resume_wait(&mut self) {
-        if !std::mem::replace(&mut self.waits, true) {
+        if !self.is_long_poll() && !std::mem::replace(&mut self.waits, true) {
             self.shard.start_wait(self.admitted);
             let now = self.admitted + clock::elapsed(self.started);
             self.shard.take_learned_slot(self.info.priority, now);
@@ -180,8 +185,11 @@ impl Permit {
     }
 
     fn end_wait(&mut self) {
+        self.release_learned_slot(|| clock::elapsed(self.started), Ending::Unserved);
+        if let Some(poll) = self.waiting_poll.take() {
+            self.shard.shared.long_polls.end(poll);
+        }
         if std::mem::take(&mut self.waits) {
-            self.release_learned_slot(|| clock::elapsed(self.started), Ending::Unserved);
             self.shard.recorder.count(Tally::Waited);
             self.shard.waits.end(self.admitted);
         }
@@ -324,6 +332,9 @@ impl Permit {
     /// Adds this request's waiting time to the backend's statistics on how long requests wait until
     /// they are served, fail or are abandoned by the client.
     fn count_wait(&self, class: OutcomeClass) {
+        if self.is_long_poll() {
+            return;
+        }
         if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
             // Record how long the request took to fail, because a request that tests the backend's
             // recovery would take equally long. The time is measured from the first attempt, and
@@ -361,7 +372,7 @@ impl Permit {
             self.shard.shared.learned_slots.count_refusal(self.admitted);
         }
         let served = class == OutcomeClass::Success;
-        let took_long = !self.untimed && self.time(served);
+        let took_long = !self.untimed && !self.is_long_poll() && self.time(served);
         let slow = took_long || overdue;
         if overdue {
             recorder.count(Tally::Late);

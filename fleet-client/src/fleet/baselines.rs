@@ -16,7 +16,9 @@ use rampmeter_api::v1;
 
 use crate::{
     admit::{
-        backend::SharedState, counts::recorder::Tally, latency::request_class::SPREAD,
+        backend::SharedState,
+        counts::recorder::Tally,
+        latency::{long_polls::PollAverages, request_class::SPREAD},
         samples::Sample,
     },
     fleet::{backend_state::BackendState, control::Control},
@@ -40,6 +42,7 @@ const LASTS_PER_ENTRY: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(super) struct BackendBaselines {
     learner: Learner,
+    long_polls: PollAverages,
     publish_from: Timestamp,
     /// A uniform sample of the `responses` since the last report.
     unreported: Vec<Response>,
@@ -64,6 +67,7 @@ pub(super) struct Schedule {
 impl BackendBaselines {
     /// Learns from the samples of all cores, and publishes the result to them.
     pub(super) fn learn(&mut self, shared: &SharedState, samples: &[Sample], now: Timestamp) {
+        self.long_polls.learn(shared, samples, now);
         let (typed, factor) = shared.slow_calls();
         for sample in samples {
             let Some(took) = sample.took else {

@@ -211,6 +211,7 @@ fn actions(route: &Route, inherited: &Filters) -> Shown {
         ("split", split::show(&route.split)),
         ("mirror", split::show(&route.mirror)),
         ("repeatable", route.repeatable.written().map(leaf)),
+        ("long_poll", route.long_poll.map(leaf)),
     ])
     .with(route.filters.show(inherited))
 }

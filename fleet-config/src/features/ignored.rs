@@ -43,6 +43,7 @@ const OF_GATEWAYS: &[Key] = &[
     ("request_id", Level(EDGE_LEVEL), |s| s.all_filters().any(|f| f.request_id)),
     ("response_headers", Level(EDGE_LEVEL), |s| s.all_filters().any(|f| !f.response_headers.is_empty())),
     ("retry.statuses", Level(EDGE_LEVEL), |s| !s.retry_statuses.is_empty()),
+    ("routes[].long_poll", Level(7), |s| any_route(s, |r| r.long_poll.is_some())),
     ("routes[].mirror", Level(EDGE_LEVEL), |s| any_route(s, |r| !r.mirror.is_empty())),
     ("routes[].repeatable", Level(5), |s| any_route(s, |r| r.repeatable != Repeatable::default())),
     ("routes[].split", Level(EDGE_LEVEL), |s| any_route(s, |r| !r.split.is_empty())),

@@ -69,6 +69,8 @@ pub struct Route {
     pub mirror: Shares,
     /// Which of the route's requests may safely be sent to backends twice.
     pub repeatable: Repeatable,
+    /// Whether the route's requests are long polls. If `None`, agents decide for each request.
+    pub long_poll: Option<bool>,
 }
 
 impl Route {

@@ -94,7 +94,9 @@ impl Exchange {
     /// Records in the endpoint's load-balancing statistics that the headers of a successful
     /// response took `waited` to arrive.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
-        self.load.observe(waited, now);
+        if !self.permit.as_ref().is_some_and(Permit::is_long_poll) {
+            self.load.observe(waited, now);
+        }
     }
 
     /// Returns the request's admission permit, unless the outcome has been recorded.
@@ -107,8 +109,8 @@ impl Exchange {
         if let Some(permit) = &mut self.permit {
             permit.answered(waited);
             permit.end_stall(at.into_std());
-            self.load
-                .observe(waited.saturating_sub(permit.connecting), at);
+            let latency = waited.saturating_sub(permit.connecting);
+            self.observe(latency, at);
         }
     }
 

@@ -249,7 +249,9 @@ impl Failed {
             .again
             .filter(|again| hopeful && again.body().is_whole());
         let mut again = None;
-        if !unsent && call.runs_out() && !permit.is_late(waited) {
+        // A request that asks the backend to wait can outlast a timeout at a healthy backend.
+        let may_be_early = call.runs_out() || (timed_out && permit.asks_to_wait());
+        if !unsent && may_be_early && !permit.is_late(waited) {
             kind = None;
         }
         // Count the failure against the endpoint, unless the request hung and was moved. The

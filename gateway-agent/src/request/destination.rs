@@ -65,6 +65,7 @@ pub(crate) struct Destination {
     /// proxy sent them, because they could be used to reach the other route's protected paths.
     pub(crate) is_beside_guard: bool,
     pub(crate) repeatable: Repeatable,
+    pub(crate) long_poll: Option<bool>,
     pub(crate) sharing: Sharing,
     pub(crate) identity: IdentityFields,
 }
@@ -150,6 +151,7 @@ impl Builder<'_> {
             path_rule: PathRule::of(entry, self.snapshot.fleet()),
             is_beside_guard: self.beside_guards.contains(&entry.number),
             repeatable: entry.route.repeatable,
+            long_poll: entry.route.long_poll,
             sharing: Sharing::new(entry, settings),
             identity: IdentityFields::new(entry, self.snapshot.fleet(), &self.routed_by),
         })

@@ -10,9 +10,18 @@ use crate::backpressure::{
 const STAYS: f64 = 5.0;
 
 /// If a backend sends no response for this many seconds and its clients keep waiting, the requests
-/// may be long polls, so the concurrency limit is lifted. The value is shorter than the agents'
-/// queue timeout, so that the limit is lifted before it rejects requests.
+/// may be long polls that agents cannot recognise, so the concurrency limit is lifted. The value is
+/// shorter than the agents' queue timeout, so that the limit is lifted before it rejects requests.
 const LONG_POLL: f64 = 9.0;
+
+/// For this many seconds after its first measurement, a baseline has seen too little of the
+/// backend's normal variation to start a limit.
+const YOUNG_FOR: f64 = 10.0;
+
+/// Clients are about to be lost if they wait `BEYOND_PAUSE` seconds longer than normal, or if the
+/// requests in flight exceed the generous limit by the factor `FLOOD`. A pause causes neither.
+const BEYOND_PAUSE: f64 = 3.0;
+const FLOOD: f64 = 3.0;
 
 impl LimitAlgorithm {
     /// Leaves or enters [`Phase::Off`]. `silent` is the time for which no request has had a response.
@@ -86,6 +95,9 @@ impl LimitAlgorithm {
         self.set_limit(Adjustment::Adopt(leader), all, terms);
         self.backend = Estimate { base, workers: 0.0 };
         self.model = None;
+        if places > 0.0 {
+            self.measured_since = Some(self.at - YOUNG_FOR);
+        }
         if !leader.is_limiting {
             self.phase = Phase::Off;
             return;
@@ -133,7 +145,20 @@ impl LimitAlgorithm {
         let piles_up = all.in_flight > self.concurrency / 2.0
             || (all.in_flight > NO_QUEUE_IN_FLIGHT && is_too_late);
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
-        (is_late && piles_up) || (self.phase != Phase::Off && is_reached)
+        if self.phase == Phase::Off {
+            is_late && piles_up && (is_too_late || self.may_start(latency, all))
+        } else {
+            (is_late && piles_up) || is_reached
+        }
+    }
+
+    /// Returns whether the baseline is old enough to start a limit, or clients are being lost.
+    fn may_start(&self, latency: f64, all: &Demand) -> bool {
+        self.measured_since
+            .is_some_and(|since| self.at - since >= YOUNG_FOR)
+            || self.throughput.is_losing()
+            || latency > self.backend.base + BEYOND_PAUSE
+            || all.in_flight > FLOOD * self.concurrency
     }
 
     /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.

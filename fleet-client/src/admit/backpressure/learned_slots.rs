@@ -359,7 +359,7 @@ impl Permit {
         if let Some(sent) = self.slot_taken_at.take() {
             self.shard.release_learned_slot(
                 self.info.priority,
-                (sent, self.info.kind.size == 0),
+                (sent, self.info.kind.size_class() == 0),
                 took(),
                 ending,
             );

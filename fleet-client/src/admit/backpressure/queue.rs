@@ -134,7 +134,8 @@ impl Queue {
             return;
         }
         let weights = &mut self.lock().weights;
-        for attempt in attempts.filter(|attempt| attempt.end != End::Overdue) {
+        // An attempt without a latency, such as a long poll, did not keep the backend busy.
+        for attempt in attempts.filter(|one| one.end != End::Overdue && one.latency.is_some()) {
             weights.spent(attempt.url, attempt.at.since(attempt.began).as_secs_f32());
         }
     }

@@ -12,6 +12,7 @@ use super::{CoreGate, LEFT_OVER, MakeRoom};
 use crate::admit::{
     backend::{Backend, BackendIndex, Shard},
     counts::recorder::Tally,
+    latency::long_polls::Handling,
     lease::Lease,
     permit::{Admitted, Permit},
     rejection::{Denied, Rejected, RejectionReason},
@@ -168,7 +169,7 @@ impl Admission<'_> {
         } else {
             shard.shared.is_at_limit()
         };
-        if is_full {
+        if is_full && shard.shared.handling(&self.info.kind) != Handling::LongPoll {
             shard.shared.queue.note_wanted();
             return Err((RejectionReason::Throttle, None));
         }
@@ -221,11 +222,12 @@ impl Admission<'_> {
         claimed.cloned().ok_or(reason)
     }
 
-    /// Returns whether the client will give up sooner than the backend normally takes to respond.
-    /// Such a request is useless for testing whether the backend has recovered.
+    /// Returns whether the request is useless for testing whether the backend has recovered,
+    /// because it is a long poll or its client will give up before a normal response.
     fn is_hasty(&self, shard: &Shard) -> bool {
         let too_short = |left| shard.is_too_short(&self.info.kind, left);
         self.time_left.and_then(too_short) == Some(true)
+            || shard.shared.handling(&self.info.kind) != Handling::Ordinary
     }
 
     /// Returns the request's position, from 0 to 1, among all of the service's requests. When load
@@ -276,14 +278,23 @@ impl Admission<'_> {
         shuts: u32,
         trial: Option<Arc<Lease>>,
     ) -> Permit {
-        shard.start_wait(self.now);
-        shard.take_learned_slot(self.info.priority, self.now);
+        let handling = shard.shared.handling(&self.info.kind);
+        let waits = handling == Handling::Ordinary;
+        let takes_slot = handling != Handling::LongPoll;
+        if waits {
+            shard.start_wait(self.now);
+        }
+        if takes_slot {
+            shard.take_learned_slot(self.info.priority, self.now);
+        }
         for kind in self.info.kind.kinds() {
             shard.shared.moved.sent(kind, self.now);
         }
         Permit(Box::new(Admitted {
-            waits: true,
-            slot_taken_at: Some(self.now).into(),
+            waits,
+            handling,
+            waiting_poll: shard.shared.long_polls.begin(handling, self.info.priority),
+            slot_taken_at: takes_slot.then_some(self.now).into(),
             endpoint_slot: None.into(),
             queued: Duration::ZERO,
             shard: shard.clone(),

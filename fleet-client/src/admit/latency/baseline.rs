@@ -4,12 +4,12 @@
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use breaker_core::{
     Timestamp,
     latency::{Key, NormalLatency, SlowKind, Source, Suspicion, Table, Threshold},
@@ -34,6 +34,8 @@ pub struct Usual(NormalLatency);
 #[derive(Debug, Default)]
 pub(crate) struct Baselines {
     table: ArcSwap<Table>,
+    /// Whether the table shows any long polls, so that most requests need not load it for that.
+    has_long_polls: AtomicBool,
     backend: Watch,
     /// Allocated when a request first exceeds a borrowed baseline.
     endpoints: OnceLock<Box<[Watch]>>,
@@ -68,7 +70,16 @@ impl Watch {
 
 impl Baselines {
     pub(crate) fn publish(&self, table: Table) {
+        self.has_long_polls.store(table.has_long_polls(), Relaxed);
         self.table.store(Arc::new(table));
+    }
+
+    pub(super) fn table(&self) -> Guard<Arc<Table>> {
+        self.table.load()
+    }
+
+    pub(super) fn has_long_polls(&self) -> bool {
+        self.has_long_polls.load(Relaxed)
     }
 
     fn endpoint(&self, endpoint: Option<u64>) -> Option<&Watch> {

@@ -26,8 +26,11 @@ impl Shard {
 
 impl Permit {
     /// Returns whether `waited` is at least as long as the backend normally needs for this kind of
-    /// request, or `None` if no request of this kind has had a response yet.
+    /// request, or `None` if no request of this kind has had a response yet, or if it asks to wait.
     pub fn had_time(&self, waited: Duration) -> Option<bool> {
+        if self.asks_to_wait() {
+            return None;
+        }
         Some(!self.shard.is_too_short(&self.info.kind, waited)?)
     }
 
@@ -48,6 +51,7 @@ impl Permit {
     /// baseline.
     pub fn hangs(&self, waited: Duration) -> Option<bool> {
         match self.shard.baseline_so_far(&self.info.kind) {
+            _ if self.is_long_poll() => None,
             Some(normal) => Some(waited >= normal.slow_from(HANGS_AFTER)),
             None => {
                 let is_learned = self.shard.shared.slow_calls().0.is_none();

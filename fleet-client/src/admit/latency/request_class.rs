@@ -8,6 +8,9 @@ use breaker_core::{
     shed::ShedKey,
     traffic::Method,
 };
+use http::{HeaderMap, Uri};
+
+use super::wait_hint::WaitHint;
 
 /// The maximum number of path segments that are hashed to classify a request. Deeper segments are
 /// ignored because they rarely select a different API endpoint.
@@ -34,6 +37,10 @@ const UNSPREAD: u64 = 0xf1de_83e1_9937_733d;
 
 /// The bits of [`RequestClass::folder`] that always come from the parent path.
 const PARENT: u64 = 0xffff_ffff;
+
+/// The bits of [`RequestClass::size`] that hold the size class. They are all set if the size is
+/// unknown.
+const SIZE: u8 = 0x1f;
 
 /// Identifies a kind of request by its method, path and body size. Requests of one kind have
 /// similar latency and tend to fail together.
@@ -93,6 +100,43 @@ impl RequestClass {
         Self { folder, ..self }
     }
 
+    /// Adds what the request says about waiting, or what its route has `declared` in `long_poll`.
+    /// The hint takes the high bits of `size`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_wait_hint(
+        self,
+        declared: Option<bool>,
+        grpc: bool,
+        (method, uri, headers): (&http::Method, &Uri, &HeaderMap),
+    ) -> Self {
+        let hint = match declared {
+            Some(true) => WaitHint::Declared,
+            Some(false) => WaitHint::None,
+            None => WaitHint::of(grpc, method, uri, headers),
+        };
+        let size = (self.size & SIZE) | ((hint as u8) << SIZE.count_ones());
+        Self { size, ..self }
+    }
+
+    pub(super) fn wait_hint(&self) -> WaitHint {
+        match self.size >> SIZE.count_ones() {
+            1 => WaitHint::Read,
+            2 => WaitHint::Patient,
+            3 => WaitHint::Asks,
+            4 => WaitHint::Declared,
+            _ => WaitHint::None,
+        }
+    }
+
+    /// Returns the size class without the hint about waiting.
+    pub(crate) fn size_class(&self) -> u8 {
+        match self.size & SIZE {
+            SIZE => u8::MAX,
+            known => known,
+        }
+    }
+
     /// Returns the group of all requests with this method and route, once the route has been added.
     pub(crate) fn group(&self) -> u32 {
         (self.folder >> 32) as u32
@@ -105,12 +149,12 @@ impl RequestClass {
 
     /// Returns the key under which the baseline latency for this URL and body size is stored.
     pub(crate) fn timed(&self) -> u64 {
-        joined(self.url, u64::from(self.size))
+        joined(self.url, u64::from(self.size_class()))
     }
 
     /// Returns the keys of the baselines that a request of this kind on `route` may use.
     pub(crate) fn keys(&self, route: u64, method: Method) -> Keys {
-        let size = u64::from(self.size);
+        let size = u64::from(self.size_class());
         let route = joined(joined(route, method as u64 + 1), size);
         let last_segment = joined(route, self.last_segment());
         Keys::new(self.timed(), joined(self.folder, size), last_segment, route)
@@ -274,6 +318,6 @@ mod tests {
         ] {
             assert_eq!(size(Some(bytes)), expected, "{bytes}");
         }
-        assert!(size(Some(u64::MAX)) < u8::MAX);
+        assert!(size(Some(u64::MAX)) < SIZE);
     }
 }

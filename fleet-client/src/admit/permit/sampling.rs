@@ -122,7 +122,7 @@ impl Permit {
             end,
             began: sending.began,
             at,
-            latency: latency(at.since(sending.began)),
+            latency: latency(at.since(sending.began)).filter(|_| !self.is_long_poll()),
             slow,
             was_overdue: sending.was_overdue,
             url: self.info.kind.url,
@@ -137,7 +137,8 @@ impl Permit {
             route,
             method,
             seen,
-            took: latency(elapsed).filter(|_| is_served && self.fault.is_none()),
+            took: latency(elapsed)
+                .filter(|_| is_served && self.fault.is_none() && !self.asks_to_wait()),
             at,
             weight: 1,
         });

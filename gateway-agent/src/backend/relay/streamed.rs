@@ -244,7 +244,10 @@ impl Relay {
             // The wait for a first byte already shows the backend's queue. Counting such a stream to
             // its end as well makes the limit too high, and first bytes later.
             let streams = permit.shard.shared.streams();
-            if !streamed.times_first_byte && streams.is_long_work(streamed.kind) {
+            if !streamed.times_first_byte
+                && !permit.is_long_poll()
+                && streams.is_long_work(streamed.kind)
+            {
                 streamed.slot = Some(permit.stream_slot());
                 let watch = watch_progress(streamed.relay.clone(), streamed.silence);
                 streamed.task = Some(Task(spawn_local(watch)));

@@ -1,0 +1,168 @@
+//! Decides which requests are long polls. Their duration depends on when an event occurs, so it is
+//! not latency. They are not timed, are never overdue, and take no slot under the learned limit.
+//!
+//! The weaker a request's [hint](WaitHint), the more evidence is needed. A request that does not
+//! ask to wait is a long poll only beside ordinary requests, which still reveal a hang or a queue.
+//!
+//! Any client can give a hint. While a limit is active, only about as many undeclared long polls
+//! may pass it as the backend carried without a limit.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+
+use breaker_core::{Priority, Timestamp, latency::Key};
+
+use crate::admit::{
+    backend::SharedState,
+    latency::{request_class::RequestClass, wait_hint::WaitHint},
+    permit::Permit,
+    samples::Sample,
+};
+
+/// The number of long polls that may pass a limit, as a multiple of their usual number, and the
+/// number that may pass in addition.
+const ALLOWED_FACTOR: f32 = 1.25;
+const ALLOWED_EXTRA: u32 = 4;
+
+/// The time constant, in seconds, of the usual number of long polls. It is long enough for a limit
+/// to begin before a flood has become usual.
+const USUAL_SPAN: f32 = 10.0;
+
+/// Patient requests stand out only while there are at most this many for each ordinary request.
+const PATIENT_PER_ORDINARY: f32 = 2.0;
+
+/// The factor by which the counts of those requests fade with each request.
+const FADES: f32 = 63.0 / 64.0;
+
+/// How a backend treats a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handling {
+    Ordinary,
+    LongPoll,
+    /// A long poll in excess of those that may pass the limit. It is admitted like an ordinary
+    /// request, and gives its slot back once it has waited for a second.
+    ExcessPoll,
+}
+
+/// What all requests to one backend share about its long polls.
+#[derive(Debug, Default)]
+pub(crate) struct LongPolls {
+    waiting: AtomicU32,
+    usual: AtomicU32,
+    patience_stands_out: AtomicBool,
+    /// The long polls of each priority that were admitted without a slot, and not yet taken.
+    admitted: [AtomicU32; Priority::ALL.len()],
+}
+
+/// Counts one long poll as waiting for its response, until it is [ended](LongPolls::end).
+#[derive(Debug)]
+pub(crate) struct WaitingPoll(());
+
+impl LongPolls {
+    pub(crate) fn begin(&self, handling: Handling, priority: Priority) -> Option<WaitingPoll> {
+        if handling == Handling::LongPoll {
+            self.admitted[priority as usize].fetch_add(1, Relaxed);
+        }
+        (handling != Handling::Ordinary).then(|| {
+            self.waiting.fetch_add(1, Relaxed);
+            WaitingPoll(())
+        })
+    }
+
+    pub(crate) fn end(&self, _poll: WaitingPoll) {
+        self.waiting.fetch_sub(1, Relaxed);
+    }
+
+    /// Removes the long polls since the last call from `wanted`, the demand for each priority.
+    pub(crate) fn deduct(&self, wanted: &mut [f64; Priority::ALL.len()]) {
+        for (wanted, polls) in wanted.iter_mut().zip(&self.admitted) {
+            // Check before swapping, because an unnecessary write would slow down other cores.
+            if polls.load(Relaxed) > 0 {
+                *wanted = (*wanted - f64::from(polls.swap(0, Relaxed))).max(0.0);
+            }
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        let allowed = (ALLOWED_FACTOR * self.usual.load(Relaxed) as f32) as u32;
+        self.waiting.load(Relaxed) < allowed.saturating_add(ALLOWED_EXTRA)
+    }
+}
+
+/// The background task's averages, from which it updates [`LongPolls`].
+#[derive(Debug, Default)]
+pub(crate) struct PollAverages {
+    ordinary: f32,
+    patient: f32,
+    waiting: f32,
+    at: Option<Timestamp>,
+}
+
+impl PollAverages {
+    pub(crate) fn learn(&mut self, shared: &SharedState, samples: &[Sample], now: Timestamp) {
+        for sample in samples {
+            let hint = sample.class.wait_hint();
+            if hint < WaitHint::Asks && sample.seen.counts.requests > 0 {
+                let is_patient = hint == WaitHint::Patient;
+                self.ordinary = FADES * self.ordinary + f32::from(!is_patient);
+                self.patient = FADES * self.patient + f32::from(is_patient);
+            }
+        }
+        let polls = &shared.long_polls;
+        let before = self.at.replace(now);
+        if !shared.has_learned_limit() {
+            let passed = before.map_or(USUAL_SPAN, |at| now.since(at).as_secs_f32());
+            let change = polls.waiting.load(Relaxed) as f32 - self.waiting;
+            self.waiting += change * (passed / USUAL_SPAN).min(1.0);
+        }
+        // Check before storing, because an unnecessary write would slow down other cores.
+        let usual = self.waiting.round() as u32;
+        if polls.usual.load(Relaxed) != usual {
+            polls.usual.store(usual, Relaxed);
+        }
+        let stands_out = self.patient < PATIENT_PER_ORDINARY * self.ordinary;
+        if polls.patience_stands_out.load(Relaxed) != stands_out {
+            polls.patience_stands_out.store(stands_out, Relaxed);
+        }
+    }
+}
+
+impl SharedState {
+    /// Returns how the backend would treat a request of this kind now.
+    #[inline]
+    pub(crate) fn handling(&self, kind: &RequestClass) -> Handling {
+        let hint = kind.wait_hint();
+        let key = || Key::of_kind(kind.timed());
+        let is_long_poll = match hint {
+            WaitHint::None => false,
+            WaitHint::Patient if self.long_polls.patience_stands_out.load(Relaxed) => {
+                !self.baselines.table().is_long_work(key())
+            }
+            WaitHint::Read | WaitHint::Patient => {
+                self.baselines.has_long_polls() && self.baselines.table().is_long_poll(key())
+            }
+            WaitHint::Asks | WaitHint::Declared => true,
+        };
+        match hint {
+            _ if !is_long_poll => Handling::Ordinary,
+            WaitHint::Declared => Handling::LongPoll,
+            _ if !self.has_learned_limit() || self.long_polls.has_room() => Handling::LongPoll,
+            WaitHint::Asks => Handling::ExcessPoll,
+            _ => Handling::Ordinary,
+        }
+    }
+}
+
+impl Permit {
+    /// Returns whether the request's duration says nothing about the backend's speed.
+    #[doc(hidden)]
+    pub fn is_long_poll(&self) -> bool {
+        self.handling != Handling::Ordinary
+    }
+
+    /// Returns whether the request or its route says that it is a long poll. Such a request has no
+    /// baseline, and must not change that of ordinary requests for the same path.
+    #[doc(hidden)]
+    pub fn asks_to_wait(&self) -> bool {
+        self.info.kind.wait_hint() >= WaitHint::Asks
+    }
+}
