@@ -47,6 +47,12 @@ pub fn report(
     })
 }
 
+/// Returns the hash that stands for a service in `baggage` and in `CallsRow`. It is never 0.
+pub fn service_tag(service: &str) -> u32 {
+    let hash = breaker_core::shed::ShedKey::of(service.as_bytes()).bits();
+    ((hash ^ (hash >> 32)) as u32).max(1)
+}
+
 /// Builds the report of a service's rows by route, or returns `None` if there are none.
 pub fn report_of_service(
     service: &str,

@@ -79,7 +79,7 @@ pub fn happening(name: &str, happening: &BreakerEvent, now: Timestamp) -> String
             ..
         } => {
             let why = if *limited {
-                "too many backends opened within a minute, which suggests faulty telemetry"
+                "too many backends opened within a minute, so look for a cause that they share"
             } else {
                 "its mode is SHADOW"
             };
