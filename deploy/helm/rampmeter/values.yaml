@@ -23,9 +23,9 @@ controlPlane:
   # This cluster's region, as the fleet file names it. To survive the loss of a region, install the chart in three regions
   # with the same `store`, CA and `advertise`. See "Several regions" in docs/guides/install.md.
   region: ""
-  # The URL of the Redis that the replicas share. See docs/guides/operations.md for Sentinel and Redis Cluster URLs.
+  # The URL of the Redis that the replicas share. See docs/guides/redis.md for Sentinel and Redis Cluster URLs.
   # Redis needs `appendonly yes` and a persistent volume, because the pods have no disk on which to keep revocations.
-  # For a managed Redis without that setting, see "Managed Redis" in docs/guides/operations.md.
+  # For a managed Redis without that setting, see "Managed Redis" in docs/guides/redis.md.
   store: redis://redis:6379
   # If Redis needs a password, do not put it in `store` above. Instead, name a Secret here that has the full URL under the
   # key `store`, and also the key `sentinel-password` if the sentinels have their own password.

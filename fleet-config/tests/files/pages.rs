@@ -36,6 +36,10 @@ fn every_example_in_the_docs_is_accepted() {
     let mut seen = 0;
     for page in [
         include_str!("../../../docs/guides/gateway.md"),
+        include_str!("../../../docs/guides/tls.md"),
+        include_str!("../../../docs/guides/timeouts.md"),
+        include_str!("../../../docs/guides/retries.md"),
+        include_str!("../../../docs/guides/caching.md"),
         include_str!("../../../docs/guides/routes.md"),
         include_str!("../../../docs/guides/access.md"),
         include_str!("../../../docs/guides/splits.md"),

@@ -88,7 +88,7 @@ impl Fault {
             _ if contains("unknown command") && contains("hello") => Self::Wrong(too_old(&said)),
             _ if contains("unknown command") => Self::Wrong(format!(
                 "Redis lacks a required command ({said}): a managed or serverless Redis may have \
-                 disabled it; docs/guides/operations.md lists the required commands"
+                 disabled it; docs/guides/redis.md lists the required commands"
             )),
             _ if contains("db index") || contains("switch database") || contains("select") => {
                 Self::Wrong(format!(

@@ -271,7 +271,7 @@ async fn a_gateway_that_is_not_trusted_is_named_in_the_log_and_in_the_status() {
 
 #[test]
 fn the_examples_remove_every_header_that_agents_accept_only_from_trusted_proxies() {
-    let guide = include_str!("../../../../docs/guides/gateway.md").to_lowercase();
+    let guide = include_str!("../../../../docs/reference/http.md").to_lowercase();
     let (_, section) = guide.split_once("### forwarding headers").unwrap();
     let (section, _) = section.split_once("### the client's address").unwrap();
     let rows = section.lines().filter(|line| line.starts_with('|'));
