@@ -32,6 +32,7 @@ use ejections::Ejections;
 use fleet::FleetEjections;
 pub use fleet::Trial;
 use newcomers::Newcomer;
+use stand_ins::{Shortage, StandIn};
 use unconfirmed::Evidence;
 pub use unconfirmed::{Doubt, Established};
 
@@ -42,6 +43,7 @@ pub(crate) mod fleet;
 mod health;
 pub(crate) mod judge;
 mod newcomers;
+mod stand_ins;
 mod unconfirmed;
 
 /// The maximum number of addresses used for one DNS name.
@@ -84,6 +86,7 @@ pub struct Addresses {
     ejecting: Mutex<()>,
     /// Whether the backend's service has a health check configured.
     has_health_check: AtomicBool,
+    shortage: Shortage,
     start: Instant,
 }
 
@@ -104,6 +107,7 @@ pub struct TargetAddress {
     ejections: Ejections,
     evidence: Mutex<Evidence>,
     newcomer: Newcomer,
+    stand_in: StandIn,
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
     refused: AtomicBool,
@@ -132,6 +136,7 @@ impl TargetAddress {
             ejections: Ejections::default(),
             evidence: Mutex::default(),
             newcomer,
+            stand_in: StandIn::default(),
             look_up: AtomicBool::new(false),
             refused: AtomicBool::new(false),
             absent: AtomicBool::new(false),
@@ -200,6 +205,7 @@ impl Default for Addresses {
             fleet: ArcSwap::default(),
             ejecting: Mutex::new(()),
             has_health_check: AtomicBool::new(false),
+            shortage: Shortage::default(),
             start: clock::instant(),
         }
     }

@@ -257,5 +257,5 @@ impl LocalLimit {
 }
 
 fn endpoints(backend: &Backend) -> u32 {
-    u32::try_from(backend.shared.addresses.undrained().len()).unwrap_or(u32::MAX)
+    u32::try_from(backend.shared.addresses.in_use()).unwrap_or(u32::MAX)
 }

@@ -77,7 +77,7 @@ impl Endpoints {
         })
     }
 
-    /// Returns an ejected endpoint if the request is to be its trial, and `accepts` agrees.
+    /// Returns an ejected or unhealthy endpoint if the request is to be its trial, and `accepts` agrees.
     #[inline]
     pub(crate) fn pick_trial(
         &self,
@@ -85,7 +85,9 @@ impl Endpoints {
         accepts: impl Fn(&Pool) -> bool,
     ) -> Option<Rc<Pool>> {
         self.refresh();
-        self.view.borrow().take_trial(is_repeatable, accepts)
+        self.view
+            .borrow()
+            .take_trial(&self.shared.addresses, is_repeatable, accepts)
     }
 
     /// Picks two usable endpoints at random and returns the one with the lower cost for `work`.
@@ -153,7 +155,7 @@ impl Endpoints {
         let view = self.view.borrow();
         let salt = |at: &usize| view.pools[*at].target().salt();
         let first = choice::for_key(&view.usable, salt, key);
-        // Only a client that belongs to an ejected endpoint may test it.
+        // Only a client that belongs to an endpoint may test it.
         let is_own = |pool: &Pool| {
             let own = pool.target().salt();
             let both = [own, first.map_or(own, salt)];
@@ -166,7 +168,8 @@ impl Endpoints {
                 .find(|at| is_wanted(salt(at)))?;
             view.pools.get(*at).cloned()
         };
-        let pool = view.take_trial(false, is_own).or_else(usual)?;
+        let trial = view.take_trial(&self.shared.addresses, false, is_own);
+        let pool = trial.or_else(usual)?;
         pool.picked_for(key);
         Some(pool)
     }

@@ -144,6 +144,10 @@ impl Trip<'_> {
         let gate = &self.core.gate;
         let service = self.service();
         let info = &self.info;
+        // A queue at a configured limit is normal, so it counts only once it rejects a request.
+        if matches!(&denied, Denied::Full(full) if full.reason == RejectionReason::Throttle) {
+            self.count_without_room(&denied);
+        }
         let until = self.deadline.map(|deadline| deadline.at);
         let make_room = |backend| self.make_room(backend);
         let body = if asked.grpc {
@@ -162,6 +166,7 @@ impl Trip<'_> {
     /// reports a backend without endpoints as being at its concurrency limit, so that case is
     /// corrected to a `NoEndpoints` error here.
     fn rejection(&self, denied: Denied) -> Rejection {
+        self.count_without_room(&denied);
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal)
                 if matches!(
@@ -175,6 +180,14 @@ impl Trip<'_> {
                 Rejection::ErrorAt(AgentError::NoEndpoints, refusal.backend, refusal.version)
             }
             denied => denied.into(),
+        }
+    }
+
+    fn count_without_room(&self, denied: &Denied) {
+        if let Denied::Refused(refusal) | Denied::Full(refusal) = denied
+            && let Some(backend) = self.service().region(&refusal.backend)
+        {
+            backend.shared.count_without_room(refusal.reason);
         }
     }
 

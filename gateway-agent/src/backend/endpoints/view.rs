@@ -5,7 +5,7 @@ use std::{rc::Rc, sync::Arc, time::Instant};
 
 use breaker_core::endpoints::choice::Usable;
 use fleet_client::{
-    addresses::{TargetAddress, Trial},
+    addresses::{Addresses, TargetAddress, Trial},
     clock,
 };
 
@@ -32,15 +32,27 @@ pub(super) struct View {
     pub(super) usable: Vec<usize>,
     /// The ejected endpoints that the control plane has asked this agent to test.
     trials: Vec<(Rc<Pool>, Arc<Trial>)>,
+    /// The endpoints that only their health checks keep from being usable.
+    unhealthy: Vec<Rc<Pool>>,
 }
 
 impl View {
     #[inline]
     pub(super) fn take_trial(
         &self,
+        addresses: &Addresses,
         is_repeatable: bool,
         accepts: impl Fn(&Pool) -> bool,
     ) -> Option<Rc<Pool>> {
+        if !self.unhealthy.is_empty() && addresses.wants_stand_in(is_repeatable) {
+            // Start anywhere, so that agents do not all pick the same endpoint.
+            let first = fastrand::usize(..self.unhealthy.len());
+            let (before, after) = self.unhealthy.split_at(first);
+            if let Some(pool) = after.iter().chain(before).find(|pool| accepts(pool)) {
+                addresses.try_stand_in(pool.target());
+                return Some(pool.clone());
+            }
+        }
         let (pool, _) = self.trials.iter().find(|(pool, trial)| {
             trial.is_open_to(is_repeatable, clock::instant()) && accepts(pool) && trial.take()
         })?;
@@ -110,11 +122,19 @@ impl Endpoints {
         view.until = usable.holds_for.map(|left| now + left);
         view.usable = usable.indexes;
         view.trials.clear();
-        for pool in &view.pools {
-            let until = addresses.returns_until(pool.target());
+        view.unhealthy.clear();
+        for (at, pool) in view.pools.iter().enumerate() {
+            let target = pool.target();
+            if view.usable.binary_search(&at).is_err()
+                && !target.is_unchecked()
+                && !addresses.is_ejected(target, now)
+            {
+                view.unhealthy.push(pool.clone());
+            }
+            let until = addresses.returns_until(target);
             pool.returns_until
                 .set(addresses.since_start(until.unwrap_or(now)));
-            let trial = addresses.trial(pool.target());
+            let trial = addresses.trial(target);
             view.trials.extend(trial.map(|trial| (pool.clone(), trial)));
         }
     }

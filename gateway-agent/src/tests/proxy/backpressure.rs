@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::{
     GET, OK,
+    retries::endpoints,
     rig::{Rig, Scripted, Wire, fleet, within},
 };
 
@@ -151,4 +152,36 @@ async fn the_files_times_end_the_wait() {
         assert!(head.contains("reason=throttle"), "{head}");
         assert!(rig.clock().elapsed() < Duration::from_secs(5), "{settings}");
     }
+}
+
+#[tokio::test]
+async fn an_unhealthy_endpoint_that_serves_is_used_while_the_healthy_one_is_full() {
+    let [healthy, unhealthy] = [Scripted::start().await, Scripted::start().await];
+    let rig = Rig::start(&endpoints(&[healthy.address, unhealthy.address], ""));
+    let backend = rig.backend("r");
+    let addresses = &backend.shared.addresses;
+    let targets = addresses.targets();
+    let target = targets
+        .iter()
+        .find(|t| t.address == Some(unhealthy.address));
+    let target = target.expect("it is listed");
+    addresses.set_failing(target, true);
+    limit(&rig, "r", 1);
+    let (_client, upstream) = in_flight(&rig, &healthy).await;
+    let mut queued = Vec::new();
+    for count in 1..=4 {
+        queued.push(sent(&rig, GET).await);
+        holds(&rig, "r", count).await;
+    }
+    answer(upstream).await;
+    let mut trial = unhealthy.accept().await;
+    trial.head().await;
+    assert!(!addresses.is_healthy(target));
+    answer(trial).await;
+    within(async {
+        while !addresses.is_healthy(target) {
+            sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
 }

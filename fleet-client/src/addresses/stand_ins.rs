@@ -1,0 +1,257 @@
+//! Lets addresses that fail their health checks stand in while the healthy ones are full.
+//!
+//! A health check may fail for a reason that requests do not share, such as a stalled database.
+//! Requests that find no room therefore earn trials of such addresses, and an address that serves
+//! its trial counts as healthy while it is needed. Each trial that is not served doubles the number
+//! of requests that the next one takes, so addresses that are really broken cost few requests.
+
+use std::{
+    sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use breaker_core::{admission::RejectionReason, endpoints::Ending};
+
+use super::{Addresses, REMEMBERED, TargetAddress};
+use crate::{admit::backend::SharedState, clock};
+
+/// The range of [`Shortage::backoff`] before any trial has been served: from one trial for four
+/// requests without room, to one for about a thousand.
+const BACKOFF: [u32; 2] = [2, 10];
+
+/// The shortest time for which stand-ins stay after the last request that found no room. They hide
+/// the shortage, so only removing them shows whether it is over. After a long shortage they stay
+/// for as long again, up to [`REMEMBERED`].
+const KEPT_FOR: Duration = Duration::from_secs(30);
+
+/// A backend's lack of healthy addresses. Times are in milliseconds after [`Addresses::start`].
+#[derive(Debug, Default)]
+pub(super) struct Shortage {
+    since_ms: AtomicU64,
+    until_ms: AtomicU64,
+    /// The number of requests that have found no room since the last trial.
+    without_room: AtomicU32,
+    /// The next trial is due when `without_room` reaches two to the power of this number.
+    backoff: AtomicU32,
+}
+
+/// The state of an address as a stand-in. The value is a [`Standing`].
+#[derive(Debug, Default)]
+pub(super) struct StandIn(AtomicU8);
+
+#[derive(Clone, Copy)]
+enum Standing {
+    Out,
+    OnTrial,
+    LostOne,
+    Serves,
+}
+
+impl StandIn {
+    pub(super) fn serves(&self) -> bool {
+        self.0.load(Relaxed) >= Standing::LostOne as u8
+    }
+
+    fn is(&self, standing: Standing) -> bool {
+        self.0.load(Relaxed) == standing as u8
+    }
+
+    fn set(&self, standing: Standing) {
+        self.0.store(standing as u8, Relaxed);
+    }
+}
+
+impl Addresses {
+    fn count_without_room(&self, now: Instant) {
+        let is_failing = || self.targets.load().iter().any(|t| t.is_failing());
+        if self.unhealthy.load().0.is_empty() && !is_failing() {
+            return;
+        }
+        let shortage = &self.shortage;
+        let now = self.since_start(now).as_millis() as u64;
+        let [least, most] = [KEPT_FOR, REMEMBERED].map(|time| time.as_millis() as u64);
+        let until = shortage.until_ms.load(Relaxed);
+        if now >= until {
+            shortage.backoff.store(BACKOFF[0], Relaxed);
+        }
+        if until == 0 || now >= until + least {
+            shortage.since_ms.store(now, Relaxed);
+        }
+        let lasted = now.saturating_sub(shortage.since_ms.load(Relaxed));
+        let until = now + lasted.clamp(least, most);
+        shortage.until_ms.store(until, Relaxed);
+        shortage.without_room.fetch_add(1, Relaxed);
+    }
+
+    /// Returns whether the next request should test an unhealthy address. A repeatable request gets
+    /// the first chance, because it can leave an address that hangs.
+    pub fn wants_stand_in(&self, is_repeatable: bool) -> bool {
+        let backoff = self.shortage.backoff.load(Relaxed) + u32::from(!is_repeatable);
+        self.shortage.without_room.load(Relaxed) >= 1 << backoff
+    }
+
+    /// Records that a request is about to test the unhealthy address `target`.
+    pub fn try_stand_in(&self, target: &TargetAddress) {
+        let shortage = &self.shortage;
+        shortage.without_room.store(0, Relaxed);
+        let backoff = (shortage.backoff.load(Relaxed) + 1).min(BACKOFF[1]);
+        shortage.backoff.store(backoff, Relaxed);
+        if target.stand_in.is(Standing::Out) {
+            target.stand_in.set(Standing::OnTrial);
+        }
+    }
+
+    /// Removes the stand-ins that pass their health checks again, or all if the shortage is over.
+    pub(crate) fn release_stand_ins(&self, now: Instant) {
+        let until = Duration::from_millis(self.shortage.until_ms.load(Relaxed));
+        let is_over = self.since_start(now) >= until;
+        if is_over {
+            self.shortage.without_room.store(0, Relaxed);
+        }
+        for target in self.targets.load().iter() {
+            if !target.stand_in.is(Standing::Out) && (is_over || self.passes_checks(target)) {
+                target.stand_in.set(Standing::Out);
+                self.changed();
+            }
+        }
+    }
+}
+
+impl SharedState {
+    /// Records that no region had room for a request, which this backend queued or rejected for
+    /// `reason`. Only limits that more endpoints would raise count.
+    pub fn count_without_room(&self, reason: RejectionReason) {
+        let is_short = match reason {
+            RejectionReason::Throttle => true,
+            RejectionReason::Limit | RejectionReason::QueueTimeout => {
+                self.endpoint_slots.backend_limit(&self.addresses) < u32::MAX
+            }
+            _ => false,
+        };
+        if is_short {
+            self.addresses.count_without_room(clock::instant());
+        }
+    }
+
+    /// Records how a request to `target` ended. A stand-in is removed when it loses its trial, or
+    /// two requests in a row.
+    #[inline]
+    pub fn judge_stand_in(&self, target: &TargetAddress, ending: Ending) {
+        let stand_in = &target.stand_in;
+        if stand_in.is(Standing::Out) {
+            return;
+        }
+        let served_before = stand_in.serves();
+        stand_in.set(match ending {
+            Ending::Served(_) => Standing::Serves,
+            Ending::ClientError => return,
+            _ if stand_in.is(Standing::Serves) => Standing::LostOne,
+            _ => Standing::Out,
+        });
+        if stand_in.serves() == served_before {
+            return;
+        }
+        self.addresses.changed();
+        let (backend, endpoint, address) = (&self.name, &target.endpoint, target.address);
+        if served_before {
+            tracing::info!(%backend, %endpoint, ?address, "an unhealthy endpoint has stopped serving, and gets no more requests");
+        } else {
+            self.addresses.shortage.backoff.store(0, Relaxed);
+            tracing::warn!(%backend, %endpoint, ?address, "using an endpoint that fails its health checks, because it serves requests and the healthy endpoints are full");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use breaker_core::ids::BackendName;
+    use fleet_config::{Ejection, Endpoint, Scheme};
+
+    use super::*;
+    use crate::admit::{
+        backend::{Backend, BackendIndex},
+        counts::dirty_set::Mark,
+    };
+
+    const SERVED: Ending = Ending::Served(Duration::ZERO);
+
+    fn with_unhealthy_address() -> (Arc<SharedState>, Arc<TargetAddress>) {
+        let name = BackendName::parse("pay/r").expect("a name");
+        let backend = Backend::new(name, BackendIndex(0), 1, Arc::default(), Mark::default());
+        let endpoints = [1, 2].map(|port| Endpoint {
+            scheme: Scheme::Http,
+            host: "127.0.0.1".to_owned(),
+            port,
+        });
+        let addresses = &backend.shared.addresses;
+        addresses.configure(&endpoints, Ejection::default(), false);
+        let target = addresses.targets()[0].clone();
+        addresses.set_failing(&target, true);
+        (backend.shared, target)
+    }
+
+    #[test]
+    fn a_broken_address_costs_few_requests() {
+        for ending in [Ending::Failed, Ending::Abandoned, Ending::ClientError] {
+            let (shared, target) = with_unhealthy_address();
+            let mut trials = 0;
+            for _ in 0..10_000 {
+                shared.count_without_room(RejectionReason::Throttle);
+                if shared.addresses.wants_stand_in(true) {
+                    trials += 1;
+                    shared.addresses.try_stand_in(&target);
+                    shared.judge_stand_in(&target, ending);
+                }
+                assert!(!shared.addresses.is_healthy(&target));
+            }
+            assert_eq!(trials, 16);
+        }
+    }
+
+    #[test]
+    fn limits_that_more_endpoints_would_not_raise_earn_no_trial() {
+        let (shared, _) = with_unhealthy_address();
+        for _ in 0..100 {
+            shared.count_without_room(RejectionReason::Limit);
+            shared.count_without_room(RejectionReason::Open);
+        }
+        assert!(!shared.addresses.wants_stand_in(true));
+    }
+
+    #[test]
+    fn a_stand_in_stays_until_it_loses_two_requests_in_a_row() {
+        let (shared, target) = with_unhealthy_address();
+        let after = |ending| {
+            shared.judge_stand_in(&target, ending);
+            shared.addresses.is_healthy(&target)
+        };
+        assert!(!after(SERVED), "that request was no trial");
+        shared.addresses.try_stand_in(&target);
+        let endings = [SERVED, Ending::Failed, SERVED, Ending::Abandoned];
+        assert_eq!(endings.map(after), [true; 4]);
+        assert_eq!([Ending::Failed, SERVED].map(after), [false; 2]);
+    }
+
+    #[test]
+    fn a_stand_in_stays_longer_each_time_that_it_is_missed() {
+        let (shared, target) = with_unhealthy_address();
+        let addresses = &shared.addresses;
+        let mut now = addresses.start;
+        let mut seconds_kept = |pause: u64| {
+            now += Duration::from_secs(pause);
+            addresses.count_without_room(now);
+            addresses.try_stand_in(&target);
+            shared.judge_stand_in(&target, SERVED);
+            let since = now;
+            while addresses.is_healthy(&target) {
+                now += Duration::from_secs(1);
+                addresses.release_stand_ins(now);
+            }
+            (now - since).as_secs()
+        };
+        let kept = [0, 0, 0, 0, 0, 0, 60].map(&mut seconds_kept);
+        assert_eq!(kept, [30, 30, 60, 120, 240, 300, 30]);
+    }
+}
