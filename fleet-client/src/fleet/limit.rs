@@ -165,6 +165,7 @@ impl LocalLimit {
         let shared = &backend.shared;
         let mut sample = Sample::default();
         sample.wanted = std::mem::take(&mut self.wanted).0;
+        shared.long_polls.deduct(&mut sample.wanted);
         sample.unserved = shared.queue.unserved.swap(0, Relaxed).into();
         sample.in_flight = shared.learned_slots.by_priority().map(f64::from);
         sample.waiting = shared.queue.by_priority().map(f64::from);

@@ -84,6 +84,8 @@ impl<'a> Trip<'a> {
         let idempotent = asked.parts.method.is_idempotent() && !grpc;
         let method = Method::of(asked.parts.method.as_str());
         let class = asked.class().on_route(context.destination.key, method);
+        let head = (&asked.parts.method, &asked.parts.uri, headers);
+        let class = class.with_wait_hint(context.destination.long_poll, grpc, head);
         Self {
             context,
             info: context
