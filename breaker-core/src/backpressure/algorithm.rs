@@ -7,6 +7,7 @@
 //! queueing delay.
 
 mod adjustments;
+mod contingency;
 mod transitions;
 
 use super::{
@@ -155,7 +156,10 @@ impl LimitAlgorithm {
             .latency
             .max(overdue)
             .max(self.throughput.hidden_latency().min(confirmed));
-        self.start_or_lift(latency, silent, &all, terms);
+        self.follow_contingency(latency, &all, terms);
+        if self.phase != Phase::Contingency {
+            self.start_or_lift(latency, silent, &all, terms);
+        }
         if self.phase == Phase::Off {
             self.overload = Overload::default();
             self.tests = CapacityTests::default();

@@ -89,7 +89,7 @@ impl CapacityTests {
     /// Returns the limit to enforce in `phase`, if the limit outside of tests is `learned`.
     pub(super) fn limit_in(&self, phase: Phase, learned: f64) -> f64 {
         match phase {
-            Phase::Off | Phase::Precaution | Phase::Limiting => learned,
+            Phase::Off | Phase::Precaution | Phase::Limiting | Phase::Contingency => learned,
             Phase::TestingHigher => learned.max(self.limit),
             Phase::TestingLower => learned.min(self.limit),
         }

@@ -64,6 +64,9 @@ pub struct LimitInputs {
     /// and up to 1. The agent then assumes that the other agents' traffic resembles its own, and learns
     /// the limit of the whole fleet. `others` is ignored, and `leader` must not be set.
     pub fleet_share: Option<f64>,
+    /// The latency that the backend should have without a queue, if it may be in an overload whose
+    /// beginning no replica saw. A much higher latency then starts a contingency limit.
+    pub contingency_base: Option<f64>,
 }
 
 impl LimitInputs {

@@ -62,6 +62,11 @@ pub(super) struct Overload {
 }
 
 impl Overload {
+    /// Assumes that a backlog has already lasted long enough to count as sustained.
+    pub(super) const fn presume(&mut self) {
+        self.stood = LASTS_AFTER;
+    }
+
     /// Updates the overload state after `passed` seconds.
     pub(super) fn follow(&mut self, now: &Demand, backend: Backend, passed: f64) {
         let loses = |share: f64| now.unserved > share * now.rate();

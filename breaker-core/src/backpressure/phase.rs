@@ -4,7 +4,7 @@
 //! Off ──latency rises──▶ Precaution ──a queue is seen──▶ Limiting ◀──▶ TestingHigher, TestingLower
 //! ```
 //!
-//! An experiment that disproves the queue leads back to `Precaution`.
+//! An experiment that disproves the queue leads back to `Precaution`. Only an agent enters `Contingency`.
 //! Every phase returns to `Off` once the limit has not been needed for a few seconds.
 
 /// What the limit algorithm is currently doing for one backend.
@@ -23,6 +23,8 @@ pub enum Phase {
     TestingHigher,
     /// The limit is briefly lowered, to measure the backend's latency without queueing.
     TestingLower,
+    /// The backend was overrun while no control plane watched it. The limit follows its throughput.
+    Contingency,
 }
 
 impl Phase {
@@ -34,6 +36,7 @@ impl Phase {
             Self::Limiting => "limiting",
             Self::TestingHigher => "testing_higher",
             Self::TestingLower => "testing_lower",
+            Self::Contingency => "contingency",
         }
     }
 

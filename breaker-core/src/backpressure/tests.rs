@@ -128,9 +128,9 @@ impl Rig {
         self.sample.wanted[2] += arrivals;
         self.waiting = (self.waiting + arrivals).min(self.clients.unwrap_or(2.0 * rate));
         while self.waiting >= 1.0
-            && self
-                .limit
-                .is_none_or(|limit| self.in_flight() < limit.memory.places)
+            && self.limit.is_none_or(|limit| {
+                self.in_flight() < self.terms.fleet_share.unwrap_or(1.0) * limit.memory.places
+            })
         {
             self.waiting -= 1.0;
             if self.newest_first {
@@ -496,4 +496,23 @@ fn an_excess_request_is_rejected_before_its_client_gives_up() {
     assert!((0.2..0.4).contains(&wait(0.9, Some(0.8))));
     assert!(wait(0.3, None) < 1.0 && wait(0.9, None) > 2.0);
     assert_eq!(wait(0.3, Some(30.0)), wait(0.3, None));
+}
+
+#[test]
+fn a_contingency_limit_gives_the_same_queue_in_any_fleet_and_ends_after_the_overload() {
+    for agents in [1.0, 8.0, 200.0] {
+        let mut rig = Rig::default();
+        rig.terms.fleet_share = Some(1.0 / agents);
+        rig.terms.contingency_base = Some(0.2);
+        rig.run(1.0, 300.0, 0, 0.2);
+        rig.run(30.0, 300.0, 20, 0.2);
+        let grant = rig.limit.unwrap().grant(&rig.meter);
+        assert!(rig.algorithm.is_overrun(), "{agents}: {grant:?}");
+        assert!(
+            (60.0..80.0).contains(&grant.places) && (0.2..0.4).contains(&grant.served[2]),
+            "{agents}: {grant:?}"
+        );
+        rig.run(30.0, 30.0, 20, 0.2);
+        assert_eq!(rig.limit, None);
+    }
 }

@@ -25,6 +25,8 @@ pub(super) enum Adjustment {
     Steady,
     /// The limit must admit this many requests.
     AtLeast(f64),
+    /// The contingency rule has computed the limit.
+    To(f64),
     /// Another replica or the control plane has decided on the limit.
     Adopt(LearnedState),
     /// The backend's size has changed by this factor.
@@ -51,6 +53,7 @@ impl LimitAlgorithm {
                 let generous = self.generous(all, terms);
                 towards(generous, 1.0 - NEAR).max(generous)
             }
+            Adjustment::To(exact) => exact,
             Adjustment::AtLeast(least) => limit.max(least),
             Adjustment::Adopt(leader) if leader.is_limiting => leader.places.max(f64::MIN_POSITIVE),
             Adjustment::Adopt(leader) => leader.places,
@@ -109,6 +112,9 @@ impl LimitAlgorithm {
     /// Learns from the latency of one cohort of requests, and adjusts the limit to it.
     pub(super) fn measure(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
         let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
+        if self.phase == Phase::Contingency {
+            return;
+        }
         self.baseline.guess(cohort.latency, cohort.in_flight);
         let corrected = self
             .throughput
