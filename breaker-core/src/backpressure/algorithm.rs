@@ -8,8 +8,10 @@
 
 mod adjustments;
 mod contingency;
+mod slow_failures;
 mod transitions;
 
+use self::slow_failures::SlowFailures;
 use super::{
     Demand, LearnedState, Limit, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, Step,
     baseline::LoadBaseline,
@@ -52,6 +54,7 @@ pub struct LimitAlgorithm {
     model: Option<Box<Model>>,
     backend: Estimate,
     tests: CapacityTests,
+    failures: SlowFailures,
     overload: Overload,
     /// The most recently measured cohort (a group of consecutively sent requests), which gives the
     /// backend's current latency.
@@ -83,6 +86,7 @@ impl LimitAlgorithm {
     pub fn record(&mut self, at: u64, step: Step) {
         self.answered_at.take_if(|_| step.answered > 0.0);
         self.throughput.record(&step);
+        self.failures.record(at, &step);
         self.cohorts.record(at, step);
     }
 
@@ -158,6 +162,7 @@ impl LimitAlgorithm {
             .max(self.throughput.hidden_latency().min(confirmed));
         self.follow_contingency(latency, &all, terms);
         if self.phase != Phase::Contingency {
+            self.follow_failures(passed, &all, terms);
             self.start_or_lift(latency, silent, &all, terms);
         }
         if self.phase == Phase::Off {

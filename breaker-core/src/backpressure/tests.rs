@@ -29,6 +29,11 @@ struct Rig {
     /// The ticks after which the backend fails a queued request, and the number of such failures.
     pool_timeout: Option<u64>,
     failed: u32,
+    /// With this many requests in flight, four of five new ones fail after 2 s. `doomed` has their
+    /// send ticks.
+    fails_from: Option<f64>,
+    doomed: VecDeque<u64>,
+    started: u64,
 }
 
 /// The throughput and latency measured over the second half of a run.
@@ -78,7 +83,13 @@ impl Rig {
             while self.working.len() < workers
                 && let Some(sent) = self.queued.pop_front()
             {
-                self.working.push((sent, now + (work / TICK) as u64));
+                self.started += 1;
+                let is_full = self.fails_from.is_some_and(|most| self.in_flight() >= most);
+                if is_full && !self.started.is_multiple_of(5) {
+                    self.doomed.push_back(sent);
+                } else {
+                    self.working.push((sent, now + (work / TICK) as u64));
+                }
             }
             if now.is_multiple_of(10) {
                 self.decide(now as f64 * TICK);
@@ -92,11 +103,11 @@ impl Rig {
     }
 
     fn fail_overdue(&mut self) {
-        while let Some(timeout) = self.pool_timeout
-            && let Some(sent) = self
-                .queued
-                .pop_front_if(|sent| *sent + timeout <= self.ticks)
-        {
+        let (pending, timeout) = match self.pool_timeout {
+            Some(timeout) => (&mut self.queued, timeout),
+            None => (&mut self.doomed, 200),
+        };
+        while let Some(sent) = pending.pop_front_if(|sent| *sent + timeout <= self.ticks) {
             self.failed += 1;
             self.algorithm.record(
                 sent / 10,
@@ -117,7 +128,7 @@ impl Rig {
     }
 
     fn in_flight(&self) -> f64 {
-        (self.queued.len() + self.working.len()) as f64
+        (self.queued.len() + self.working.len() + self.doomed.len()) as f64
     }
 
     fn send(&mut self, rate: f64) {
@@ -514,5 +525,21 @@ fn a_contingency_limit_gives_the_same_queue_in_any_fleet_and_ends_after_the_over
         );
         rig.run(30.0, 30.0, 20, 0.2);
         assert_eq!(rig.limit, None);
+    }
+}
+
+#[test]
+fn a_limit_stays_only_if_it_ends_slow_failures() {
+    for (fails_from, limit_helps) in [(20.0, true), (0.0, false)] {
+        let mut rig = Rig::warm();
+        rig.fails_from = Some(fails_from);
+        let served = rig.run(60.0, 60.0, 1000, 0.5);
+        // Without a limit, 12 requests per second succeed.
+        let least = if limit_helps { 20.0 } else { 11.5 };
+        assert!(
+            served.rate > least,
+            "{fails_from}: {served:?}, {:?}",
+            rig.limit
+        );
     }
 }

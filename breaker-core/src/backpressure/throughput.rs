@@ -28,11 +28,14 @@ const HIDDEN_DELAY: f64 = 0.4;
 /// A backend is losing requests while more than this share fails or is abandoned after waiting.
 pub(super) const LOSING: f64 = 0.1;
 
+/// Losses are measured over about this many requests.
+pub(super) const RECENT: f64 = 30.0;
+
 /// What the throughput of one backend has shown.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Throughput {
     overtaken: Overtaken,
-    /// The share of about the last 30 requests that waited for nothing.
+    /// The share of the recent requests that waited for nothing.
     lost: f64,
     /// Recent counts of successful responses, and of requests that quickly failed or were cancelled.
     /// Both counts fade like the rates of a [`Demand`].
@@ -62,7 +65,7 @@ impl Throughput {
         blend(
             &mut self.lost,
             (step.wasted + step.lost) / ended.max(1.0),
-            ended / 30.0,
+            ended / RECENT,
         );
         self.served += step.answered;
         self.ignored += step.ignored;
@@ -92,6 +95,10 @@ impl Throughput {
         if matches!(self.overtaken, Overtaken::Queued { .. }) {
             self.overtaken = Overtaken::Unknown;
         }
+    }
+
+    pub(super) const fn rule_out_queue(&mut self) {
+        self.overtaken = Overtaken::NotQueued;
     }
 
     pub(super) fn is_losing(&self) -> bool {

@@ -26,7 +26,7 @@ pub(super) enum Adjustment {
     Steady,
     /// The limit must admit this many requests.
     AtLeast(f64),
-    /// The contingency rule has computed the limit.
+    /// A rule that does not use the model has computed the limit.
     To(f64),
     /// Another replica or the control plane has decided on the limit.
     Adopt(LearnedState),
@@ -72,7 +72,8 @@ impl LimitAlgorithm {
                 seconds,
             } => {
                 let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-                let higher = ideal.min(wanted.max(self.generous(all, terms))).max(limit);
+                let most = wanted.max(self.generous(all, terms));
+                let higher = ideal.min(most).min(self.failures.ceiling()).max(limit);
                 let weight = if self.phase.has_seen_queue() {
                     seconds / RISES_WITHIN
                 } else {
@@ -113,7 +114,7 @@ impl LimitAlgorithm {
     /// Learns from the latency of one cohort of requests, and adjusts the limit to it.
     pub(super) fn measure(&mut self, cohort: Cohort, all: &Demand, terms: &LimitInputs) {
         let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
-        if self.phase == Phase::Contingency {
+        if self.phase == Phase::Contingency || self.failures.is_testing() {
             return;
         }
         self.baseline.guess(cohort.latency, cohort.in_flight);

@@ -1,4 +1,4 @@
-//! Moves the limit algorithm from one [phase](Phase) to another. No other module changes the phase.
+//! Moves the limit algorithm from one [phase](Phase) to another as latency and demand change.
 
 use super::{LimitAlgorithm, NEAR, QUICK, adjustments::Adjustment};
 use crate::backpressure::{
