@@ -43,7 +43,7 @@ pub fn evidence(evidence: &Evidence) -> String {
         );
     } else if let Some(blamed) = &evidence.blamed {
         let cause = match blamed.kind {
-            OutlierKind::Url => "to a single URL",
+            OutlierKind::Url => "to a single URL or path prefix",
             OutlierKind::Caller => "from a single client",
         };
         let bad = blamed.bad;

@@ -1,4 +1,4 @@
-//! Detects when a single URL, client or endpoint causes a backend's failures.
+//! Detects when a single URL, path prefix, client or endpoint causes a backend's failures.
 //!
 //! One broken URL, one client that repeats a bad request, or one dead instance says nothing about
 //! the backend's other traffic. The breaker therefore stays closed unless the failures are also
@@ -6,6 +6,8 @@
 //! broken network path.
 
 mod endpoint;
+#[doc(hidden)]
+pub mod group;
 
 pub(crate) use self::endpoint::blame_endpoint;
 use crate::{
@@ -34,8 +36,8 @@ pub struct OutlierCandidate {
     /// The outcomes of this URL's or client's requests, counted from its first failure. They are
     /// subtracted from the backend's totals to check whether the remaining traffic is healthy.
     pub window: Window,
-    /// The share of the backend's requests that belonged to this URL or client before its first
-    /// failure, from 0 to 1.
+    /// The share of the service's served requests that belonged to this URL or client before its
+    /// first failure, from 0 to 1. Its retries and its moves to another region do not raise it.
     pub share: f64,
     /// The size of the sample behind `share` (this URL's or client's share of the traffic), in
     /// requests summed over all agents.
@@ -48,7 +50,18 @@ pub const ACCUSED_KEPT: usize = 16;
 /// The share of a backend's traffic from which one failing URL or client makes the whole backend
 /// count as failing. At this share or more, too little other traffic remains to show that the
 /// backend is healthy.
-const NEARLY_ALL: f64 = 0.8;
+pub(crate) const NEARLY_ALL: f64 = 0.8;
+
+/// The share of the served traffic up to which failing requests are a small part of a service.
+pub(crate) const SMALL_PART: f64 = 0.2;
+
+/// The number of served requests that shows that a service has other URLs or clients.
+const LEAST_OTHERS: u64 = 3;
+
+/// A client with up to the share `AWAITS_UP_TO` of the traffic may fail `AWAITED_FOR` times before
+/// another client's request shows whose fault it is. With a larger share, the wait would be too long.
+const AWAITS_UP_TO: f64 = 0.95;
+const AWAITED_FOR: u64 = 30;
 
 /// The minimum number of requests needed to measure a URL's or client's share of the traffic.
 /// Smaller samples mislead: an agent's first request is always 100 % of its traffic.
@@ -80,7 +93,12 @@ pub fn merge(all: &mut Vec<OutlierCandidate>, others: &[OutlierCandidate]) {
     }
     if all.len() > ACCUSED_KEPT {
         all.sort_by_key(|a| (std::cmp::Reverse(a.bad()), a.kind, a.hash));
-        all.truncate(ACCUSED_KEPT);
+        // Groups have room of their own, because they would crowd out the URLs that they contain.
+        let mut room = [ACCUSED_KEPT, group::KEPT];
+        all.retain(|one| {
+            let room = &mut room[usize::from(one.level().is_some())];
+            std::mem::replace(room, room.saturating_sub(1)) > 0
+        });
     }
 }
 
@@ -92,15 +110,11 @@ impl OutlierCandidate {
         all.failures + all.overloads + all.slow
     }
 
-    /// Returns this URL's or client's share of the backend's requests. Normally this is the share
-    /// measured before its failures began. If that measurement covers too few requests, the share
-    /// is computed from the requests after the time `since` instead.
-    fn known_share(&self, seen: &Window, since: Timestamp) -> f64 {
-        if self.share_of >= LEAST_SHARED {
-            return self.share;
-        }
-        let requests = |window: &Window| window.total_since(since).requests as f64;
-        requests(&self.window) / requests(seen).max(1.0)
+    /// Returns this URL's or client's share of the served traffic, if the sample is large enough. A
+    /// small sample can only show that the service has other URLs or clients.
+    pub(crate) fn known_share(&self) -> Option<f64> {
+        let is_small = self.share_of >= LEAST_OTHERS && self.share <= SMALL_PART;
+        (self.share_of >= LEAST_SHARED || is_small).then_some(self.share)
     }
 
     /// Merges the traffic share that `other` measured for the same URL or client into this entry.
@@ -127,16 +141,39 @@ pub(crate) fn blame(
     since: Timestamp,
     lately: Timestamp,
 ) -> Option<Outlier> {
+    let served = |window: &Window, from| {
+        let counts = rule.total(window, from);
+        counts.requests - rule.bad_of(counts)
+    };
+    let urls = || {
+        let all = accused.iter();
+        all.filter(|one| one.kind == OutlierKind::Url && one.level().is_none())
+    };
     let alone = |one: &OutlierCandidate| {
         let own = rule.total(&one.window, since);
         let bad = rule.bad_of(own);
         let began = one
             .window
             .oldest_slot(|seen| rule.bad_of(rule.of(seen)) > 0)?;
+        let began = slot_start(began).max(since);
         let others = seen.without(&one.window);
-        let others = rule.score(&others, slot_start(began).max(since));
-        let counts = bad > 0 && one.known_share(seen, since.max(lately)) < NEARLY_ALL;
-        (counts && others.nats < rule.lean()).then_some(Outlier {
+        let leaves_others = match one.known_share() {
+            // Other traffic on other URLs may be a mere monitor, which proves nothing.
+            Some(share) if share >= NEARLY_ALL && one.kind == OutlierKind::Caller => {
+                let on_its_urls: u64 = urls().map(|url| served(&url.window, began)).sum();
+                let awaits = bad < AWAITED_FOR && rule.total(&others, began).requests == 0;
+                (share < 1.0 && on_its_urls > served(&one.window, began))
+                    || (share <= AWAITS_UP_TO && awaits)
+            }
+            Some(share) => share < NEARLY_ALL,
+            None => {
+                let requests = |of: &Window| of.total_since(since.max(lately)).requests as f64;
+                requests(&one.window) < NEARLY_ALL * requests(seen).max(1.0)
+                    || served(&others, began.max(lately)) >= LEAST_OTHERS
+            }
+        };
+        let is_alone = bad > 0 && leaves_others && rule.score(&others, began).nats < rule.lean();
+        is_alone.then_some(Outlier {
             kind: one.kind,
             requests: own.requests,
             bad,
@@ -147,7 +184,7 @@ pub(crate) fn blame(
     // are elsewhere, the backend itself is the cause.
     let worst = accused
         .iter()
-        .filter(|one| !one.is_endpoint())
+        .filter(|one| !one.is_endpoint() && (one.level().is_none() || one.is_small_prefix()))
         .filter_map(alone);
     worst
         .filter(|one| 2 * one.bad >= all)

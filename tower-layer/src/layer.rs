@@ -14,8 +14,8 @@ use arc_swap::ArcSwap;
 use breaker_core::{FailureKind, OutcomeClass, shed::ShedKey, steering::Fault};
 use fleet_client::{
     admit::{
-        backpressure::Waiter, gate::CoreGate, permit::Permit, rejection::Denied,
-        service::RequestInfo, snapshot::Snapshot,
+        backpressure::Waiter, gate::CoreGate, outliers::prefixes::Prefixes, permit::Permit,
+        rejection::Denied, service::RequestInfo, snapshot::Snapshot,
     },
     classify, clock,
 };
@@ -187,6 +187,7 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     };
     let method = breaker_core::traffic::Method::of(request.method().as_str());
     permit.sending(&endpoint.address, 0, method, sent);
+    permit.on_path(Prefixes::of(request.uri().path()));
     endpoint.point(request.uri_mut());
     request
         .extensions_mut()

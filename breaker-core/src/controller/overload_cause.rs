@@ -1,9 +1,9 @@
 //! Determines whether a backend's 503 and 429 responses are caused by load, in which case
 //! throttling helps.
 //!
-//! Load is not the cause if only a few URLs or clients get these responses. Otherwise the
-//! controller tests it by sending less traffic. Throttling continues only if the backend then
-//! rejects a smaller share of requests, or still serves as many as before.
+//! Load is not the cause if only a few URLs, clients, methods or path prefixes get these responses.
+//! Otherwise the controller tests it by sending less traffic. Throttling continues only if the
+//! backend then rejects a smaller share of requests, or still serves as many as before.
 //!
 //! The controller also watches the effect of removing the throttle, and restores it if rejections
 //! rise sharply.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::in_flight::InFlight;
 use crate::{
     evidence::Suspect,
-    outliers::{self, OutlierCandidate, OutlierKind},
+    outliers::{self, NEARLY_ALL, OutlierCandidate, SMALL_PART},
     queue::QueueState,
     throttle::{FLOOR, LONGEST, Load, MARGIN, SHORTEST, SPACING},
     time::Timestamp,
@@ -31,6 +31,11 @@ const START_WITHIN: Duration = Duration::from_millis(2400);
 /// If a backend's overload responses are concentrated on at most this many URLs or clients, those
 /// URLs or clients are taken as the cause, and the backend does not count as overloaded.
 const MAX_OUTLIERS: usize = 6;
+
+/// The factor by which the overall rejection rate must exceed that without the accused. Groups need
+/// more, because their successes count towards the rest at agents that have seen no rejection yet.
+const MORE_OFTEN: f64 = 2.0;
+const GROUP_MORE_OFTEN: f64 = 4.0;
 
 /// The time that a change of the throttle takes to become visible in agents' reports. The change's
 /// effect is measured over multiples of this duration.
@@ -182,23 +187,23 @@ impl Statistics<'_> {
     }
 
     fn is_of_all(&self) -> bool {
-        !self.belongs_to_few(OutlierKind::Url) && !self.belongs_to_few(OutlierKind::Caller)
-    }
-
-    /// Returns whether the few URLs or clients with the most rejections are rejected clearly more
-    /// often than all others.
-    fn belongs_to_few(&self, kind: OutlierKind) -> bool {
         let mut accused = Vec::new();
         for pop in &self.view.pops {
             outliers::merge(&mut accused, &pop.accused);
         }
         let refusals =
             |one: &OutlierCandidate| one.window.total_since(Timestamp::default()).overloads;
-        accused.retain(|one| one.kind == kind && refusals(one) > 1);
-        accused.sort_by_cached_key(|one| std::cmp::Reverse(refusals(one)));
-        (1..=accused.len().min(MAX_OUTLIERS)).any(|few| self.others_fare_better(&accused[..few]))
+        accused.retain(|one| refusals(one) > 1);
+        // Only entries of one kind and level can be added up, because all others overlap.
+        let class = |one: &OutlierCandidate| (one.kind, one.level());
+        accused.sort_by_cached_key(|one| (class(one), std::cmp::Reverse(refusals(one))));
+        let mut classes = accused.chunk_by(|a, b| class(a) == class(b));
+        !classes.any(|worst| {
+            (1..=worst.len().min(MAX_OUTLIERS)).any(|few| self.others_fare_better(&worst[..few]))
+        })
     }
 
+    /// Returns whether the `accused` are rejected clearly more often than all other requests.
     fn others_fare_better(&self, accused: &[OutlierCandidate]) -> bool {
         // Compare these URLs or clients with the remaining traffic only from their first rejection
         // onwards, because their requests were not tracked before then.
@@ -218,7 +223,15 @@ impl Statistics<'_> {
         // Require a large enough sample of requests from other URLs or clients. A small sample
         // could contain no rejections by chance, even at an overloaded backend.
         let nats = -(others.requests as f64) * (1.0 - refused(all)).ln();
-        nats >= DECIDES && 2.0 * refused(others) < refused(all)
+        // Any sample will do if the accused are new or small, and nobody else is rejected.
+        let share: Option<f64> = accused.iter().map(OutlierCandidate::known_share).sum();
+        let is_theirs = share.is_some_and(|share| share <= SMALL_PART) && others.overloads == 0;
+        let more_often = match accused[0].level() {
+            None => MORE_OFTEN,
+            Some(_) if share.is_some_and(|share| share < NEARLY_ALL) => GROUP_MORE_OFTEN,
+            Some(_) => return false,
+        };
+        (nats >= DECIDES || is_theirs) && more_often * refused(others) < refused(all)
     }
 }
 

@@ -159,7 +159,59 @@ fn one_url_or_caller_that_fails_again_and_again_opens_nothing_for_others() {
             "{text}"
         );
         // A URL or client that sends nearly all requests does open the breaker.
-        assert!(judged(&all, 1, 1, vec![accused(kind, own.clone(), 0.9)]).fleet);
+        assert!(judged(&all, 1, 1, vec![accused(kind, own.clone(), 0.97)]).fleet);
+    }
+}
+
+/// Returns whether the breaker opens for `requests`, of which the failed ones belong to `one`.
+fn opens(requests: &[Counts], one: OutlierCandidate, more: &[OutlierCandidate]) -> bool {
+    let own = |counts: &Counts| {
+        if *counts == GOOD {
+            Counts::default()
+        } else {
+            *counts
+        }
+    };
+    let window = seen(&Vec::from_iter(requests.iter().map(own)));
+    let accused = [&[OutlierCandidate { window, ..one }], more].concat();
+    judged(&seen(requests), 1, 1, accused).fleet
+}
+
+#[test]
+fn retries_do_not_make_a_client_the_whole_traffic_of_an_agent_that_has_served_little() {
+    let client = |share_of| OutlierCandidate {
+        share_of,
+        ..accused(OutlierKind::Caller, Window::default(), 0.0)
+    };
+    assert!(!opens(&[FAILED; 40], client(3), &[]));
+    assert!(opens(&[FAILED; 40], client(0), &[]), "no other is known");
+    let beside_others = [[GOOD].as_slice(), &[FAILED; 12]].concat().repeat(4);
+    assert!(!opens(&beside_others, client(0), &[]));
+}
+
+#[test]
+fn the_main_client_opens_the_breaker_unless_its_urls_are_served_to_others() {
+    let client = || accused(OutlierKind::Caller, Window::default(), 0.9);
+    assert!(!opens(&[FAILED; 29], client(), &[]), "others are awaited");
+    assert!(opens(&[FAILED; 30], client(), &[]));
+    let requests = [[FAILED; 20].as_slice(), &[GOOD], &[FAILED; 20]].concat();
+    let same_url = accused(OutlierKind::Url, seen(&requests), 1.0);
+    assert!(!opens(&requests, client(), &[same_url]));
+    assert!(opens(&requests, client(), &[]), "a monitor proves nothing");
+}
+
+#[test]
+fn only_a_small_path_prefix_keeps_the_breaker_closed() {
+    for (level, share, expected) in [(1, 0.1, false), (1, 0.5, true), (0, 0.1, true)] {
+        let group = OutlierCandidate {
+            hash: named::group::hash(level, 7),
+            ..accused(OutlierKind::Url, Window::default(), share)
+        };
+        assert_eq!(
+            opens(&[FAILED; 20], group, &[]),
+            expected,
+            "{level} {share}"
+        );
     }
 }
 

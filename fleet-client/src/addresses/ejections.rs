@@ -117,6 +117,14 @@ impl Addresses {
         **self.ejection.load()
     }
 
+    /// Returns whether an ejection must be judged against siblings, although there are none.
+    pub fn lacks_comparison(&self) -> bool {
+        self.targets.load().len() < 2
+            && self
+                .ejection()
+                .heeds_siblings(EjectionReason::FailuresInARow)
+    }
+
     /// Records a successful request to `target`, which resets its count of consecutive failures.
     pub fn succeeded(&self, target: &TargetAddress) {
         let own = &target.ejections;

@@ -24,7 +24,7 @@ use crate::admit::{
     backend::{BackendIndex, Shard},
     backpressure::{endpoint_slots::EndpointSlot, learned_slots::Ending},
     counts::{
-        diversion::MovedFrom,
+        diversion::{DiversionReason, MovedFrom},
         recorder::{Counts, Tally},
     },
     latency::{
@@ -101,8 +101,8 @@ pub struct Admitted {
     pub(crate) failed_at: FailedAt,
     /// The attempt that is in flight.
     pub(crate) sending: cell::Cell<Option<Sending>>,
-    /// The key of the request's route, and the request's method.
-    pub(crate) route: (u64, Method),
+    /// The key of the request's route, its method and the prefixes of its path.
+    pub(crate) route: (u64, Method, super::outliers::prefixes::Prefixes),
     pub(crate) finished: bool,
     /// Whether a retry may follow, in which case the client may never see this attempt's failure.
     pub(crate) tentative: bool,
@@ -230,7 +230,8 @@ impl Permit {
     /// rejection by the agent, not as a failure of the backend.
     pub fn withdraw(self, reason: RejectionReason) {
         self.counts().count(Tally::Refused);
-        self.shard.count_refused(reason);
+        let cause = DiversionReason::of_refusal(reason, false, &self.shard.shared);
+        self.shard.count_refused(cause);
         self.end(Tally::of_refusal(reason));
     }
 

@@ -10,11 +10,14 @@ use std::{
 
 use breaker_core::{
     Seen, Timestamp,
+    outliers::group,
     traffic::{Attempt, Method},
 };
 use parking_lot::Mutex;
 
-use crate::admit::{counts::dirty_set::Mark, latency::request_class::RequestClass};
+use crate::admit::{
+    counts::dirty_set::Mark, latency::request_class::RequestClass, outliers::prefixes::Prefixes,
+};
 
 /// The maximum number of samples that a core buffers for one backend. One core cannot serve more
 /// requests in the 20 ms between two runs of the background task.
@@ -30,6 +33,7 @@ pub(crate) struct Sample {
     pub(crate) client: u64,
     pub(crate) route: u64,
     pub(crate) method: Method,
+    pub(crate) prefixes: Prefixes,
     /// What the breaker counted. Zero for an attempt that may be retried, for a request from before
     /// the breaker opened, and for a client that left.
     pub(crate) seen: Seen,
@@ -39,6 +43,14 @@ pub(crate) struct Sample {
     pub(crate) at: Timestamp,
     /// The number of samples that this one stands for, which is 1 unless some were dropped.
     pub(crate) weight: u32,
+}
+
+impl Sample {
+    /// Returns the key of the request's group at each level, or 0 if it has none there.
+    pub(crate) fn groups(&self) -> [u16; group::LEVELS] {
+        let [first, second, third] = self.prefixes.0;
+        [self.method as u16 + 1, first, second, third]
+    }
 }
 
 /// A sample that can stand for several.

@@ -14,6 +14,7 @@ use breaker_core::{
     ByPriority, Timestamp, Tuning, breaker::StateName, queue::QueueState, traffic::Unreported,
 };
 use fleet_config::Service;
+use parking_lot::Mutex;
 use rampmeter_api::convert::decision::Decision;
 
 use self::counts::total;
@@ -26,7 +27,7 @@ use crate::{
             recorder::{Counters, Reading},
         },
         lease::Lease,
-        outliers::counts::OutlierTracker,
+        outliers::{counts::OutlierTracker, served::Served},
         rule::{AdmissionRule, Rule},
     },
     fleet::{
@@ -81,6 +82,8 @@ pub struct BackendState {
     /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
     /// offender does not open the breaker for all traffic.
     pub blame: OutlierTracker,
+    /// The latest served requests of the whole service. Only the background task takes the lock.
+    pub(super) served: Arc<Mutex<Served>>,
     pub(super) kinds: super::kinds::Kinds,
     /// The statistics by endpoint and route that have not been reported yet.
     pub(crate) unreported: Unreported,
@@ -135,6 +138,7 @@ impl BackendState {
             local: Local::new(&service.breaker, now),
             pending: Pending::default(),
             blame: OutlierTracker::default(),
+            served: Arc::default(),
             kinds: Default::default(),
             unreported: Unreported::default(),
             buffers: samples::Buffers::default(),

@@ -138,6 +138,7 @@ impl Control {
             proxy.configure(&next, Some(&table));
         }
         let mut before = std::mem::take(&mut self.backends);
+        let mut served = BTreeMap::new();
         for backend in next.backends() {
             let Some((service, configured)) = config.backend(&backend.name) else {
                 continue;
@@ -158,6 +159,9 @@ impl Control {
                 }
                 None => Box::new(BackendState::new(backend.clone(), service, now)),
             };
+            let of_service = served.entry(backend.name.service().to_owned());
+            let of_service = of_service.or_insert_with(|| backend_state.served.clone());
+            backend_state.served = Arc::clone(of_service);
             backend_state.tuning = next.fleet().service(backend.name.service()).tuning;
             let first = next
                 .services

@@ -294,6 +294,9 @@ pub fn accused(blame: &mut OutlierTracker, now: Timestamp) -> Vec<v1::Accused> {
     let worst = blame.take_worst().into_iter();
     let named = worst.map(|accused| v1::Accused {
         kind: match accused.kind {
+            _ if breaker_core::outliers::group::level(accused.hash).is_some() => {
+                v1::AccusedKind::Unspecified
+            }
             OutlierKind::Url => v1::AccusedKind::Url,
             OutlierKind::Caller => v1::AccusedKind::Caller,
         }

@@ -11,6 +11,7 @@ use fleet_client::{
     admit::{
         backend::BackendIndex,
         backpressure::Waiter,
+        outliers::prefixes::Prefixes,
         permit::Permit,
         rejection::{Denied, RejectionReason},
         service::RequestInfo,
@@ -36,6 +37,7 @@ pub(crate) struct Trip<'a> {
     context: &'a Context,
     pub(crate) info: RequestInfo,
     method: Method,
+    prefixes: Prefixes,
     pub(crate) grpc: bool,
     /// Whether the request may be sent again even though a backend may already have processed it.
     pub(crate) is_repeatable: bool,
@@ -93,6 +95,7 @@ impl<'a> Trip<'a> {
                 .ranking
                 .info(headers, class, idempotent, || client.address_key(headers)),
             method,
+            prefixes: Prefixes::of(asked.path()),
             grpc,
             is_repeatable: retry::is_repeatable(context.destination.repeatable, &asked.parts),
             work: if asked.upgrade.is_some() {
@@ -115,6 +118,7 @@ impl Trip<'_> {
     /// Records in `permit` that an attempt at the endpoint of `pool` begins.
     pub(crate) fn sending(&self, permit: &mut Permit, pool: &Pool, now: Instant) {
         permit.sending(pool.target(), self.destination.key, self.method, now);
+        permit.on_path(self.prefixes);
     }
 
     /// Admits the request to the region that the failover plan selects. The request must already

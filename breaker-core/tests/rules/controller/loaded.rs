@@ -36,6 +36,8 @@ pub(crate) struct Loaded {
     pub(crate) queue: usize,
     /// Every n-th request gets a 503, regardless of the load.
     pub(crate) sheds_every: u64,
+    /// The URL or group that those requests belong to. Its window collects their outcomes.
+    pub(crate) accused: Option<breaker_core::OutlierCandidate>,
     pub(crate) patience: u64,
     pub(crate) stands_still: bool,
     /// The number of requests that hang without blocking the others.
@@ -69,6 +71,7 @@ impl Loaded {
             takes: 100,
             queue: usize::MAX,
             sheds_every: u64::MAX,
+            accused: None,
             patience: 3000,
             stands_still: false,
             hanging: 0,
@@ -125,6 +128,11 @@ impl Loaded {
             }
             self.due.1 -= 1.0;
             self.sent += 1;
+            if let Some(accused) = &mut self.accused
+                && self.sent.is_multiple_of(self.sheds_every)
+            {
+                Self::count(&mut accused.window, self.now, 1);
+            }
             if self.waiting.len() >= self.queue || self.sent.is_multiple_of(self.sheds_every) {
                 self.got.shed += 1;
                 Self::count(&mut self.outcomes, self.now, 1);
@@ -186,7 +194,8 @@ impl Loaded {
         let pop = PopId::new("p").expect("a valid id");
         let only = [(&agent, &self.outcomes)];
         let since = self.breaker.evidence_since();
-        let pop = PopView::of_agents(pop, only.into_iter(), &policy, Default::default(), since);
+        let mut pop = PopView::of_agents(pop, only.into_iter(), &policy, Default::default(), since);
+        pop.accused.extend(self.accused.clone());
         let view = FleetView {
             pops: vec![pop],
             ..FleetView::default()

@@ -1,5 +1,7 @@
 //! Tests that a backend returning 503s is throttled only if reducing the load reduces the 503s.
 
+use breaker_core::{OutlierCandidate, OutlierKind, Window, outliers::group};
+
 use super::loaded::Loaded;
 
 #[test]
@@ -24,6 +26,24 @@ fn refusals_that_do_not_fall_with_load_cost_others_a_moment_at_most() {
         // Allow for two trial periods of the throttle, each rejecting 35 requests.
         assert!(got.refused <= 70, "every {every}: {got:?}");
         assert_eq!(backend.breaker.throttle, None);
+    }
+}
+
+#[test]
+fn refusals_of_one_method_or_path_prefix_cost_others_nothing() {
+    // A group that had nearly all of the traffic stands for the whole backend.
+    for (level, share, is_tested) in [(0, 0.5, false), (1, 0.0, false), (1, 0.9, true)] {
+        let mut backend = Loaded::new();
+        backend.sheds_every = 2;
+        backend.accused = Some(OutlierCandidate {
+            kind: OutlierKind::Url,
+            hash: group::hash(level, 7),
+            window: Window::default(),
+            share,
+            share_of: 128,
+        });
+        let got = backend.run(10);
+        assert_eq!(got.refused > 0, is_tested, "{level} {share}: {got:?}");
     }
 }
 

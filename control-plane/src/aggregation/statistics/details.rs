@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use breaker_core::{
     FailureCounts, OutlierCandidate, OutlierKind, Timestamp, Window,
-    outliers::{self, ACCUSED_KEPT, LEAST_SHARED},
+    outliers::{self, ACCUSED_KEPT, LEAST_SHARED, group},
 };
 use rampmeter_api::v1;
 
@@ -101,10 +101,13 @@ impl AgentStatistics {
         now: Timestamp,
         cut: &mut Noted,
     ) {
-        for sent in wire.accused.iter().take(ACCUSED_KEPT) {
+        for sent in wire.accused.iter().take(ACCUSED_KEPT + group::KEPT) {
             let kind = match sent.kind() {
                 v1::AccusedKind::Url => OutlierKind::Url,
                 v1::AccusedKind::Caller => OutlierKind::Caller,
+                v1::AccusedKind::Unspecified if group::level(sent.hash).is_some() => {
+                    OutlierKind::Url
+                }
                 v1::AccusedKind::Unspecified => continue,
             };
             let mut window = Window::default();

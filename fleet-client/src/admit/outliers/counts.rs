@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BreakerPolicy, OutlierKind, Seen, Timestamp, Window, kinds};
+use breaker_core::{BreakerPolicy, OutlierKind, Seen, Timestamp, Window, kinds, outliers::group};
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::OutcomeSample};
 
@@ -43,8 +43,8 @@ pub struct CandidateCounts {
     /// request. Outcomes are dropped once they are older than the period that the breaker
     /// evaluates.
     pub outcomes: Window,
-    /// The share of the backend's requests, from 0 to 1, that belonged to this URL or client before
-    /// its requests started failing.
+    /// The share of the service's served requests, from 0 to 1, that belonged to this URL or client
+    /// before its requests started failing.
     pub share: f64,
     /// The number of recent requests that were sampled to estimate this URL's or client's `share`
     /// of the traffic.
@@ -60,6 +60,8 @@ pub struct CandidateCounts {
 #[derive(Debug, Default)]
 pub struct OutlierTracker {
     accused: Vec<CandidateCounts>,
+    /// The failing methods and path prefixes, by level.
+    groups: [Vec<CandidateCounts>; group::LEVELS],
     pub(crate) endpoints: EndpointFailures,
     /// The evidence for the released [`Self::failing_alone`], which the agent itself does not call.
     kinds: kinds::Evidence,
@@ -71,6 +73,49 @@ pub type Part = (u64, u64);
 fn bad(seen: Seen) -> u64 {
     let counts = seen.as_slow();
     counts.failures + counts.overloads + counts.slow
+}
+
+/// Adds an outcome to its entry in `tracked`, or starts an entry if the outcome is bad.
+fn add_one(
+    tracked: &mut Vec<CandidateCounts>,
+    by: GroupBy,
+    hash: u64,
+    seen: Seen,
+    now: Timestamp,
+    part: &impl Fn(GroupBy, u64) -> Part,
+) {
+    let mut all = tracked.iter_mut();
+    if let Some(accused) = all.find(|accused| (accused.by, accused.hash) == (by, hash)) {
+        accused.add(seen, now);
+    } else if bad(seen) > 0 && has_room_to_track(tracked, by, now) {
+        let (own, all) = part(by, hash);
+        let mut accused = CandidateCounts {
+            by,
+            hash,
+            outcomes: Window::default(),
+            share: own as f64 / all.max(1) as f64,
+            share_of: all,
+            unreported: Window::default(),
+            failed_at: now,
+            own: Seen::default(),
+        };
+        accused.add(seen, now);
+        tracked.push(accused);
+    }
+}
+
+/// Returns whether there is room to track another failing URL or client. If the table is full,
+/// tries to make room by evicting an entry that has only one failure.
+fn has_room_to_track(tracked: &mut Vec<CandidateCounts>, by: GroupBy, now: Timestamp) -> bool {
+    let alike = tracked.iter().filter(|accused| accused.by == by);
+    if alike.count() < MAX_ACCUSED {
+        return true;
+    }
+    let spare = tracked.iter().position(|accused| {
+        let replaceable = now.since(accused.failed_at) >= REPLACEABLE_AFTER;
+        accused.by == by && replaceable && bad(accused.own) <= 1
+    });
+    spare.map(|at| tracked.swap_remove(at)).is_some()
 }
 
 impl OutlierTracker {
@@ -110,61 +155,49 @@ impl OutlierTracker {
         part: &impl Fn(GroupBy, u64) -> Part,
     ) {
         for (by, hash) in [(GroupBy::Url, note.url), (GroupBy::Caller, note.caller)] {
-            self.add_one(by, hash, note.seen, now, part);
+            add_one(&mut self.accused, by, hash, note.seen, now, part);
         }
     }
 
-    fn add_one(
+    /// Adds one outcome to the statistics of the groups with the given `keys`.
+    pub(crate) fn count_groups(
         &mut self,
-        by: GroupBy,
-        hash: u64,
+        keys: [u16; group::LEVELS],
         seen: Seen,
         now: Timestamp,
         part: &impl Fn(GroupBy, u64) -> Part,
     ) {
-        let mut all = self.accused.iter_mut();
-        if let Some(accused) = all.find(|accused| (accused.by, accused.hash) == (by, hash)) {
-            accused.add(seen, now);
-        } else if bad(seen) > 0 && self.has_room_to_track(by, now) {
-            let (own, all) = part(by, hash);
-            let mut accused = CandidateCounts {
-                by,
-                hash,
-                outcomes: Window::default(),
-                share: own as f64 / all.max(1) as f64,
-                share_of: all,
-                unreported: Window::default(),
-                failed_at: now,
-                own: Seen::default(),
-            };
-            accused.add(seen, now);
-            self.accused.push(accused);
+        for (level, (tracked, key)) in self.groups.iter_mut().zip(keys).enumerate() {
+            if key != 0 {
+                add_one(
+                    tracked,
+                    GroupBy::Url,
+                    group::hash(level, key),
+                    seen,
+                    now,
+                    part,
+                );
+            }
         }
     }
 
-    /// Returns whether there is room to track another failing URL or client. If the table is full,
-    /// tries to make room by evicting an entry that has only one failure.
-    fn has_room_to_track(&mut self, by: GroupBy, now: Timestamp) -> bool {
-        let alike = self.accused.iter().filter(|accused| accused.by == by);
-        if alike.count() < MAX_ACCUSED {
-            return true;
-        }
-        let spare = self.accused.iter().position(|accused| {
-            let replaceable = now.since(accused.failed_at) >= REPLACEABLE_AFTER;
-            accused.by == by && replaceable && bad(accused.own) <= 1
-        });
-        spare.map(|at| self.accused.swap_remove(at)).is_some()
+    /// Returns everything that the local breaker may blame for the backend's failures.
+    pub(crate) fn evidence(&self) -> Vec<breaker_core::OutlierCandidate> {
+        let tracked = self.accused.iter().chain(self.groups.iter().flatten());
+        let tracked = tracked.map(CandidateCounts::evidence);
+        tracked.chain(self.endpoints.evidence()).collect()
     }
 
     /// Forgets outcomes older than `keep`, the period that the breaker evaluates, and stops
     /// tracking URLs and clients that have not failed in that period.
     pub fn expire(&mut self, now: Timestamp, keep: Duration) {
         self.endpoints.expire(now, keep);
-        self.accused
-            .retain(|accused| now.since(accused.failed_at) < keep);
-        for accused in &mut self.accused {
-            accused.outcomes.compact(now, keep);
-            accused.unreported.compact(now, keep);
+        for tracked in std::iter::once(&mut self.accused).chain(&mut self.groups) {
+            tracked.retain(|accused| now.since(accused.failed_at) < keep);
+            for accused in tracked {
+                accused.outcomes.compact(now, keep);
+                accused.unreported.compact(now, keep);
+            }
         }
     }
 
@@ -184,23 +217,35 @@ impl OutlierTracker {
     /// their outcomes as reported. They are ranked by their number of failed or slow requests.
     /// Those without unreported outcomes are skipped.
     pub fn take_worst(&mut self) -> Vec<breaker_core::OutlierCandidate> {
-        let mut worst: Vec<&mut CandidateCounts> = self.accused.iter_mut().collect();
-        worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));
-        let mut left = [MAX_REPORTED; 2];
-        let named = worst.into_iter().filter(|accused| {
-            let left = &mut left[accused.by as usize];
-            let named = *left > 0;
-            *left = left.saturating_sub(1);
-            named
-        });
-        let new = named.filter(|accused| !accused.unreported.is_empty());
-        new.map(|accused| {
-            let window = std::mem::take(&mut accused.unreported);
-            accused.with(window)
-        })
-        .chain(self.endpoints.take_unreported())
-        .collect()
+        let mut worst = take_worst_of(&mut self.accused, MAX_REPORTED);
+        worst.extend(self.endpoints.take_unreported());
+        for tracked in &mut self.groups {
+            worst.extend(take_worst_of(tracked, group::KEPT / group::LEVELS));
+        }
+        worst
     }
+}
+
+/// Takes the unreported outcomes of the `most` worst URLs in `tracked`, and of as many clients.
+fn take_worst_of(
+    tracked: &mut [CandidateCounts],
+    most: usize,
+) -> Vec<breaker_core::OutlierCandidate> {
+    let mut worst: Vec<&mut CandidateCounts> = tracked.iter_mut().collect();
+    worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));
+    let mut left = [most; 2];
+    let named = worst.into_iter().filter(|accused| {
+        let left = &mut left[accused.by as usize];
+        let named = *left > 0;
+        *left = left.saturating_sub(1);
+        named
+    });
+    let new = named.filter(|accused| !accused.unreported.is_empty());
+    new.map(|accused| {
+        let window = std::mem::take(&mut accused.unreported);
+        accused.with(window)
+    })
+    .collect()
 }
 
 impl CandidateCounts {

@@ -10,7 +10,7 @@ use breaker_core::{
 
 use crate::{
     addresses::TargetAddress,
-    admit::{permit::Permit, samples::Sample},
+    admit::{outliers::prefixes::Prefixes, permit::Permit, samples::Sample},
     clock,
 };
 
@@ -38,7 +38,7 @@ impl Permit {
     /// route, or 0 if there are no routes.
     #[doc(hidden)]
     pub fn sending(&mut self, to: &TargetAddress, route: u64, method: Method, now: Instant) {
-        self.route = (route, method);
+        self.route = (route, method, self.route.2);
         self.sending.set(Some(Sending {
             endpoint: to.salt().bits(),
             began: self.admitted + now.saturating_duration_since(self.started),
@@ -46,6 +46,12 @@ impl Permit {
             was_overdue: false,
             is_excused: false,
         }));
+    }
+
+    /// Records the prefixes of the request's path, as the client sent it.
+    #[doc(hidden)]
+    pub fn on_path(&mut self, prefixes: Prefixes) {
+        self.route.2 = prefixes;
     }
 
     /// Records the status code of the current attempt's response.
@@ -71,7 +77,7 @@ impl Permit {
 
     /// Returns the key of the request's route and its method, once an attempt has begun.
     pub(crate) fn route(&self) -> (u64, Method) {
-        self.route
+        (self.route.0, self.route.1)
     }
 
     /// Samples a request whose response has become overdue.
@@ -136,6 +142,7 @@ impl Permit {
             client: self.info.client,
             route,
             method,
+            prefixes: self.route.2,
             seen,
             took: latency(elapsed)
                 .filter(|_| is_served && self.fault.is_none() && !self.asks_to_wait()),

@@ -138,13 +138,7 @@ impl BackendState {
             idempotent: self.idempotent(now),
             metered: fresh,
             alone: context.alone,
-            accused: self
-                .blame
-                .accused()
-                .iter()
-                .map(|a| a.evidence())
-                .chain(self.blame.endpoints.evidence())
-                .collect(),
+            accused: self.blame.evidence(),
             now,
         };
         for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {

@@ -70,16 +70,14 @@ impl BackendState {
         }
     }
 
-    /// Counts the outcomes by URL and client while requests are failing.
+    /// Counts the outcomes by URL, client and group while requests are failing.
     fn trace_failures(&mut self, samples: &[Sample], now: Timestamp) {
+        let mut served = self.served.lock();
+        served.add(samples);
         if !self.backend.shared.failing.load(Relaxed) {
             return;
         }
-        let part = |by, hash| {
-            let shards = self.backend.shards.iter();
-            let parts = shards.map(|shard| shard.lately.part(by, hash));
-            parts.fold((0, 0), |(a, b), (x, y)| (a + x, b + y))
-        };
+        let part = |by, hash| served.part(by, hash);
         for sample in samples.iter().filter(|one| one.seen != Seen::default()) {
             let outcome = OutcomeSample {
                 url: sample.class.url,
@@ -87,6 +85,8 @@ impl BackendState {
                 seen: sample.seen,
             };
             self.blame.count(&outcome, now, &part);
+            self.blame
+                .count_groups(sample.groups(), sample.seen, now, &part);
         }
     }
 

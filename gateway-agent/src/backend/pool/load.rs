@@ -164,6 +164,13 @@ impl Load {
             }
             // A failure to connect was counted against its address while connecting.
             OutcomeClass::Failure(FailureKind::Connect) => Ending::Failed,
+            // An endpoint that responds may be right about the request, and the only endpoint has no
+            // sibling to prove it wrong.
+            OutcomeClass::Failure(FailureKind::Http5xx | FailureKind::Grpc)
+                if pool.shared.addresses.lacks_comparison() =>
+            {
+                Ending::Failed
+            }
             OutcomeClass::Failure(_) => {
                 pool.shared.count_failure(&pool.target);
                 Ending::Failed
