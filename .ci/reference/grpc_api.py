@@ -4,7 +4,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +12,15 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorS
 
 PACKAGE = "rampmeter.v1"
 
+# Only agents call these services, so the page leaves them out, together with the types that no other service uses.
+AGENT_SERVICES = {"AgentService", "ReplicaService"}
+
 INTRODUCTION = f"""\
 # gRPC API
 
-This page lists every service, message and enum of the package `{PACKAGE}`. It is generated from
-[proto/](../../proto/rampmeter/v1) by `UPDATE_DOCS=1 .ci/manual`, so do not edit it by hand.
+This page lists the services of the package `{PACKAGE}` that operators call, with their messages and enums. It is
+generated from [proto/](../../proto/rampmeter/v1) by `UPDATE_DOCS=1 .ci/manual`, so do not edit it by hand. The agents'
+own protocol is described in [agent_service.proto](../../proto/rampmeter/v1/agent_service.proto).
 
 The control plane serves these services on its `--listen` port and supports reflection.
 [Using grpcurl](../guides/grpcurl.md) explains the examples, authentication and the JSON form of messages.
@@ -37,15 +41,27 @@ def page(folder: Path, guide: str) -> str:
     for file in _compile(folder):
         comments = _comments(file)
         for index, service in enumerate(file.service):
-            services[service.name] = _service(service, (SERVICES, index), comments, guide)
+            if service.name not in AGENT_SERVICES:
+                services[service.name] = _service(service, (SERVICES, index), comments, guide)
         for index, message in enumerate(file.message_type):
             types.update(_message(message.name, message, (MESSAGES, index), comments))
         for index, enum in enumerate(file.enum_type):
             types[enum.name] = _enum(enum.name, enum, (ENUMS, index), comments)
     contents = "\n".join(f"* {_link(name)}" for name in sorted(services))
     parts = [INTRODUCTION.rstrip(), contents, "## Services", *(services[name] for name in sorted(services))]
-    parts += ["## Messages and enums", *(types[name] for name in sorted(types))]
+    parts += ["## Messages and enums", *(types[name] for name in sorted(used_types(services.values(), types)))]
     return "\n\n".join(parts) + "\n"
+
+
+def used_types(sections: Iterable[str], types: dict[str, str]) -> set[str]:
+    """Returns the names of the types that `sections` link to, directly or through the sections of other types."""
+    used: set[str] = set()
+    unread = list(sections)
+    while unread:
+        linked = set(re.findall(r"\[([\w.]+)\]\(#", unread.pop())) - used
+        used |= linked
+        unread += [types[name] for name in linked]
+    return used
 
 
 def example(service: str, guide: str) -> str:

@@ -63,6 +63,12 @@ class Examples(unittest.TestCase):
             grpc_api.example("TokenService", self.GUIDE)
 
 
+class UsedTypes(unittest.TestCase):
+    def test_only_the_types_that_a_service_leads_to_are_listed(self):
+        types = {"A": "[A.B](#ab)", "A.B": "[A](#a)", "Report": "[A](#a)"}
+        self.assertEqual(grpc_api.used_types(["[A](#a)"], types), {"A", "A.B"})
+
+
 class Links(unittest.TestCase):
     def test_missing_files_and_headings_are_reported(self):
         with tempfile.TemporaryDirectory() as folder:
