@@ -44,7 +44,9 @@ fn every_example_in_the_docs_is_accepted() {
         include_str!("../../../docs/guides/access.md"),
         include_str!("../../../docs/guides/splits.md"),
         include_str!("../../../docs/guides/discovery.md"),
+        include_str!("../../../docs/concepts/endpoints.md"),
         include_str!("../../../docs/concepts/failover.md"),
+        include_str!("../../../docs/concepts/priorities.md"),
         include_str!("../../../docs/guides/fleet-file.md"),
     ] {
         for example in examples(page) {
