@@ -33,7 +33,6 @@ use crate::{
     fleet::{
         apply::ReceivedDecision,
         baselines::BackendBaselines,
-        contingency::limit::ContingencyLimit,
         limit::{self, LocalLimit},
         local::{Identity, Local},
         queue::LocalQueue,
@@ -103,9 +102,6 @@ pub struct BackendState {
     pub(super) baselines: BackendBaselines,
     pub(super) limit: Option<Box<LocalLimit>>,
     pub(super) limit_settings: limit::Settings,
-    /// This agent's part of the service's demand in the last failover plan, in requests per second.
-    pub(super) planned_demand: Option<ByPriority>,
-    pub(super) contingency_limit: Option<Box<ContingencyLimit>>,
     /// The service's total timeout, which is the longest that a request can take.
     total: Duration,
     read: Reading,
@@ -149,8 +145,6 @@ impl BackendState {
             tuning: Tuning::default(),
             baselines: BackendBaselines::default(),
             limit: None,
-            planned_demand: None,
-            contingency_limit: None,
             limit_settings: limit::Settings::default(),
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),
@@ -199,6 +193,14 @@ impl BackendState {
     /// Returns the backend's counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.read.get()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn limit_phase(&self) -> breaker_core::backpressure::Phase {
+        self.limit
+            .as_ref()
+            .map(|limit| limit.algorithm.phase())
+            .unwrap_or_default()
     }
 
     /// Returns the state of the backend's queue, as estimated from this agent's requests.

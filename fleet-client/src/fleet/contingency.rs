@@ -5,17 +5,17 @@
 //! contingency plan. Agents whose own region is healthy follow that plan too, because their least
 //! important requests must make room for the important requests of other POPs.
 
-pub(super) mod limit;
 mod plan;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::{BackendName, Mode, Plan, Timestamp, ids::ServiceName};
-use rampmeter_api::v1;
 
-use self::limit::ContingencyLimit;
 use super::control::Control;
-use crate::admit::counts::recorder::Tally;
+
+/// The share of clients that must give up before a contingency limit may start. Latency alone is no
+/// reason, because a standby may be slower than the home region without being full.
+const GIVING_UP: f64 = 0.2;
 
 /// For this time after an agent has found a control plane again, an overload may still have begun
 /// without one.
@@ -44,77 +44,30 @@ impl Control {
         }
     }
 
-    /// Starts, updates or ends a backend's contingency limit, which takes the place of the control
-    /// plane's grant. Returns whether the limit is active.
-    pub(super) fn apply_contingency_limit(&mut self, name: &BackendName, now: Timestamp) -> bool {
-        let started = self.start_contingency_limit(name, now);
-        let Some(state) = self.backends.get_mut(name) else {
-            return false;
-        };
-        let Some(mut limit) = started
-            .map(Box::new)
-            .or_else(|| state.contingency_limit.take())
-        else {
-            return false;
-        };
-        let responses = state.counters().get(Tally::Success);
-        let grant = state
-            .planned_demand
-            .and_then(|demand| limit.update(demand, &state.queue(), responses, now));
-        let mut wire = grant.map(v1::LimitGrant::from).unwrap_or_default();
-        wire.replaces_throttle = true;
-        state.limit.get_or_insert_default().grant(&wire);
-        state.contingency_limit = grant.map(|_| limit);
-        grant.is_some()
-    }
-
-    /// Returns a new limit if a backend of a service with several regions is overrun, and no control
-    /// plane saw the overload begin.
-    fn start_contingency_limit(
-        &self,
-        name: &BackendName,
-        now: Timestamp,
-    ) -> Option<ContingencyLimit> {
-        let unguided_at = self.contact.lost_at?;
+    /// Returns the latency that a backend should have without a queue, if it may need a contingency
+    /// limit. It may if it loses clients and no replica saw that begin, or if it takes the overflow of a
+    /// region with such a limit.
+    pub(super) fn contingency_base(&self, name: &BackendName, now: Timestamp) -> Option<f64> {
+        let lost_at = self.contact.lost_at?;
         let regions = &self.services.get(name.service())?.service.regions;
+        let state = self.backends.get(name).filter(|state| {
+            let settings = state.limit_settings;
+            settings.is_on && settings.fleet_share.is_some() && !state.backend.is_shut()
+        })?;
         let takes_overflow = regions
             .iter()
-            .filter_map(|region| {
-                self.backends
-                    .get(&region.name)?
-                    .contingency_limit
-                    .as_deref()
-            })
-            .any(ContingencyLimit::has_responses);
-        if regions.len() < 2 || (!takes_overflow && now.since(unguided_at) > HANDOVER) {
+            .filter_map(|region| self.backends.get(&region.name)?.limit.as_deref())
+            .any(|limit| limit.algorithm.is_overrun());
+        let loses_clients = now.since(lost_at) <= HANDOVER && state.queue().leaving > GIVING_UP;
+        let [home, _, ..] = &**regions else {
             return None;
-        }
-        let state = self.backends.get(name).filter(|state| {
-            state.contingency_limit.is_none()
-                && state.planned_demand.is_some()
-                && state.limit_settings.is_on
-                && !state.backend.is_shut()
-        })?;
-        let home = &regions[0];
+        };
         // A standby's own baseline may have been measured during the overload.
-        let at_home =
-            Some(self.backends.get(&home.name)?.queue().usual).filter(|usual| *usual > 0.0)?;
-        let further_ms = state
-            .backend
-            .shared
-            .round_trip
-            .millis()
-            .saturating_sub(home.shared.round_trip.millis());
-        let normal = at_home + f64::from(further_ms) / 1e3;
-        let limit = ContingencyLimit::start(
-            normal,
-            &state.queue(),
-            takes_overflow,
-            state.counters().get(Tally::Success),
-            now,
-        )?;
-        tracing::warn!(backend = %name, normal_seconds = normal, "the backend was overrun without a control plane; applying a contingency limit");
-        Some(limit)
+        let at_home = self.backends.get(&home.name)?.queue().usual;
+        let round_trip = state.backend.shared.round_trip.millis();
+        let further_ms = round_trip.saturating_sub(home.shared.round_trip.millis());
+        (at_home > 0.0 && (loses_clients || takes_overflow))
+            .then(|| at_home + f64::from(further_ms) / 1e3)
     }
 
     /// Returns a service's plan for the lost regions, or `None` if its last plan still applies.

@@ -5,7 +5,7 @@
 //! depend on which region fails, so it is known before the outage.
 
 use breaker_core::{
-    ByPriority, Plan,
+    Plan,
     ids::{RegionName, ServiceName},
 };
 use fleet_config::model::Fleet;
@@ -31,10 +31,9 @@ impl Control {
         });
         for backend in table.fleet().region_order(pop, name.as_str()) {
             if let Some(state) = self.backends.get_mut(&backend.name) {
-                state.planned_demand = own;
                 state.limit_settings.fleet_share = plan
                     .zip(own)
-                    .map(|(plan, own)| own.total() / possible_demand(plan, backend.name.region()));
+                    .map(|(plan, own)| own / possible_demand(plan, backend.name.region()));
             }
         }
     }
@@ -48,7 +47,7 @@ fn agent_demand(
     service: &str,
     pop: &str,
     sizes: &[v1::PopSize],
-) -> Option<ByPriority> {
+) -> Option<f64> {
     let has_order = |pop: &str, order: &[RegionName]| {
         let regions = fleet
             .region_order(pop, service)
@@ -61,12 +60,7 @@ fn agent_demand(
         .find(|(order, _)| has_order(pop, order))?;
     let alike = sizes.iter().filter(|size| has_order(&size.pop, order));
     let agents: f64 = alike.map(|size| f64::from(size.agents)).sum();
-    let rates = origin
-        .mix
-        .shares()
-        .0
-        .map(|share| share * origin.demand / agents);
-    Some(ByPriority(rates)).filter(|demand| demand.total().is_normal())
+    Some(origin.demand / agents).filter(|demand| demand.is_normal())
 }
 
 /// Returns the demand of all POPs that may send requests to `region`.
@@ -113,10 +107,7 @@ services:
             size
         });
         let share = |pop, region| {
-            agent_demand(&plan, &fleet, "s", pop, &sizes)
-                .unwrap()
-                .total()
-                / possible_demand(&plan, region)
+            agent_demand(&plan, &fleet, "s", pop, &sizes).unwrap() / possible_demand(&plan, region)
         };
         assert_eq!(["a", "b"].map(|pop| share(pop, "east")), [0.25; 2]);
         assert_eq!(

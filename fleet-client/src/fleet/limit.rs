@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration
 use breaker_core::{
     ByPriority, Timestamp,
     backpressure::{
-        DemandTracker, Grant, LearnedState, Limit, LimitAlgorithm, LimitInputs, STEP_MS, Sample,
-        Step,
+        DemandTracker, Grant, LearnedState, Limit, LimitAlgorithm, LimitInputs, Phase, STEP_MS,
+        Sample, Step,
     },
     explain,
 };
@@ -43,13 +43,15 @@ pub(super) struct Settings {
     pub(super) latency_target: Option<Duration>,
     /// The share of the backend's traffic that this agent expects to send while it has no control plane.
     pub(super) fleet_share: Option<f64>,
+    /// See [`LimitInputs::contingency_base`].
+    pub(super) contingency_base: Option<f64>,
 }
 
 /// The state of one backend's learned concurrency limit. It is created when the backend gets its
 /// first request, or when the control plane first sends a limit for it.
 #[derive(Debug, Default)]
 pub(super) struct LocalLimit {
-    algorithm: LimitAlgorithm,
+    pub(super) algorithm: LimitAlgorithm,
     demand_tracker: DemandTracker,
     /// The concurrency limit that the agent computed itself. It is `None` if no limit is needed,
     /// limiting is off, or the control plane sets the limit.
@@ -120,16 +122,20 @@ impl LocalLimit {
         let seconds = now.as_millis() as f64 / 1e3;
         let (sample, has_news) = self.sample(backend, settings.is_standby, now);
         self.demand_tracker.add(sample, seconds);
-        let granted = self.granted.filter(|_| settings.obeys_fleet);
+        // A replica that arrives during a contingency limit has not seen the backend's normal latency.
+        let had_contingency = self.algorithm.phase() == Phase::Contingency;
+        let obeys_fleet = settings.obeys_fleet && !had_contingency;
+        let granted = self.granted.filter(|_| obeys_fleet);
         let mut terms = LimitInputs::default();
         terms.own = self.demand_tracker.demand(seconds);
         terms.patience = patience;
         terms.target = settings.latency_target.map(|target| target.as_secs_f64());
         terms.is_partial = true;
+        terms.contingency_base = settings.contingency_base;
         terms.endpoints = endpoints(backend);
         terms.fleet_share = settings
             .fleet_share
-            .filter(|share| !settings.obeys_fleet && *share > 0.0)
+            .filter(|share| !obeys_fleet && *share > 0.0)
             .map(|share| share.clamp(1e-4, 1.0));
         terms.unix = clock::unix_ms() as f64 / 1e3;
         terms.leader = granted.map(|grant| {
@@ -142,8 +148,10 @@ impl LocalLimit {
         let own = self
             .algorithm
             .decide(&terms, seconds)
-            .filter(|_| settings.is_on && !settings.obeys_fleet);
-        if let (None, Some(limit)) = (&self.own, &own) {
+            .filter(|_| settings.is_on && !obeys_fleet);
+        if !had_contingency && self.algorithm.phase() == Phase::Contingency {
+            tracing::warn!(backend = %backend.name, normal_seconds = settings.contingency_base, "the backend was overrun without a control plane; applying a contingency limit");
+        } else if let (None, Some(limit)) = (&self.own, &own) {
             tracing::info!(backend = %backend.name, why = explain::limit(limit), "this agent is limiting concurrency on its own, without a limit from the control \
                  plane");
         }

@@ -152,14 +152,15 @@ impl Control {
             && !self.alternatives(name, None, now).is_alone();
         self.note_refusing(name, alone, now);
         let valid_for = self.valid_for(name.service());
-        let obeys_fleet = self.apply_contingency_limit(name, now)
-            || (self.usage.grants_limits
-                && self.guidance() != Guidance::Lost
-                && !self.stage.isolates(name.service()));
+        let contingency_base = self.contingency_base(name, now);
+        let obeys_fleet = self.usage.grants_limits
+            && self.guidance() != Guidance::Lost
+            && !self.stage.isolates(name.service());
         let Some(backend_state) = self.backends.get_mut(name) else {
             return;
         };
         backend_state.limit_settings.obeys_fleet = obeys_fleet;
+        backend_state.limit_settings.contingency_base = contingency_base;
         backend_state.expect(others.elsewhere.stay);
         backend_state.local.set_has_standby(others.has_standby);
         if by_drain {

@@ -1,19 +1,30 @@
 //! Tests when the contingency limit starts and ends.
 
+use std::collections::VecDeque;
+
+use breaker_core::backpressure::Phase;
+
 use super::*;
 
-/// Sends up to 20 requests/s for `seconds`. Each ends with `class` after `latency`. Returns the
-/// concurrency limit of the first region.
-fn limit_after(rig: &mut Rig, seconds: u32, latency: Duration, class: OutcomeClass) -> Option<u32> {
+/// Sends up to 20 requests/s for `seconds`, and returns whether the first region then has a contingency
+/// limit. Requests take `latency`, and end with `class`.
+fn is_limited_after(rig: &mut Rig, seconds: u32, latency: Duration, class: OutcomeClass) -> bool {
+    let mut in_flight = VecDeque::new();
     for _ in 0..20 * seconds {
-        let permit = rig.info(&RequestInfo::default());
+        let permit = rig.info(&RequestInfo::default()).ok();
+        in_flight.extend(permit.map(|permit| (rig.elapsed + latency, permit)));
         rig.pass(millis(50));
-        if let Ok(mut permit) = permit {
-            permit.waited_for(latency);
+        while let Some((_, mut permit)) = in_flight.pop_front_if(|(end, _)| *end <= rig.elapsed) {
+            if class == OutcomeClass::Success {
+                permit.answered(latency);
+            } else {
+                permit.answered_error(latency);
+                permit.waited_for(latency);
+            }
             permit.finish(class, None);
         }
     }
-    rig.service().regions[0].shared.learned_slots.limit()
+    rig.backend_state().limit_phase() == Phase::Contingency
 }
 
 #[test]
@@ -27,26 +38,25 @@ fn only_an_overload_that_no_replica_saw_begin_gets_a_contingency_limit() {
         let mut status = v1::ReplicaStatus::default();
         status.pops.push(size);
         rig.control.take_replica_status(status);
-        assert_eq!(
-            limit_after(&mut rig, 5, millis(200), OutcomeClass::Success),
-            None
-        );
+        assert!(!is_limited_after(
+            &mut rig,
+            5,
+            millis(200),
+            OutcomeClass::Success
+        ));
 
         if has_lost_its_replica {
             rig.control.disconnected(None);
             rig.pass(millis(20));
             rig.connect();
         }
-        let limit = limit_after(&mut rig, 2, millis(1500), OutcomeClass::ClientGone);
-        // A fifth of the planned 100 requests/s needs about four slots at 200 ms.
-        assert_eq!(
-            limit.is_some_and(|slots| (3..=5).contains(&slots)),
-            has_lost_its_replica,
-            "{limit:?}"
-        );
-        assert_eq!(
-            limit_after(&mut rig, 20, millis(200), OutcomeClass::Success),
-            None
-        );
+        let is_limited = is_limited_after(&mut rig, 4, millis(1500), OutcomeClass::ClientGone);
+        assert_eq!(is_limited, has_lost_its_replica);
+        assert!(!is_limited_after(
+            &mut rig,
+            30,
+            millis(200),
+            OutcomeClass::Success
+        ));
     }
 }
