@@ -32,20 +32,13 @@ pub(crate) fn capacity_factor(
     now: Timestamp,
 ) -> f64 {
     let plan_with = |factor: f64| {
-        let mut regions = observed.regions.clone();
-        for (name, region) in &mut regions {
-            region.drained = steering.is_drained(name.as_str(), now);
+        let mut raised = observed.clone();
+        for (name, region) in &mut raised.regions {
             if autoscaled.contains(&name) {
                 region.capacity = region.capacity.map(|capacity| factor * capacity);
             }
         }
-        let input = PlanInput {
-            regions,
-            origins: observed.demand.clone(),
-            target_utilization: settings.target_utilization,
-            failback_per_second: settings.failback_per_second,
-        };
-        plan::plan(&input, steering.plan.as_ref(), now)
+        next_plan(&raised, steering, settings, now)
     };
     let mut best = 1.0;
     let mut plan = plan_with(best);
@@ -61,6 +54,26 @@ pub(crate) fn capacity_factor(
         }
     }
     best
+}
+
+/// Returns the plan that `observed` would lead to, without committing it.
+pub(crate) fn next_plan(
+    observed: &Observed,
+    steering: &Steering,
+    settings: &SteeringSettings,
+    now: Timestamp,
+) -> Plan {
+    let mut regions = observed.regions.clone();
+    for (name, region) in &mut regions {
+        region.drained = steering.is_drained(name.as_str(), now);
+    }
+    let input = PlanInput {
+        regions,
+        origins: observed.demand.clone(),
+        target_utilization: settings.target_utilization,
+        failback_per_second: settings.failback_per_second,
+    };
+    plan::plan(&input, steering.plan.as_ref(), now)
 }
 
 /// Returns the requests per second that `region` would get if it could serve them all. These are the

@@ -1,6 +1,7 @@
 //! Computes a service's failover plan from its regions' breakers and capacities, and from the
 //! demand at all replicas' agents.
 
+mod bursts;
 mod demand_floor;
 mod regions;
 mod unseen_demand;
@@ -17,7 +18,7 @@ use breaker_core::{
 use fleet_config::model::Service;
 use tokio::time::Instant;
 
-use self::{demand_floor::DemandFloor, regions::Regions};
+use self::{bursts::BurstFilter, demand_floor::DemandFloor, regions::Regions};
 use super::{CALM, Coordinator, HOT, SPACING, breakers::surroundings::Population};
 use crate::{
     aggregation::AggregationContext,
@@ -57,6 +58,7 @@ pub(super) struct ServiceSteering {
     /// The service's demand at the last evaluation, in requests per second.
     demand: f64,
     floor: DemandFloor,
+    bursts: BurstFilter,
 }
 
 impl Coordinator {
@@ -212,6 +214,9 @@ impl Coordinator {
         ctx.standbys()
             .leave_out(&mut observed, service, &held.known.steering, now);
         regions.raise_autoscaled(ctx.peers(), &mut observed, &held.known.steering, &settings);
+        let is_excess =
+            regions.could_queue_excess(ctx.peers(), &observed, &held.known.steering, &settings);
+        held.bursts.apply(&mut observed.demand, is_excess, now);
         let step = held.decide(ctx.as_ref(), &settings, &observed).await?;
         held.breakers = regions.versions();
         let demand = figures.demand().total();
@@ -256,6 +261,7 @@ impl ServiceSteering {
             capacities: BTreeMap::new(),
             demand: 0.0,
             floor: DemandFloor::default(),
+            bursts: BurstFilter::default(),
         }
     }
 

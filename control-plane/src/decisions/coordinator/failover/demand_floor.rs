@@ -9,8 +9,9 @@ use breaker_core::{ByPriority, Timestamp};
 
 use crate::{state::isolation::Demand, store::ReplicaId};
 
-/// The time that a replica needs to measure the whole demand of an agent that has just arrived.
-const RECOUNTED_WITHIN: Duration = Duration::from_secs(4);
+/// The time that a replica needs to measure a change of demand in full, such as the arrival of an
+/// agent or the end of a burst.
+pub(super) const RECOUNTED_WITHIN: Duration = Duration::from_secs(4);
 
 /// The lower bound on one service's planned demand.
 #[derive(Debug, Default)]

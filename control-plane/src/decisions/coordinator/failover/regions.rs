@@ -7,7 +7,7 @@ use breaker_core::{
     BreakerPolicy, Mode, Steering, Timestamp, Version,
     health::Availability,
     ids::RegionName,
-    plan::RegionInput,
+    plan::{Plan, RegionInput},
     steering::{Observed, SteeringSettings},
 };
 use fleet_config::model::{Backend, Service};
@@ -37,6 +37,8 @@ struct Region {
     input: RegionInput,
     /// Whether the rate that the region currently serves can be used to learn its capacity.
     shows_capacity: bool,
+    /// Whether the learned concurrency limit can protect the region from demand above its capacity.
+    may_queue: bool,
     /// Whether the region's capacity may rise so that its autoscaler sees the demand.
     is_autoscaled: bool,
 }
@@ -70,11 +72,11 @@ impl Regions {
                 read.shows_capacity = false;
             }
             // A recovery ramp and the backend's own load reports remain strict bounds.
-            read.is_autoscaled = backend.capacity_rps_per_endpoint.is_some()
-                && by_load.is_none()
+            read.may_queue = by_load.is_none()
                 && read.input.admission >= 1.0
                 && service.breaker.overload_throttle
                 && service.breaker.mode == Mode::Enforce;
+            read.is_autoscaled = read.may_queue && backend.capacity_rps_per_endpoint.is_some();
             (region.clone(), read)
         });
         Self {
@@ -112,6 +114,23 @@ impl Regions {
                 region.capacity = region.capacity.map(|capacity| factor * capacity);
             }
         }
+    }
+
+    /// Returns whether the plan would start to shed for demand that agents could queue instead. That
+    /// is never the case during a failover, when a standby's capacity is a strict bound.
+    pub(super) fn could_queue_excess(
+        &self,
+        peers: &Peers,
+        observed: &Observed,
+        steering: &Steering,
+        settings: &SteeringSettings,
+    ) -> bool {
+        self.regions.values().any(|region| region.input.configured)
+            && self.regions.values().all(|region| region.may_queue)
+            && steering.drains.is_empty()
+            && !steering.plan.as_ref().is_some_and(Plan::sheds)
+            && peers.all_enforce_learned_limits()
+            && autoscaling::next_plan(observed, steering, settings, self.now).sheds()
     }
 
     /// Returns the version of each region's breaker, so that the caller can later tell whether a
@@ -170,6 +189,7 @@ impl Region {
                 calm: !region.is_failing(),
             },
             shows_capacity: region.shows_capacity(),
+            may_queue: false,
             is_autoscaled: false,
             seen,
         }
