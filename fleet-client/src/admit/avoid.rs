@@ -159,7 +159,7 @@ impl Avoid {
 
     /// Returns whether the backend is under high load, which affects requests that would fail over
     /// to it from other regions.
-    pub(crate) fn is_loaded(&self) -> bool {
+    pub fn is_loaded(&self) -> bool {
         self.is_loaded.load(Relaxed)
     }
 
