@@ -30,6 +30,7 @@ pub mod kinds;
 pub mod latency;
 pub mod load;
 pub mod local;
+pub mod moves;
 mod normal_load;
 pub mod outcome;
 pub mod outliers;

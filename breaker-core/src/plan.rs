@@ -26,6 +26,7 @@ mod headroom;
 mod priorities;
 pub mod strategy;
 mod waterfall;
+pub mod whole;
 
 use std::{collections::BTreeMap, time::Duration};
 

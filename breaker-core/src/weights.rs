@@ -54,6 +54,8 @@ pub struct Region {
     pub is_missing: bool,
     /// Whether an operator has drained the region.
     pub is_drained: bool,
+    /// Whether the service's traffic [moves only as a whole](crate::moves::Interchangeable::Never).
+    pub moves_whole: bool,
     recent: Recent,
     is_alone: bool,
     has_wanted_ramp: bool,
@@ -289,7 +291,10 @@ impl<'a> Spread<'a> {
     fn relieve_overrun(&mut self, now: Timestamp) {
         let home = &self.regions[self.home];
         let mut excess = 0.0;
-        if home.is_drained || self.weights[self.home].limit == Some(RejectionReason::Override) {
+        if home.is_drained
+            || home.moves_whole
+            || self.weights[self.home].limit == Some(RejectionReason::Override)
+        {
             return;
         }
         for at in self.home + 1..self.regions.len() {

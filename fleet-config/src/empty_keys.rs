@@ -111,6 +111,7 @@ fn remedy(section: &str, key: &str) -> Option<&'static str> {
     Some(match (section, key) {
         ("breaker", "mode") => "write ENFORCE, SHADOW or DISABLED",
         ("failover", "mode") => "write automatic or manual",
+        ("failover", "interchangeable") => "write true, false or for_repeatable",
         (_, "access") => "indent allow, deny, jwt or forward_auth below it, write none",
         ("access", "allow" | "deny") => "list address ranges, write none",
         ("access", "jwt" | "forward_auth") => "indent its settings below it, write none",

@@ -26,6 +26,7 @@ mod fleet;
 mod guard;
 mod headers;
 mod host;
+mod interchangeable;
 mod kind;
 mod log;
 mod matcher;

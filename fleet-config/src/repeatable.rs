@@ -2,8 +2,7 @@
 
 use crate::{
     read::At,
-    tree::Value,
-    values::{boolean, is_word, word},
+    values::{BooleanOrWord, boolean_or_word},
 };
 
 const WITH_KEY: &str = "idempotency_key";
@@ -26,18 +25,11 @@ pub enum Repeatable {
 
 impl Repeatable {
     pub(crate) fn read(at: &At<'_>) -> Option<Self> {
-        let is_boolean = |text| {
-            ["true", "yes", "on", "false", "no", "off"]
-                .iter()
-                .any(|word| is_word(text, word))
-        };
-        match at.value {
-            Value::Text(text) if !is_boolean(text) => {
-                word(at, text, &[(WITH_KEY, Self::WithIdempotencyKey)])
-                    .or_else(|| at.refuse("allowed", format_args!("use true, false or {WITH_KEY}")))
-            }
-            _ => boolean(at).map(|all| if all { Self::Always } else { Self::Never }),
-        }
+        Some(match boolean_or_word(at, WITH_KEY)? {
+            BooleanOrWord::Boolean(true) => Self::Always,
+            BooleanOrWord::Boolean(false) => Self::Never,
+            BooleanOrWord::Word => Self::WithIdempotencyKey,
+        })
     }
 
     /// Returns the text that selects this `repeatable` setting in a fleet file, or `None` for the

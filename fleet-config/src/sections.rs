@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use self::health_check::health_check;
 use crate::{
-    cors,
+    cors, interchangeable,
     model::{LoadReport, SameSite, Service},
     naming::host_header,
     read::{At, Fields},
@@ -145,6 +145,11 @@ impl Settings {
         });
         section(fields, "failover", |f| {
             failover(f, self.service.failover.get_or_insert_default());
+            f.read(
+                "interchangeable",
+                &mut self.service.interchangeable,
+                interchangeable::read,
+            );
         });
         section(fields, "health_check", |f| {
             health_check(f, self.service.health_check.get_or_insert_default());

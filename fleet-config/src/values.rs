@@ -227,6 +227,26 @@ pub(crate) fn boolean(at: &At<'_>) -> Option<bool> {
     at.refuse("true or false", "use true or false")
 }
 
+/// The value of a key that takes `true`, `false` or one other word.
+#[derive(Clone, Copy)]
+pub(crate) enum BooleanOrWord {
+    Boolean(bool),
+    Word,
+}
+
+pub(crate) fn boolean_or_word(at: &At<'_>, other: &'static str) -> Option<BooleanOrWord> {
+    let is_boolean = |text| {
+        ["true", "yes", "on", "false", "no", "off"]
+            .iter()
+            .any(|word| is_word(text, word))
+    };
+    match at.value {
+        Value::Text(text) if !is_boolean(text) => word(at, text, &[(other, BooleanOrWord::Word)])
+            .or_else(|| at.refuse("allowed", format_args!("use true, false or {other}"))),
+        _ => boolean(at).map(BooleanOrWord::Boolean),
+    }
+}
+
 /// Parses a header name and converts it to lower case.
 pub(crate) fn header_name(at: &At<'_>) -> Option<String> {
     let text = at.text()?;

@@ -1,12 +1,14 @@
 //! Implements failover mode `manual`, in which an operator must approve any plan that sends traffic
 //! to an additional region.
 
-use std::collections::BTreeMap;
-
 use super::{FailoverMode, SteeringEvent, step::Stepping};
 use crate::{
     ids::RegionName,
-    plan::{self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder, work_out},
+    plan::{
+        self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder,
+        whole::{self, Within},
+        work_out,
+    },
 };
 
 /// A region counts as unused by a group of POPs if it gets at most this share of the group's
@@ -22,11 +24,12 @@ const FOOTHOLD: f64 = 2.0 * UNUSED;
 /// a POP group's demand.
 const WORTH_ASKING: f64 = 0.01;
 
-type Within = BTreeMap<RegionOrder, Vec<bool>>;
-
 impl Stepping<'_> {
     pub(super) fn plan_manually(&mut self, input: &PlanInput) {
-        let used = within(self.next.plan.as_ref(), input);
+        let mut used = within(self.next.plan.as_ref(), input);
+        if self.moves_whole {
+            used = whole::first_regions(input, Some(&used));
+        }
         let current = self.next.plan.as_ref();
         let bounds = Bounds {
             held: current,
@@ -47,11 +50,12 @@ impl Stepping<'_> {
     /// active plan does not use. The best plan is the one that mode `automatic` would reach after
     /// any gradual failback.
     fn propose(&mut self, input: &PlanInput) {
+        let only = self.moves_whole.then(|| whole::first_regions(input, None));
         let bounds = Bounds {
             held: self.next.proposed.as_ref().or(self.next.plan.as_ref()),
             back: None,
             at_once: None,
-            within: None,
+            within: only.as_ref(),
         };
         let wanted = work_out(input, bounds, self.now).plan;
         let used = within(self.next.plan.as_ref(), input);
@@ -88,7 +92,7 @@ impl Stepping<'_> {
             self.settings.failback_per_second,
             plan::back_interval(self.settings.failback_per_second),
         );
-        if let Some(current) = &self.next.plan {
+        if let Some(current) = self.next.plan.as_ref().filter(|_| !self.moves_whole) {
             begin(&mut plan, current, part);
         }
         seal(&mut plan);
@@ -128,7 +132,7 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
 ///   are then rejected with the breaker's reason instead of being shed.
 /// - If the group's regions are full, the group keeps a tiny share in each, so that they still
 ///   count as in use.
-fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
+pub(super) fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {
         let used = order.iter().zip(used.get(order).into_iter().flatten());

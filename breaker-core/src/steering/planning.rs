@@ -1,8 +1,8 @@
 //! Computes a service's next failover plan, and activates it if it differs enough from the current
 //! one.
 
-use super::{FailoverMode, Observed, SteeringEvent, step::Stepping};
-use crate::plan::{self, Bounds, Change, Plan, PlanInput, work_out};
+use super::{FailoverMode, Observed, SteeringEvent, manual::stay, step::Stepping};
+use crate::plan::{self, Bounds, Change, Plan, PlanInput, whole, work_out};
 
 impl Stepping<'_> {
     pub(super) fn plan(&mut self, seen: &Observed) {
@@ -29,11 +29,16 @@ impl Stepping<'_> {
                 .or_else(|| self.next.learned.get(name).copied());
             region.drained = self.next.drains.contains_key(name);
         }
-        PlanInput {
+        let input = PlanInput {
             regions,
             origins: seen.demand.clone(),
             target_utilization: self.settings.target_utilization,
             failback_per_second: self.settings.failback_per_second,
+        };
+        if self.moves_whole {
+            whole::at_once(input)
+        } else {
+            input
         }
     }
 
@@ -42,14 +47,18 @@ impl Stepping<'_> {
             self.changed();
         }
         let current = self.next.plan.as_ref();
+        let only = self.moves_whole.then(|| whole::first_regions(input, None));
         let bounds = Bounds {
             held: current,
             back: current,
             at_once: self.next.rehearsed(self.now),
-            within: None,
+            within: only.as_ref(),
         };
         let mut planned = work_out(input, bounds, self.now);
-        planned.plan.give_room_to(&seen.cut_off);
+        match &only {
+            Some(only) => stay(&mut planned.plan, current, only),
+            None => planned.plan.give_room_to(&seen.cut_off),
+        }
         if planned.held_back {
             self.wake_for_failback();
         }

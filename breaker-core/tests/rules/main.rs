@@ -29,3 +29,4 @@ mod throttle;
 mod throttling;
 mod traces;
 mod weights;
+mod whole;

@@ -113,7 +113,10 @@ impl Backends {
         let mut changes = Vec::new();
         for (name, known) in &mut self.known {
             let service = fleet.file.service(name.service());
-            if service.backends.len() < 2 || service.breaker.mode != Mode::Enforce {
+            if service.backends.len() < 2
+                || service.interchangeable.moves_whole()
+                || service.breaker.mode != Mode::Enforce
+            {
                 known.kinds = Kinds::default();
                 continue;
             }

@@ -7,6 +7,7 @@
 //! across restarts.
 
 pub(crate) mod describe;
+pub(crate) mod moves;
 mod record;
 pub(crate) mod region;
 pub(crate) mod region_report;
@@ -43,6 +44,7 @@ pub(super) const JUST_AFTER: Duration = Duration::from_mins(2);
 
 /// Opens, updates and closes outage records until the process exits.
 pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
+    let mut moves = moves::Tracker::default();
     while pause(ctx.as_ref(), EVERY).await {
         let Some(fleet) = ctx.config() else { continue };
         let ongoing = ongoing_records(ctx.journal()).into_iter();
@@ -68,6 +70,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
             tokio::task::consume_budget().await;
         }
         region::observe(ctx.as_ref(), &fleet).await;
+        moves.observe(ctx.as_ref()).await;
     }
 }
 

@@ -181,7 +181,12 @@ pub(crate) fn service_loss(
     let peak = Some(demand::peak(ctx.journal(), name))
         .filter(|peak| demand::total(peak) > demand::total(&now));
     let predict = |demand: &Demand| {
-        prediction::predict(input(ctx, fleet, name, service, demand), region, obstacle)
+        prediction::predict(
+            input(ctx, fleet, name, service, demand),
+            service.interchangeable,
+            region,
+            obstacle,
+        )
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();

@@ -17,8 +17,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{
-        Approval, ChangedStatuses, Command, KnownReplica, LastServed, Loss, Order, OtherStore,
-        OutageRecord, Peak, RosterEntry, ShadowHour, ShadowIncident, ShadowTraffic,
+        Approval, ChangedStatuses, Command, KnownReplica, LastServed, Loss, MovePeriod, Order,
+        OtherStore, OutageRecord, Peak, RosterEntry, ShadowHour, ShadowIncident, ShadowTraffic,
     },
     v1,
 };
@@ -74,6 +74,7 @@ pub(crate) struct Tables {
     pub(crate) losses: Table<Loss>,
     pub(crate) tokens: Table<v1::Token>,
     pub(crate) outages: Table<OutageRecord>,
+    pub(crate) move_periods: Table<MovePeriod>,
     pub(crate) region_outages: Table<v1::RegionOutage>,
     pub(crate) changed_statuses: Table<ChangedStatuses>,
     pub(crate) peaks: Table<Peak>,
@@ -100,7 +101,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 23] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 24] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -116,6 +117,7 @@ impl Tables {
             &mut self.losses,
             &mut self.tokens,
             &mut self.outages,
+            &mut self.move_periods,
             &mut self.region_outages,
             &mut self.changed_statuses,
             &mut self.peaks,

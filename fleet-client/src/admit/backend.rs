@@ -14,7 +14,8 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{
-    FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey,
+    FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, moves::Interchangeable,
+    shed::ShedKey,
 };
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
@@ -93,6 +94,7 @@ impl Backend {
             salt: ShedKey::of(name.as_str().as_bytes()),
             stance: ArcSwap::from_pointee(AdmissionRule::pass()),
             avoid: Avoid::default(),
+            interchangeable: ArcSwap::default(),
             addresses: Addresses::default(),
             attachment: Attachment::default(),
             in_flight: CachePadded(AtomicU32::new(0)),
@@ -212,6 +214,8 @@ pub struct SharedState {
     /// The current reasons, such as slowness, why requests should try other regions before this
     /// backend.
     pub avoid: Avoid,
+    /// The service's `failover.interchangeable` setting.
+    pub(crate) interchangeable: ArcSwap<Interchangeable>,
     /// The backend's endpoints and their addresses.
     pub addresses: Addresses,
     /// Extra state for the backend that belongs to the proxy which uses this library.
@@ -375,17 +379,17 @@ impl Shard {
                 || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
     }
 
-    /// Returns why this request should try other regions before this backend, or `None` if no
-    /// reason applies any longer.
+    /// Returns the reasons why this request should try other regions before this backend.
     pub(crate) fn avoided_for(
         &self,
         info: &RequestInfo,
         now: Timestamp,
-    ) -> Option<DiversionReason> {
-        self.shared.avoid.reasons(now).next().or_else(|| {
-            let is_moved = self.shared.moved.has(&info.kind, now);
-            is_moved.then_some(DiversionReason::FailingUrl)
-        })
+    ) -> impl Iterator<Item = DiversionReason> {
+        let is_moved = self.shared.moved.has(&info.kind, now);
+        self.shared
+            .avoid
+            .reasons(now)
+            .chain(is_moved.then_some(DiversionReason::FailingUrl))
     }
 
     /// Records a request's outcome with its URL and client, so that failures can be traced to a

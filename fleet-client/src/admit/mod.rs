@@ -10,6 +10,7 @@ pub mod departure;
 pub mod gate;
 pub mod latency;
 pub mod lease;
+mod moves;
 pub mod outliers;
 pub mod permit;
 pub mod quota;

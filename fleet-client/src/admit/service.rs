@@ -170,8 +170,8 @@ pub struct RequestInfo {
     /// The hash that identifies the client whose quota this request is charged to, if the service
     /// has per-client quotas.
     pub caller: Option<ShedKey>,
-    /// Whether the request is idempotent, and therefore safe to use as a trial request that tests
-    /// whether a backend has recovered.
+    /// Whether the request is repeatable. Such a request is preferred as a trial request, and moves
+    /// to another region on weaker evidence.
     pub idempotent: bool,
     /// The request's kind (method, path and body size), which selects the baseline latency that its
     /// response time is compared with.

@@ -196,6 +196,10 @@ impl Snapshot {
             let tuning = of_service.tuning;
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             backend.shared.queue.set_options(of_service);
+            backend
+                .shared
+                .interchangeable
+                .store(of_service.interchangeable.into());
             let per_endpoint = of_service.endpoint_concurrency;
             backend.shared.endpoint_slots.configure(per_endpoint);
             let statuses = Arc::new(of_service.failure_statuses.clone());

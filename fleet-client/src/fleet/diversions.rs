@@ -84,7 +84,7 @@ impl UnreportedDiversions {
                 continue;
             };
             let earlier = before.get(&backend.index).copied().unwrap_or_default();
-            let news = counts.since(&earlier).by_reason();
+            let news = counts.since(&earlier).by_cause();
             for (reason, diverted) in news.filter(|(_, count)| *count != Diverted::default()) {
                 let mut report = v1::DiversionReport::default();
                 report.backend = backend.name.as_str().to_owned();
@@ -120,5 +120,10 @@ const fn to_wire(reason: DiversionReason) -> v1::DiversionReason {
         DiversionReason::AfterRefusal => v1::DiversionReason::AfterRefusal,
         DiversionReason::AfterFailure => v1::DiversionReason::AfterFailure,
         DiversionReason::Decision => v1::DiversionReason::Decision,
+        DiversionReason::BreakerOpen => v1::DiversionReason::BreakerOpen,
+        DiversionReason::Ramp => v1::DiversionReason::Ramp,
+        DiversionReason::Override => v1::DiversionReason::Override,
+        DiversionReason::Throttle => v1::DiversionReason::Throttle,
+        DiversionReason::LearnedLimit => v1::DiversionReason::LearnedLimit,
     }
 }

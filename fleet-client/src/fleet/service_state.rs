@@ -173,9 +173,12 @@ impl ServiceState {
                 plan: Some(plan),
                 ..steering.clone()
             });
+        // An agent that falls back to its own region order would divide the fleet's traffic.
+        let home = self.service.regions.first();
+        let keeps_plan = home.is_some_and(|home| home.shared.moves_whole());
         let mut routing = RegionRouting::of(&Directions {
             steering: replanned.as_ref().or(steering),
-            fresh: self.fresh || replanned.is_some(),
+            fresh: self.fresh || replanned.is_some() || keeps_plan,
             pop,
             regions: &self.service.regions,
             now,
@@ -195,6 +198,10 @@ impl ServiceState {
         }
         self.log(&before, &routing);
         self.service.way.store(Arc::new(routing));
+        // Such traffic cannot leave a queue before the plan moves it.
+        if let Some(home) = home.filter(|_| keeps_plan) {
+            home.shared.queue.wake_all();
+        }
     }
 
     fn log(&self, before: &RegionRouting, routing: &RegionRouting) {

@@ -139,6 +139,7 @@ impl Control {
         let all = targets.is_empty()
             || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
+            shared.queue.wake_all();
             if !all {
                 tracing::info!(%backend, "an endpoint is healthy again in this backend");
             } else if targets.is_empty() {

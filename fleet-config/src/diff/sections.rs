@@ -2,6 +2,7 @@
 
 use std::{ops::RangeInclusive, path::PathBuf};
 
+use breaker_core::moves::Interchangeable;
 use breaker_core::policy::{BreakerPolicy, Mode};
 
 use super::{Shown, branch, given, leaf, list};
@@ -209,7 +210,7 @@ pub(super) fn fallback(fallback: &Fallback) -> Shown {
     ])
 }
 
-pub(super) fn failover(failover: &Failover) -> Shown {
+pub(super) fn failover(failover: &Failover, interchangeable: Interchangeable) -> Shown {
     let mode = match failover.mode {
         FailoverMode::Automatic => "automatic",
         FailoverMode::Manual => "manual",
@@ -223,6 +224,10 @@ pub(super) fn failover(failover: &Failover) -> Shown {
         (
             "failback_percent_per_second",
             leaf(failover.failback_percent_per_second),
+        ),
+        (
+            "interchangeable",
+            leaf(crate::interchangeable::written(interchangeable)),
         ),
     ])
 }

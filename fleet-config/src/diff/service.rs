@@ -52,6 +52,7 @@ pub(super) fn show(service: &Service) -> Shown {
         cors,
         cors_answers,
         failover,
+        interchangeable,
         health_check,
         skips_connection_checks,
         requires,
@@ -128,7 +129,12 @@ pub(super) fn show(service: &Service) -> Shown {
     .and("throttle", quota.as_ref().map(sections::throttle))
     .and("fallback", fallback)
     .and("cors", cors)
-    .and("failover", failover.as_ref().map(sections::failover))
+    .and(
+        "failover",
+        failover
+            .as_ref()
+            .map(|failover| sections::failover(failover, *interchangeable)),
+    )
     .and(
         "health_check",
         health_check.as_ref().map(sections::health_check),

@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use breaker_core::moves::Interchangeable;
+
 use self::Since::{During, Level};
 use super::{EDGE_LEVEL, LEVEL, lacks, level_of};
 use crate::{
@@ -27,6 +29,7 @@ type Key = (&'static str, Since, fn(&Service) -> bool);
 const OF_ALL: &[Key] = &[
     ("breaker.failure_statuses", During(6), |s| !s.failure_statuses.is_empty()),
     ("breaker.latency_target", Level(1), |s| s.tuning.latency_target.is_some()),
+    ("failover.interchangeable", Level(7), |s| s.interchangeable == Interchangeable::Never),
     ("limits.endpoint_concurrency", During(6), |s| s.endpoint_concurrency.is_some()),
     ("limits.fleet_concurrency", Level(2), |s| s.fleet_concurrency.is_some()),
     ("load_report", Level(2), |s| s.load_report.is_some()),

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Tuning, ids::RegionName, policy::BreakerPolicy};
+use breaker_core::{Tuning, ids::RegionName, moves::Interchangeable, policy::BreakerPolicy};
 
 use super::{Backend, Route};
 use crate::{
@@ -107,6 +107,8 @@ pub struct Service {
     pub cors_answers: Option<CorsOptions>,
     /// The settings for moving traffic between regions.
     pub failover: Option<Failover>,
+    /// The `failover.interchangeable` setting, which says what it takes to move a request.
+    pub interchangeable: Interchangeable,
     /// The settings for active health checks.
     pub health_check: Option<HealthCheck>,
     /// Whether the file sets `check_connections: false`, so that agents do not connect to idle or new

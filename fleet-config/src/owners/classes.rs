@@ -133,7 +133,7 @@ const CONFINED: Keys = &[
     ("breaker", "quorum ramp_duration slow_call_duration slow_call_factor slow_call_rate_threshold window"),
     ("cors", "answers credentials expose_headers headers max_age methods origins"),
     ("ejection", "base_ejection_time consecutive_failures max_ejection"),
-    ("failover", "failback_percent_per_second mode target_utilization"),
+    ("failover", "failback_percent_per_second interchangeable mode target_utilization"),
     ("fallback", "credential_headers harmless_headers max_entry_bytes serve_fresh stale_if_error"),
     ("health_check", "expected_status fall grpc_service headers host interval path probers_per_pop protocol"),
     ("health_check", "rise timeout"),

@@ -83,7 +83,9 @@ impl<'a> Trip<'a> {
         let client = &*context.client;
         let grpc = asked.is_call();
         let headers = &asked.parts.headers;
-        let idempotent = asked.parts.method.is_idempotent() && !grpc;
+        let is_repeatable = retry::is_repeatable(context.destination.repeatable, &asked.parts);
+        // A tunnel stays in its region for long, and is never retried.
+        let idempotent = is_repeatable && asked.upgrade.is_none();
         let method = Method::of(asked.parts.method.as_str());
         let class = asked.class().on_route(context.destination.key, method);
         let head = (&asked.parts.method, &asked.parts.uri, headers);
@@ -97,7 +99,7 @@ impl<'a> Trip<'a> {
             method,
             prefixes: Prefixes::of(asked.path()),
             grpc,
-            is_repeatable: retry::is_repeatable(context.destination.repeatable, &asked.parts),
+            is_repeatable,
             work: if asked.upgrade.is_some() {
                 Work::Tunnels
             } else {

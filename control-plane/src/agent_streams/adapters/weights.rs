@@ -104,6 +104,11 @@ impl Steering {
             });
             let mut region = region.unwrap_or_default();
             region.is_missing = !(asker.has)(name);
+            region.moves_whole = fleet
+                .file
+                .service(service.as_str())
+                .interchangeable
+                .moves_whole();
             region.is_drained = steering.is_drained(name.region(), now);
             region
         };

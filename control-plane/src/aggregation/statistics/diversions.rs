@@ -131,6 +131,16 @@ impl Diversions {
         views
     }
 
+    /// Returns the rerouted and rejected request rates of all backends, from all replicas.
+    pub(crate) fn all(&self, now: Timestamp) -> Vec<DiversionView> {
+        let mut views = self.own(now);
+        let (read, others) = &*self.others.lock();
+        if now.since(*read) <= REPLICA_TTL {
+            views.extend_from_slice(others);
+        }
+        views
+    }
+
     /// Returns the requests per second that the agents of all replicas reroute away from a backend.
     pub(crate) fn moved(&self, name: &BackendName, now: Timestamp) -> f64 {
         let views = self.of(name, now);

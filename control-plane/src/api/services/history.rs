@@ -3,10 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, ids::ServiceName};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use rampmeter_api::{
     convert::{duration_up_to, timestamp},
-    store::OutageRecord,
+    store::{MovePeriod, OutageRecord},
     v1::{self, history_service_server::HistoryService},
 };
 use tonic::{Request, Response, Status};
@@ -18,7 +18,7 @@ use crate::{
     plane::Plane,
     reporting::{
         ReportingContext, graphs,
-        outages::{self, describe, region, region_report},
+        outages::{self, describe, moves, region, region_report},
         what_if,
     },
     state::{
@@ -43,6 +43,29 @@ const ENDPOINT_EVENTS: usize = 12;
 /// The number of graph points per response page, which is about 1 MiB.
 const POINTS: usize = 20_000;
 
+/// An entry in the list of outages.
+#[derive(Clone, Copy)]
+enum Listed<'a> {
+    Outage(&'a OutageRecord),
+    Moves(&'a MovePeriod),
+}
+
+impl<'a> Listed<'a> {
+    fn start_and_backend(self) -> (u64, &'a str) {
+        match self {
+            Self::Outage(outage) => (outage.start_ms, &outage.backend),
+            Self::Moves(period) => (period.start_ms, &period.backend),
+        }
+    }
+
+    fn wire(self, now: Timestamp) -> v1::Outage {
+        match self {
+            Self::Outage(outage) => outages::wire(outage, now),
+            Self::Moves(period) => moves::wire(period, now),
+        }
+    }
+}
+
 /// The `HistoryService` implementation.
 pub(super) struct History(pub(super) Arc<Plane>);
 
@@ -58,15 +81,20 @@ impl HistoryService for History {
         let now = self.0.clock.now();
         let mut response = v1::ListOutagesResponse::default();
         {
-            let outages = &self.0.journal.lock().outages;
-            let is_named = |o: &OutageRecord| {
-                name.is_empty() || o.backend == name || o.backend.split('/').next() == Some(name)
-            };
-            let place = |o: &OutageRecord| format!("{:020} {}", u64::MAX - o.start_ms, o.backend);
-            let found = outages
-                .all()
-                .filter(|o| is_named(o) && !(request.ongoing && o.end_ms > 0));
-            let mut found: Vec<_> = found.map(|outage| (place(outage), outage)).collect();
+            let tables = self.0.journal.lock();
+            let outages = tables.outages.all();
+            let outages = outages.filter(|o| !(request.ongoing && o.end_ms > 0));
+            let periods = tables.move_periods.all().filter(|_| !request.ongoing);
+            let all = outages
+                .map(Listed::Outage)
+                .chain(periods.map(Listed::Moves));
+            let found = all.filter_map(|listed| {
+                let (start_ms, backend) = listed.start_and_backend();
+                let is_named =
+                    name.is_empty() || backend == name || backend.split('/').next() == Some(name);
+                is_named.then(|| (format!("{:020} {backend}", u64::MAX - start_ms), listed))
+            });
+            let mut found = Vec::from_iter(found);
             found.sort_by(|a, b| a.0.cmp(&b.0));
             let (page, next) = paging::page(
                 found.into_iter(),
@@ -74,7 +102,7 @@ impl HistoryService for History {
                 size as u32,
                 &request.page_token,
             )?;
-            response.outages = page.iter().map(|(_, o)| outages::wire(o, now)).collect();
+            response.outages = page.iter().map(|(_, listed)| listed.wire(now)).collect();
             response.next_page_token = next;
         }
         if response.outages.is_empty() && request.page_token.is_empty() {
@@ -103,6 +131,9 @@ impl HistoryService for History {
             outages.get(&id).or_else(latest).cloned()
         };
         let Some(record) = found else {
+            if let Some(response) = self.move_report(&id).await {
+                return Ok(Response::new(response));
+            }
             let name = id.split('@').next().unwrap_or_default();
             if !plane.config().is_some_and(|fleet| {
                 what_if::regions(&fleet)
@@ -184,6 +215,24 @@ fn is_about_endpoints(event: &v1::Event) -> bool {
 }
 
 impl History {
+    /// Reports on the period of moved requests with this ID, or on the latest one of this backend.
+    async fn move_report(&self, id: &str) -> Option<v1::GetOutageResponse> {
+        let period = {
+            let periods = &self.0.journal().lock().move_periods;
+            periods
+                .get(id)
+                .or_else(|| periods.of(id).next_back())
+                .cloned()
+        }?;
+        let events = self.events(&moves::as_outage(&period)).await;
+        let now = self.0.clock().now();
+        let mut response = v1::GetOutageResponse::default();
+        response.markdown = moves::words::markdown(&period, events.as_deref(), now);
+        response.events = events.unwrap_or_default();
+        response.outage = Some(moves::wire(&period, now));
+        Some(response)
+    }
+
     /// Checks that `name` is a configured backend or service. Call this only if no outages were
     /// found for the name, because a backend that has been removed can still have outage records.
     fn check_name(&self, name: &str) -> Result<(), Status> {

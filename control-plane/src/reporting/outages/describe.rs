@@ -209,6 +209,11 @@ pub(crate) fn markdown(
     ] {
         let _ = writeln!(text, "| {name} | {value} |");
     }
+    with_timeline(text, events)
+}
+
+/// Completes a Markdown report with the table of its `events`.
+pub(super) fn with_timeline(mut text: String, events: Option<&[v1::FoldedEvent]>) -> String {
     text += "\nRequest counts are estimated from rates and may be off by a few percent.\n\n## \
          Timeline\n\n";
     match events {

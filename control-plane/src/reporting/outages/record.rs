@@ -35,7 +35,7 @@ const LONGEST_STEP: Duration = Duration::from_secs(15);
 
 /// The interval, in milliseconds, at which a record is written to the store when only its request
 /// counts have changed.
-const STORED_EVERY_MS: u64 = 5000;
+pub(super) const STORED_EVERY_MS: u64 = 5000;
 
 /// Opens, updates or closes a backend's outage record to match the backend's current `situation`,
 /// and returns the records that changed.

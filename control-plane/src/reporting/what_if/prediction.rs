@@ -4,7 +4,8 @@
 
 use breaker_core::{
     ByPriority, Plan, Priority, Timestamp,
-    plan::{PlanInput, plan},
+    moves::Interchangeable,
+    plan::{PlanInput, plan, whole},
 };
 use rampmeter_api::v1::{self, Fate, Survival};
 
@@ -16,6 +17,7 @@ const NOTHING: f64 = 0.005;
 /// reason, if any, why the service's traffic would not fail over.
 pub(super) fn predict(
     mut input: PlanInput,
+    interchangeable: Interchangeable,
     region: &str,
     obstacle: Option<Fate>,
 ) -> v1::Prediction {
@@ -25,7 +27,11 @@ pub(super) fn predict(
             .get_mut(region)
             .into_iter()
             .for_each(|lost| lost.admission = admission);
-        plan(&input, None, Timestamp::default())
+        if interchangeable.moves_whole() {
+            whole::plan(&input, Timestamp::default())
+        } else {
+            plan(&input, None, Timestamp::default())
+        }
     });
     let wanted = input
         .origins
@@ -286,7 +292,7 @@ mod tests {
             target_utilization: 0.8,
             failback_per_second: f64::INFINITY,
         };
-        predict(input, region, obstacle)
+        predict(input, Interchangeable::default(), region, obstacle)
     }
 
     #[test]

@@ -8,8 +8,8 @@ use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
     store::{
-        Approval, ChangedStatuses, Command, FailedTrials, KnownReplica, LastServed, Loss, Order,
-        OtherStore, OutageRecord, Peak,
+        Approval, ChangedStatuses, Command, FailedTrials, KnownReplica, LastServed, Loss,
+        MovePeriod, Order, OtherStore, OutageRecord, Peak,
     },
     v1::{self, RegionOutage},
 };
@@ -294,11 +294,7 @@ impl Record for OutageRecord {
     const KEPT_FOR: Duration = Duration::from_hours(90 * 24);
 
     fn key(&self) -> String {
-        format!(
-            "{}@{}Z",
-            self.backend,
-            date_and_time(Timestamp::from_millis(self.start_ms)).replace(' ', "T")
-        )
+        outage_id(&self.backend, self.start_ms)
     }
 
     fn time(&self) -> Timestamp {
@@ -319,6 +315,27 @@ impl Record for OutageRecord {
             *ours = theirs.count.max(*ours);
         }
     }
+}
+
+impl Record for MovePeriod {
+    const KIND: &'static str = "move-period";
+    const IS_DECISION: bool = false;
+    /// These records have their own limit, so that frequent small moves cannot displace outages.
+    const MOST: usize = 5000;
+    const KEPT_FOR: Duration = OutageRecord::KEPT_FOR;
+
+    fn key(&self) -> String {
+        outage_id(&self.backend, self.start_ms)
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.update_ms)
+    }
+}
+
+fn outage_id(backend: &str, start_ms: u64) -> String {
+    let start = date_and_time(Timestamp::from_millis(start_ms));
+    format!("{backend}@{}Z", start.replace(' ', "T"))
 }
 
 /// Returns the counter of failed trial requests that the outage record keeps for `replica`. Adds a

@@ -61,6 +61,9 @@ pub struct Queue {
     left_ms: AtomicU64,
     /// When the backend's breaker last opened, in milliseconds on the agent's clock.
     opened_ms: AtomicU64,
+    /// Whether an overload has been sustained under the current learned limit. This stays set until
+    /// the limit is lifted, because moving the excess removes the backlog that showed the overload.
+    is_overloaded: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -170,9 +173,22 @@ impl Queue {
         now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
     }
 
+    /// Returns whether the backend's overload is known to be sustained.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.is_overloaded.load(Relaxed)
+    }
+
     /// Applies `grant`, this agent's share of the learned concurrency limit, to the queue. Then
     /// rejects the requests that have waited too long and that the backend has no capacity for.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
+        let was_overloaded = self.is_overloaded();
+        let is_overloaded = grant
+            .is_some_and(|grant| was_overloaded || grant.served.iter().any(|share| *share < 1.0));
+        self.is_overloaded.store(is_overloaded, Relaxed);
+        if is_overloaded && !was_overloaded {
+            // The queued requests may now go to another region.
+            self.wake_all();
+        }
         let mut sub_queues = self.lock();
         let is_patient = self.settings.load().timeout.is_some();
         sub_queues.grant = grant;

@@ -23,7 +23,7 @@ use super::{queue::LONGEST_WAIT, sub_queues::Entry};
 use crate::{
     admit::{
         backend::{Backend, BackendIndex},
-        counts::recorder::Tally,
+        counts::{diversion::DiversionReason, recorder::Tally},
         gate::{Admission, CoreGate, MakeRoom, refusal},
         latency::overdue::NOTICED,
         permit::Permit,
@@ -142,7 +142,11 @@ impl CoreGate {
             ) {
                 shard.recorder.count(Tally::of_refusal(full.reason));
             }
-            shard.count_refused(full.reason);
+            shard.count_refused(DiversionReason::of_refusal(
+                full.reason,
+                true,
+                &shard.shared,
+            ));
         }
         service.shards[self.core()].counts.count(Tally::Refused);
         Err(Denied::Refused(full))

@@ -43,11 +43,8 @@ pub enum DiversionReason {
     AfterRefusal,
     /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// The request was diverted because the control plane restricts this backend, although the
-    /// failover plan still sends the request there. This happens in two cases:
-    ///
-    /// * The restriction is a throttle, or a breaker for a single point of presence (POP).
-    /// * The restriction is of any other kind, and the updated plan is late or awaiting approval.
+    /// The sum of the reasons from `BreakerOpen` to `LearnedLimit`, for the metric and the page that
+    /// were released without them.
     Decision,
     /// The request was diverted because connections to all of the backend's endpoints keep
     /// breaking.
@@ -56,13 +53,23 @@ pub enum DiversionReason {
     /// standby is any region except this POP's first choice. It is busy if it is under high load or
     /// at its learned concurrency limit.
     Loaded,
+    /// The request was diverted because the breaker of the fleet or the POP is OPEN or HALF_OPEN.
+    BreakerOpen,
+    /// The request was diverted because the breaker of the fleet or the POP is ramping up.
+    Ramp,
+    /// The request was diverted because an operator has forced the breaker open.
+    Override,
+    /// The request was diverted because the throttle did not admit it.
+    Throttle,
+    /// The request was diverted because the backend is at its learned concurrency limit.
+    LearnedLimit,
 }
 
 /// The number of diversion reasons.
-const REASONS: usize = DiversionReason::ALL.len();
+const REASONS: usize = DiversionReason::ALL.len() + DiversionReason::DECISIONS.len();
 
 impl DiversionReason {
-    /// All reasons, in the order of their discriminants.
+    /// The reasons in `rampmeter_agent_moved_total` and `/state`, in the order of their discriminants.
     pub const ALL: [Self; 12] = [
         Self::RetryAfter,
         Self::Slow,
@@ -76,6 +83,15 @@ impl DiversionReason {
         Self::Decision,
         Self::Resets,
         Self::Loaded,
+    ];
+
+    /// The reasons that `Decision` sums up. Their discriminants follow those of `ALL`.
+    const DECISIONS: [Self; 5] = [
+        Self::BreakerOpen,
+        Self::Ramp,
+        Self::Override,
+        Self::Throttle,
+        Self::LearnedLimit,
     ];
 
     /// Returns the reason's name as used in `/state`, metrics and the access log.
@@ -93,21 +109,30 @@ impl DiversionReason {
             Self::Decision => "decision",
             Self::Resets => "resets",
             Self::Loaded => "loaded",
+            Self::BreakerOpen => "breaker_open",
+            Self::Ramp => "ramp",
+            Self::Override => "override",
+            Self::Throttle => "throttle",
+            Self::LearnedLimit => "learned_limit",
         }
     }
 
     /// Returns the diversion reason for a request that this backend's admission check has just
-    /// rejected.
-    pub(in crate::admit) fn of_refusal(reason: RejectionReason, shared: &SharedState) -> Self {
+    /// rejected. `may_wait` tells the learned limit from the throttle, which share a rejection reason.
+    pub(in crate::admit) fn of_refusal(
+        reason: RejectionReason,
+        may_wait: bool,
+        shared: &SharedState,
+    ) -> Self {
         match reason {
             RejectionReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
             RejectionReason::Local => Self::LocalRamp,
             RejectionReason::Limit | RejectionReason::QueueTimeout => Self::Limit,
-            RejectionReason::Open
-            | RejectionReason::HalfOpen
-            | RejectionReason::Ramp
-            | RejectionReason::Override
-            | RejectionReason::Throttle => Self::Decision,
+            RejectionReason::Open | RejectionReason::HalfOpen => Self::BreakerOpen,
+            RejectionReason::Ramp => Self::Ramp,
+            RejectionReason::Override => Self::Override,
+            RejectionReason::Throttle if may_wait => Self::LearnedLimit,
+            RejectionReason::Throttle => Self::Throttle,
         }
     }
 }
@@ -167,9 +192,29 @@ impl DiversionCounts {
         self
     }
 
-    /// Returns each diversion reason with its counts.
-    pub fn by_reason(self) -> impl Iterator<Item = (DiversionReason, Diverted)> {
+    /// Returns each reason of [`DiversionReason::ALL`] with its counts.
+    pub fn by_reason(mut self) -> impl Iterator<Item = (DiversionReason, Diverted)> {
+        for (_, part) in self.by_decision() {
+            let sum = &mut self.0[DiversionReason::Decision as usize];
+            sum.moved += part.moved;
+            sum.refused += part.refused;
+        }
         DiversionReason::ALL.into_iter().zip(self.0)
+    }
+
+    /// Returns each reason that [`DiversionReason::Decision`] sums up, with its counts.
+    pub fn by_decision(self) -> impl Iterator<Item = (DiversionReason, Diverted)> {
+        DiversionReason::DECISIONS
+            .into_iter()
+            .map(move |reason| (reason, self.0[reason as usize]))
+    }
+
+    /// Returns every reason with its own counts, so that each request appears once.
+    pub(crate) fn by_cause(self) -> impl Iterator<Item = (DiversionReason, Diverted)> {
+        DiversionReason::ALL
+            .into_iter()
+            .zip(self.0)
+            .chain(self.by_decision())
     }
 }
 
@@ -203,8 +248,7 @@ impl Shard {
 
     /// Counts a request that was not admitted to this backend and that no other region took.
     #[cold]
-    pub(in crate::admit) fn count_refused(&self, reason: RejectionReason) {
-        let reason = DiversionReason::of_refusal(reason, &self.shared);
+    pub(in crate::admit) fn count_refused(&self, reason: DiversionReason) {
         self.diversions.of(reason).refused.fetch_add(1, Relaxed);
     }
 }

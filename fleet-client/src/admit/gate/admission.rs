@@ -11,7 +11,7 @@ use breaker_core::{breaker::Version, shed::ShedKey, steering::Fault, time::Times
 use super::{CoreGate, LEFT_OVER, MakeRoom};
 use crate::admit::{
     backend::{Backend, BackendIndex, Shard},
-    counts::recorder::Tally,
+    counts::{diversion::DiversionReason, recorder::Tally},
     latency::long_polls::Handling,
     lease::Lease,
     permit::{Admitted, Permit},
@@ -348,6 +348,11 @@ impl Admission<'_> {
 }
 
 impl Refused {
+    /// Returns the reason under which the request is counted if it moves or is rejected.
+    pub(super) fn cause(&self, backend: &Backend) -> DiversionReason {
+        DiversionReason::of_refusal(self.reason, self.may_wait(backend), &backend.shared)
+    }
+
     /// Returns whether the request was rejected only by a concurrency limit for which queueing is
     /// enabled.
     fn may_wait(&self, backend: &Backend) -> bool {

@@ -6,6 +6,7 @@ use breaker_core::plan::bands::AssignedRegion;
 use crate::{
     admit::{
         backend::BackendIndex,
+        counts::diversion::DiversionReason,
         gate::{Admission, CoreGate},
         permit::Permit,
         rejection::{Rejected, RejectionReason},
@@ -86,7 +87,11 @@ impl Admission<'_> {
         let is_out = |at: usize| {
             at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
         };
+        let may_move = self.regions[failed]
+            .shared
+            .may_move(DiversionReason::AfterFailure, self.info);
         let (bands, planned) = match &self.routing.course {
+            Strategy::InOrder(_) if !may_move => return None,
             Strategy::InOrder(order) => {
                 let others = order.iter().filter(|at| !is_out(**at));
                 let best = others.clone().min_by_key(|at| self.is_busier(**at))?;
@@ -118,7 +123,9 @@ impl Admission<'_> {
                 self.refused_share(at, planned)
             }
         };
-        let other = self.alternate(bands, placed, refused_by)?;
+        let other = self
+            .alternate(bands, placed, refused_by)
+            .filter(|_| may_move)?;
         self.ask(&self.regions[other], planned).ok()
     }
 }

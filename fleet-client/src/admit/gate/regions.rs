@@ -1,5 +1,5 @@
 //! Picks the region for a request, and an alternative if that region rejects the request or is
-//! being avoided.
+//! being avoided. A request leaves its region only for a reason that `admit::moves` allows.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -25,52 +25,69 @@ impl Admission<'_> {
     /// If all regions reject the request, the rejection from `order[0]` is returned, because that
     /// is where this POP's traffic will go once the regions recover.
     pub(in crate::admit) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
+        let Some(&home) = order.first() else {
+            return Err(Denied::NoRegion);
+        };
+        let mut reason = self.reason_to_skip(home);
         // Regions are tried in three passes: normal (0), heavily loaded (1) and avoided (2). Assign
         // each region to a pass up front, stored in two bits per region, because a region's state
         // may change during the loop.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
-            let turn = if self.avoids(*at) {
-                2
-            } else {
-                u128::from(self.is_busier(*at))
+            let turn = match (nth, reason) {
+                (0, None) => 0,
+                (0, Some(DiversionReason::Loaded)) => 1,
+                _ if self.avoids(*at) => 2,
+                _ => u128::from(self.is_busier(*at)),
             };
             bits | turn << (nth % 64 * 2)
         });
-        let mut first: Option<(&Arc<Backend>, Refused)> = None;
+        let home = &self.regions[home];
+        let mut of_home = None;
         for turn in 0..3 {
             let now = |(nth, _): &(usize, &usize)| (turns >> (nth % 64 * 2)) & 3 == turn;
             for (nth, region) in order.iter().enumerate().filter(now) {
-                let backend = &self.regions[*region];
-                match self.ask(backend, false) {
-                    Ok(permit) if nth == 0 => return Ok(permit),
-                    Ok(permit) => {
-                        let home = &self.regions[order[0]];
-                        let of_home = first.filter(|(asked, _)| Arc::ptr_eq(asked, home));
-                        return Ok(self.moved(home, of_home.map(|(_, refused)| refused), permit));
+                match (self.ask(&self.regions[*region], false), reason) {
+                    (Ok(permit), Some(reason)) if nth > 0 => {
+                        return Ok(self.moved(home, reason, permit));
                     }
-                    Err(refused) if nth == 0 || first.is_none() => first = Some((backend, refused)),
-                    Err(_) => {}
+                    (Ok(permit), _) => return Ok(permit),
+                    (Err(refused), _) if nth == 0 => {
+                        of_home = Some(refused);
+                        reason = self.reason_to_leave(home, refused).or(reason);
+                        if reason.is_none() {
+                            return Err(self.refuse(home, refused));
+                        }
+                    }
+                    (Err(_), _) => {}
                 }
             }
         }
-        Err(first.map_or(Denied::NoRegion, |(backend, refused)| {
-            self.refuse(backend, refused)
-        }))
+        Err(of_home.map_or(Denied::NoRegion, |refused| self.refuse(home, refused)))
+    }
+
+    /// Returns why the request should try other regions before the one at index `at`, or `None` if
+    /// there is no reason that is strong enough for this request.
+    #[inline]
+    fn reason_to_skip(&self, at: usize) -> Option<DiversionReason> {
+        let shard = &self.regions[at].shards[self.gate.core()];
+        let is_allowed = |reason: &DiversionReason| shard.shared.may_move(*reason, self.info);
+        let avoided = || shard.avoided_for(self.info, self.now).find(is_allowed);
+        let loaded = || self.is_busier(at).then_some(DiversionReason::Loaded);
+        self.avoids(at)
+            .then(avoided)
+            .flatten()
+            .or_else(|| loaded().filter(is_allowed))
+    }
+
+    /// Returns the reason for moving a request that `from` has rejected, or `None` if that reason is
+    /// too weak for this request.
+    fn reason_to_leave(&self, from: &Backend, refused: Refused) -> Option<DiversionReason> {
+        Some(refused.cause(from)).filter(|reason| from.shared.may_move(*reason, self.info))
     }
 
     /// Counts a request that was meant for the backend `from`, but was admitted in another region.
-    /// `refused` says why `from` rejected the request, or is `None` if `from` was skipped because
-    /// of known problems or high load.
-    fn moved(&self, from: &Backend, refused: Option<Refused>, mut permit: Permit) -> Permit {
-        let shard = &from.shards[self.gate.core()];
-        let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
-        let reason = match refused {
-            Some(refused) => Some(DiversionReason::of_refusal(refused.reason, &shard.shared)),
-            None => shard.avoided_for(self.info, self.now),
-        };
-        if let Some(reason) = reason.or_else(|| is_loaded().then_some(DiversionReason::Loaded)) {
-            shard.count_moved(reason, &mut permit);
-        }
+    fn moved(&self, from: &Backend, reason: DiversionReason, mut permit: Permit) -> Permit {
+        from.shards[self.gate.core()].count_moved(reason, &mut permit);
         permit
     }
 
@@ -79,7 +96,7 @@ impl Admission<'_> {
     fn refuse(&self, backend: &Backend, refused: Refused) -> Denied {
         let denied = self.denied(backend, refused);
         if self.waited_for.is_none() && !matches!(denied, Denied::Full(_)) {
-            backend.shards[self.gate.core()].count_refused(refused.reason);
+            backend.shards[self.gate.core()].count_refused(refused.cause(backend));
         }
         denied
     }
@@ -182,14 +199,17 @@ impl Admission<'_> {
         planned: bool,
     ) -> Result<Permit, Denied> {
         let backend = &self.regions[placed.region];
-        if (self.avoids(placed.region) || self.is_busier(placed.region))
+        if let Some(reason) = self.reason_to_skip(placed.region)
             && let Some(permit) = self.ask_instead(bands, placed, planned)
         {
-            return Ok(self.moved(backend, None, permit));
+            return Ok(self.moved(backend, reason, permit));
         }
         let refused = match self.ask(backend, planned) {
             Ok(permit) => return Ok(permit),
             Err(refused) => refused,
+        };
+        let Some(reason) = self.reason_to_leave(backend, refused) else {
+            return Err(self.refuse(backend, refused));
         };
         let placed = AssignedRegion {
             within: refused.among.unwrap_or(placed.within),
@@ -204,14 +224,14 @@ impl Admission<'_> {
         };
         let other = self.alternate(bands, placed, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
-            Some(Ok(permit)) => Ok(self.moved(backend, Some(refused), permit)),
+            Some(Ok(permit)) => Ok(self.moved(backend, reason, permit)),
             Some(Err(_)) => Err(self.refuse(backend, refused)),
             // Before rejecting the request, offer it to the less preferred regions as a trial that
             // tests their recovery. A region with a half-open breaker gets no other traffic, so
             // without such trials its breaker could never close.
             None => {
                 let trial = self.claim_trial_among(&self.regions[placed.region + 1..]);
-                let trial = trial.map(|trial| self.moved(backend, Some(refused), trial));
+                let trial = trial.map(|trial| self.moved(backend, reason, trial));
                 trial.ok_or_else(|| self.refuse(backend, refused))
             }
         }
@@ -250,7 +270,12 @@ impl Admission<'_> {
             let asked = self.ask(home, true);
             return asked.map_err(|refused| self.refuse(home, refused));
         }
-        if let Some(trial) = self.claim_trial_among(self.regions) {
+        // Traffic that moves as a whole tests only the regions to which it would return.
+        let used = bands.regions().iter().position(|band| band.share > 0.0);
+        let tested = used.filter(|_| home.shared.moves_whole());
+        if let Some(trial) =
+            self.claim_trial_among(&self.regions[..tested.unwrap_or(self.regions.len())])
+        {
             return Ok(trial);
         }
         let shed = bands.shed();

@@ -10,7 +10,8 @@ use breaker_core::{
 use fleet_config::model::{Backend, Service};
 
 /// Plans the demand in the last plan of `steering` without the `unusable` regions. Returns `None`
-/// if there is no last plan, no region is left, or failover needs an operator's approval.
+/// if there is no last plan, no region is left, failover needs an operator's approval, or the
+/// traffic moves only as a whole. An agent cannot tell whether other agents have lost the region too.
 pub(super) fn without(
     unusable: &BTreeSet<&str>,
     service: &Service,
@@ -18,10 +19,9 @@ pub(super) fn without(
     now: Timestamp,
 ) -> Option<Plan> {
     let settings = SteeringSettings::from(service.failover.unwrap_or_default());
-    let last = steering
-        .plan
-        .as_ref()
-        .filter(|_| settings.mode == FailoverMode::Automatic)?;
+    let last = steering.plan.as_ref().filter(|_| {
+        settings.mode == FailoverMode::Automatic && !service.interchangeable.moves_whole()
+    })?;
     let regions = service.backends.iter().map(|(region, backend)| {
         let capacity = capacity(service, backend, last, settings.target_utilization);
         let input = RegionInput {

@@ -152,6 +152,17 @@ fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
             Vec::from_iter(counts.map(|(reason, count)| (reason.as_str(), count.moved)))
         },
     );
+    let help = "The requests that rampmeter_agent_moved_total counts under the reason `decision`, by \
+         their cause.";
+    listed.by(
+        all.counter("rampmeter_agent_moved_by_decision_total", help),
+        "reason",
+        |w| {
+            let counts = DiversionCounts::of(&w.backend).by_decision();
+            let counts = counts.filter(|(_, count)| count.moved > 0);
+            Vec::from_iter(counts.map(|(reason, count)| (reason.as_str(), count.moved)))
+        },
+    );
     let help = "1 if this agent tries other regions before this backend, by reason.";
     listed.by(all.gauge("rampmeter_agent_avoided", help), "reason", |w| {
         AVOID_REASONS.map(|reason| (reason.as_str(), w.backend.shared.avoid.holds(reason, now)))

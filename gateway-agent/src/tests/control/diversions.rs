@@ -17,6 +17,13 @@ fn rigs(settings: &str) -> [Rig; 2] {
     rigs
 }
 
+fn repeatable() -> RequestInfo {
+    RequestInfo {
+        idempotent: true,
+        ..RequestInfo::default()
+    }
+}
+
 fn first(rig: &Rig) -> Arc<SharedState> {
     rig.control.backends["pay/a"].backend.shared.clone()
 }
@@ -92,8 +99,7 @@ fn a_retry_after_is_named() {
             rig.pass(secs(1));
             first(&rig).avoid.refused(rig.now(), Some(secs(60)));
         }
-        let info = RequestInfo::default();
-        moves_for(&mut rig, &info, "retry_after", Reason::RetryAfter);
+        moves_for(&mut rig, &repeatable(), "retry_after", Reason::RetryAfter);
         assert_eq!(shown(&rig)["avoided"][0]["reason"], "retry_after");
         assert_eq!(sample(&rig, "avoided", "retry_after"), Some(1));
         assert_eq!(sample(&rig, "avoided", "slow"), Some(0));
@@ -104,7 +110,7 @@ fn a_retry_after_is_named() {
 fn slowness_is_named_with_its_end() {
     for mut rig in rigs("") {
         first(&rig).avoid.slow(rig.now(), secs(3600));
-        moves_for(&mut rig, &RequestInfo::default(), "slow", Reason::Slow);
+        moves_for(&mut rig, &repeatable(), "slow", Reason::Slow);
         let avoided = &shown(&rig)["avoided"][0];
         assert_eq!(avoided["reason"], "slow");
         let left = avoided["ends_in_ms"].as_u64().expect("a number");
@@ -117,7 +123,7 @@ fn a_loaded_standby_is_named() {
     let [_, mut rig] = rigs("");
     rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 1.0)]));
     let service = rig.service();
-    let info = RequestInfo::default();
+    let info = repeatable();
     let _in_flight = rig.wish_of(&service, &info).unwrap();
     service.regions[1].shared.avoid.set_loaded(true);
     assert_eq!(rig.send(1, &info), [0, 0, 1, 0]);
@@ -152,9 +158,9 @@ fn broken_connections_are_named_and_count_for_ten_seconds() {
     for mut rig in rigs("") {
         first(&rig).avoid.resets(rig.now());
         assert_eq!(sample(&rig, "avoided", "resets"), Some(1));
-        moves_for(&mut rig, &RequestInfo::default(), "resets", Reason::Resets);
+        moves_for(&mut rig, &repeatable(), "resets", Reason::Resets);
         rig.pass(secs(9));
-        assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
+        assert_eq!(rig.send(10, &repeatable()), [10, 0, 0, 0]);
     }
 }
 
@@ -201,7 +207,11 @@ fn a_decision_that_the_plan_does_not_include_is_named() {
             &mut rig,
             &RequestInfo::default(),
             "decision",
-            Reason::Decision,
+            Reason::BreakerOpen,
+        );
+        assert_eq!(
+            sample(&rig, "moved_by_decision_total", "breaker_open"),
+            Some(10)
         );
     }
 }

@@ -167,7 +167,7 @@ impl Proxy {
             );
             if moved > 0 || (weight.limit.is_some() && outcomes.refused > 0) {
                 let mut diverted = v1::DiversionReport::default();
-                diverted.set_reason(v1::DiversionReason::Decision);
+                diverted.set_reason(diversion_reason(weight.limit));
                 diverted.backend = name.to_string();
                 diverted.moved = moved;
                 diverted.refused = outcomes.refused;
@@ -238,4 +238,15 @@ fn rejections(reason: RejectionReason, count: u64) -> v1::Rejections {
         _ => &mut all.open,
     } = count;
     all
+}
+
+/// Returns why the routing weights keep requests from a region that has this `limit`.
+const fn diversion_reason(limit: Option<RejectionReason>) -> v1::DiversionReason {
+    match limit {
+        Some(RejectionReason::Open | RejectionReason::HalfOpen) => v1::DiversionReason::BreakerOpen,
+        Some(RejectionReason::Ramp) => v1::DiversionReason::Ramp,
+        Some(RejectionReason::Override) => v1::DiversionReason::Override,
+        Some(RejectionReason::Throttle) => v1::DiversionReason::Throttle,
+        _ => v1::DiversionReason::Unspecified,
+    }
 }

@@ -4,10 +4,10 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use breaker_core::{BackendName, PopId};
-use rampmeter_api::v1::{DiversionReason, OutageCause};
+use rampmeter_api::v1::DiversionReason;
 
 use crate::{
-    aggregation::AggregationContext, plane::Plane, reporting::outages::describe,
+    aggregation::AggregationContext, plane::Plane, reporting::outages::moves::words::why,
     state::StateContext, store::DiversionView,
 };
 
@@ -118,35 +118,6 @@ impl<'a> Sum<'a> {
         } else {
             format!("{} and {last}", words.join(", "))
         }
-    }
-}
-
-fn why(reason: DiversionReason) -> &'static str {
-    match reason {
-        DiversionReason::RetryAfter => {
-            "the backend keeps rejecting requests with a Retry-After header"
-        }
-        DiversionReason::Resets => "connections to all of the backend's endpoints keep breaking",
-        DiversionReason::Loaded => {
-            "the backend is a heavily loaded standby, and another standby has more spare capacity"
-        }
-        DiversionReason::Slow => "the backend's latency from there is far above its baseline",
-        DiversionReason::Unhealthy => "all of the backend's endpoints fail their health checks",
-        DiversionReason::FailingUrl => "the requests are for a URL that fails at this backend",
-        DiversionReason::LocalOpen => "the local breaker is open",
-        DiversionReason::LocalRamp => "the local breaker is ramping up after being open",
-        DiversionReason::Limit => describe::cause(OutageCause::Limit),
-        DiversionReason::AfterRefusal => {
-            "the backend rejected the requests, so they are retried in another region"
-        }
-        DiversionReason::AfterFailure => {
-            "the requests failed at the backend, so they are retried in another region"
-        }
-        DiversionReason::Decision => {
-            "the requests are not admitted by the fleet or POP breaker, the concurrency limit, \
-             the throttle or an override"
-        }
-        _ => "this control plane is too old to know the reason",
     }
 }
 
