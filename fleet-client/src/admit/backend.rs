@@ -40,10 +40,7 @@ use crate::{
             baseline::Baselines, long_polls::LongPolls, round_trip::RoundTrip, stall::Stall,
             streams::Streams,
         },
-        outliers::{
-            endpoints::FailedEndpoints,
-            samples::{Moved, RecentRequests},
-        },
+        outliers::{endpoints::FailedEndpoints, samples::Moved},
         permit::Permit,
         rule::AdmissionRule,
         samples::Samples,
@@ -131,7 +128,6 @@ impl Backend {
                 waits: WaitCounts::default(),
                 shed_positions: ByPriority::default(),
                 samples: Samples::marking(mark.clone()),
-                lately: RecentRequests::default(),
                 shared: shared.clone(),
             })
         };
@@ -358,7 +354,6 @@ pub struct Shard {
     pub(crate) shed_positions: ByPriority,
     /// The outcomes that the background task has not collected yet.
     pub(crate) samples: Samples,
-    pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
 }
 
@@ -397,9 +392,6 @@ impl Shard {
     /// request fails. A slow call does not start the recording, because some calls are slow by
     /// chance.
     pub(crate) fn note(&self, permit: &Permit, seen: Seen) {
-        if seen.overdue == 0 {
-            self.lately.add(&permit.info);
-        }
         let bad = seen.counts.failures + seen.counts.overloads > 0;
         let failing = self.shared.failing.load(Relaxed);
         if !failing && !bad {

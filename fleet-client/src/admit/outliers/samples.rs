@@ -8,7 +8,7 @@ use std::{
     sync::{
         OnceLock,
         atomic::{
-            AtomicBool, AtomicU64, AtomicUsize,
+            AtomicBool, AtomicU64,
             Ordering::{AcqRel, Acquire, Relaxed, Release},
         },
     },
@@ -17,11 +17,7 @@ use std::{
 
 use breaker_core::{Seen, Timestamp, kinds::MAX_MOVED};
 
-use crate::admit::{
-    latency::request_class::RequestClass,
-    outliers::counts::{GroupBy, Part},
-    service::RequestInfo,
-};
+use crate::admit::latency::request_class::RequestClass;
 
 #[doc(hidden)]
 pub use crate::released::admit_outliers_samples::*;
@@ -39,53 +35,6 @@ pub struct OutcomeSample {
     /// What this request adds to the breaker's counts of requests, failures, overloads and slow
     /// calls.
     pub seen: Seen,
-}
-
-/// The number of recent requests that a core remembers, to estimate a URL's or client's share of
-/// the traffic. A sample of this size can distinguish a share of 10 % from one above 50 %.
-const LATELY: usize = 64;
-
-/// The URLs and clients of one core's most recent requests. They are used to estimate the traffic
-/// share of a URL or client that starts failing.
-#[derive(Debug, Default)]
-pub(crate) struct RecentRequests {
-    /// A ring buffer with one entry per recent request, holding 32 bits of the URL's hash and 32
-    /// bits of the client's hash. The buffer is allocated on the first request, because a fleet may
-    /// have thousands of backends that this agent never uses.
-    requests: OnceLock<Box<[AtomicU64; LATELY]>>,
-    next: AtomicUsize,
-}
-
-const fn halves(url: u64, caller: u64) -> u64 {
-    (url << 32) | (caller & 0xffff_ffff)
-}
-
-impl RecentRequests {
-    /// Adds a request's URL and client to the ring buffer of recent requests. Only the CPU core
-    /// that owns the buffer may call this.
-    pub(crate) fn add(&self, info: &RequestInfo) {
-        let next = self.next.load(Relaxed);
-        let none = || Box::new([const { AtomicU64::new(0) }; LATELY]);
-        let requests = self.requests.get_or_init(none);
-        requests[next % LATELY].store(halves(info.kind.url, info.client), Relaxed);
-        self.next.store(next.wrapping_add(1), Relaxed);
-    }
-
-    /// Returns the number of recent requests with the given URL or client, and the total number of
-    /// recent requests.
-    pub(crate) fn part(&self, by: GroupBy, hash: u64) -> Part {
-        let mask = match by {
-            GroupBy::Url => halves(u64::MAX, 0),
-            GroupBy::Caller => halves(0, u64::MAX),
-        };
-        let own = halves(hash, hash) & mask;
-        let requests = self.requests.get().into_iter().flat_map(|all| all.iter());
-        let all = requests.take(self.next.load(Relaxed));
-        all.fold((0, 0), |(part, all), request| {
-            let is_own = request.load(Relaxed) & mask == own;
-            (part + u64::from(is_own), all + 1)
-        })
-    }
 }
 
 /// The URLs that fail only at this backend, and are therefore sent to the next region with spare
@@ -236,21 +185,6 @@ impl Moved {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_core_knows_whose_part_of_the_last_requests_was_how_large() {
-        let lately = RecentRequests::default();
-        assert_eq!(lately.part(GroupBy::Url, 7), (0, 0));
-        for nth in 0..200_u64 {
-            let mut info = RequestInfo::default();
-            info.kind.url = if nth % 4 == 0 { 7 } else { 8 };
-            info.client = 5;
-            lately.add(&info);
-        }
-        assert_eq!(lately.part(GroupBy::Url, 7), (16, 64));
-        assert_eq!(lately.part(GroupBy::Caller, 5), (64, 64));
-        assert_eq!(lately.part(GroupBy::Caller, 7), (0, 64));
-    }
 
     const PAUSE: Duration = Duration::from_secs(30);
 
