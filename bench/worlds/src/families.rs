@@ -10,6 +10,7 @@ use crate::{compare, gateways::Side, score::mean, world::World};
 
 /// The recorded families. Each paragraph has a line with the family's name and scores, followed by
 /// one scenario per line. A scenario's line starts with its own percentage of good responses.
+/// Any line may end with the percentage that moved needlessly, which only informs the reader.
 pub(crate) const RECORDED: &str = include_str!("../families.txt");
 
 /// The minimum number of runs for a family, each with a different seed.
@@ -25,6 +26,8 @@ pub(crate) struct Family<'a> {
     pub(crate) waited: f64,
     /// Each scenario's percentage of good responses, and its settings.
     pub(crate) worlds: Vec<(f64, &'a str)>,
+    /// Each scenario's percentage of needless moves. Empty unless the family has been measured.
+    needless: Vec<f64>,
 }
 
 impl<'a> Family<'a> {
@@ -59,9 +62,10 @@ impl<'a> Family<'a> {
                 .lines()
                 .map(|line| {
                     let (good, words) = line.trim().split_once(" % ")?;
-                    Some((good.parse().ok()?, words))
+                    Some((good.parse().ok()?, words.split(" (").next()?))
                 })
                 .collect::<Option<_>>()?,
+            needless: Vec::new(),
         })
     }
 
@@ -77,16 +81,18 @@ impl<'a> Family<'a> {
         let worlds =
             runs.map(|((_, words), seed)| World::parse(&Vec::from_iter(words.split(' ')), seed));
         let scores = compare::scores(&worlds.collect::<Result<Vec<_>, _>>()?, side)?;
-        let each = self.worlds.iter().enumerate().map(|(nth, (_, words))| {
-            let own = scores.iter().skip(nth).step_by(self.worlds.len());
-            (mean(own.map(|score| score.good)), *words)
-        });
+        let of_world = |nth| scores.iter().skip(nth).step_by(self.worlds.len());
+        let each = self.worlds.iter().enumerate();
+        let each =
+            each.map(|(nth, (_, words))| (mean(of_world(nth).map(|score| score.good)), *words));
+        let needless = |nth| mean(of_world(nth).map(|score| score.needless));
         Ok(Self {
             name: self.name,
             good: mean(scores.iter().map(|score| score.good)),
             critical: mean(scores.iter().map(|score| score.by_priority[0])),
             waited: mean(scores.iter().map(|score| score.waited)),
             worlds: each.collect(),
+            needless: (0..self.worlds.len()).map(needless).collect(),
         })
     }
 }
@@ -99,13 +105,21 @@ impl fmt::Display for Family<'_> {
             critical,
             waited,
             worlds,
+            needless,
         } = self;
+        let note = |needless: f64| {
+            let text = (needless > 0.0).then(|| format!(" ({needless:.1} % moved needlessly)"));
+            text.unwrap_or_default()
+        };
         writeln!(
             f,
-            "{name}: {good:.1} % good, {critical:.1} % of critical, {waited:.2} s waited"
+            "{name}: {good:.1} % good, {critical:.1} % of critical, {waited:.2} s waited{}",
+            note(mean(needless.iter().copied()))
         )?;
-        worlds
-            .iter()
-            .try_for_each(|(good, words)| writeln!(f, "  {good:3.0} % {words}"))
+        for (nth, (good, words)) in worlds.iter().enumerate() {
+            let note = note(needless.get(nth).copied().unwrap_or_default());
+            writeln!(f, "  {good:3.0} % {words}{note}")?;
+        }
+        Ok(())
     }
 }

@@ -119,7 +119,7 @@ enum Command {
         side: Side,
     },
     /// Read one scenario per line from standard input, and print one gateway's scores separated by
-    /// tabs: good %, critical %, waited s, busy %, and the scenario
+    /// tabs: good %, critical %, waited s, busy %, needless %, and the scenario
     Score {
         /// The gateway to score
         #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
@@ -240,8 +240,8 @@ impl Command {
                 for (score, line) in scores.iter().zip(text.lines()) {
                     writeln!(
                         out,
-                        "{:.1}\t{:.1}\t{:.2}\t{:.0}\t{line}",
-                        score.good, score.by_priority[0], score.waited, score.busy
+                        "{:.1}\t{:.1}\t{:.2}\t{:.0}\t{:.1}\t{line}",
+                        score.good, score.by_priority[0], score.waited, score.busy, score.needless
                     )?;
                 }
             }

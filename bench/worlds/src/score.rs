@@ -20,8 +20,11 @@ const TIMES_USUAL: f64 = 3.0;
 pub(crate) struct Score {
     pub(crate) calls: usize,
     /// The main score: the percentage of requests that succeeded within both the client's deadline
-    /// and the latency allowance.
+    /// and the latency allowance, without moving needlessly.
     pub(crate) good: f64,
+    /// The percentage of requests that would be good, had they not left their first region without
+    /// a [reason](crate::world::World::reasons_to_leave).
+    pub(crate) needless: f64,
     /// The percentage of good responses for each priority, highest priority first.
     pub(crate) by_priority: [f64; 4],
     /// The mean seconds that a client waited until a response, a rejection or its own timeout.
@@ -49,6 +52,12 @@ impl Score {
         Self::during(stage, run, stage.world.warm..stage.world.end)
     }
 
+    /// Returns the percentage of requests that succeeded in time, in whichever region.
+    #[cfg(test)]
+    pub(crate) fn served(&self) -> f64 {
+        self.good + self.needless
+    }
+
     /// Scores the requests that began within `span`.
     pub(crate) fn during(stage: &Stage, run: &Run, span: Range<f64>) -> Self {
         let [first, end] =
@@ -60,10 +69,19 @@ impl Score {
             .filter(|(call, _)| call.caller == Caller::User)
             .collect();
         let answers = || calls.iter().map(|(_, outcome)| outcome.answer);
-        let is_good = |(call, outcome): &(&Call, &Outcome)| {
+        let is_served = |(call, outcome): &(&Call, &Outcome)| {
             let usual = stage.world.scale * stage.world.profile.usual(call.kind);
             outcome.answer.is_good() && outcome.took <= BEARABLE + TIMES_USUAL * usual
         };
+        let reasons = [0, 1, 2].map(|region| stage.world.reasons_to_leave(region));
+        let is_needless = |(call, outcome): &(&Call, &Outcome)| {
+            let first = stage.order(call.agent)[0];
+            let ended = call.at + outcome.took + call.polls_for().unwrap_or(0.0);
+            let overlaps = |period: &Range<f64>| period.start <= ended && call.at < period.end;
+            matches!(outcome.answer, Answer::From { region, .. } if region != first)
+                && !reasons[first].iter().any(overlaps)
+        };
+        let is_good = |one: &(&Call, &Outcome)| is_served(one) && !is_needless(one);
         let of = |priority| {
             percent(
                 calls
@@ -87,6 +105,7 @@ impl Score {
         Self {
             calls: calls.len(),
             good: percent(calls.iter().map(is_good)),
+            needless: percent(calls.iter().map(|one| is_served(one) && is_needless(one))),
             by_priority: PRIORITIES.map(of),
             waited: mean(sent.map(|(_, outcome)| outcome.took)),
             busy: 100.0 * mean(refused.map(|(_, outcome)| outcome.busy)),

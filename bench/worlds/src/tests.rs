@@ -3,6 +3,7 @@
 mod detection;
 mod distance;
 mod families;
+mod healthy;
 mod kinds;
 mod overload;
 mod quiet;
@@ -196,7 +197,9 @@ fn every_named_world_and_every_row_of_the_table_is_valid() {
         .filter(|name| *name != "trace");
     for words in names.chain(TABLE.iter().copied()) {
         let world = parse(words).unwrap();
-        let is_calm = words.starts_with("healthy") || words.starts_with("heavy");
+        let is_calm = ["healthy", "heavy", "polls"]
+            .iter()
+            .any(|name| words.starts_with(name));
         assert_eq!(world.troubles.is_empty(), is_calm, "{words}");
     }
 }

@@ -7,8 +7,10 @@ pub(crate) mod deployment;
 mod draw;
 pub(crate) mod map;
 pub(crate) mod named;
+mod needless;
 pub(crate) mod partial;
 mod paths;
+mod polls;
 mod settings;
 pub(crate) mod trouble;
 
@@ -84,6 +86,8 @@ pub(crate) struct World {
     pub(crate) deadline: f64,
     pub(crate) retries: u32,
     pub(crate) loops: usize,
+    /// The number of workers that wait for tasks with long polls.
+    pub(crate) pollers: u32,
     pub(crate) priorities: bool,
     pub(crate) heavy: f64,
     pub(crate) impatient: f64,
@@ -139,6 +143,7 @@ impl Default for World {
             deadline: 3.0,
             retries: 0,
             loops: 0,
+            pollers: 0,
             priorities: false,
             heavy: 0.0,
             impatient: 0.0,
@@ -198,6 +203,7 @@ impl World {
         let troubles = self.troubles_at(now);
         let peaks = troubles.filter_map(|(trouble, age)| match &trouble.fault {
             Fault::Crowd { peak } => Some(*peak),
+            Fault::Lull => Some(0.0),
             Fault::Spikes { peak, each } => (age % trouble::SPIKES_EVERY < *each).then_some(*peak),
             Fault::Trace { rates, times } => Some(times * rates[age as usize % rates.len()]),
             _ => None,

@@ -193,11 +193,13 @@ impl Backends {
         let world = &self.stage.world;
         let call = &self.stage.calls[job.call];
         let hit = (call.coldness < world.bypass).then_some(Reply::Status(200, 0));
-        match self
-            .failure(call, place, now)
-            .or(hit)
-            .or_else(|| self.overflow(place))
-        {
+        let failure = self.failure(call, place, now);
+        if let Some(wait) = call.polls_for().filter(|_| failure.is_none()) {
+            let (this, end) = (self.clone(), now + wait + self.pause(place, now + wait));
+            spawn_local(async move { this.reply(place, job, Reply::Status(200, 0), end).await });
+            return;
+        }
+        match failure.or(hit).or_else(|| self.overflow(place)) {
             Some(reply) => {
                 let this = self.clone();
                 spawn_local(async move { this.reply(place, job, reply, now + ERROR_TAKES).await });
@@ -259,6 +261,9 @@ impl Backends {
             }
             Fault::Crash if place.endpoint == 0 => Some(Reply::Reset),
             Fault::BadUrl { status } if call.kind.is_search() => Some(Reply::failure(status)),
+            Fault::Mistakes { status, .. } if call.caller == Caller::Mistaken => {
+                Some(Reply::failure(status))
+            }
             Fault::Abuse { retry_after, .. } if call.caller == Caller::Abuser => {
                 let (second, count) = state.limiter.entry((place.region, call.user)).or_default();
                 *count = if *second == now as u32 { *count + 1 } else { 1 };

@@ -45,7 +45,8 @@ impl Answer {
 pub(crate) struct Outcome {
     /// The result of the last attempt.
     pub(crate) answer: Answer,
-    /// The total duration of all attempts, in seconds.
+    /// The total duration of all attempts in seconds, without the time that a long poll is meant to
+    /// wait.
     pub(crate) took: f64,
     /// The share of workers in the gateway's first region that were busy when the request finished.
     pub(crate) busy: f64,
@@ -94,7 +95,7 @@ pub(crate) async fn run(
             let busy = backends.busy(backends.stage.order(call.agent)[0]);
             Outcome {
                 answer,
-                took: clock.now() - began,
+                took: (clock.now() - began - call.polls_for().unwrap_or(0.0)).max(0.0),
                 busy,
             }
         }));

@@ -44,6 +44,7 @@ families! {
     #[ignore = "slow: .ci/slow runs this test"]
     hangs_with_a_small_standby,
     streams_and_scaling,
+    healthy_services,
     #[ignore = "slow: .ci/slow runs this test"]
     regions_lost_with_the_control_plane,
 }

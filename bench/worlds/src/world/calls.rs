@@ -8,6 +8,7 @@ use http::Method;
 use super::{
     AgentKind, World,
     paths::{self, Path},
+    polls,
     trouble::Fault,
 };
 
@@ -82,6 +83,9 @@ static REPORTS: [Kind; 2] = [
 ];
 static CHAT: [Kind; 1] = [kind(1.0, Method::POST, ("/chat?n=", ""), 5.5)];
 static COMPLETIONS: [Kind; 1] = [kind(1.0, Method::POST, ("/complete?n=", ""), 0.7)];
+
+/// A long poll, whose `work` is the time until its task arrives. It needs no worker.
+pub(super) static POLL: Kind = kind(0.0, Method::POST, ("/tasks/poll?n=", ""), 0.0);
 
 /// The mix of requests that a service receives. The work per request is log-normally distributed
 /// around the median of its kind.
@@ -166,6 +170,7 @@ impl Profile {
 pub(crate) enum Caller {
     User,
     Abuser,
+    Mistaken,
     Batch,
     /// A user of the additional service with this number.
     Neighbour(u32),
@@ -199,8 +204,13 @@ impl Call {
         let path = self.path.text(self.number).unwrap_or_else(of_kind);
         match self.caller {
             Caller::Neighbour(nth) => format!("/neighbour{nth}{path}"),
-            Caller::User | Caller::Abuser | Caller::Batch => path,
+            Caller::User | Caller::Abuser | Caller::Mistaken | Caller::Batch => path,
         }
+    }
+
+    /// Returns the seconds for which the request waits by design, if it is a long poll.
+    pub(crate) fn polls_for(&self) -> Option<f64> {
+        std::ptr::eq(self.kind, &raw const POLL).then_some(self.work)
     }
 
     /// Returns the client's IP address, which is on the loopback network.
@@ -214,8 +224,11 @@ pub(crate) fn of(world: &World) -> Vec<Call> {
     let mut rng = Rng::with_seed(world.seed ^ u64::from_be_bytes(*b"   calls"));
     let times = arrivals(world.end, |now| world.demand(now), &mut rng);
     let mut calls: Vec<_> = times.iter().map(|at| user(world, *at, &mut rng)).collect();
+    calls.extend(polls::of(world, &calls));
     for trouble in &world.troubles {
-        let (Fault::Abuse { rate, .. } | Fault::Batch { rate, .. }) = trouble.fault else {
+        let (Fault::Abuse { rate, .. } | Fault::Mistakes { rate, .. } | Fault::Batch { rate, .. }) =
+            trouble.fault
+        else {
             continue;
         };
         let start = world.start_of(trouble);
@@ -269,7 +282,7 @@ fn user(world: &World, at: f64, rng: &mut Rng) -> Call {
     }
 }
 
-/// Turns the ordinary request `usual` into a request from the abusive or batch client that `fault`
+/// Turns the ordinary request `usual` into a request from the other client that `fault`
 /// describes.
 fn other(world: &World, fault: &Fault, usual: Call, rng: &mut Rng) -> Option<Call> {
     match *fault {
@@ -278,6 +291,11 @@ fn other(world: &World, fault: &Fault, usual: Call, rng: &mut Rng) -> Option<Cal
             user: USERS + 1 + rng.u32(..callers),
             priority: "normal",
             deadline: world.deadline,
+            ..usual
+        }),
+        Fault::Mistakes { .. } => Some(Call {
+            caller: Caller::Mistaken,
+            user: USERS,
             ..usual
         }),
         Fault::Batch { takes, .. } => Some(Call {

@@ -184,7 +184,7 @@ impl World {
 
     /// Returns the highest relative load of any region without faults: the region's share of the
     /// demand, divided by its size.
-    fn busiest(&self) -> f64 {
+    pub(super) fn busiest(&self) -> f64 {
         let map = Map::of(self);
         let mut shares = [0.0; 3];
         for agent in 0..self.agents {

@@ -12,12 +12,27 @@ const FOR_GOOD: f64 = f64::INFINITY;
 
 /// The named scenarios: each has a name, a description, and the settings that differ from the
 /// defaults.
-pub(crate) const NAMED: [(&str, &str, &str); 34] = [
+pub(crate) const NAMED: [(&str, &str, &str); 38] = [
     ("healthy", "nothing happens", ""),
     (
         "heavy",
         "healthy, with a heavy tail of latencies",
         "requests=tail",
+    ),
+    (
+        "polls",
+        "healthy, and eight workers wait for tasks with long polls",
+        "requests=site rate=10 pollers=8 deadline=10 warm=0 end=40",
+    ),
+    (
+        "lull",
+        "like polls, and no task arrives for 15 s",
+        "requests=site rate=10 pollers=8 deadline=10 warm=0 end=45",
+    ),
+    (
+        "workers",
+        "like polls, and 24 more workers join",
+        "requests=site rate=10 pollers=8 deadline=10 warm=0 end=45",
     ),
     (
         "cache",
@@ -75,6 +90,11 @@ pub(crate) const NAMED: [(&str, &str, &str); 34] = [
         "abuse",
         "three callers get 429 from the backend's own limiter",
         "rate=20 end=55",
+    ),
+    (
+        "mistakes",
+        "one new caller sends six times the traffic, and gets 500 in every region",
+        "requests=completions rate=1 endpoints=1 regions=2 deadline=30 warm=20 end=50",
     ),
     (
         "llm",
@@ -147,6 +167,8 @@ fn troubles(name: &str) -> Vec<Trouble> {
     let errors = |share| Fault::Errors { share, status: 500 };
     let crowd = |peak| Fault::Crowd { peak };
     match name {
+        "lull" => vec![Fault::Lull.lasting(15.0).after(15.0)],
+        "workers" => vec![Fault::Pollers { more: 24 }.lasting(FOR_GOOD).after(15.0)],
         "cache" => vec![Fault::CacheMisses { hits: 0.1 }.lasting(25.0).everywhere()],
         "gc" => vec![
             Fault::Pauses {
@@ -194,6 +216,14 @@ fn troubles(name: &str) -> Vec<Trouble> {
                 retry_after: 1,
             }
             .lasting(30.0)
+            .everywhere(),
+        ],
+        "mistakes" => vec![
+            Fault::Mistakes {
+                rate: 6.0,
+                status: 500,
+            }
+            .lasting(25.0)
             .everywhere(),
         ],
         "llm" => vec![crowd(10.0).lasting(FOR_GOOD).after(30.0)],

@@ -53,7 +53,7 @@ pub(super) fn assign(world: &World, calls: &mut [Call]) {
         total += 1.0 / rank as f64;
         total
     }));
-    for call in calls {
+    for call in calls.iter_mut().filter(|call| call.polls_for().is_none()) {
         if rng.f64() < world.names {
             call.path = Path::Named;
         } else if world.paths > 0 {

@@ -46,12 +46,14 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             of fixed paths; names: the share of requests whose path contains a name; deadline: the client
             timeout; retries; priorities=1: use request priorities; heavy: the share of requests from a
             single user; impatient: the share of users whose timeout is a tenth of the deadline;
-            loops: the number of clients in a closed loop, or 0 for an open loop
+            loops: the number of clients in a closed loop, or 0 for an open loop;
+            pollers: the number of workers whose long polls wait for the users' writes
   time      warm: the length of the warm-up, after which faults begin and requests are scored; end
   troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
             every region. Some faults also have: share, status (0 means a connection reset), pause,
             who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' rate),
-            retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers), every.
+            retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers), every,
+            more (additional pollers).
             The fault of `site` has: on (pod, zone, region), how (errors, hang, slow, stall), share,
             urls (only so many of the most popular paths), writes=1 (only writes).
             Prefix a key with a number to set only that fault, as in 2.lasts=5";
@@ -94,6 +96,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "bypass" => self.bypass = within(value, SHARE)?,
             "unequal" => self.unequal = within(value, FACTOR)?,
             "loops" => self.loops = within(value, 0..=1_000_000)?,
+            "pollers" => self.pollers = within(value, 0..=1000)?,
             "rate" => self.rate = within(value, RATE)?,
             "requests" => self.profile = word(value)?,
             "paths" => self.paths = within(value, 0..=1_000_000)?,
@@ -143,7 +146,9 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
                 Fault::Partial(partial) if partial.urls > self.paths => {
                     bail!("urls={} needs as many paths", partial.urls)
                 }
-                Fault::Abuse { rate, .. } | Fault::Batch { rate, .. } => others += rate,
+                Fault::Abuse { rate, .. }
+                | Fault::Mistakes { rate, .. }
+                | Fault::Batch { rate, .. } => others += rate,
                 _ => {}
             }
         }
@@ -170,7 +175,13 @@ impl Trouble {
             ("share", Errors { share, .. } | BadEndpoint { share, .. }) => {
                 *share = within(value, SHARE)?;
             }
-            ("status", Errors { status, .. } | BadEndpoint { status, .. } | BadUrl { status }) => {
+            (
+                "status",
+                Errors { status, .. }
+                | BadEndpoint { status, .. }
+                | BadUrl { status }
+                | Mistakes { status, .. },
+            ) => {
                 *status = match value {
                     "0" => 0,
                     _ => within(value, 400..=599)?,
@@ -187,12 +198,14 @@ impl Trouble {
             ("pause", Pauses { pause, .. }) => *pause = within(value, 0.0..=15.0)?,
             ("who", Pauses { who, .. }) => *who = word(value)?,
             ("times", Slow { times } | Trace { times, .. }) => *times = within(value, FACTOR)?,
+            ("more", Pollers { more }) => *more = within(value, 0..=1000)?,
             ("from", ScaleOut { from }) => *from = within(value, 1..=64)?,
             ("hits", CacheMisses { hits }) => *hits = within(value, SHARE)?,
             ("peak", Crowd { peak } | Spikes { peak, .. }) => *peak = within(value, RATE)?,
             ("each", Spikes { each, .. }) => *each = within(value, 0.0..=10.0)?,
             ("abusers", Abuse { callers, .. }) => *callers = within(value, 1..=100)?,
-            ("abuse", Abuse { rate, .. }) | ("batch", Batch { rate, .. }) => {
+            ("abuse", Abuse { rate, .. } | Mistakes { rate, .. })
+            | ("batch", Batch { rate, .. }) => {
                 *rate = within(value, RATE)?;
             }
             ("retry_after", Abuse { retry_after, .. }) => *retry_after = within(value, 0..=3600)?,
@@ -294,6 +307,7 @@ impl fmt::Display for World {
             deadline,
             retries,
             loops,
+            pollers,
             heavy,
             impatient,
             ..
@@ -303,7 +317,7 @@ impl fmt::Display for World {
         writeln!(
             f,
             "callers   rate={rate:.2} requests={requests} paths={paths} names={names:.2} scale={scale:.2} deadline={deadline:.1} \
-             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops}"
+             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops} pollers={pollers}"
         )?;
         writeln!(f, "time      warm={:.0} end={:.0}", self.warm, self.end)?;
         for trouble in &self.troubles {

@@ -49,6 +49,10 @@ pub(crate) enum Fault {
     ScaleOut { from: usize },
     /// A traffic spike: users send `peak` requests per second.
     Crowd { peak: f64 },
+    /// Users send nothing, so long polls last longer.
+    Lull,
+    /// `more` additional workers wait for tasks with long polls.
+    Pollers { more: u32 },
     /// Repeated traffic spikes: users periodically send `peak` requests per second for `each`
     /// seconds.
     Spikes { peak: f64, each: f64 },
@@ -60,6 +64,8 @@ pub(crate) enum Fault {
         rate: f64,
         retry_after: u32,
     },
+    /// One new client sends requests that the backend always fails with `status`.
+    Mistakes { rate: f64, status: u16 },
     /// A batch client sends requests that take `takes` seconds to the most popular URL.
     Batch { rate: f64, takes: f64 },
     /// The round-trip time from the first POP to the region grows by `extra` seconds.
@@ -115,9 +121,12 @@ impl Fault {
             Self::CacheMisses { .. } => "cache",
             Self::Growth | Self::ScaleOut { .. } => "autoscale",
             Self::Crowd { .. } => "crowd",
+            Self::Lull => "lull",
+            Self::Pollers { .. } => "pollers",
             Self::Spikes { .. } => "spikes",
             Self::Trace { .. } => "trace",
             Self::Abuse { .. } => "abuse",
+            Self::Mistakes { .. } => "mistakes",
             Self::Batch { .. } => "batch",
             Self::Route { .. } => "route",
             Self::BlackHole => "hole",
@@ -182,12 +191,17 @@ impl fmt::Display for Trouble {
             Fault::ScaleOut { from } => format!("every region grows from {from} endpoints to all"),
             Fault::Growth => format!("{at} has twice the workers"),
             Fault::Crowd { peak } => format!("users ask {peak:.1}/s"),
+            Fault::Lull => "users ask nothing".to_owned(),
+            Fault::Pollers { more } => format!("{more} more workers wait for tasks"),
             Fault::Spikes { peak, each } => {
                 format!("users ask {peak:.1}/s for {each:.1} s every {SPIKES_EVERY} s")
             }
             Fault::Trace { times, .. } => format!("users ask {times} times the recorded rates"),
             Fault::Abuse { callers, rate, .. } => {
                 format!("{callers} other callers ask {rate:.1}/s and get 429")
+            }
+            Fault::Mistakes { rate, status } => {
+                format!("another caller asks {rate:.1}/s and gets {}", with(status))
             }
             Fault::Batch { rate, takes } => {
                 format!("a batch client asks {rate:.1}/s, {takes:.1} s of work each")
