@@ -12,7 +12,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{BackendName, Steering, Timestamp, ids::ServiceName};
+use breaker_core::{BackendName, Steering, ids::ServiceName};
 use fleet_config::Kind;
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
