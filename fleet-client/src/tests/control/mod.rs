@@ -9,6 +9,7 @@ mod ejections;
 mod fleets;
 mod gate;
 mod leases;
+mod long_polls;
 mod obeying;
 mod once;
 mod plans;

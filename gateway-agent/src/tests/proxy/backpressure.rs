@@ -75,6 +75,23 @@ async fn a_header_frees_its_place_although_the_body_goes_on() {
 }
 
 #[tokio::test]
+async fn a_long_poll_passes_a_full_limit_unless_its_route_denies_that_it_is_one() {
+    let routes = "routes: [{path_prefix: /}, {path: /yes, long_poll: true}, \
+                  {path: /no, long_poll: false}]";
+    let (rig, script, _first, _upstream) = full(routes).await;
+    let get = |target: &str| format!("GET {target} HTTP/1.1\r\nhost: a\r\n\r\n");
+    let _ordinary = sent(&rig, &get("/no?wait=20s")).await;
+    holds(&rig, "r", 1).await;
+    for target in ["/yes", "/?wait=20s"] {
+        let mut client = sent(&rig, &get(target)).await;
+        let mut upstream = script.accept().await;
+        assert!(upstream.head().await.contains(target));
+        answer(upstream).await;
+        assert!(client.head().await.starts_with("http/1.1 200"));
+    }
+}
+
+#[tokio::test]
 async fn a_slow_upload_gives_back_its_place() {
     let script = Scripted::start().await;
     let rig = Rig::in_front_of(script.address, "");
