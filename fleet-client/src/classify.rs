@@ -20,6 +20,13 @@ pub use crate::released::classify::*;
 /// The header in which language model APIs give the retry delay, in milliseconds.
 const RETRY_AFTER_MS: &str = "retry-after-ms";
 
+/// Words from the messages with which the gateways and tower layers of all releases reject a call.
+const REJECTIONS: [&str; 3] = [
+    "is not accepting this request right now",
+    "is not admitting calls (reason",
+    "has spare capacity",
+];
+
 /// An error that arrives sooner than this is assumed to have cost the backend no work and no wait.
 pub(crate) const QUICK_ERROR: Duration = Duration::from_millis(200);
 
@@ -93,11 +100,24 @@ fn of_grpc(headers: &HeaderMap) -> Verdict {
     let pushback = headers.get("grpc-retry-pushback-ms");
     let wait = pushback.and_then(|v| v.to_str().ok()?.parse().ok());
     Verdict {
-        class: OutcomeClass::of_grpc_status(status, pushback.is_some()),
+        class: match OutcomeClass::of_grpc_status(status, pushback.is_some()) {
+            OutcomeClass::Failure(_) if quotes_rejection(headers) => OutcomeClass::Overload,
+            class => class,
+        },
         // In gRPC, a negative retry delay (`grpc-retry-pushback-ms`) means "do not retry", so it
         // results in `None`.
         retry_after: wait.map(|ms| Duration::from_millis(ms).min(MAX_RETRY_AFTER)),
     }
+}
+
+/// Returns whether a gRPC error passes on an agent's rejection of a call that the backend made.
+/// Services usually copy their callee's message into their own error, but not its pushback.
+fn quotes_rejection(headers: &HeaderMap) -> bool {
+    headers.get("grpc-message").is_some_and(|message| {
+        let message = crate::chain::baggage::decode(message.as_bytes());
+        let message = String::from_utf8_lossy(&message);
+        REJECTIONS.iter().any(|words| message.contains(words))
+    })
 }
 
 /// Returns the retry delay that a response asks for. `retry-after-ms` is preferred to `Retry-After`
@@ -288,6 +308,24 @@ mod tests {
         }
         let missing = at_end(true, StatusCode::OK, None);
         assert_eq!(missing, Verdict::failure(Grpc));
+    }
+
+    #[test]
+    fn an_error_that_quotes_a_rejection_is_an_overload() {
+        for (status, message, is_overload) in [
+            (
+                "14",
+                "stock/east is not admitting calls (reason: open)",
+                true,
+            ),
+            ("13", "failed:%20no%20region%20has%20spare%20capacity", true),
+            ("14", "the database is unreachable", false),
+            ("5", "no shelf has spare capacity", false),
+        ] {
+            let fields = headers(&[("grpc-status", status), ("grpc-message", message)]);
+            let class = at_end(true, StatusCode::OK, Some(&fields)).class;
+            assert_eq!(class == OutcomeClass::Overload, is_overload, "{message}");
+        }
     }
 
     #[test]

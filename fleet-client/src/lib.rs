@@ -10,6 +10,7 @@
 //!
 //! * `admit` has the admission gate, and the state that requests share with the background task.
 //! * `classify` and `load_report` interpret what a response says about its backend.
+//! * `chain` carries a request's priority from one service to the next.
 //! * `addresses` and `health` track a backend's endpoints and their health.
 //! * `fleet` is the background task: decisions, reports, trial leases, local breakers and the
 //!   stream to the control plane.
@@ -21,6 +22,7 @@
 
 pub mod addresses;
 pub mod admit;
+pub mod chain;
 pub mod classify;
 pub mod clock;
 pub mod config;

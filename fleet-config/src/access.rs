@@ -185,7 +185,9 @@ pub(crate) fn is_none(value: &Value) -> bool {
     matches!(value, Value::Text(text) if is_word(text, "none"))
 }
 
-fn or_none<T: Default>(read: impl Fn(&At<'_>) -> Option<T>) -> impl Fn(&At<'_>) -> Option<T> {
+pub(crate) fn or_none<T: Default>(
+    read: impl Fn(&At<'_>) -> Option<T>,
+) -> impl Fn(&At<'_>) -> Option<T> {
     move |at| {
         if is_none(at.value) {
             Some(T::default())
@@ -195,7 +197,7 @@ fn or_none<T: Default>(read: impl Fn(&At<'_>) -> Option<T>) -> impl Fn(&At<'_>) 
     }
 }
 
-fn ranges(at: &At<'_>) -> Option<Vec<AddressRange>> {
+pub(crate) fn ranges(at: &At<'_>) -> Option<Vec<AddressRange>> {
     let items = at.items()?;
     if !(1..=MAX_RANGES).contains(&items.len()) {
         at.error(format_args!(

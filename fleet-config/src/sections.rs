@@ -126,6 +126,11 @@ impl Settings {
         }
         section(fields, "priority", |f| {
             priority(f, &mut self.service.priority);
+            f.read(
+                "trusted_callers",
+                &mut self.service.trusted_callers,
+                crate::access::or_none(crate::access::ranges),
+            );
         });
         section(fields, "fallback", |f| {
             fallback(f, self.service.fallback.get_or_insert_default());

@@ -123,7 +123,16 @@ impl Fleet {
     /// Returns a tower layer that applies the fleet's circuit breaking and failover to calls to
     /// `service`, which is the name of a service in the fleet file.
     pub fn layer(&self, service: impl Into<String>) -> FleetLayer {
-        FleetLayer::new(self.clone(), service.into())
+        FleetLayer::new(self.clone(), service.into(), false)
+    }
+
+    /// Returns a [layer](Self::layer) that also takes each call's priority from its `baggage` header and
+    /// passes it on, if `service` has `priority.trusted_callers`.
+    ///
+    /// Use this layer only for a service of your own, and only if every request reaches this process
+    /// through an agent. Otherwise, a client could choose its own priority.
+    pub fn internal_layer(&self, service: impl Into<String>) -> FleetLayer {
+        FleetLayer::new(self.clone(), service.into(), true)
     }
 
     /// Returns whether this process has the fleet file and the breaker decisions that it needs to

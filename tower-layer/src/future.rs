@@ -3,10 +3,11 @@
 
 use std::{
     pin::Pin,
-    task::{Context, Poll},
+    sync::Arc,
+    task::{Context, Poll, ready},
 };
 
-use fleet_client::{admit::latency::overdue::NOTICED, clock};
+use fleet_client::{admit::latency::overdue::NOTICED, chain::Hop, clock};
 use http::Response;
 use pin_project_lite::pin_project;
 use tokio::time::{Sleep, sleep_until};
@@ -25,6 +26,8 @@ pin_project! {
     pub struct ResponseFuture<F, B> {
         #[pin]
         state: State<F, B>,
+        // The call's place in a chain of services, and whether it is a gRPC call.
+        hop: Option<(Arc<Hop>, bool)>,
     }
 }
 
@@ -60,6 +63,7 @@ impl<F, B> ResponseFuture<F, B> {
                 call,
                 overdue,
             },
+            hop: None,
         }
     }
 
@@ -68,6 +72,7 @@ impl<F, B> ResponseFuture<F, B> {
             state: State::Waiting {
                 rest: Box::pin(rest),
             },
+            hop: None,
         }
     }
 
@@ -76,7 +81,14 @@ impl<F, B> ResponseFuture<F, B> {
             state: State::Refused {
                 refusal: Some(refusal.into()),
             },
+            hop: None,
         }
+    }
+
+    /// Makes this future end `hop` when it completes.
+    pub(crate) fn ending(mut self, hop: Option<Arc<Hop>>, grpc: bool) -> Self {
+        self.hop = hop.map(|hop| (hop, grpc));
+        self
     }
 }
 
@@ -88,7 +100,26 @@ where
     type Output = Outcome<B>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome<B>> {
-        let (inner, call, mut overdue) = match self.project().state.project() {
+        let this = self.project();
+        let outcome = ready!(this.state.poll(cx));
+        match (this.hop.take(), &outcome) {
+            (Some((hop, grpc)), Ok(response)) => hop.responded(grpc, response),
+            (Some((hop, _)), Err(_)) => hop.failed(),
+            (None, _) => {}
+        }
+        Poll::Ready(outcome)
+    }
+}
+
+impl<F, B, E> Future for State<F, B>
+where
+    F: Future<Output = Result<Response<B>, E>>,
+    E: Into<BoxError>,
+{
+    type Output = Outcome<B>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome<B>> {
+        let (inner, call, mut overdue) = match self.project() {
             Projected::Sent {
                 inner,
                 call,

@@ -17,6 +17,7 @@ use fleet_client::{
         backpressure::Waiter, gate::CoreGate, outliers::prefixes::Prefixes, permit::Permit,
         rejection::Denied, service::RequestInfo, snapshot::Snapshot,
     },
+    chain::{Hop, baggage},
     classify, clock,
 };
 use http::{Request, Response};
@@ -49,6 +50,8 @@ pub struct FleetService<S> {
 struct Shared {
     fleet: Fleet,
     service: String,
+    /// Whether the application vouches for the `baggage` of its calls.
+    is_internal: bool,
     routed: ArcSwap<Routed>,
 }
 
@@ -60,11 +63,12 @@ struct Routed {
 }
 
 impl FleetLayer {
-    pub(crate) fn new(fleet: Fleet, service: String) -> Self {
+    pub(crate) fn new(fleet: Fleet, service: String, is_internal: bool) -> Self {
         let routed = ArcSwap::from_pointee(Routed::now(&fleet, &service));
         Self(Arc::new(Shared {
             fleet,
             service,
+            is_internal,
             routed,
         }))
     }
@@ -125,7 +129,7 @@ where
         self.inner.poll_ready(cx).map_err(Into::into)
     }
 
-    fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
+    fn call(&mut self, mut request: Request<RequestBody>) -> Self::Future {
         let shared = &*self.shared;
         let gate = self.shared.gate();
         let mut routed = shared.routed.load();
@@ -140,11 +144,24 @@ where
         };
         let now = clock::instant();
         let grpc = classify::is_grpc(request.headers());
-        let info = route.info(&request, grpc);
-        match gate.admit_at(&route.service, &info, now, &|_| false) {
-            Ok(permit) if permit.fault().is_none() => {
-                send(&mut self.inner, route, (request, grpc), permit, now)
-            }
+        let hop = (shared.is_internal && !route.trusted.is_empty()).then(|| {
+            let hop = Hop::begin(
+                &route.service,
+                gate.core(),
+                baggage::read(request.headers()),
+            );
+            request.extensions_mut().insert(hop.clone());
+            hop
+        });
+        let info = route.info(&request, grpc, hop.as_deref());
+        let future = match gate.admit_at(&route.service, &info, now, &|_| false) {
+            Ok(permit) if permit.fault().is_none() => send(
+                &mut self.inner,
+                (route, &info),
+                (request, grpc),
+                permit,
+                now,
+            ),
             admitted @ (Ok(_) | Err(Denied::Full(_))) => {
                 // The call will be sent later from a future. Move the inner client into that
                 // future, because only this instance was made ready by `poll_ready`, and keep a
@@ -164,7 +181,8 @@ where
                 release(&mut self.inner);
                 ResponseFuture::refused(Refusal::of(denied, &shared.service))
             }
-        }
+        };
+        future.ending(hop, grpc)
     }
 }
 
@@ -176,7 +194,7 @@ fn release<S: Clone>(inner: &mut S) {
 
 fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     inner: &mut S,
-    route: &Route,
+    (route, info): (&Route, &RequestInfo),
     (mut request, grpc): (Request<RequestBody>, bool),
     mut permit: Permit,
     sent: Instant,
@@ -188,6 +206,7 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     let method = breaker_core::traffic::Method::of(request.method().as_str());
     permit.sending(&endpoint.address, 0, method, sent);
     permit.on_path(Prefixes::of(request.uri().path()));
+    route.pass_on(&mut request, info, &endpoint);
     endpoint.point(request.uri_mut());
     request
         .extensions_mut()
@@ -255,5 +274,12 @@ where
     }
     let grpc = classify::is_grpc(&head.headers);
     let request = (Request::from_parts(head, body), grpc);
-    send(&mut inner, &route, request, permit, clock::instant()).await
+    send(
+        &mut inner,
+        (&route, &info),
+        request,
+        permit,
+        clock::instant(),
+    )
+    .await
 }

@@ -14,7 +14,9 @@ use fleet_client::{
         service::{RequestInfo, Service},
         snapshot::Snapshot,
     },
+    chain::{Hop, baggage},
 };
+use fleet_config::AddressRange;
 use http::{
     Request, Uri,
     uri::{Authority, PathAndQuery, Scheme},
@@ -25,6 +27,10 @@ use http_body::Body;
 pub(crate) struct Route {
     pub(crate) service: Arc<Service>,
     ranking: Ranking,
+    /// The service's `priority.trusted_callers`.
+    pub(crate) trusted: Box<[AddressRange]>,
+    /// Whether any service of the fleet has trusted callers.
+    uses_baggage: bool,
     /// A random key that identifies this process as the client when calls are chosen for load
     /// shedding. The key replaces the client's IP address, which in-process calls do not have.
     caller: ShedKey,
@@ -63,15 +69,28 @@ impl Route {
             .regions
             .iter()
             .map(|backend| ArcSwap::from_pointee(Endpoints::of(&service, backend)));
+        let mut services = table.fleet().services.values();
         Some(Self {
             endpoints: endpoints.collect(),
+            trusted: table
+                .fleet()
+                .service(name)
+                .trusted_callers
+                .as_slice()
+                .into(),
+            uses_baggage: services.any(|one| !one.trusted_callers.is_empty()),
             ranking: Ranking::new(None, settings),
             caller,
             service,
         })
     }
 
-    pub(crate) fn info(&self, request: &Request<impl Body>, grpc: bool) -> RequestInfo {
+    pub(crate) fn info(
+        &self,
+        request: &Request<impl Body>,
+        grpc: bool,
+        hop: Option<&Hop>,
+    ) -> RequestInfo {
         // Requests are classified partly by body size. Treat gRPC bodies as empty, because they
         // declare no length and are usually small.
         let size = if grpc {
@@ -87,8 +106,27 @@ impl Route {
         let head = (request.method(), request.uri(), request.headers());
         let kind = kind.with_wait_hint(None, grpc, head);
         let idempotent = request.method().is_idempotent();
-        self.ranking
-            .info(request.headers(), kind, idempotent, || self.caller)
+        let headers = request.headers();
+        let mut info = self.ranking.info(headers, kind, idempotent, || self.caller);
+        if let Some(member) = hop.and_then(Hop::inherited) {
+            self.ranking.inherit(&mut info, headers, member);
+        }
+        info
+    }
+
+    /// Writes the priority of an internal layer's call into its baggage, and removes it from any other
+    /// call. An endpoint whose name only the wrapped client resolves counts as trusted.
+    pub(crate) fn pass_on<B>(&self, request: &mut Request<B>, info: &RequestInfo, to: &Endpoint) {
+        if self.uses_baggage {
+            let is_trusted = to.address.address.is_none_or(|address| {
+                let mut ranges = self.trusted.iter();
+                ranges.any(|range| range.contains(address.ip()))
+            });
+            let hop = request.extensions_mut().remove::<Arc<Hop>>();
+            let member = hop.map(|hop| hop.send(info)).filter(|_| is_trusted);
+            let uri = request.uri().clone();
+            baggage::replace(request.headers_mut(), &uri, member);
+        }
     }
 
     /// Picks a random endpoint of the backend `index`. Endpoints that were temporarily ejected for

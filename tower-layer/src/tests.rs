@@ -28,6 +28,9 @@ type Client = BoxCloneService<Request<String>, Response<Body>, BoxError>;
 /// request's URI.
 async fn backend(request: Request<String>) -> Result<Response<Body>, BoxError> {
     let mut answer = Response::builder().header("uri", request.uri().to_string());
+    if let Some(baggage) = request.headers().get("baggage") {
+        answer = answer.header("baggage", baggage);
+    }
     let mut frames = vec![Ok(Frame::data(Bytes::from("a")))];
     let fails_here = |host| request.uri().host() == Some(host);
     match request.uri().path().split('/').collect::<Vec<_>>()[1..] {
@@ -232,6 +235,26 @@ async fn a_dead_endpoint_is_ejected_and_its_region_stays() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_an_internal_layer_passes_a_priority_on() {
+    let rig = Rig::new(ONE_REGION, "priority: {trusted_callers: [10.0.0.0/8]}");
+    let fleet = Fleet::of(&rig.control);
+    let tag = rampmeter_api::convert::attempts::service_tag("pay");
+    for (layer, expected) in [
+        (
+            fleet.internal_layer("pay"),
+            format!("rampmeter=HIGH.{tag:08x},a=1"),
+        ),
+        (fleet.internal_layer("other"), "a=1".to_owned()),
+        (fleet.layer("pay"), "a=1".to_owned()),
+    ] {
+        let request = Request::get("http://own/").header("baggage", "a=1,rampmeter=HIGH.1");
+        let request = request.body(String::new()).unwrap();
+        let answer = layer.layer(service_fn(backend)).oneshot(request).await;
+        assert_eq!(answer.unwrap().headers()["baggage"], expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_has_its_reason_and_a_time_also_through_tonic() {
     let rig = Rig::new(ONE_REGION, "breaker: {open_duration: 30s}");
     let error = rig.repeat("/status/500", 40).await.unwrap_err();
@@ -241,6 +264,9 @@ async fn a_refusal_has_its_reason_and_a_time_also_through_tonic() {
         status.message(),
         "pay/east is not admitting calls (reason: local)"
     );
+    let passed_on = status.clone().into_http::<()>();
+    let verdict = fleet_client::classify::at_header(true, passed_on.status(), passed_on.headers());
+    assert_eq!(verdict.unwrap().class, breaker_core::OutcomeClass::Overload);
     let refusal = Refusal::find(&status).unwrap();
     assert_eq!(refusal.reason, Reason::Open);
     assert!(refusal.retry_after > Duration::from_secs(20), "{refusal}");

@@ -4,6 +4,7 @@
 //! their own agents. All replicas therefore have the same tables. Agents and replicas of older
 //! versions contribute nothing, so a missing entry means unknown, not healthy.
 
+pub(crate) mod calls;
 mod forwarding;
 mod totals;
 mod traced;
@@ -24,7 +25,7 @@ use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
 use tokio::sync::Notify;
 
 pub(crate) use self::totals::Total;
-use self::{forwarding::Forwarding, totals::Totals, traced::Traced};
+use self::{calls::Calls, forwarding::Forwarding, totals::Totals, traced::Traced};
 use crate::{state::config::ActiveConfig, store::ReplicaId};
 
 /// The interval at which old statistics are dropped.
@@ -48,6 +49,7 @@ struct State {
     services: BTreeMap<String, Table>,
     /// The backends with urgent reports that [`FleetTraffic::take_changed`] has not returned yet.
     changed: BTreeSet<BackendName>,
+    calls: Calls,
     forwarding: Forwarding,
     totals: Totals,
     traced: BTreeMap<BackendName, Traced>,
@@ -105,6 +107,7 @@ impl FleetTraffic {
             return false;
         }
         state.totals.retain(fleet);
+        state.calls.record(fleet, report, origin.at);
         let rows = report.rows.iter().take(MAX_SUBJECTS);
         for row in rows.filter_map(|row| attempts::from_row(row, origin.agent, origin.at)) {
             let table = match (row.subject, &backend) {
@@ -147,6 +150,11 @@ impl FleetTraffic {
         self.state.lock().services.get(service).map(read)
     }
 
+    /// Calls `read` with the calls between services, like [`read`](Self::read).
+    pub(crate) fn read_calls<T>(&self, read: impl FnOnce(&Calls) -> T) -> T {
+        read(&self.state.lock().calls)
+    }
+
     /// Returns each route's responses since this replica started.
     pub(crate) fn totals(&self) -> totals::ByService {
         self.state.lock().totals.services.clone()
@@ -178,6 +186,7 @@ impl FleetTraffic {
         let state = &mut *self.state.lock();
         if now.since(state.expired) >= EXPIRED_EVERY {
             state.expired = now;
+            state.calls.expire(now);
             let is_left = |table: &mut Table| {
                 table.expire(now);
                 !table.is_empty()

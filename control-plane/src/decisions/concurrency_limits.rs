@@ -5,6 +5,7 @@
 //! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
 //! the [leading replica](super::leader).
 
+mod downstream;
 mod pool;
 
 use std::{
@@ -190,12 +191,18 @@ impl ConcurrencyLimits {
         let now = ctx.clock().now();
         state.pools.retain(|name, _| fleet.backend(name).is_some());
         let mut sessions = None;
+        let limited = state
+            .pools
+            .iter()
+            .filter(|(name, pool)| pool.limit.is_some() && downstream::protects(ctx, fleet, name));
+        let limited = BTreeSet::from_iter(limited.map(|(name, _)| name.service().to_owned()));
         for (name, pool) in &mut state.pools {
             let others = state.others.get(name).into_iter().flatten();
             let others =
                 others.filter(|(_, (_, changed))| now.since(*changed) < REGISTER_COUNTS_FOR);
             let others = Vec::from_iter(others.map(|(replica, (register, _))| (replica, register)));
             let before = pool.limit;
+            pool.is_spared = downstream::waits_for_any(ctx, fleet, name, &limited);
             pool.decide(ctx, name, &others, now);
             if before.is_some() || pool.limit.is_some() {
                 pool.grant(

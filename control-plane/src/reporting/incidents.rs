@@ -21,7 +21,10 @@ use rampmeter_api::v1::Incident;
 
 use self::{causes::Causes, facts::Facts, tracker::Tracker};
 use super::ReportingContext;
-use crate::state::{events, isolation::is_deciding, shutdown::pause};
+use crate::{
+    aggregation::traffic::calls,
+    state::{config::ActiveConfig, events, isolation::is_deciding, shutdown::pause},
+};
 
 /// The interval at which all services are evaluated.
 const EVERY: Duration = Duration::from_secs(1);
@@ -49,6 +52,11 @@ impl Incidents {
             .is_some_and(|tracker| tracker.is_overloaded(name))
     }
 
+    /// Returns the service at the end of the chain of calls that harms the clients of `service`.
+    pub(super) fn culprit(&self, service: &str) -> Option<ServiceName> {
+        self.0.lock().get(service)?.culprit.clone()
+    }
+
     /// Describes each incident that affects clients or names a cause, the most severe first. The
     /// dashboard recognises these lines by the words "clients of".
     pub(crate) fn sentences(&self) -> Vec<String> {
@@ -65,6 +73,25 @@ impl Incidents {
         let tracker = trackers.get(name.service());
         tracker.map_or_else(String::new, |tracker| tracker.explain(name))
     }
+}
+
+/// Follows the calls that make `service` fail or wait, as long as they lead to a service whose own
+/// clients are harmed. Returns the last such service.
+fn culprit(
+    ctx: &dyn ReportingContext,
+    fleet: &ActiveConfig,
+    service: &ServiceName,
+) -> Option<ServiceName> {
+    let next = |caller: &str| {
+        let usual = calls::usual_latency(ctx.snapshots(), fleet, caller);
+        let suspects = ctx.traffic().read_calls(|calls| {
+            [calls.fails_for(caller), calls.waits_for(caller, usual)].map(Option::<&_>::cloned)
+        });
+        let trackers = ctx.incidents().0.lock();
+        let is_harmed = |name: &ServiceName| trackers.get(name).is_some_and(Tracker::is_harmed);
+        suspects.into_iter().flatten().find(is_harmed)
+    };
+    calls::chain(service.as_str(), next).pop()
 }
 
 /// Updates the incidents until the process exits.
@@ -88,7 +115,10 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
             let known = causes.entry(name.clone()).or_default();
             let (found, news) = known.update(ctx.as_ref(), &fleet, (name, service), totals);
             let now = ctx.clock().now();
-            let facts = Facts::of(ctx.as_ref(), name, service, now).with_causes(found);
+            let mut facts = Facts::of(ctx.as_ref(), name, service, now).with_causes(found);
+            if !service.trusted_callers.is_empty() {
+                facts.culprit = culprit(ctx.as_ref(), &fleet, name);
+            }
             trackers
                 .lock()
                 .entry(name.clone())

@@ -89,6 +89,7 @@ pub(crate) fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &B
     };
     let trials = (ctx.name().as_str(), ctx.failed_trials().take(name));
     let change = config::last_change(ctx.config_locks(), name.service());
+    let culprit = ctx.incidents().culprit(name.service());
     let outages = &mut ctx.journal().lock().outages;
     let latest = latest(outages, name.as_str());
     for mut next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
@@ -97,6 +98,15 @@ pub(crate) fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &B
         }) {
             next.revision = revision;
             next.revision_ms = at.as_millis();
+        }
+        // Services recover from the end of the chain upwards, so a later culprit is not a better one.
+        if let Some(culprit) = &culprit
+            && next.end_ms == 0
+            && next.drill_id.is_empty()
+            && (next.caused_by.is_empty()
+                || ctx.incidents().culprit(&next.caused_by).as_ref() == Some(culprit))
+        {
+            next.caused_by = culprit.to_string();
         }
         if latest
             .as_ref()

@@ -8,7 +8,10 @@ use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
+use crate::{
+    admit::{latency::request_class::RequestClass, service::RequestInfo},
+    chain::baggage::Member,
+};
 
 /// One route's rules for classifying requests. They determine a request's priority, the key that
 /// decides how early it is rejected when load is shed, and the key that identifies its client for
@@ -71,6 +74,21 @@ impl Ranking {
             client: caller.bits(),
             caller: info.caller.or(self.by_address.then_some(caller)),
             ..info
+        }
+    }
+
+    /// Applies what a trusted caller passed on. The route and the priority header can lower the
+    /// inherited priority, and the request's own shed key takes precedence.
+    pub fn inherit(&self, info: &mut RequestInfo, headers: &HeaderMap, member: Member) {
+        let has_header = |name| headers.contains_key(name);
+        info.priority = if self.route.is_some() || self.header.as_ref().is_some_and(has_header) {
+            info.priority.max(member.priority)
+        } else {
+            member.priority
+        };
+        if let (None, Some(group)) = (info.key, member.group) {
+            info.key = Some(group.key());
+            info.client = info.caller.unwrap_or(group.key()).bits();
         }
     }
 

@@ -148,6 +148,8 @@ pub(crate) struct ServiceShard {
     pub(crate) drilled: ShedPositions,
     /// The counts of error responses that the agent generated. Allocated on the first error.
     errors: OnceLock<Box<Errors>>,
+    /// The requests by calling service. Allocated only if the service has trusted callers.
+    pub(crate) calls: OnceLock<Box<crate::chain::calls::Calls>>,
 }
 
 impl ServiceShard {

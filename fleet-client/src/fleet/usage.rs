@@ -13,6 +13,7 @@ mod slots;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{Priority, Timestamp, heavy_clients::HeavyClients};
+use fleet_config::model;
 use rampmeter_api::v1;
 
 use self::clients::callers;
@@ -32,6 +33,9 @@ const HOT_REPORTS: u32 = 3;
 /// The interval between reports of the requests still in flight at drained backends.
 const DRAINS_EVERY: Duration = Duration::from_secs(1);
 
+/// The interval between reports of the calls between services.
+const CALLS_EVERY: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// Whether the connected control plane grants this agent a share of the concurrency limits that
@@ -49,6 +53,8 @@ pub(super) struct Usage {
     /// The services that have a shed key, which tells their clients apart when load is shed. The
     /// agent reports the busiest clients of these services.
     keyed: Vec<Arc<Service>>,
+    /// The services that have trusted callers, and when their calls were last reported.
+    chained: (Vec<Arc<Service>>, Timestamp),
     /// When each of three kinds of usage report was last due, in this order: concurrency slots,
     /// busy clients together with backend load, and requests at drained backends.
     looked: [Timestamp; 3],
@@ -88,11 +94,13 @@ impl Usage {
         self.grants
             .retain(|name, _| table.is_staged() || is_limited(name));
         self.apply_slots();
-        let services = table.config.iter().flat_map(|config| &config.services);
-        let keyed = services.filter(|(_, service)| service.priority.shed_key.is_some());
-        self.keyed = keyed
-            .filter_map(|(name, _)| table.services.get(name).cloned())
-            .collect();
+        let having = |has: fn(&model::Service) -> bool| {
+            let services = table.fleet().services.iter().filter(|(_, one)| has(one));
+            Vec::from_iter(services.filter_map(|(name, _)| table.services.get(name).cloned()))
+        };
+        self.keyed =
+            having(|one| one.priority.shed_key.is_some() || !one.trusted_callers.is_empty());
+        self.chained.0 = having(|one| !one.trusted_callers.is_empty());
     }
 
     fn loads(&mut self, covers: Duration) -> Vec<v1::LoadReport> {
@@ -186,6 +194,14 @@ impl Control {
                 since
             })
         });
+        let (chained, reported) = &mut usage.chained;
+        if now.since(*reported) >= CALLS_EVERY {
+            *reported = now;
+            let calls = chained
+                .iter()
+                .filter_map(|one| crate::chain::calls::report(one));
+            link.rows(calls.collect());
+        }
         if slots.is_some() {
             report.slots = usage.slots();
         }

@@ -43,6 +43,7 @@ pub(super) fn show(service: &Service) -> Shown {
         affinity,
         affinity_same_site,
         priority,
+        trusted_callers,
         retry,
         retry_statuses,
         quota,
@@ -76,6 +77,9 @@ pub(super) fn show(service: &Service) -> Shown {
         .and("endpoint_concurrency", endpoint_concurrency.map(leaf))
         .fixed("max_queue", *fixed_max_queue)
         .fixed("queue_timeout", *fixed_queue_timeout);
+    let trusted = trusted_callers.iter();
+    let trusted = Vec::from_iter(trusted.map(|one| format!("{}/{}", one.address, one.prefix)));
+    let priority = sections::priority(priority).and("trusted_callers", any(&trusted));
     let routes = routes
         .iter()
         .map(|route| (route_key(route), show_route(route, filters)));
@@ -110,7 +114,7 @@ pub(super) fn show(service: &Service) -> Shown {
         ("check_connections", leaf(!skips_connection_checks)),
         ("upgrades", leaf(list(upgrades))),
         ("ejection", sections::ejection(ejection)),
-        ("priority", sections::priority(priority)),
+        ("priority", priority),
     ])
     .fixed("upgrades", *fixed_upgrades && upgrades.is_empty())
     .with(filters.show(&Filters::default()))

@@ -33,6 +33,7 @@ const OF_ALL: &[Key] = &[
     ("limits.endpoint_concurrency", During(6), |s| s.endpoint_concurrency.is_some()),
     ("limits.fleet_concurrency", Level(2), |s| s.fleet_concurrency.is_some()),
     ("load_report", Level(2), |s| s.load_report.is_some()),
+    ("priority.trusted_callers", Level(7), |s| !s.trusted_callers.is_empty()),
 ];
 
 /// The keys that only gateways apply.

@@ -84,6 +84,9 @@ pub struct Service {
     pub affinity_same_site: SameSite,
     /// The rule that gives requests their priority, which decides what is shed first.
     pub priority: PriorityRule,
+    /// The addresses of the fleet's own services. A priority in `baggage` is accepted only from these
+    /// addresses, and sent only to them.
+    pub trusted_callers: Vec<crate::AddressRange>,
     /// The settings for retrying failed requests.
     pub retry: Option<Retry>,
     /// The HTTP statuses after which a request is retried. If empty, the default list of statuses

@@ -140,7 +140,7 @@ const CONFINED: Keys = &[
     ("https_redirect", "port status"),
     ("limits", "endpoint_concurrency fleet_concurrency max_concurrency max_connections max_queue queue_timeout"),
     ("load_report", "full_at metric"),
-    ("priority", "default header shed_key"),
+    ("priority", "default header shed_key trusted_callers"),
     ("quota", "burst key rate"),
     ("request_headers", "remove"),
     ("response_headers", "remove"),

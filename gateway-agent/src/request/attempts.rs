@@ -348,6 +348,7 @@ pub(crate) fn send<'a>(
     call: Call<'a>,
     record: &mut RequestRecord,
 ) -> LocalBoxFuture<'a, Attempt> {
+    super::chain::pass_on(call.trip, &pool, &mut request);
     let at = (&upstream.name, pool.endpoint());
     record.attempt(at, permit.version(), &mut request);
     match (permit.fault(), upgrade) {

@@ -3,9 +3,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use fleet_config::AddressRange;
 use http::{HeaderMap, HeaderName};
 
-use crate::config::host::Host;
+use crate::{config::host::Host, request::client_request::Client};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
@@ -32,6 +33,22 @@ pub(crate) fn forwarded<'h>(host: &Host, headers: &'h HeaderMap) -> Option<&'h [
         }
     }
     client
+}
+
+/// Returns whether a request began at an address in `ranges`, and passed only through such addresses and
+/// trusted proxies. Any sign of another client counts, even from a proxy that is not trusted, because a
+/// load balancer inside the ranges must not lend its address to its clients.
+pub(super) fn is_within(ranges: &[AddressRange], client: &Client, headers: &HeaderMap) -> bool {
+    let is_inside = |address| ranges.iter().any(|range| range.contains(address));
+    let fields = headers.get_all(FORWARDED_FOR).into_iter();
+    let fields = fields.chain([&client.address]);
+    let hops = fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b','));
+    let mut hops = hops.map(|hop| parse(hop.trim_ascii()).map(|(address, _)| address));
+    let hides_client = !headers.contains_key(FORWARDED_FOR)
+        && (headers.contains_key("forwarded") || headers.contains_key("x-real-ip"));
+    !hides_client
+        && hops.next().flatten().is_some_and(is_inside)
+        && hops.all(|hop| hop.is_some_and(|hop| is_inside(hop) || client.host.trusts(hop)))
 }
 
 fn parse(hop: &[u8]) -> Option<(IpAddr, &str)> {

@@ -25,6 +25,8 @@ pub(crate) struct Context {
     pub(crate) split_from: Option<Rc<Destination>>,
     /// Whether the request needed a retry or another region, which rollouts count.
     pub(crate) delivery: Cell<Delivery>,
+    /// The request's place in a chain of services, if its service has trusted callers.
+    pub(crate) hop: Option<std::sync::Arc<fleet_client::chain::Hop>>,
 }
 
 impl Context {

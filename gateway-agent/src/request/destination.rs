@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 use breaker_core::ids::ServiceName;
 use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
 use fleet_config::{
-    HostHeader, Repeatable, Router, Timeouts,
+    AddressRange, HostHeader, Repeatable, Router, Timeouts,
     model::{PathMatch, Route, RouteEntry},
 };
 
@@ -15,6 +15,7 @@ use crate::{
     request::{
         affinity::Affinity,
         cacheable::Sharing,
+        chain::Trust,
         filter::{Filters, Parts, mirror::Mirror, split::Split},
         forwarded_path::PathRule,
         routing::IdentityFields,
@@ -41,6 +42,8 @@ pub(crate) struct Destination {
     /// The rules that give each request its priority and its shed key, a value such as a user ID by
     /// which requests are grouped for load shedding.
     pub(crate) ranking: Ranking,
+    /// Whose `baggage` may carry a priority. `None` if no service of the fleet trusts anybody's.
+    pub(super) trust: Option<Trust>,
     /// The session affinity setting, if clients must stay with one endpoint.
     pub(crate) affinity: Option<Affinity>,
     pub(crate) timeouts: Timeouts,
@@ -80,6 +83,7 @@ pub(crate) fn router(
         parts: Parts::new(External::of(snapshot), snapshot.fleet(), connections),
         routed_by: IdentityFields::routed_by(snapshot.fleet()),
         beside_guards: snapshot.fleet().routes_beside_guards(),
+        trusted: Trust::of_fleet(snapshot.fleet()),
     };
     Router::of(snapshot.fleet(), |entry| builder.of_route(entry))
 }
@@ -89,6 +93,7 @@ struct Builder<'a> {
     parts: Parts<'a>,
     routed_by: Vec<&'a str>,
     beside_guards: BTreeSet<usize>,
+    trusted: Rc<[AddressRange]>,
 }
 
 impl Builder<'_> {
@@ -138,6 +143,7 @@ impl Builder<'_> {
             filters,
             is_split,
             ranking: Ranking::of(route.priority, settings),
+            trust: Trust::new(settings, &self.trusted),
             affinity: Affinity::new(settings).or_else(|| Affinity::new(entry.service)),
             timeouts,
             first_byte: route.first_byte,

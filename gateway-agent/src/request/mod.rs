@@ -10,6 +10,7 @@ pub(crate) mod broken_call;
 mod cacheable;
 mod cached;
 mod call_end;
+mod chain;
 mod client_address;
 pub(crate) mod client_request;
 pub(crate) mod context;

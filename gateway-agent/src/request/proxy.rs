@@ -20,7 +20,7 @@ use crate::{
         agent_error::AgentError,
         attempts, body,
         body::BoxedResponse,
-        cached,
+        cached, chain,
         client_request::{Client, ClientRequest},
         context::Context,
         counting,
@@ -143,7 +143,9 @@ async fn handle(
         destination,
         split_from: None,
         delivery: Default::default(),
+        hop: None,
     };
+    context.hop = chain::receive(&context, &mut asked.parts);
 
     let mut notes = Notes::default();
     let filtered = filter_request(&mut context, &mut asked, &mut notes, &mut checked, record).await;
@@ -172,6 +174,9 @@ async fn handle(
     };
 
     count_response(&context, counted, &response, source, grpc);
+    if let Some(hop) = &context.hop {
+        hop.responded(grpc, &*response);
+    }
     filter_response(&context, &mut response, source, notes, record).await;
     if checked == Ok(true) {
         upgrade::close_after(&mut response);

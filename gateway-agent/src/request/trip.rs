@@ -90,12 +90,14 @@ impl<'a> Trip<'a> {
         let class = asked.class().on_route(context.destination.key, method);
         let head = (&asked.parts.method, &asked.parts.uri, headers);
         let class = class.with_wait_hint(context.destination.long_poll, grpc, head);
+        let ranking = &context.destination.ranking;
+        let mut info = ranking.info(headers, class, idempotent, || client.address_key(headers));
+        if let Some(member) = context.hop.as_ref().and_then(|hop| hop.inherited()) {
+            ranking.inherit(&mut info, headers, member);
+        }
         Self {
             context,
-            info: context
-                .destination
-                .ranking
-                .info(headers, class, idempotent, || client.address_key(headers)),
+            info,
             method,
             prefixes: Prefixes::of(asked.path()),
             grpc,

@@ -62,6 +62,8 @@ pub(super) struct Pool {
     pub(super) limit: Option<Limit>,
     /// Whether the other replicas copy this replica's limit, instead of the reverse.
     pub(super) leads: bool,
+    /// Whether the backend gets no limit, because it only [waits](super::downstream) for another.
+    pub(super) is_spared: bool,
     /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
     /// The sum of the concurrency limits that agents already had when they connected. The sum is
@@ -217,6 +219,10 @@ impl Pool {
         self.leads = followed.is_none();
         let memory = followed.and_then(|(_, register)| register.memory);
         terms.leader = memory.map(LearnedState::from).or(self.restored.take());
+        if self.is_spared {
+            let learned = terms.leader.get_or_insert(self.algorithm.memory());
+            learned.is_limiting = false;
+        }
         self.limit = self.algorithm.decide(&terms, seconds(now));
     }
 

@@ -24,6 +24,9 @@ pub(super) fn advice(
     if let Some(backend) = facts.find(State::Drill) {
         return format!("Stop the drill on {backend} if it affects more clients than planned.");
     }
+    if let Some(culprit) = facts.culprit.as_ref().filter(|_| harm >= Harm::Slow) {
+        return format!("Look at {culprit} first, because this service's calls lead there.");
+    }
     if let Some(backend) = facts.find(State::DownUnprotected) {
         return format!(
             "Repair or drain {backend}, because its breaker is not in ENFORCE mode and moves no traffic."

@@ -41,6 +41,8 @@ pub(super) struct Facts {
     pub(super) last_change: Option<(u64, Timestamp)>,
     /// The endpoints, routes and status codes that are at fault, the worst first.
     pub(super) causes: Vec<Cause>,
+    /// The service further down a chain of calls that makes this one fail or wait.
+    pub(super) culprit: Option<ServiceName>,
 }
 
 #[derive(Debug)]
@@ -106,6 +108,7 @@ impl Facts {
             is_at_limit: rates.refused > 0.0 && at_limit.sum::<f64>() > rates.refused / 2.0,
             last_change: config::last_change(ctx.config_locks(), name.as_str()),
             causes: Vec::new(),
+            culprit: None,
         }
     }
 

@@ -77,6 +77,17 @@ fn an_overload_whose_limit_comes_and_goes_is_one_incident() {
 }
 
 #[test]
+fn an_incident_points_to_the_end_of_the_chain() {
+    let mut facts = facts(&[Up], [5.0, 5.0, 0.0]);
+    facts.culprit = breaker_core::ids::ServiceName::new("stock").ok();
+    let mut tracker = Tracker::default();
+    tracker.update("pay", &facts, at(0));
+    let incident = tracker.incident().unwrap();
+    assert_eq!(incident.summary, "50% of requests fail; the cause is stock");
+    assert!(incident.advice.starts_with("Look at stock first"));
+}
+
+#[test]
 fn ordinary_errors_one_rejection_and_a_brief_pause_are_no_incident() {
     assert_eq!(incident(&facts(&[Up], [0.0, 0.0, 0.1])), None);
     assert_eq!(incident(&facts(&[Up], [9.0, 0.0, 0.1])), None);

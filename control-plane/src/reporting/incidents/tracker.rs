@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, text::some_of};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName, text::some_of};
 use rampmeter_api::{
     convert::timestamp,
     v1::{Harm, Incident},
@@ -39,6 +39,7 @@ pub(super) struct Tracker {
     line: Option<String>,
     causes: Vec<Cause>,
     last_harm: Option<Timestamp>,
+    pub(super) culprit: Option<ServiceName>,
     /// The backends that were slow within the last [`SPAN`].
     slow: BTreeMap<BackendName, Slowness>,
 }
@@ -70,6 +71,11 @@ impl Tracker {
         sentences.collect()
     }
 
+    /// Returns whether the service's clients get errors or slow responses now.
+    pub(super) fn is_harmed(&self) -> bool {
+        self.incident().is_some_and(|one| one.harm() > Harm::Recent)
+    }
+
     pub(super) fn is_overloaded(&self, name: &BackendName) -> bool {
         self.slow.get(name).is_some_and(|slow| slow.was_limited)
     }
@@ -79,6 +85,7 @@ impl Tracker {
         let slow = self.slow_backends(facts, now);
         let before = self.incident.take();
         self.line = None;
+        self.culprit.clone_from(&facts.culprit);
         self.causes = facts.causes.iter().take(CAUSES).cloned().collect();
         let was_harmed = self.last_harm.is_some_and(|at| now.since(at) < HOLD);
         let Some(harm) = harm(facts, !slow.is_empty(), was_harmed) else {
@@ -103,6 +110,9 @@ impl Tracker {
             (None, Some(cause)) => cause.headline.clone(),
             _ => overall.clone().unwrap_or_default(),
         };
+        if let Some(culprit) = facts.culprit.as_ref().filter(|_| harm >= Harm::Slow) {
+            incident.summary = format!("{}; the cause is {culprit}", incident.summary);
+        }
         incident.advice = advice(harm, facts, main, &slow, start);
         incident.causes = self.causes.iter().map(|one| one.named.clone()).collect();
         incident

@@ -48,6 +48,12 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
     } else {
         causes(outage)
     }];
+    if !outage.caused_by.is_empty() {
+        parts.push(format!(
+            "the cause is {}, where its calls lead",
+            outage.caused_by
+        ));
+    }
     match failed_trials(outage) {
         0 => {}
         1 => parts.push("1 trial failed".to_owned()),

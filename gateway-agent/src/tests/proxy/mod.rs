@@ -5,6 +5,7 @@ mod answers;
 mod backpressure;
 mod beside;
 mod bodies;
+mod chain;
 mod checks;
 mod connections;
 mod cors;
