@@ -321,7 +321,9 @@ fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> 
     let Some(deadline) = trip.deadline else {
         return timeouts;
     };
-    permit.shard.waits.deadline(deadline.left());
+    if !permit.is_long_poll() {
+        permit.shard.waits.deadline(deadline.left());
+    }
     deadline.pass_on(request.headers_mut());
     deadline.bound(timeouts)
 }
