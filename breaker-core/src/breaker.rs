@@ -304,6 +304,11 @@ impl Breaker {
         closed && self.slow && self.throttle.is_some()
     }
 
+    /// Returns whether the fleet-wide breaker is OPEN or HALF_OPEN because of slow calls.
+    pub(crate) const fn is_shut_for_slowness(&self) -> bool {
+        self.slow && !matches!(self.fleet, Circuit::Closed { .. })
+    }
+
     pub(crate) fn wake_at(&self, policy: &BreakerPolicy, now: Timestamp) -> Option<Timestamp> {
         let over = self.over.as_ref().map(|over| over.expires);
         let throttle = self.throttle.map(|held| held.changed + throttle::SPACING);
@@ -373,16 +378,16 @@ impl Circuit {
         }
     }
 
-    /// Returns when an open breaker should test for recovery early, because no other region can
-    /// serve the clients. The breaker may have been given a long open period while another region
-    /// was still available.
+    /// Returns when an open breaker should [test for recovery early](BreakerPolicy::tests_early).
+    /// The breaker may have been given a long open period while another region was still available,
+    /// or while the backend was still silent.
     ///
     /// Returns `None` if the policy allows a fixed number of concurrent trial requests greater than
     /// one, because earlier trials may still be in flight.
     pub(crate) fn tried_at(&self, policy: &BreakerPolicy) -> Option<Timestamp> {
         match self {
             Self::Open { since, trips, .. }
-                if policy.is_alone
+                if policy.tests_early()
                     && (policy.half_open_max_trials <= 1 || policy.tries_side_by_side()) =>
             {
                 Some(*since + Opening::longest(policy, *trips))

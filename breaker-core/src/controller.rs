@@ -29,6 +29,7 @@ mod opening;
 mod outage;
 mod overload_cause;
 mod schedule;
+mod stall;
 mod trials;
 
 pub use self::{
@@ -77,6 +78,7 @@ pub struct Controller {
     /// Whether a breaker that opened for slow calls would close again at once, because no faster
     /// region can take the traffic.
     must_stay_if_slow: bool,
+    stall: stall::Stall,
     unwanted: low_traffic::LowTraffic,
     /// The results of trial requests that have ended but are not committed yet.
     trials: Vec<TrialResult>,

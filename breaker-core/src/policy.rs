@@ -158,6 +158,18 @@ impl BreakerPolicy {
         self.failure_rate_threshold == self.when_alone.failure_rate_threshold
     }
 
+    /// Returns whether the fleet file sets the ramp's duration explicitly.
+    pub(crate) fn has_fixed_ramp(&self) -> bool {
+        self.ramp_duration == self.when_alone.ramp_duration
+    }
+
+    /// Returns whether the backend is tested sooner than usual, because no other region can serve
+    /// or because it may only have stalled. Only a stall caps the open period below
+    /// [`open_duration`](Self::open_duration), since a fleet file cannot.
+    pub(crate) fn tests_early(&self) -> bool {
+        self.is_alone || self.max_open_duration < self.open_duration
+    }
+
     /// Returns the variant of this policy that applies while no other region can serve.
     #[must_use]
     pub fn alone(&self) -> Self {

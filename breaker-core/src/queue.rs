@@ -17,6 +17,8 @@ mod monitor;
 
 use std::time::Duration;
 
+use crate::time::Timestamp;
+
 pub use self::limiter::{Limiter, LimiterInputs};
 pub use self::monitor::QueueMonitor;
 
@@ -34,6 +36,9 @@ pub(crate) const OVERTAKES: f64 = 4.0;
 
 /// The share of clients that must give up waiting for a backend to count as serving almost nobody.
 const NEARLY_ALL: f64 = 0.75;
+
+/// A silent backend is losing its clients once more than this share of them has given up.
+const SILENT_LEAVING_SHARE: f64 = 0.25;
 
 /// The margin for deciding that more clients give up in one region than in another. The share of
 /// clients that give up must be higher by more than `LOSES_SHARE` (3 percentage points). The share
@@ -126,6 +131,9 @@ pub struct QueueState {
     is_answering: bool,
     /// Whether the backend accepts requests but responds to nobody.
     pub(crate) is_hung: bool,
+    /// When the backend last served a request. Unlike the breaker's evidence, this includes the
+    /// requests that were sent before the breaker opened.
+    pub(crate) responded_at: Timestamp,
 }
 
 impl QueueState {
@@ -137,6 +145,11 @@ impl QueueState {
     /// Returns whether the backend has gone without a response for unusually long.
     pub(crate) fn is_stalled(&self) -> bool {
         !self.is_answering && self.is_slow()
+    }
+
+    /// Returns whether the backend has stalled, and its clients are giving up.
+    pub(crate) fn loses_callers_in_silence(&self) -> bool {
+        self.is_stalled() && self.leaving > SILENT_LEAVING_SHARE
     }
 
     /// Returns whether clients are known to give up after only a few seconds.

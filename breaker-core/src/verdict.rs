@@ -10,18 +10,18 @@ pub(crate) mod streak;
 mod unreported;
 mod view;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, time::Duration};
 
 pub use view::{AgentView, FleetView, PopView};
 
 use crate::{
-    evidence::{Evidence, PopEvidence, Rule, Score, Suspect, THROTTLED_VOLUME},
+    evidence::{Evidence, PopEvidence, Rule, Score, Suspect, THROTTLED_VOLUME, TripReason},
     ids::PopId,
     outcome::FailureCounts,
     outliers::{self, Outlier},
     policy::BreakerPolicy,
     time::Timestamp,
-    window::{Counts, FINE, Window, reach},
+    window::{Counts, FINE, Window, reach, slot_start},
 };
 
 /// The sample of agents that must report before the control plane can tell whether a backend still
@@ -33,6 +33,11 @@ pub(crate) const HEARD_SHARE: usize = 4;
 /// `MORE_POPS_SHARE` of all POPs with traffic, but at least `MIN_MORE_POPS`.
 const MORE_POPS_SHARE: f64 = 0.1;
 const MIN_MORE_POPS: usize = 2;
+
+/// A backend has fallen silent once it has served nothing for `SILENT_FOR`, and in that time would
+/// normally have served `MISSED_RESPONSES` requests besides those that hang.
+const SILENT_FOR: Duration = Duration::from_secs(2);
+const MISSED_RESPONSES: u64 = 8;
 
 /// The conclusion drawn from a backend's recent outcomes: whether it is failing, and for whom.
 #[derive(Debug, Clone, PartialEq)]
@@ -351,8 +356,25 @@ fn blame(
     if accused.is_empty() || rule.bad_of(rule.total(seen, since)) == 0 {
         return None;
     }
+    if rule.reason == TripReason::SlowCallRate && has_fallen_silent(seen) {
+        return None;
+    }
     outliers::blame_endpoint(rule, seen, &accused, since)
         .or_else(|| outliers::blame(rule, seen, &accused, since, lately))
+}
+
+/// Returns whether a backend's other traffic has stopped since some of its requests began to hang.
+/// If every client begins with the same call, only that URL hangs although the whole backend does.
+fn has_fallen_silent(seen: &Window) -> bool {
+    let (Some(served), Some((newest, _))) = (seen.last_served(), seen.seen().next_back()) else {
+        return false;
+    };
+    let lasted = slot_start(newest).since(served);
+    let hanging = seen.seen_since(served);
+    let before = seen
+        .total_since(served - lasted)
+        .saturating_sub(hanging.counts);
+    lasted >= SILENT_FOR && before.requests >= hanging.overdue.saturating_add(MISSED_RESPONSES)
 }
 
 /// Checks a POP in which only one agent has traffic. If that agent's outcomes alone would open the

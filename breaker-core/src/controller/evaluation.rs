@@ -222,7 +222,11 @@ impl<'a> Evaluation<'a> {
         self.stage = match self.stage {
             Stage::Reset => {
                 self.share = self.measure_queue(breaker, now);
-                let accepted = trials::accepted(breaker, &self.queue(), policy, now);
+                let queue = self.queue();
+                self.controller
+                    .stall
+                    .observe(observed, &queue, breaker, now);
+                let accepted = trials::accepted(breaker, &queue, policy, now);
                 let unused = trials::unused_leases(breaker, around, policy);
                 for ended in unused.into_iter().chain(accepted) {
                     self.controller.trial_ended(ended);

@@ -3,17 +3,18 @@
 
 use std::time::Duration;
 
-use super::in_flight::InFlight;
+use super::{in_flight::InFlight, stall::NOTICED};
 use crate::{
-    evidence::{Evidence, TripReason},
+    evidence::{CONVICT_SCORE, Evidence, Rule, TripReason},
     policy::BreakerPolicy,
     queue::QueueState,
     time::Timestamp,
-    verdict::{FleetView, Verdict},
+    verdict::{FleetView, PopView, Verdict},
+    window::Seen,
 };
 
 /// A slowdown shorter than this may be a brief pause, and does not open the breaker.
-const PAUSE: Duration = Duration::from_millis(1500);
+const PAUSE: Duration = Duration::from_secs(2);
 
 /// A backend counts as recovered if it served at least this many requests in the last second
 /// without a failure.
@@ -37,15 +38,42 @@ impl Opening<'_> {
     /// would help clients. For example, opening does not help if the backend has already recovered.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
-            TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
+            TripReason::SlowCallRate => self.if_slow(&verdict, now),
             TripReason::OverloadRate if self.throttle_is_enough() => (false, false),
             _ if self.sees_fleet && serves_again(&verdict) => (false, false),
             _ if self.policy.is_alone => self.if_alone(&verdict),
             _ => (true, true),
         };
-        verdict.fleet &= for_fleet;
-        verdict.pops.retain(|_| for_pops);
+        let evidence = &verdict.evidence;
+        verdict.fleet = verdict.fleet && for_fleet && !self.is_old_news(evidence, |_| true);
         verdict
+            .pops
+            .retain(|name| for_pops && !self.is_old_news(evidence, |pop| pop.pop == *name));
+        verdict
+    }
+
+    /// Returns whether the failures at the POPs that `is_counted` accepts are only the timeouts of a
+    /// fault that is over.
+    ///
+    /// A timeout says how the backend was when the request was sent. Once the backend serves again,
+    /// the evidence must therefore hold with the requests that are becoming overdue now, in place
+    /// of those that were overdue already. It does if the backend keeps losing requests.
+    fn is_old_news(&self, evidence: &Evidence, is_counted: impl Fn(&PopView) -> bool) -> bool {
+        let onset = evidence.overall.onset;
+        let rule = Rule::new(evidence.rule, self.policy, self.view.baseline);
+        let Some(rule) = rule.filter(|rule| rule.reason != TripReason::SlowCallRate) else {
+            return false;
+        };
+        let mut seen = Seen::default();
+        for pop in self.view.pops.iter().filter(|pop| is_counted(pop)) {
+            seen += pop.total.seen_since(onset);
+        }
+        let requests = seen.as_slow().requests;
+        let prompt = rule.bad_of(seen.counts).saturating_sub(seen.late);
+        let bad = prompt.saturating_add(seen.overdue);
+        let holds = rule.nats(requests, bad) >= CONVICT_SCORE
+            && bad as f64 >= rule.intolerable * requests as f64;
+        seen.late > 0 && self.view.last_served() >= Some(onset - NOTICED) && !holds
     }
 
     /// Returns two flags: the first says whether slow calls may open the fleet-wide breaker, and
@@ -58,19 +86,24 @@ impl Opening<'_> {
     ///
     /// A single POP's breaker opens only if `slow_call_duration` is configured. Without that
     /// setting, the POP's agents avoid the slow region on their own.
-    fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
+    fn if_slow(&self, verdict: &Verdict, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         if is_learned && !self.can_leave_if_slow {
             return (false, false);
         }
-        let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
+        let Verdict {
+            evidence, recent, ..
+        } = verdict;
+        let served = self.view.last_served();
+        // A slowdown lasts until its last slow call, or for as long as nothing is served after that.
+        let last_slow = self.view.last_slow().filter(|at| served >= Some(*at));
+        let lasted = last_slow.unwrap_or(now).since(evidence.overall.onset);
+        let is_ending = recent.requests.saturating_sub(recent.slow) >= SERVED_AGAIN
+            && (recent.slow as f64) < evidence.intolerable * recent.requests as f64;
+        let may_be_pause = is_learned && (lasted < PAUSE || is_ending);
         // Attribute the slowness to a traffic spike only if the backend still responds. A spike
         // delays responses but does not stop them.
-        let is_answering = self
-            .view
-            .pops
-            .iter()
-            .any(|pop| pop.total.total_since(evidence.overall.onset).requests > 0);
+        let is_answering = served >= Some(evidence.overall.onset);
         let is_crowded =
             is_answering && (self.queue.is_crowded || (is_learned && self.queue.is_slow_by_demand));
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)

@@ -1,7 +1,8 @@
 //! Adapts the breaker policy during an outage.
 //!
-//! While another region serves the clients, a breaker stays open for as long as its settings say.
-//! While clients have no alternative, trial requests are sent much sooner.
+//! While another region serves the clients, a breaker stays open for as long as its settings say,
+//! unless it opened during a short [stall](super::stall). While clients have no alternative, trial
+//! requests are sent much sooner.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::{
 
 /// The delay before an open breaker first tests the backend for recovery, when no other region can
 /// serve the clients.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Sets how quickly recovery tests (trial requests) become less frequent when no other region can
 /// serve. The delay between tests grows by the outage's duration divided by this number. For
@@ -54,7 +55,9 @@ impl Controller {
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
         let is_alone = others.is_alone();
-        let is_hung_beside_standby = others.has_standby && is_hung(queue, breaker);
+        self.stall.responded(queue.responded_at.min(now), now);
+        let is_silent = self.stall.is_hung(breaker, now);
+        let is_hung_beside_standby = others.has_standby && (is_silent || is_hung(queue, breaker));
         self.must_stay_if_slow = !others.replace_if_slow && !is_hung_beside_standby;
         if is_alone && is_hung_beside_standby {
             return Cow::Owned(configured.while_hung(tuning, breaker));
@@ -65,6 +68,11 @@ impl Controller {
         if is_alone && is_unproven && !tuning.fixed_volume {
             policy.to_mut().min_request_volume = RELAPSE_VOLUME;
         }
+        if !is_alone {
+            self.stall.shorten(&mut policy, tuning, &breaker.fleet, now);
+        } else if is_silent && breaker.is_shut_for_slowness() {
+            policy.to_mut().keep_open_if_slow();
+        }
         policy
     }
 }
@@ -74,8 +82,7 @@ impl Controller {
 /// A replica that has never seen a response from the backend trusts a breaker that another replica
 /// opened for slow calls. Otherwise the two would keep opening and closing that breaker.
 fn is_hung(queue: &QueueState, breaker: &Breaker) -> bool {
-    let is_shut = !matches!(breaker.fleet, Circuit::Closed { .. });
-    queue.is_hung || (is_shut && breaker.slow && queue.usual == 0.0)
+    queue.is_hung || (breaker.is_shut_for_slowness() && queue.usual == 0.0)
 }
 
 /// Returns whether agents are using the backend successfully again although its fleet-wide breaker
@@ -126,11 +133,15 @@ impl BreakerPolicy {
             // Open as readily as beside a large standby.
             policy.is_alone = false;
         } else {
-            // Without a standby, only an explicit threshold keeps a slow backend's breaker open. Agents
-            // classify calls by the fleet file, so the value has no other effect.
-            policy.slow_call_duration.get_or_insert(self.trial_timeout);
+            policy.keep_open_if_slow();
         }
         policy
+    }
+
+    /// Without a standby, only an explicit threshold keeps a slow backend's breaker open. Agents
+    /// classify calls by the fleet file, so the value has no other effect.
+    fn keep_open_if_slow(&mut self) {
+        self.slow_call_duration.get_or_insert(self.trial_timeout);
     }
 
     /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other

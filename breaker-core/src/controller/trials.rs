@@ -165,7 +165,9 @@ fn beside_others<'a>(
 /// forever.
 fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -> bool {
     match circuit {
-        Circuit::HalfOpen { since, .. } => now.since(*since) < policy.max_open_duration,
+        Circuit::HalfOpen { since, .. } => {
+            now.since(*since) < policy.max_open_duration.max(policy.open_duration)
+        }
         Circuit::Open { .. } | Circuit::Closed { .. } => true,
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{
-    FULL_FOR, LONG_POLL, LOSES_SAMPLE, NEARLY_ALL, NOISE, QueueState,
+    FULL_FOR, LONG_POLL, LOSES_SAMPLE, NEARLY_ALL, NOISE, QueueState, SILENT_LEAVING_SHARE,
     client_timeout::ClientTimeout,
     mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
 };
@@ -52,10 +52,9 @@ const YOUNGER: f64 = 0.9;
 const FEW_LEAVE: f64 = 0.2;
 
 /// A backend is hung once it has responded to nobody for `HUNG_AFTER` seconds plus three times its
-/// baseline latency, and more than `HUNG_LEAVING_SHARE` of its recent clients have given up. Shorter
-/// stalls, and stalls that clients wait out, are left to the agents' queues.
+/// baseline latency, and more than [`SILENT_LEAVING_SHARE`] of its recent clients have given up.
+/// Shorter stalls are left to the agents' queues.
 const HUNG_AFTER: f64 = 5.0;
-const HUNG_LEAVING_SHARE: f64 = 0.25;
 
 /// Measures one backend's queue.
 #[derive(Debug, Clone, PartialEq)]
@@ -300,7 +299,12 @@ impl QueueMonitor {
                 .fails_within
                 .and_then(|within| waits.waiting.longer_than(2.0 * within + NOISE).shortest()),
             is_hung: self.silent_for() > HUNG_AFTER + 3.0 * usual
-                && self.leaving.get() > HUNG_LEAVING_SHARE,
+                && self.leaving.get() > SILENT_LEAVING_SHARE,
+            responded_at: if waits.answered.is_empty() {
+                self.state.responded_at
+            } else {
+                waits.answered_at.unwrap_or(now)
+            },
             ..QueueState::default()
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);

@@ -22,9 +22,9 @@ impl Stepping<'_> {
     ) {
         let before = self.next.circuit(pop).map_or(0, Circuit::trips);
         // A failed trial request normally keeps the breaker open for longer the next time. Skip
-        // that increase if no other region can serve, because a trial then costs nothing: the
-        // request would have been rejected anyway.
-        let again = self.policy.is_alone && reason == TripReason::TrialFailed;
+        // that increase for the early trials after a stall, and if no other region can serve,
+        // because a trial then costs nothing: the request would have been rejected anyway.
+        let again = self.policy.tests_early() && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
         let mut until = self.now + opening.duration(self.policy, trips);
         if !self.policy.tries_side_by_side() {

@@ -9,7 +9,7 @@ use crate::{
     outliers::{self, OutlierCandidate},
     policy::BreakerPolicy,
     time::Timestamp,
-    window::Window,
+    window::{Window, slot_start},
 };
 
 /// The maximum number of agents per POP that are examined when searching for the POP's worst agent.
@@ -227,6 +227,21 @@ impl FleetView {
             let seen = pop.total.seen_since(since);
             seen.counts.failures + seen.counts.overloads + seen.counts.slow + seen.overdue > 0
         })
+    }
+
+    /// Returns the time of the latest request that the backend served, however slowly.
+    pub(crate) fn last_served(&self) -> Option<Timestamp> {
+        self.pops
+            .iter()
+            .filter_map(|pop| pop.total.last_served())
+            .max()
+    }
+
+    /// Returns the latest time at which a request turned out to be slow.
+    pub(crate) fn last_slow(&self) -> Option<Timestamp> {
+        let last = |pop: &PopView| pop.total.seen().rfind(|(_, seen)| seen.as_slow().slow > 0);
+        let slots = self.pops.iter().filter_map(last);
+        slots.map(|(index, _)| slot_start(index)).max()
     }
 
     /// Adds the outcomes and agent counts that another control-plane replica has collected for the

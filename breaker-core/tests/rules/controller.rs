@@ -8,4 +8,5 @@ mod overload_cause;
 mod queue;
 mod races;
 mod scene;
+mod stall;
 mod trials;

@@ -217,6 +217,16 @@ async fn findings_of_all_pops_decide_where_an_endpoint_takes_no_requests() {
     let wanted = format!("{ONE} gets no requests at every POP (status 503)");
     assert!(summary.contains(&wanted), "{summary}");
 
+    // One check has passed, which is not enough. The reason for the endpoint's state remains.
+    found(&mut fra, ONE, "", false).await;
+    found(&mut fra, TWO, "status 500", true).await;
+    let status = soon("both results show", async || {
+        let status = replica.backend(EAST).await.endpoint_status;
+        (!status[1].error.is_empty()).then_some(status)
+    })
+    .await;
+    assert_eq!(status[0].error, "status 503");
+
     found(&mut fra, ONE, "", true).await;
     found(&mut iad, ONE, "", true).await;
     health(&mut fra, &[]).await;

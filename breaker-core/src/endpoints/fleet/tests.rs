@@ -445,6 +445,51 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
 /// The rule's cost and its chances to err both grow with the number of faults, so this day has few
 /// requests. The simulator has busy ones.
 #[test]
+fn timeouts_count_against_an_ejection_only_if_their_requests_were_sent_after_it() {
+    for (ejected_after, helps) in [(0, false), (2, true)] {
+        let mut fleet = Fleet::new(3, 1);
+        let stalled = fleet.now;
+        let after = |seconds| stalled + Duration::from_secs(seconds);
+        let mut ejected = Outlier::dead(0, after(ejected_after));
+        ejected.onset = stalled;
+        let timeout = End::Failed(FailureKind::Timeout);
+        let steps = [
+            (End::Overdue, 0, 1, 9),
+            (End::Served, 3, 3, 1),
+            (timeout, 0, 5, 9),
+        ];
+        for (end, began, at, count) in steps {
+            for endpoint in [1, 2].repeat(count) {
+                let attempt = Attempt {
+                    endpoint,
+                    route: 0,
+                    method: Method::Get,
+                    status: 0,
+                    end,
+                    began: after(began),
+                    at: after(at),
+                    latency: Some(fleet.latency),
+                    slow: false,
+                    was_overdue: end == timeout,
+                    url: 0,
+                    client: 0,
+                };
+                fleet.table.record(&fleet.pops[0], &attempt);
+            }
+        }
+        let peers = Peers {
+            table: &fleet.table,
+            members: &fleet.ejections.members(&fleet.table),
+            settings: &fleet.settings,
+            has_affinity: false,
+            in_flight: 0,
+            now: after(5),
+        };
+        assert_eq!(peers.is_helped_by(&ejected), helps);
+    }
+}
+
+#[test]
 fn a_healthy_day_with_errors_and_deployments_ejects_nothing() {
     let mut fleet = Fleet::new(10, 9);
     fleet.gap = Duration::from_millis(100);

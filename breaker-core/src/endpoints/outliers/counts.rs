@@ -6,7 +6,7 @@
 
 use std::{cmp::Reverse, iter, time::Duration};
 
-use super::Member;
+use super::{Member, Outlier};
 use crate::{
     PopId, Timestamp,
     comparison::Share,
@@ -217,6 +217,27 @@ impl<'a> Seen<'a> {
             (sum.overdue, sum.slow, sum.late) = (0, 0, 0);
         }
         sum
+    }
+
+    /// Adds up the requests from `from` on, for the review of another endpoint's ejection.
+    ///
+    /// Requests that hung here before the ejection may time out long after it. Losses are therefore
+    /// left out if the last fault was such a request, and a later request has been served.
+    pub(super) fn tally_after(&self, ejected: &Outlier, from: Timestamp) -> Tally {
+        let tally = self.tally(from);
+        let hung_before = self.faults.first().is_some_and(|last| {
+            last.end == End::Overdue && last.began < ejected.at && last.at >= ejected.onset
+        });
+        if hung_before && self.last_served >= Some(ejected.at) {
+            Tally {
+                served: tally.served,
+                client_errors: tally.client_errors,
+                latency_us: tally.latency_us,
+                ..Tally::default()
+            }
+        } else {
+            tally
+        }
     }
 
     fn unserved_from(&self) -> Timestamp {

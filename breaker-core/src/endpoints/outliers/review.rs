@@ -47,7 +47,7 @@ impl Peers<'_> {
         all.retain(|seen| seen.key != ejected.key);
         PERIODS.into_iter().all(|period| {
             let from = ejected.at.max(self.now - period);
-            let tallies = all.iter().map(|seen| seen.tally(from));
+            let tallies = all.iter().map(|seen| seen.tally_after(ejected, from));
             let tallies = Vec::from_iter(tallies.filter(|tally| *tally != Tally::default()));
             !self.lose_as_many(&tallies, ejected) && !are_queued(&tallies, ejected)
         })

@@ -101,6 +101,6 @@ fn slow_calls_open_it_only_when_they_outlast_a_pause() {
     scene.run(secs(1), SLOW);
     scene.run(secs(5), SERVED);
     assert_eq!(scene.breaker.version.revision, 0);
-    scene.run(secs(2), SLOW);
+    scene.run(secs(3), SLOW);
     assert_eq!(scene.state(), StateName::Open);
 }

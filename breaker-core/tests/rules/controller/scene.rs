@@ -3,7 +3,8 @@
 use std::{cell::Cell, time::Duration};
 
 use breaker_core::{
-    AgentId, Breaker, BreakerPolicy, Circuit, Counts, FleetView, PopId, PopView, Timestamp, Window,
+    AgentId, Breaker, BreakerPolicy, Circuit, Counts, FleetView, OutlierCandidate, PopId, PopView,
+    Seen, Timestamp, Window,
     breaker::{BreakerEvent, StateName, TrialCandidate, TrialOutcome},
     controller::{Conclusion, Controller, HOT, Observations, Surroundings, TrialResult},
 };
@@ -100,6 +101,7 @@ pub(crate) struct Scene {
     pub(crate) idle_interval: Option<Duration>,
     pub(crate) agents_reporting: u32,
     pub(crate) open_locally: u32,
+    pub(crate) accused: Vec<OutlierCandidate>,
     /// The time of the agents' last reports. `None` means just now.
     pub(crate) heard: Option<Timestamp>,
     agents: [AgentId; 2],
@@ -132,6 +134,7 @@ impl Scene {
             idle_interval: None,
             agents_reporting: 2,
             open_locally: 0,
+            accused: Vec::new(),
             heard: None,
             agents,
             window: Window::default(),
@@ -159,8 +162,13 @@ impl Scene {
     }
 
     pub(crate) fn tick(&mut self, counts: Counts) -> Conclusion {
+        self.report(counts.into())
+    }
+
+    /// Advances by one tick, in which each agent reports `seen`.
+    pub(crate) fn report(&mut self, seen: Seen) -> Conclusion {
         self.now = self.now + HOT;
-        self.window.record(self.now, counts);
+        self.window.add(self.now, seen);
         self.window.compact(self.now, self.policy.window);
         let view = self.view();
         let metered = Window::default();
@@ -183,7 +191,8 @@ impl Scene {
         let baseline = self.controller.baseline();
         let since = self.breaker.evidence_since();
         let windows = self.agents.iter().map(|agent| (agent, &self.window));
-        let view = PopView::of_agents(pop(), windows, &self.policy, baseline, since);
+        let mut view = PopView::of_agents(pop(), windows, &self.policy, baseline, since);
+        view.accused.clone_from(&self.accused);
         FleetView {
             pops: vec![view.heard(vec![self.heard.unwrap_or(self.now); 2])],
             baseline,

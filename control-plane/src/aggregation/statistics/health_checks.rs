@@ -26,6 +26,9 @@ const PROBES_LIMIT: u32 = 100;
 /// The maximum number of characters kept of a failed health check's error message.
 const ERROR_LIMIT: usize = 200;
 
+/// The reason for an unhealthy endpoint whose only known check has passed.
+const NOT_RISEN: &str = "too few checks in a row have passed";
+
 /// The health check results of this replica's agents.
 #[derive(Debug, Default)]
 pub struct HealthCheckResults(Mutex<HashMap<BackendName, ByEndpoint>>);
@@ -152,6 +155,12 @@ impl ProbeFinding {
         now: Timestamp,
     ) -> bool {
         let before = endpoint.remove(&prober.agent);
+        if !self.healthy && self.error.is_empty() {
+            // A recovering endpoint is still out because of the error of an earlier check.
+            let earlier = before.as_ref().filter(|before| !before.healthy);
+            let error = earlier.map_or(NOT_RISEN, |before| before.error.as_str());
+            error.clone_into(&mut self.error);
+        }
         let changed = before.as_ref().is_none_or(|before| before.healthy) != self.healthy;
         let is_partial = |found: &Self| found.error.starts_with(SOME_ADDRESSES_FAIL);
         let changed = changed || before.as_ref().is_some_and(is_partial) != is_partial(&self);
