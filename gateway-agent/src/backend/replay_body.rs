@@ -27,8 +27,7 @@ const MAX_LARGE_BYTES: usize = 1 << 20;
 
 /// One core's memory budget for buffering request bodies for retries, in bytes. If the fleet file
 /// enables retries for a request, only the part of its body beyond [`MAX_KEPT_BYTES`] counts
-/// against the budget. A body counts in full if it is buffered only because an HTTP/2 backend may
-/// ask for it to be resent.
+/// against the budget. A body counts in full if it is buffered by default.
 const BUDGET_BYTES: usize = 32 << 20;
 
 /// The minimum number of bytes that each buffered chunk of a request body counts towards the buffer
@@ -43,9 +42,9 @@ thread_local! {
 /// The reason for buffering a request body, which determines how much memory the body may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// The body is buffered because an HTTP/2 backend may report that it did not process the
-    /// request, which must then be resent.
-    Http2,
+    /// The body is buffered without any setting, because the request may move or an HTTP/2
+    /// backend may report that it did not process it.
+    Default,
     /// The body is buffered because the service has a `retry:` section in the fleet file.
     Retry,
     /// The body is buffered because the route's `repeatable` setting declares that its requests are
@@ -58,11 +57,11 @@ impl Retention {
     /// `None` if the body cannot be buffered. `others` is the number of bytes that other bodies
     /// have taken.
     ///
-    /// A body that is buffered only because the backend uses HTTP/2 must fit within the first half
+    /// A body that is buffered by default must fit within the first half
     /// of the budget. The other half stays available for the large bodies of `repeatable` routes.
     fn charge(self, size: usize, others: usize) -> Option<usize> {
         let (uncharged, largest, budget) = match self {
-            Self::Http2 => (0, MAX_KEPT_BYTES, BUDGET_BYTES / 2),
+            Self::Default => (0, MAX_KEPT_BYTES, BUDGET_BYTES / 2),
             Self::Retry => (MAX_KEPT_BYTES, MAX_KEPT_BYTES, 0),
             Self::RepeatableRoute => (MAX_KEPT_BYTES, MAX_LARGE_BYTES, BUDGET_BYTES),
         };
@@ -286,10 +285,10 @@ mod tests {
     fn a_body_is_kept_within_its_own_limit_and_the_budget_of_its_core() {
         let half = BUDGET_BYTES / 2;
         for (retention, size, others, expected) in [
-            (Retention::Http2, MAX_KEPT_BYTES, 0, Some(MAX_KEPT_BYTES)),
-            (Retention::Http2, MAX_KEPT_BYTES + 1, 0, None),
-            (Retention::Http2, 300, half - 300, Some(300)),
-            (Retention::Http2, 300, half - 299, None),
+            (Retention::Default, MAX_KEPT_BYTES, 0, Some(MAX_KEPT_BYTES)),
+            (Retention::Default, MAX_KEPT_BYTES + 1, 0, None),
+            (Retention::Default, 300, half - 300, Some(300)),
+            (Retention::Default, 300, half - 299, None),
             (Retention::Retry, MAX_KEPT_BYTES, BUDGET_BYTES, Some(0)),
             (Retention::Retry, MAX_KEPT_BYTES + 1, 0, None),
             (

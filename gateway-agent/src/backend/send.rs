@@ -277,10 +277,9 @@ fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
 /// Returns the reason to buffer a request's body for a retry, or `None` if the body is not
 /// buffered.
 ///
-/// Buffering costs memory, so for HTTP/1 backends it must be enabled in the fleet file. For HTTP/2
-/// backends, even requests that are unsafe to repeat are buffered, because a GOAWAY can
-/// prove that the server did not process a request, which makes resending the request safe (see
-/// [`unprocessed`]).
+/// Buffering costs memory, so by default it needs a repeatable request that has somewhere else to
+/// go. For HTTP/2 backends, all requests are buffered, because a GOAWAY can prove that the server did
+/// not process a request, which makes resending the request safe (see [`unprocessed`]).
 pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     if !call.may_resend {
         None
@@ -289,7 +288,7 @@ pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     } else if call.retry.is_some() && (call.trip.is_repeatable || http2) {
         Some(Retention::Retry)
     } else {
-        http2.then_some(Retention::Http2)
+        (http2 || (call.trip.is_repeatable && call.may_move)).then_some(Retention::Default)
     }
 }
 

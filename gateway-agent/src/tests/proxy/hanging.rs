@@ -76,6 +76,18 @@ async fn a_get_goes_to_another_region_after_a_second_and_a_post_and_a_trial_stay
 }
 
 #[tokio::test]
+async fn a_put_goes_to_another_region_with_its_body() {
+    let two = Two::start().await;
+    let put = "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nphoto";
+    let (mut client, _hung) = two.hang(put).await;
+    two.open("r");
+    let mut upstream = two.far.accept().await;
+    upstream.until("photo").await;
+    upstream.write(OK).await;
+    client.until("ok").await;
+}
+
+#[tokio::test]
 async fn it_is_still_answered_where_it_is_if_no_other_region_admits_it() {
     let stays = async |shut_out: fn(&Two)| {
         let two = Two::start().await;
