@@ -9,6 +9,8 @@ mod endpoint;
 #[doc(hidden)]
 pub mod group;
 
+use std::time::Duration;
+
 pub(crate) use self::endpoint::blame_endpoint;
 use crate::{
     evidence::Rule,
@@ -63,6 +65,9 @@ const LEAST_OTHERS: u64 = 3;
 const AWAITS_UP_TO: f64 = 0.95;
 const AWAITED_FOR: u64 = 30;
 
+/// A backend that responds to nobody for this long is at fault itself, whatever it was asked.
+const SILENT_FOR: Duration = Duration::from_secs(5);
+
 /// The minimum number of requests needed to measure a URL's or client's share of the traffic.
 /// Smaller samples mislead: an agent's first request is always 100 % of its traffic.
 pub const LEAST_SHARED: u64 = 20;
@@ -111,9 +116,14 @@ impl OutlierCandidate {
     }
 
     /// Returns this URL's or client's share of the served traffic, if the sample is large enough. A
-    /// small sample can only show that the service has other URLs or clients.
+    /// small sample can only show that the service has other URLs or clients. One request suffices
+    /// for a client, because a service that has two clients usually has many.
     pub(crate) fn known_share(&self) -> Option<f64> {
-        let is_small = self.share_of >= LEAST_OTHERS && self.share <= SMALL_PART;
+        let least = match self.kind {
+            OutlierKind::Url => LEAST_OTHERS,
+            OutlierKind::Caller => 1,
+        };
+        let is_small = self.share_of >= least && self.share <= SMALL_PART;
         (self.share_of >= LEAST_SHARED || is_small).then_some(self.share)
     }
 
@@ -172,7 +182,10 @@ pub(crate) fn blame(
                     || served(&others, began.max(lately)) >= LEAST_OTHERS
             }
         };
-        let is_alone = bad > 0 && leaves_others && rule.score(&others, began).nats < rule.lean();
+        let is_alone = bad > 0
+            && leaves_others
+            && !is_silent(seen, began)
+            && rule.score(&others, began).nats < rule.lean();
         is_alone.then_some(Outlier {
             kind: one.kind,
             requests: own.requests,
@@ -189,4 +202,13 @@ pub(crate) fn blame(
     worst
         .filter(|one| 2 * one.bad >= all)
         .max_by_key(|one| one.bad)
+}
+
+/// Returns whether the backend has let requests wait since `from`, and has responded to none. Its
+/// clients then often send only their first call, which makes one URL look guilty.
+fn is_silent(seen: &Window, from: Timestamp) -> bool {
+    let ended = seen.total_since(from);
+    let latest = seen.seen().next_back().map(|(index, _)| slot_start(index));
+    ended.failures.min(ended.slow) >= ended.requests
+        && latest.is_some_and(|latest| latest.since(from) >= SILENT_FOR)
 }

@@ -183,7 +183,7 @@ fn retries_do_not_make_a_client_the_whole_traffic_of_an_agent_that_has_served_li
         share_of,
         ..accused(OutlierKind::Caller, Window::default(), 0.0)
     };
-    assert!(!opens(&[FAILED; 40], client(3), &[]));
+    assert!(!opens(&[FAILED; 40], client(1), &[]));
     assert!(opens(&[FAILED; 40], client(0), &[]), "no other is known");
     let beside_others = [[GOOD].as_slice(), &[FAILED; 12]].concat().repeat(4);
     assert!(!opens(&beside_others, client(0), &[]));
@@ -198,6 +198,15 @@ fn the_main_client_opens_the_breaker_unless_its_urls_are_served_to_others() {
     let same_url = accused(OutlierKind::Url, seen(&requests), 1.0);
     assert!(!opens(&requests, client(), &[same_url]));
     assert!(opens(&requests, client(), &[]), "a monitor proves nothing");
+}
+
+#[test]
+fn a_backend_that_responds_to_nobody_cannot_blame_a_url() {
+    let url = || accused(OutlierKind::Url, Window::default(), 0.1);
+    let timed_out = Counts { slow: 1, ..FAILED };
+    assert!(opens(&[timed_out; 300], url(), &[]));
+    assert!(!opens(&[timed_out; 100], url(), &[]), "for only 2 s");
+    assert!(!opens(&[FAILED; 300], url(), &[]), "errors are responses");
 }
 
 #[test]

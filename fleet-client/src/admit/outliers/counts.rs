@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use breaker_core::{BreakerPolicy, OutlierKind, Seen, Timestamp, Window, kinds, outliers::group};
+use breaker_core::{
+    BreakerPolicy, OutlierKind, Seen, Timestamp, Window, kinds,
+    outliers::{LEAST_SHARED, group},
+};
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::OutcomeSample};
 
@@ -86,19 +89,22 @@ fn add_one(
 ) {
     let mut all = tracked.iter_mut();
     if let Some(accused) = all.find(|accused| (accused.by, accused.hash) == (by, hash)) {
+        if bad(seen) > 0 && accused.share_of < LEAST_SHARED {
+            accused.set_share(part(by, hash));
+        }
         accused.add(seen, now);
     } else if bad(seen) > 0 && has_room_to_track(tracked, by, now) {
-        let (own, all) = part(by, hash);
         let mut accused = CandidateCounts {
             by,
             hash,
             outcomes: Window::default(),
-            share: own as f64 / all.max(1) as f64,
-            share_of: all,
+            share: 0.0,
+            share_of: 0,
             unreported: Window::default(),
             failed_at: now,
             own: Seen::default(),
         };
+        accused.set_share(part(by, hash));
         accused.add(seen, now);
         tracked.push(accused);
     }
@@ -266,6 +272,11 @@ impl CandidateCounts {
             share: self.share,
             share_of: self.share_of,
         }
+    }
+
+    fn set_share(&mut self, (own, all): Part) {
+        self.share = own as f64 / all.max(1) as f64;
+        self.share_of = all;
     }
 
     fn add(&mut self, seen: Seen, now: Timestamp) {
