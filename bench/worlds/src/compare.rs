@@ -57,6 +57,15 @@ impl Compared {
         self.scores[0].good - self.baseline()
     }
 
+    /// Counts needless moves as good responses, to compare only what clients were served.
+    #[cfg(test)]
+    pub(crate) fn ignoring_moves(mut self) -> Self {
+        for score in &mut self.scores {
+            (score.good, score.needless) = (score.served(), 0.0);
+        }
+        self
+    }
+
     /// Returns whether Rampmeter traded successful responses for latency: it rejected requests
     /// while the backend was busy, and clients waited less than half as long as behind the plain
     /// proxy.

@@ -3,7 +3,7 @@
 
 use super::output;
 use crate::{
-    compare,
+    compare::{self, Compared},
     families::{Family, RECORDED},
     gateways::Side::Rampmeter,
     score::mean,
@@ -89,6 +89,7 @@ fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy() {
     let is_small = |world: &World| world.agents <= 3 && world.rate <= 12.0 && !world.tell;
     let worlds = (200_001..).map(World::draw).filter(is_small).take(30);
     let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+    let compared = Vec::from_iter(compared.into_iter().map(Compared::ignoring_moves));
     let behind = compared
         .iter()
         .filter(|run| run.lead() < -3.0 && !run.is_trade());

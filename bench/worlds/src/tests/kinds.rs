@@ -2,10 +2,15 @@
 
 use super::score;
 use crate::{
-    compare,
+    compare::{self, Compared},
     gateways::Side::{Envoy, Rampmeter},
     world::{AgentKind, World},
 };
+
+fn compare_served(worlds: impl Iterator<Item = World>) -> Vec<Compared> {
+    let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+    compared.into_iter().map(Compared::ignoring_moves).collect()
+}
 
 #[test]
 #[ignore = "slow: .ci/slow runs this test"]
@@ -17,7 +22,7 @@ fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_mu
             .filter(is_small)
             .take(30)
             .map(|world| World { kind, ..world });
-        let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+        let compared = compare_served(worlds);
         let leads = Vec::from_iter(compared.iter().map(|run| (run.world.seed, run.lead())));
         assert!(
             leads.iter().all(|(_, lead)| *lead >= -12.0),
@@ -33,7 +38,7 @@ fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_mu
                     seed,
                     ..run.world.clone()
                 });
-                let again = compare::all(&Vec::from_iter(again), |_| {}).unwrap();
+                let again = compare_served(again);
                 again
                     .iter()
                     .fold(run.lead(), |sum, other| sum + other.lead())
