@@ -240,6 +240,7 @@ struct Streams {
     /// The time at which the connection's most recent stream ended, from which the idle timeout is
     /// measured.
     ended: Cell<Instant>,
+    opened: Instant,
 }
 
 impl Streams {
@@ -293,6 +294,7 @@ impl Multiplexed {
             most: Cell::new(limits.max_streams),
             idle: limits.idle_timeout,
             ended: Cell::new(Instant::now()),
+            opened: Instant::now(),
         };
         let streams = Rc::new(streams);
         Self { sender, streams }
@@ -304,6 +306,27 @@ impl Multiplexed {
         self.sender.is_closed()
             || self.streams.going_away.get()
             || (self.streams.is_silent() && self.streams.open.get() == 0)
+    }
+
+    /// Returns whether `other` is a handle to the same connection.
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Rc::ptr_eq(&self.streams, &other.streams)
+    }
+
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.streams.opened)
+    }
+
+    /// Returns the number of open streams.
+    pub(crate) fn streams(&self) -> u32 {
+        self.streams.open.get()
+    }
+
+    /// Prepares a connection that no request has asked for, and returns whether its server has
+    /// responded. It counts as reused, because it may be idle for a while before its first request.
+    pub(crate) fn adopt(&self) -> bool {
+        self.streams.used.set(true);
+        self.streams.line.received.reads() > 0 && !self.is_closed()
     }
 
     /// Returns whether the connection has had no streams for its whole idle timeout.

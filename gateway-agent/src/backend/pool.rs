@@ -27,6 +27,7 @@ use crate::backend::{
 mod connecting;
 mod load;
 mod recovery;
+mod renewal;
 
 use connecting::Connecting;
 pub(crate) use connecting::{ConnectError, Open, Switched, http1_builder};
@@ -83,6 +84,9 @@ pub(crate) struct Pool {
     multiplexed: RefCell<Vec<Multiplexed>>,
     /// The HTTP/2 connection attempt in progress, shared by all requests that are waiting for it.
     connecting: RefCell<Option<Connecting>>,
+    /// The time before which no connection is opened in the background, because an attempt is in
+    /// progress or has failed.
+    renews_from: Cell<Option<Instant>>,
     pub(crate) recovery: Recovery,
 }
 
@@ -120,6 +124,7 @@ impl Pool {
             search: Search::default(),
             multiplexed: RefCell::default(),
             connecting: RefCell::default(),
+            renews_from: Cell::new(None),
             recovery: Recovery::default(),
         });
         pool.connections.add(&pool);
@@ -218,7 +223,7 @@ impl Pool {
     ) -> Option<Connection> {
         match protocol {
             Protocol::Http1 => self.take_idle(now, tie),
-            Protocol::Http2 => self.join_shared(),
+            Protocol::Http2 => self.join_shared(now),
         }
     }
 
@@ -286,9 +291,14 @@ impl Pool {
         all.iter().any(|connection| !connection.is_closed())
     }
 
-    fn join_shared(&self) -> Option<Connection> {
+    /// Takes a stream on the least busy HTTP/2 connection. Ties go to the first one, so that surplus
+    /// connections reach the idle timeout.
+    fn join_shared(self: &Rc<Self>, now: Instant) -> Option<Connection> {
         let mut all = self.multiplexed.borrow_mut();
         all.retain(|connection| !connection.is_closed());
-        Some(all.iter().find(|connection| connection.has_room())?.lend())
+        let with_room = all.iter().filter(|connection| connection.has_room());
+        let least_busy = with_room.min_by_key(|connection| connection.streams())?;
+        self.renew(least_busy, all.len(), now);
+        Some(least_busy.lend())
     }
 }

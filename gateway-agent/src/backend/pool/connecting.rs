@@ -151,7 +151,7 @@ impl Pool {
         limit: Duration,
     ) -> Result<(Connection, oneshot::Receiver<Switched>), ConnectError> {
         let limits = self.connections.limits();
-        let (stream, open) = self.clone().open(false, limit).await?;
+        let (stream, open) = self.open(self.reserve().await?, false, limit).await?;
         let (sender, task) = self
             .http1_builder(&limits)
             .handshake(TokioIo::new(stream))
@@ -198,7 +198,7 @@ impl Pool {
         made_one: &Cell<bool>,
     ) -> Result<Connection, ConnectError> {
         loop {
-            if let Some(connection) = self.join_shared() {
+            if let Some(connection) = self.join_shared(Instant::now()) {
                 return Ok(connection);
             }
             let unsettled = self
@@ -220,7 +220,11 @@ impl Pool {
     }
 
     fn start_connecting(self: &Rc<Self>, limit: Duration) -> Connecting {
-        let task = tokio::task::spawn_local(self.clone().open_http2(limit));
+        let pool = self.clone();
+        let task =
+            tokio::task::spawn_local(
+                async move { pool.open_http2(pool.reserve().await?, limit).await },
+            );
         let made = task
             .map(|ended| ended.unwrap_or_else(|error| Err(ConnectError::Internal(Rc::new(error)))));
         let made = made.boxed_local().shared();
@@ -250,7 +254,7 @@ impl Pool {
     async fn open_http1(self: Rc<Self>, limit: Duration) -> Result<IdleHttp1, ConnectError> {
         let limits = self.connections.limits();
         let builder = self.http1_builder(&limits);
-        let (stream, open) = self.open(false, limit).await?;
+        let (stream, open) = self.open(self.reserve().await?, false, limit).await?;
         let owes = Owes::default();
         let (sender, task) = builder
             .handshake(TokioIo::new(ResetOnClose::new(stream, owes.clone())))
@@ -260,9 +264,13 @@ impl Pool {
         Ok(IdleHttp1 { sender, owes })
     }
 
-    async fn open_http2(self: Rc<Self>, limit: Duration) -> Result<Multiplexed, ConnectError> {
+    pub(super) async fn open_http2(
+        &self,
+        open: Open,
+        limit: Duration,
+    ) -> Result<Multiplexed, ConnectError> {
         let limits = self.connections.limits();
-        let (stream, open) = self.open(true, limit).await?;
+        let (stream, open) = self.open(open, true, limit).await?;
         let line = Rc::new(Http2State::default());
         // Share the guard that counts this connection with hyper's executor. hyper moves the socket
         // into a task of its own, so the socket may stay open after this task has ended.
@@ -284,27 +292,46 @@ impl Pool {
         Ok(Multiplexed::new(sender, line, &limits))
     }
 
-    /// Opens a TCP or TLS connection, if the connection limits allow it.
+    /// Counts a new connection against the connection limits, and makes room for it if necessary.
+    async fn reserve(self: &Rc<Self>) -> Result<Open, ConnectError> {
+        let counted = self.count().await?;
+        let mut place = self.count_at_address();
+        if place.is_none() && self.evict_one() {
+            closed().await;
+            place = self.count_at_address();
+        }
+        Ok(self.reserved(counted, place.ok_or(ConnectError::Limit)?))
+    }
+
+    /// Counts a new connection against the connection limits, unless one of them is reached.
+    pub(super) fn reserve_if_free(self: &Rc<Self>) -> Option<Open> {
+        let counted = self.connections.count(&self.of_backend)?;
+        Some(self.reserved(counted, self.count_at_address()?))
+    }
+
+    fn count_at_address(&self) -> Option<TargetConnection> {
+        let all = Dialing::of(&self.shared).max_connections.load(Relaxed);
+        let part = self.connections.share.of(all);
+        self.target.count(self.open.get(), part, all)
+    }
+
+    fn reserved(self: &Rc<Self>, counted: Counted, place: TargetConnection) -> Open {
+        self.open.update(|n| n + 1);
+        Open {
+            pool: self.clone(),
+            _counted: counted,
+            _place: place,
+            _established: None,
+        }
+    }
+
+    /// Opens the TCP or TLS connection that `open` has reserved.
     async fn open(
-        self: Rc<Self>,
+        &self,
+        mut open: Open,
         http2: bool,
         limit: Duration,
     ) -> Result<(Stream, Open), ConnectError> {
-        let counted = self.count().await?;
-        let all = Dialing::of(&self.shared).max_connections.load(Relaxed);
-        let part = self.connections.share.of(all);
-        let mut place = self.target.count(self.open.get(), part, all);
-        if place.is_none() && self.evict_one() {
-            closed().await;
-            place = self.target.count(self.open.get(), part, all);
-        }
-        let mut open = Open {
-            pool: self.clone(),
-            _counted: counted,
-            _place: place.ok_or(ConnectError::Limit)?,
-            _established: None,
-        };
-        self.open.update(|n| n + 1);
         let began = Instant::now();
         let (stream, reached) = self.race(http2, limit).await?;
         open._established = Some(reached.established(clock::instant()));
