@@ -12,22 +12,21 @@ use std::{
 
 use breaker_core::{admission::RejectionReason, endpoints::Ending};
 
-use super::{Addresses, REMEMBERED, TargetAddress};
+use super::{Addresses, TargetAddress};
 use crate::{admit::backend::SharedState, clock};
 
 /// The range of [`Shortage::backoff`] before any trial has been served: from one trial for four
 /// requests without room, to one for about a thousand.
 const BACKOFF: [u32; 2] = [2, 10];
 
-/// The shortest time for which stand-ins stay after the last request that found no room. They hide
-/// the shortage, so only removing them shows whether it is over. After a long shortage they stay
-/// for as long again, up to [`REMEMBERED`].
+/// How long a backend must have had room before a quarter of its stand-ins are removed. They hide
+/// the shortage, so only removing some shows whether it is over.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 
-/// A backend's lack of healthy addresses. Times are in milliseconds after [`Addresses::start`].
+/// A backend's lack of healthy addresses.
 #[derive(Debug, Default)]
 pub(super) struct Shortage {
-    since_ms: AtomicU64,
+    /// When the next stand-ins are removed, in milliseconds after [`Addresses::start`].
     until_ms: AtomicU64,
     /// The number of requests that have found no room since the last trial.
     without_room: AtomicU32,
@@ -62,25 +61,27 @@ impl StandIn {
 }
 
 impl Addresses {
-    fn count_without_room(&self, now: Instant) {
+    /// Records that neither this backend nor another region had room for so many `requests`.
+    pub(crate) fn count_without_room(&self, requests: u32, now: Instant) {
         let is_failing = || self.targets.load().iter().any(|t| t.is_failing());
         if self.unhealthy.load().0.is_empty() && !is_failing() {
             return;
         }
         let shortage = &self.shortage;
-        let now = self.since_start(now).as_millis() as u64;
-        let [least, most] = [KEPT_FOR, REMEMBERED].map(|time| time.as_millis() as u64);
-        let until = shortage.until_ms.load(Relaxed);
-        if now >= until {
+        if self.has_had_room(now) {
             shortage.backoff.store(BACKOFF[0], Relaxed);
         }
-        if until == 0 || now >= until + least {
-            shortage.since_ms.store(now, Relaxed);
-        }
-        let lasted = now.saturating_sub(shortage.since_ms.load(Relaxed));
-        let until = now + lasted.clamp(least, most);
-        shortage.until_ms.store(until, Relaxed);
-        shortage.without_room.fetch_add(1, Relaxed);
+        self.keep_stand_ins(now);
+        shortage.without_room.fetch_add(requests, Relaxed);
+    }
+
+    fn keep_stand_ins(&self, now: Instant) {
+        let until = self.since_start(now + KEPT_FOR).as_millis() as u64;
+        self.shortage.until_ms.store(until, Relaxed);
+    }
+
+    fn has_had_room(&self, now: Instant) -> bool {
+        self.since_start(now) >= Duration::from_millis(self.shortage.until_ms.load(Relaxed))
     }
 
     /// Returns whether the next request should test an unhealthy address. A repeatable request gets
@@ -101,15 +102,20 @@ impl Addresses {
         }
     }
 
-    /// Removes the stand-ins that pass their health checks again, or all if the shortage is over.
+    /// Removes the stand-ins that pass their health checks again, and some that may not be needed.
     pub(crate) fn release_stand_ins(&self, now: Instant) {
-        let until = Duration::from_millis(self.shortage.until_ms.load(Relaxed));
-        let is_over = self.since_start(now) >= until;
-        if is_over {
+        let targets = self.targets.load();
+        let stand_ins = targets.iter().filter(|t| !t.stand_in.is(Standing::Out));
+        let mut surplus = 0;
+        if self.has_had_room(now) {
             self.shortage.without_room.store(0, Relaxed);
+            surplus = stand_ins.clone().count().div_ceil(4);
         }
-        for target in self.targets.load().iter() {
-            if !target.stand_in.is(Standing::Out) && (is_over || self.passes_checks(target)) {
+        if surplus > 0 {
+            self.keep_stand_ins(now);
+        }
+        for (nth, target) in stand_ins.enumerate() {
+            if nth < surplus || self.passes_checks(target) {
                 target.stand_in.set(Standing::Out);
                 self.changed();
             }
@@ -129,7 +135,7 @@ impl SharedState {
             _ => false,
         };
         if is_short {
-            self.addresses.count_without_room(clock::instant());
+            self.addresses.count_without_room(1, clock::instant());
         }
     }
 
@@ -180,7 +186,7 @@ mod tests {
     fn with_unhealthy_address() -> (Arc<SharedState>, Arc<TargetAddress>) {
         let name = BackendName::parse("pay/r").expect("a name");
         let backend = Backend::new(name, BackendIndex(0), 1, Arc::default(), Mark::default());
-        let endpoints = [1, 2].map(|port| Endpoint {
+        let endpoints = [1, 2, 3, 4, 5, 6, 7].map(|port| Endpoint {
             scheme: Scheme::Http,
             host: "127.0.0.1".to_owned(),
             port,
@@ -235,23 +241,22 @@ mod tests {
     }
 
     #[test]
-    fn a_stand_in_stays_longer_each_time_that_it_is_missed() {
-        let (shared, target) = with_unhealthy_address();
+    fn stand_ins_are_removed_gradually_while_the_backend_has_room() {
+        let (shared, _) = with_unhealthy_address();
         let addresses = &shared.addresses;
-        let mut now = addresses.start;
-        let mut seconds_kept = |pause: u64| {
-            now += Duration::from_secs(pause);
-            addresses.count_without_room(now);
-            addresses.try_stand_in(&target);
-            shared.judge_stand_in(&target, SERVED);
-            let since = now;
-            while addresses.is_healthy(&target) {
-                now += Duration::from_secs(1);
-                addresses.release_stand_ins(now);
-            }
-            (now - since).as_secs()
+        for target in &addresses.targets()[..6] {
+            addresses.set_failing(target, true);
+            addresses.try_stand_in(target);
+            shared.judge_stand_in(target, SERVED);
+        }
+        let at = |seconds| addresses.start + Duration::from_secs(seconds);
+        let in_use_at = |seconds| {
+            addresses.release_stand_ins(at(seconds));
+            addresses.in_use()
         };
-        let kept = [0, 0, 0, 0, 0, 0, 60].map(&mut seconds_kept);
-        assert_eq!(kept, [30, 30, 60, 120, 240, 300, 30]);
+        addresses.count_without_room(1, at(0));
+        assert_eq!([29, 30, 59, 60].map(in_use_at), [7, 5, 5, 4]);
+        addresses.count_without_room(1, at(80));
+        assert_eq!([90, 110, 140, 170].map(in_use_at), [4, 3, 2, 1]);
     }
 }

@@ -115,6 +115,8 @@ pub struct BackendState {
     /// priority's share of the traffic, which decides which priorities are shed.
     wanted: ByPriority,
     wanted_at: Timestamp,
+    /// Whether the other regions lack room for this backend's requests.
+    is_alone: bool,
     /// Whether the agent's local breaker has taken over the OPEN or HALF_OPEN state of the control
     /// plane's last decision, because that decision has become stale.
     taken_over: bool,
@@ -154,6 +156,7 @@ impl BackendState {
             idempotent_at: None,
             wanted: ByPriority::default(),
             wanted_at: now,
+            is_alone: false,
             taken_over: false,
             overridden: false,
             is_avoided: false,

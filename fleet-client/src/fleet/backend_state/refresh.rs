@@ -36,6 +36,7 @@ impl BackendState {
             .is_some_and(|held| held.is_fresh(now, context.valid_for));
         let over = context.held.and_then(|held| held.decision.over.as_ref());
         self.overridden = over.is_some_and(|over| now < over.expires);
+        self.is_alone = context.alone;
         self.move_local(context, fresh);
         let avoid = &self.backend.shared.avoid;
         let policy = &self.local.configured;
