@@ -214,7 +214,7 @@ async fn findings_of_all_pops_decide_where_an_endpoint_takes_no_requests() {
     assert!(status[0].probes_per_second > 0.0);
     assert!(status[1].healthy && status[1].error.is_empty());
     let summary = replica.explained(EAST).await.summary;
-    let wanted = format!("{ONE} gets no requests at every POP (status 503)");
+    let wanted = format!("{ONE} is avoided at every POP (status 503)");
     assert!(summary.contains(&wanted), "{summary}");
 
     // One check has passed, which is not enough. The reason for the endpoint's state remains.

@@ -371,7 +371,7 @@ fn health(fleet: &ActiveConfig, name: &BackendName, figures: Option<&ReplicaView
         let place = health_checks::place(unhealthy);
         let of_endpoint = status.iter().find(|s| s.endpoint == *endpoint);
         let error = of_endpoint.map_or("", |s| s.error.as_str());
-        text.push_str(&format!(" {endpoint} gets no requests {place} ({error})."));
+        text.push_str(&format!(" {endpoint} is avoided {place} ({error})."));
     }
     for (endpoint, error) in health_checks::partly_failing(figures) {
         text.push_str(&format!(" For {endpoint}, {error}."));
