@@ -1,13 +1,10 @@
-//! Runs Envoy with a typical configuration for regional failover: one priority for each region, and
-//! outlier detection on every kind of failure. Envoys share no state, so each one detects failures
-//! separately.
+//! Runs Envoy with a typical configuration for one backend: a timeout, retries, and outlier
+//! detection on every kind of failure.
 
 use std::{
     env,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
 };
 
 use anyhow::Context;
@@ -19,17 +16,10 @@ use crate::machine::{free_address, listens, on_the_gateways_core};
 /// The settings of an Envoy.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Setup<'a> {
-    /// The upstream addresses, most preferred first. If the list is empty, Envoy responds to every
-    /// request with 503.
-    pub regions: &'a [SocketAddr],
-    /// The request timeout.
-    pub timeout: Duration,
-    /// The number of times that a failed request is retried.
-    pub retries: u32,
+    /// The backend. Without one, Envoy responds to every request with 503.
+    pub backend: Option<SocketAddr>,
     /// The PEM file with the certificate and key, or `None` for plain HTTP.
     pub identity: Option<&'a Path>,
-    /// Whether Envoy is pinned to the CPU core reserved for gateways.
-    pub pinned: bool,
 }
 
 /// A running Envoy.
@@ -56,11 +46,7 @@ impl Envoy {
         let address = free_address()?;
         let file = dir.join(format!("{name}.json"));
         std::fs::write(&file, format!("{:#}", config(address, setup)))?;
-        let mut command = if setup.pinned {
-            on_the_gateways_core(&program)
-        } else {
-            Command::new(program)
-        };
+        let mut command = on_the_gateways_core(&program);
         command.arg("-c").arg(&file).args([
             "--concurrency",
             "1",
@@ -77,17 +63,9 @@ impl Envoy {
 
 fn config(listen: SocketAddr, setup: &Setup<'_>) -> Value {
     let address = |at: &SocketAddr| json!({"socket_address": {"address": at.ip().to_string(), "port_value": at.port()}});
-    let endpoints: Vec<_> = setup
-        .regions
-        .iter()
-        .enumerate()
-        .map(|(priority, at)| {
-            json!({
-                "priority": priority,
-                "lb_endpoints": [{"endpoint": {"address": address(at)}}],
-            })
-        })
-        .collect();
+    let endpoint =
+        |at: SocketAddr| json!({"lb_endpoints": [{"endpoint": {"address": address(&at)}}]});
+    let endpoints = Vec::from_iter(setup.backend.map(endpoint));
     let limits = json!({
         "max_connections": 4096, "max_pending_requests": 4096, "max_requests": 4096, "max_retries": 8
     });
@@ -135,16 +113,9 @@ fn config(listen: SocketAddr, setup: &Setup<'_>) -> Value {
 
 fn route(setup: &Setup<'_>) -> Value {
     let all = json!({"prefix": "/"});
-    if setup.regions.is_empty() {
+    if setup.backend.is_none() {
         return json!({"match": all, "direct_response": {"status": 503}});
     }
-    let mut route = json!({
-        "cluster": "pay", "timeout": format!("{}s", setup.timeout.as_secs_f64()),
-    });
-    if setup.retries > 0 {
-        route["retry_policy"] = json!({
-            "retry_on": "5xx,reset,connect-failure", "num_retries": setup.retries,
-        });
-    }
-    json!({"match": all, "route": route})
+    let retries = json!({"retry_on": "5xx,reset,connect-failure", "num_retries": 2});
+    json!({"match": all, "route": {"cluster": "pay", "timeout": "15s", "retry_policy": retries}})
 }

@@ -326,11 +326,8 @@ async fn start_peer(
 
 async fn start_envoy(duty: &Duty, dir: &Path) -> anyhow::Result<Gateway> {
     let setup = Setup {
-        regions: duty.backend.as_slice(),
-        timeout: Duration::from_secs(15),
-        retries: 2,
+        backend: duty.backend,
         identity: duty.identity.as_deref(),
-        pinned: true,
     };
     let Envoy { process, address } = Envoy::start("envoy", &setup, dir).await?;
     Ok(Gateway {

@@ -101,6 +101,9 @@ enum Command {
         /// The first seed
         #[arg(long, default_value_t = 1)]
         first: u32,
+        /// The gateway that the fleets consist of
+        #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
+        side: Side,
     },
     /// Print a table of results for common scenarios
     Table {
@@ -197,13 +200,14 @@ impl Command {
                 fleets,
                 seeds,
                 first,
+                side,
             } => {
                 let seeds = (u64::from(first)..).take(seeds as usize);
                 let worlds = seeds.map(|seed| World::parse(&world, seed));
                 let worlds = worlds.collect::<anyhow::Result<Vec<_>>>()?;
                 let rows = fleets
                     .into_iter()
-                    .map(|size| Ok((size, Harm::of(&worlds, size)?)));
+                    .map(|size| Ok((size, Harm::of(&worlds, size, side)?)));
                 report::sizes(out, &rows.collect::<anyhow::Result<Vec<_>>>()?)?;
             }
             Self::Table { seeds } => {

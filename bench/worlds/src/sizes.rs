@@ -60,15 +60,15 @@ pub(crate) struct Harm {
 }
 
 impl Harm {
-    /// Runs each scenario with a fleet of this size, and adds up the harm.
-    pub(crate) fn of(worlds: &[World], size: Size) -> anyhow::Result<Self> {
+    /// Runs each scenario with a fleet of this size and kind, and adds up the harm.
+    pub(crate) fn of(worlds: &[World], size: Size, side: Side) -> anyhow::Result<Self> {
         let resized = Vec::from_iter(worlds.iter().map(|world| World {
             agents: size.agents,
             cores: size.cores,
             pops: world.pops.min(size.agents),
             ..world.clone()
         }));
-        let runs = compare::each(&resized, Self::of_run, |_| {})?;
+        let runs = compare::each(&resized, |world| Self::of_run(world, side), |_| {})?;
         let sum = |count: fn(&Self) -> usize| runs.iter().map(count).sum();
         Ok(Self {
             requests: sum(|run| run.requests),
@@ -79,10 +79,10 @@ impl Harm {
         })
     }
 
-    fn of_run(world: &World) -> anyhow::Result<Self> {
+    fn of_run(world: &World, side: Side) -> anyhow::Result<Self> {
         let stage = Arc::new(Stage::new(world.clone()));
         let log = Log::default();
-        let run = Side::Rampmeter.simulate(&stage, Some(&log))?;
+        let run = side.simulate(&stage, Some(&log))?;
         let mut harm = Self {
             reached_dead: run.reached_dead as usize,
             ejections: log.lines().iter().filter(|line| is_ejection(line)).count(),

@@ -1,6 +1,6 @@
 //! Tests that the number of agents and cores does not change what clients get.
 
-use crate::sizes::Harm;
+use crate::{gateways::Side, sizes::Harm};
 
 const SMALL: &str = "2x1";
 const LARGE: &str = "12x16";
@@ -11,7 +11,7 @@ const LARGE_SITE: &str = "endpoints=50 paths=3000 names=0.3 rate=200 warm=20 end
 
 fn harm(words: &str, size: &str, seeds: u32) -> Harm {
     let worlds = crate::with_seeds(&Vec::from_iter(words.split(' ')), seeds).unwrap();
-    Harm::of(&worlds, size.parse().unwrap()).unwrap()
+    Harm::of(&worlds, size.parse().unwrap(), Side::Rampmeter).unwrap()
 }
 
 /// Asserts that with each fault, a fleet of the given size hurts about as few requests as a small
