@@ -12,6 +12,7 @@ pub(crate) mod commit;
 pub(crate) mod concurrency_limits;
 pub(crate) mod config_changes;
 pub(crate) mod coordinator;
+mod downstream;
 pub(crate) mod drills;
 pub(crate) mod ejections;
 pub(crate) mod health_checks;

@@ -335,7 +335,13 @@ impl<'a> Evaluation<'a> {
         let is_undecided = !verdict.fleet && breaker.fleet.state() == StateName::Closed;
         let by_run =
             is_undecided.then(|| judge_run(self.observed.view, self.policy, &prior, since, now));
-        opening.restrict(by_run.flatten().unwrap_or(verdict), now)
+        let mut verdict = opening.restrict(by_run.flatten().unwrap_or(verdict), now);
+        // Another region may reach a working callee, so the breaker still opens if there is one.
+        if self.observed.fails_for_callee && self.policy.is_alone {
+            verdict.fleet = false;
+            verdict.pops.clear();
+        }
+        verdict
     }
 
     fn queue(&self) -> QueueState {
@@ -387,9 +393,10 @@ impl<'a> Evaluation<'a> {
         let load = self
             .observed
             .load(suspects, breaker.evidence_since(), now)?;
-        if breaker.is_metered_for_slowness() {
+        if breaker.is_metered_for_slowness() || self.observed.fails_for_callee {
             self.controller.refusals = OverloadCause::default();
-            return Some(load);
+            let confirmed = load.confirmed && !self.observed.fails_for_callee;
+            return Some(Load { confirmed, ..load });
         }
         let in_flight = &self.controller.in_flight;
         let figures = Statistics {

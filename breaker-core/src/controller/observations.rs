@@ -68,6 +68,9 @@ pub struct Observations<'a> {
     pub needs_share: bool,
     /// The state of the service's other regions, to which this backend's traffic could fail over.
     pub elsewhere: Elsewhere,
+    /// Whether the backend's errors mostly come from a service that it calls. That service has its own
+    /// breaker and limit, so rejecting this backend's requests would only harm those that can succeed.
+    pub fails_for_callee: bool,
     /// The interval between health checks of the endpoints, or `None` without health checks.
     pub check_interval: Option<Duration>,
     /// The interval between evaluations, set only while no agent has requests for the backend. The
@@ -94,6 +97,7 @@ impl<'a> Observations<'a> {
             served_share: 1.0,
             needs_share: true,
             elsewhere: Elsewhere::default(),
+            fails_for_callee: false,
             check_interval: None,
             idle_interval: None,
         }

@@ -5,7 +5,6 @@
 //! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
 //! the [leading replica](super::leader).
 
-mod downstream;
 mod pool;
 
 use std::{
@@ -26,7 +25,7 @@ use rampmeter_api::v1;
 
 use self::pool::Pool;
 use super::{
-    DecisionContext,
+    DecisionContext, downstream,
     shared_resources::{
         Others,
         exchange::{FOR_EACH_AGENT, QUICK},

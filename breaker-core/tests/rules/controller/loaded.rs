@@ -40,6 +40,7 @@ pub(crate) struct Loaded {
     pub(crate) accused: Option<breaker_core::OutlierCandidate>,
     pub(crate) patience: u64,
     pub(crate) stands_still: bool,
+    pub(crate) fails_for_callee: bool,
     /// The number of requests that hang without blocking the others.
     pub(crate) hanging: u64,
     pub(crate) latency_target: Option<Duration>,
@@ -74,6 +75,7 @@ impl Loaded {
             accused: None,
             patience: 3000,
             stands_still: false,
+            fails_for_callee: false,
             hanging: 0,
             latency_target: None,
             elsewhere: Elsewhere::default(),
@@ -206,6 +208,7 @@ impl Loaded {
         observed.directed = self.directed;
         observed.latency_target = self.latency_target;
         observed.elsewhere = self.elsewhere;
+        observed.fails_for_callee = self.fails_for_callee;
         let look = self.controller.look(&observed, &policy);
         look.run(&mut self.breaker, &(), now);
     }

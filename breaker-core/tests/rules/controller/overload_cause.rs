@@ -48,6 +48,17 @@ fn refusals_of_one_method_or_path_prefix_cost_others_nothing() {
 }
 
 #[test]
+fn refusals_that_a_backend_only_passes_on_cost_others_nothing() {
+    for every in [1, 2] {
+        let mut backend = Loaded::new();
+        backend.sheds_every = every;
+        backend.fails_for_callee = true;
+        assert_eq!(backend.run(10).refused, 0, "every {every}");
+        assert!(backend.breaker.is_unrestricted(), "every {every}");
+    }
+}
+
+#[test]
 fn a_crowd_is_metered_also_after_refusals_that_load_did_not_cause() {
     let mut backend = Loaded::new();
     backend.queue = 5;

@@ -62,7 +62,7 @@ pub(super) struct Pool {
     pub(super) limit: Option<Limit>,
     /// Whether the other replicas copy this replica's limit, instead of the reverse.
     pub(super) leads: bool,
-    /// Whether the backend gets no limit, because it only [waits](super::downstream) for another.
+    /// Whether the backend gets no limit, because it only [waits](crate::decisions::downstream) for another.
     pub(super) is_spared: bool,
     /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,

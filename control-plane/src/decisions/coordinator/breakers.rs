@@ -17,7 +17,7 @@ use crate::{
     decisions::{
         alternatives,
         commit::{Attempt, BackendRecord},
-        leader,
+        downstream, leader,
     },
     state::{
         StateContext,
@@ -75,6 +75,7 @@ impl Coordinator {
             .map_or(1.0, |limit| limit.share);
         observed.needs_share = ctx.concurrency_limits().needs_share(name, now);
         observed.elsewhere = others.elsewhere;
+        observed.fails_for_callee = downstream::fails_for_callee(ctx.as_ref(), fleet, name);
         observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
         observed.check_interval = around.check_interval();
         observed.idle_interval = figures.is_idle().then_some(self.idle);

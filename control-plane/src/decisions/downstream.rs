@@ -1,5 +1,5 @@
-//! Leaves an overload to the service that has it. A caller of that service is slow too, but a limit on
-//! the caller would compare only the caller's own requests. It would reject `CRITICAL` requests while
+//! Leaves trouble to the service that has it. Its callers are slow or fail too, but a limit on
+//! a caller would compare only the caller's own requests. It would reject `CRITICAL` requests while
 //! another caller's `LOW` requests still use the scarce capacity.
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use breaker_core::{BackendName, Mode};
 
 use crate::{aggregation::traffic::calls, decisions::DecisionContext, state::config::ActiveConfig};
 
-/// Returns whether a limit on this backend rejects requests by the priority of their first hop.
+/// Returns whether this backend's breaker and limit are enforced, by the priority of a request's first hop.
 pub(super) fn protects(
     ctx: &dyn DecisionContext,
     fleet: &ActiveConfig,
@@ -37,4 +37,22 @@ pub(super) fn waits_for_any(
         })
         .iter()
         .any(|callee| limited.contains(callee.as_str()))
+}
+
+/// Returns whether most of the backend's errors come from its calls to a service that is protected.
+pub(super) fn fails_for_callee(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+) -> bool {
+    let service = name.service();
+    let callee = || {
+        ctx.traffic()
+            .read_calls(|calls| calls.fails_for(service).cloned())
+    };
+    protects(ctx, fleet, name)
+        && callee().is_some_and(|callee| {
+            let mut backends = fleet.file.service(callee.as_str()).backends.values();
+            backends.all(|backend| protects(ctx, fleet, &backend.name))
+        })
 }
