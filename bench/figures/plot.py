@@ -60,9 +60,9 @@ def draw(real: Curves, simulated: Curves, scenario: str, source: str) -> str:
         text((LEFT + RIGHT) / 2, BOTTOM + 42, "Number of gateways", anchor="middle"),
         text(20, HEIGHT - 12, source),
     ]
-    for count in range(0, top + 1, step):
-        grid = f'<path d="M{LEFT} {y(count)}H{RIGHT}" class="grid"/>'
-        parts.append(grid + text(LEFT - 10, y(count) + 4, f"{count:,}", anchor="end"))
+    for level in range(0, top + 1, step):
+        grid = f'<path d="M{LEFT} {y(level)}H{RIGHT}" class="grid"/>'
+        parts.append(grid + text(LEFT - 10, y(level) + 4, f"{level:,}", anchor="end"))
     parts += [text(x(size), BOTTOM + 22, size, anchor="middle") for size in sizes]
     for kind, curve in simulated.items():
         line = " ".join(f"{x(size)},{y(count)}" for size, count in curve.items())
