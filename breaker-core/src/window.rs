@@ -201,6 +201,12 @@ impl Window {
             windows.for_each(|window| sum.merge(window));
             return sum;
         }
+        // An agent's local breaker sums a single window many times a second, which needs no array.
+        if windows.clone().nth(1).is_none() {
+            let mut only = windows.last().cloned().unwrap_or_default();
+            only.slots.retain(|slot| slot.seen() != Seen::default());
+            return only;
+        }
         let empty = |offset| Slot::new(first + offset, Seen::default());
         let mut all: Vec<_> = (0..=last - first).map(empty).collect();
         for slot in windows.flat_map(|window| &window.slots) {

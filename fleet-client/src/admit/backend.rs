@@ -340,8 +340,10 @@ impl SharedState {
     }
 }
 
-/// One core's state and counters for a backend.
+/// One core's state and counters for a backend. The alignment keeps them, and the reference count
+/// that each request changes, out of the cache lines of the next core's shard.
 #[derive(Debug)]
+#[repr(align(128))]
 pub struct Shard {
     pub(crate) core: usize,
     pub recorder: Recorder,

@@ -135,8 +135,9 @@ impl Service {
     }
 }
 
-/// One core's counters and state for a service.
+/// One core's counters and state for a service, aligned like a backend's shard.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
     /// Generates a number in `[0, 1)` for each request that has no load-shedding key. The number

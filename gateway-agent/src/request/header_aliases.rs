@@ -21,31 +21,40 @@ static OWNED: [&str; 8] = [
     "x-real-ip",
 ];
 
-/// A mask in which bit n is set if a header name in `OWNED` has n characters. It rules out most
-/// request headers without comparing strings.
-static LENGTHS: u32 = lengths(&OWNED);
+static OWNED_INITIALS: Initials = Initials::of(&OWNED);
 
-static URL_LENGTHS: u32 = lengths(&url_headers::NAMES);
+static URL_INITIALS: Initials = Initials::of(&url_headers::NAMES);
 
-/// Returns a mask in which bit n is set if one of `names` has n characters. The mask rules out most
-/// headers without comparing strings.
-pub(super) const fn lengths(names: &[&str]) -> u32 {
-    let mut lengths = 0;
-    let mut at = 0;
-    while at < names.len() {
-        lengths |= 1 << names[at].len();
-        at += 1;
+/// For each length of a name, a mask of the letters that the listed names of that length begin
+/// with. It rules out most headers without comparing strings.
+#[derive(Debug)]
+pub(super) struct Initials([u32; 32]);
+
+impl Initials {
+    pub(super) const fn of(names: &[&str]) -> Self {
+        let mut masks = [0; 32];
+        let mut at = 0;
+        while at < names.len() {
+            let name = names[at].as_bytes();
+            masks[name.len()] |= 1 << (name[0] % 32);
+            at += 1;
+        }
+        Self(masks)
     }
-    lengths
+
+    #[inline]
+    fn may_include(&self, name: &[u8]) -> bool {
+        let found = self.0.get(name.len()).zip(name.first());
+        found.is_some_and(|(mask, initial)| mask & (1 << (initial % 32)) != 0)
+    }
 }
 
 /// Returns whether a server that treats any punctuation as `-` would read the header `name` as one
-/// of `names`. To speed up the check, the last argument must be the mask that [`lengths`] computes
-/// for `names`.
+/// of `names`, from which `initials` must have been computed.
 #[inline]
-pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> bool {
+pub(super) fn passes_for(name: &HeaderName, names: &[&str], initials: &Initials) -> bool {
     let name = name.as_str().as_bytes();
-    if name.len() >= 32 || lengths >> name.len() & 1 == 0 {
+    if !initials.may_include(name) {
         return false;
     }
     let same = |(sent, known): (&u8, &u8)| {
@@ -60,14 +69,15 @@ pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> boo
 /// `name`, in any spelling.
 #[inline]
 pub(super) fn describes_url(name: &HeaderName) -> bool {
-    passes_for(name, &url_headers::NAMES, URL_LENGTHS)
+    passes_for(name, &url_headers::NAMES, &URL_INITIALS)
 }
 
 /// Returns whether `name` is an alternative spelling, such as `x_real_ip`, that a backend could
 /// mistake for one of the headers that the agent controls ([`OWNED`]).
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     let odd = |byte: u8| !byte.is_ascii_alphanumeric() && byte != b'-';
-    name.as_str().bytes().any(odd) && (passes_for(name, &OWNED, LENGTHS) || describes_url(name))
+    let is_similar = passes_for(name, &OWNED, &OWNED_INITIALS) || describes_url(name);
+    is_similar && name.as_str().bytes().any(odd)
 }
 
 /// Removes headers that a backend could mistake for one of `names` because they differ only in

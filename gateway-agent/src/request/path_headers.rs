@@ -8,7 +8,7 @@
 
 use http::{HeaderMap, HeaderName};
 
-use crate::request::header_aliases::{lengths, passes_for};
+use crate::request::header_aliases::{Initials, passes_for};
 
 static NAMES: [&str; 19] = [
     // gunicorn takes the path variables `PATH_INFO` and `SCRIPT_NAME` from these headers if the
@@ -41,14 +41,14 @@ static NAMES: [&str; 19] = [
     "x-request-uri",
 ];
 
-static LENGTHS: u32 = lengths(&NAMES);
+static INITIALS: Initials = Initials::of(&NAMES);
 
 /// Returns whether `name` is a header, such as `x-original-url`, that makes some backends serve a
 /// different path from the one requested. Spellings with other punctuation in place of the hyphens
 /// match too.
 #[inline]
 pub(crate) fn overrides_path(name: &HeaderName) -> bool {
-    passes_for(name, &NAMES, LENGTHS)
+    passes_for(name, &NAMES, &INITIALS)
 }
 
 pub(crate) fn remove(headers: &mut HeaderMap) {
