@@ -114,6 +114,7 @@ impl From<Grant> for v1::LimitGrant {
             latency_seconds: grant.latency as f32,
             base_seconds: grant.base as f32,
             client_timeout_seconds: grant.client_timeout.map(|seconds| seconds as f32),
+            falls_behind: grant.falls_behind,
             ..Self::default()
         }
     }
@@ -130,6 +131,7 @@ impl v1::LimitGrant {
         grant.chance = numbers(&self.chance);
         grant.served = numbers(&self.served);
         grant.client_timeout = self.client_timeout_seconds.map(number);
+        grant.falls_behind = self.falls_behind;
         Some(grant)
     }
 }

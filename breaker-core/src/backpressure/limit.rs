@@ -6,6 +6,11 @@ use super::{Demand, DemandTracker, LearnedState, demand::RANKS};
 /// The shortest time, in seconds, for which an excess request of a patient client may wait for a slot.
 const EXCESS_WAIT: f64 = 0.85;
 
+/// A backend falls behind if the demand exceeds its throughput by this factor, and the backlog is worth
+/// `BEHIND_BY` seconds of work. A fixed number of clients that each wait for a response cannot do that.
+const OUTRUNS: f64 = 1.15;
+const BEHIND_BY: f64 = 0.5;
+
 /// An active concurrency limit for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
@@ -57,6 +62,8 @@ pub struct Grant {
     pub base: f64,
     /// The time after which most clients give up, in seconds, if that has been observed.
     pub client_timeout: Option<f64>,
+    /// Whether the backend responds, but the fleet's backlog for it is growing.
+    pub falls_behind: bool,
 }
 
 impl Grant {
@@ -108,7 +115,16 @@ impl Limit {
             latency: self.latency,
             base: self.memory.base,
             client_timeout: self.client_timeout,
+            falls_behind: self.falls_behind(),
         }
+    }
+
+    fn falls_behind(&self) -> bool {
+        // Slots are reserved only once the backend has shown a queue, and probes are sent only while
+        // it may have stalled.
+        let is_working = self.reserve > 0.0 && self.probes <= 0.0;
+        let all = &self.demand;
+        is_working && all.rate() > OUTRUNS * all.answered && all.waiting > BEHIND_BY * all.answered
     }
 
     /// Returns the share of requests that are rejected, for each priority.

@@ -317,6 +317,9 @@ impl<'a> Queued<'a> {
                 .is_err()
                 || Instant::now() >= self.until;
             if self.entry.is_refused.load(Relaxed) {
+                if let Some(permit) = self.ask_elsewhere() {
+                    return Ok(permit);
+                }
                 shared.queue.unserved.fetch_add(1, Relaxed);
                 return Err(self.refusal(full, full.reason));
             }
@@ -340,6 +343,20 @@ impl<'a> Queued<'a> {
                 None => shared.queue.lock().put_to_sleep(&self.entry),
             }
         }
+    }
+
+    /// Tries to admit a request that the queue has no room for. It may have had no reason to leave
+    /// its region when it arrived, and have one now.
+    fn ask_elsewhere(&self) -> Option<Permit> {
+        let Waiter { service, info, .. } = self.waiter;
+        let routing = service.way.load();
+        let request = Admission {
+            waited_for: Some(self.backend.index),
+            ..self
+                .gate
+                .admission_request(service, &routing, info, clock::instant())
+        };
+        request.route(service).ok()
     }
 
     /// Tries again to admit a queued request, first to the region that it is queued for and then to

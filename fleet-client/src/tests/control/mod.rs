@@ -10,6 +10,7 @@ mod fleets;
 mod gate;
 mod leases;
 mod long_polls;
+mod moves;
 mod obeying;
 mod once;
 mod plans;
