@@ -14,8 +14,8 @@ use super::{
 const TRUSTING: &str = "priority: {trusted_callers: [127.0.0.0/8], shed_key: 'header:x-user'}";
 const CLAIM: &str = "baggage: a=1, rampmeter=CRITICAL.00000001.00ff\r\n";
 
-/// Returns the baggage that the backend of service `s` gets for a request with `headers`, with `S` for
-/// the tag of `s`. Another service trusts this machine.
+/// Returns the baggage that the backend of service `s` gets for a request with `headers`, in lower case
+/// and with `S` for the tag of `s`. Another service trusts this machine.
 async fn received(rig: &Rig, keys: &str, headers: &str) -> String {
     let backend = Scripted::start().await;
     let own = fleet(&[("r", backend.address)], keys);
@@ -36,7 +36,7 @@ async fn received(rig: &Rig, keys: &str, headers: &str) -> String {
 #[tokio::test]
 async fn a_trusted_callers_priority_is_passed_on_unless_the_route_lowers_it() {
     let low = format!("{TRUSTING}\n    routes: [{{path: /, priority: LOW}}]");
-    for (keys, priority) in [(TRUSTING, "CRITICAL"), (&low, "LOW")] {
+    for (keys, priority) in [(TRUSTING, "critical"), (&low, "low")] {
         let baggage = received(&Rig::unconfigured(), keys, CLAIM).await;
         assert_eq!(baggage, format!("rampmeter={priority}.S.00ff,a=1"));
     }
@@ -52,7 +52,7 @@ async fn a_client_behind_a_proxy_cannot_set_its_priority() {
     ] {
         for rig in [Rig::unconfigured(), behind_trusted_proxy()] {
             let baggage = received(&rig, TRUSTING, &format!("{CLAIM}{proxied}\r\n")).await;
-            assert_eq!(baggage, "rampmeter=NORMAL.S,a=1", "{proxied}");
+            assert_eq!(baggage, "rampmeter=normal.S,a=1", "{proxied}");
         }
     }
 }
@@ -68,7 +68,7 @@ async fn no_priority_reaches_a_service_or_an_endpoint_that_is_not_trusted() {
 async fn only_a_trusted_callers_signature_protects_the_member() {
     let signed = format!("{CLAIM}authorization: AWS4 SignedHeaders=baggage;host\r\n");
     let baggage = received(&Rig::unconfigured(), "", &signed).await;
-    assert_eq!(baggage, field(CLAIM, "baggage"));
+    assert_eq!(baggage, field(CLAIM, "baggage").to_lowercase());
     let outside = format!("{signed}x-forwarded-for: 192.0.2.1\r\n");
     assert_eq!(
         received(&behind_trusted_proxy(), TRUSTING, &outside).await,
@@ -79,7 +79,7 @@ async fn only_a_trusted_callers_signature_protects_the_member() {
 #[tokio::test]
 async fn a_shed_key_travels_as_a_short_hash_that_later_hops_keep() {
     let first = received(&Rig::unconfigured(), TRUSTING, "x-user: ann\r\n").await;
-    let group = first.strip_prefix("rampmeter=NORMAL.S.").unwrap();
+    let group = first.strip_prefix("rampmeter=normal.S.").unwrap();
     assert_eq!(group.len(), 4, "{first}");
     let copied = format!("baggage: rampmeter=NORMAL.00000001.{group}\r\n");
     assert_eq!(
