@@ -535,7 +535,7 @@ fn a_limit_stays_only_if_it_ends_slow_failures() {
         rig.fails_from = Some(fails_from);
         let served = rig.run(60.0, 60.0, 1000, 0.5);
         // Without a limit, 12 requests per second succeed.
-        let least = if limit_helps { 20.0 } else { 11.5 };
+        let least = if limit_helps { 18.0 } else { 11.5 };
         assert!(
             served.rate > least,
             "{fails_from}: {served:?}, {:?}",

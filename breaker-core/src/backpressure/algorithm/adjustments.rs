@@ -3,7 +3,6 @@
 use super::{LimitAlgorithm, NEAR, QUICK, SPARE};
 use crate::backpressure::{
     Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
-    capacity_tests::TEST_FACTOR,
     cohorts::{Cohort, NOISE},
     model::{Model, SHARED, WHOLE},
     throughput::LOSING,
@@ -176,8 +175,8 @@ impl LimitAlgorithm {
         let has_queue = enough.is_some() || in_flight > self.backend.workers;
         if is_limited && has_queue {
             self.note_queue();
-            // As many requests were in flight as a test would send, so that test is not needed.
-            if in_flight > TEST_FACTOR * most {
+            // More requests were in flight than a test would send, so that test is not needed.
+            if in_flight > 1.8 * most {
                 self.tests.prove_full(self.backend.base);
             }
         } else if !is_limited && !has_queue {

@@ -6,7 +6,7 @@
 //! agents' rates add up to the fleet's, and so do their limits.
 
 use super::{LimitAlgorithm, adjustments::Adjustment};
-use crate::backpressure::{Demand, LimitInputs, Phase, model::Estimate};
+use crate::backpressure::{Demand, LimitInputs, Phase};
 
 /// The shortest queueing delay that the limit aims for, in seconds.
 const QUEUEING_DELAY: f64 = 0.4;
@@ -31,10 +31,7 @@ impl LimitAlgorithm {
             let Some(base) = terms.contingency_base.filter(|base| exceeds(target(*base))) else {
                 return;
             };
-            self.phase = Phase::Contingency;
-            self.backend = Estimate { base, workers: 0.0 };
-            self.model = None;
-            self.throughput.lift_limit();
+            self.restart(Phase::Contingency, base);
             self.overload.presume();
         }
         let base = self.backend.base;

@@ -4,17 +4,16 @@
 //! may be cache hits. A dependency that hangs looks the same. The limit therefore falls to the backend's
 //! normal load for one round of requests. It stays if those requests succeed, and rises again if not.
 
-use super::{LimitAlgorithm, adjustments::Adjustment};
+use super::{LimitAlgorithm, NEAR, adjustments::Adjustment};
 use crate::backpressure::{
     Demand, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, STEP_MS, Step,
     cohorts::NOISE,
-    model::Estimate,
     throughput::{LOSING, RECENT, has_collapsed},
 };
 
 /// Failures that take more seconds than this start no test. A test lasts twice as long as a failure
 /// takes, and requests should be able to wait for its end in the agents' queues.
-const LONGEST: f64 = 6.0;
+const LONGEST: f64 = 4.5;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct SlowFailures {
@@ -64,27 +63,28 @@ impl SlowFailures {
 impl LimitAlgorithm {
     /// Starts or ends the test, after `passed` seconds.
     pub(super) fn follow_failures(&mut self, passed: f64, all: &Demand, terms: &LimitInputs) {
-        let SlowFailures {
-            ended,
-            lost,
-            lost_speed,
-            cause,
-            ..
-        } = self.failures;
-        let fail_after = lost / lost_speed - NOISE;
+        let (ended, lost) = (self.failures.ended, self.failures.lost);
+        let cause = self.failures.cause;
+        let fail_after = lost / self.failures.lost_speed - NOISE;
         let mut normal = 2.0 * self.baseline.in_flight() + NO_QUEUE_IN_FLIGHT;
         normal += terms.idle_slots(normal);
+        // Requests that their clients abandon are not failures of the backend.
+        let clients_leave_after = NEAR * terms.patience.unwrap_or(f64::INFINITY);
         let has_failed = lost > ended.max(RECENT) / 2.0
-            && fail_after < LONGEST
+            && fail_after < LONGEST.min(clients_leave_after)
             && all.in_flight > 2.0 * normal
             && self.baseline.is_known()
             && has_collapsed(self.throughput.responses(all), all.rate());
         self.failures.cause = match cause {
             _ if terms.leader.is_some() => Cause::Unknown,
             Cause::Testing { until, .. } if self.at < until => cause,
-            Cause::Testing { in_flight, .. } if lost < ended / 4.0 => Cause::Load {
-                ceiling: in_flight / 2.0,
-            },
+            Cause::Testing { in_flight, .. } if lost < ended / 4.0 => {
+                // The backend may have slowed down too. Capacity tests then raise the limit.
+                self.backend.base = self.last.latency;
+                self.backend.workers = self.concurrency;
+                let ceiling = in_flight / 2.0;
+                Cause::Load { ceiling }
+            }
             Cause::Testing { in_flight, .. } => {
                 self.throughput.rule_out_queue();
                 self.phase = Phase::Precaution;
@@ -93,18 +93,9 @@ impl LimitAlgorithm {
             }
             Cause::Other if lost >= LOSING * ended => cause,
             _ if has_failed => {
-                let from = ((self.at + NOISE) * 1e3) as u64 / STEP_MS;
-                self.failures = SlowFailures {
-                    from,
-                    ..SlowFailures::default()
-                };
-                self.backend = Estimate {
-                    base: self.baseline.latency(),
-                    workers: 0.0,
-                };
-                self.model = None;
-                self.throughput.lift_limit();
-                self.phase = Phase::Limiting;
+                self.failures = SlowFailures::default();
+                self.failures.from = ((self.at + NOISE) * 1e3) as u64 / STEP_MS;
+                self.restart(Phase::Limiting, self.baseline.latency());
                 self.set_limit(Adjustment::To(normal), all, terms);
                 Cause::Testing {
                     until: self.at + 2.0 * fail_after + 1.0,

@@ -163,9 +163,15 @@ impl LimitAlgorithm {
 
     /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.
     pub(super) fn forget_queue(&mut self, all: &Demand, terms: &LimitInputs) {
-        self.model = None;
-        self.backend.workers = 0.0;
-        self.phase = Phase::Precaution;
+        self.restart(Phase::Precaution, self.backend.base);
         self.set_limit(Adjustment::AtLeast(2.0 * all.in_flight), all, terms);
+    }
+
+    /// Enters `phase` with no knowledge of the backend but its `base` latency.
+    pub(super) fn restart(&mut self, phase: Phase, base: f64) {
+        self.phase = phase;
+        self.backend = Estimate { base, workers: 0.0 };
+        self.model = None;
+        self.throughput.lift_limit();
     }
 }
