@@ -24,7 +24,7 @@ fn is_limited_after(rig: &mut Rig, seconds: u32, latency: Duration, class: Outco
             permit.finish(class, None);
         }
     }
-    rig.backend_state().limit_phase() == Phase::Contingency
+    rig.control.backends["pay/a"].limit_phase() == Phase::Contingency
 }
 
 #[test]
