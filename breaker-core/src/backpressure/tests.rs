@@ -297,7 +297,7 @@ fn a_stall_is_probed_and_is_no_lasting_overload() {
 fn a_pause_starts_no_limit_from_a_young_baseline_but_a_flood_does() {
     let young = || {
         let mut rig = Rig::default();
-        rig.run(3.0, 30.0, 10, 0.1);
+        rig.run(2.5, 30.0, 10, 0.1);
         rig
     };
     for (mut rig, is_limited) in [(young(), false), (Rig::warm(), true)] {
@@ -305,7 +305,7 @@ fn a_pause_starts_no_limit_from_a_young_baseline_but_a_flood_does() {
         assert_eq!(rig.limit.is_some(), is_limited, "{:?}", rig.limit);
     }
     let mut rig = young();
-    rig.run(4.0, 300.0, 10, 0.1);
+    rig.run(2.0, 300.0, 10, 0.1);
     assert!(rig.limit.is_some());
 }
 

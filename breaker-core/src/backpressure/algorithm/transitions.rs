@@ -16,12 +16,16 @@ const LONG_POLL: f64 = 9.0;
 
 /// For this many seconds after its first measurement, a baseline has seen too little of the
 /// backend's normal variation to start a limit.
-const YOUNG_FOR: f64 = 10.0;
+const YOUNG_FOR: f64 = 5.0;
 
 /// Clients are about to be lost if they wait `BEYOND_PAUSE` seconds longer than normal, or if the
 /// requests in flight exceed the generous limit by the factor `FLOOD`. A pause causes neither.
 const BEYOND_PAUSE: f64 = 3.0;
 const FLOOD: f64 = 3.0;
+
+/// Clients are also about to be lost if the demand exceeds the throughput by this factor, although
+/// the backend serves more than normal.
+const OUTRUNS: f64 = 1.5;
 
 impl LimitAlgorithm {
     /// Leaves or enters [`Phase::Off`]. `silent` is the time for which no request has had a response.
@@ -159,6 +163,7 @@ impl LimitAlgorithm {
             || self.throughput.is_losing()
             || latency > self.backend.base + BEYOND_PAUSE
             || all.in_flight > FLOOD * self.concurrency
+            || (self.is_busier(all) && all.rate() > OUTRUNS * all.answered)
     }
 
     /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.
