@@ -6,6 +6,7 @@
 mod failover_limit;
 mod first_comparison;
 mod first_limiter;
+pub(crate) mod queue_limiter;
 
 pub(crate) mod root {
     pub use crate::{
