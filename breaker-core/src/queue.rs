@@ -11,6 +11,7 @@
 //! [learned limit](crate::backpressure).
 
 pub(crate) mod client_timeout;
+mod limiter;
 pub(crate) mod mean;
 mod monitor;
 
@@ -18,8 +19,8 @@ use std::time::Duration;
 
 use crate::time::Timestamp;
 
+pub use self::limiter::{Limiter, LimiterInputs};
 pub use self::monitor::QueueMonitor;
-pub use crate::released::queue_limiter::{Limiter, LimiterInputs};
 
 #[doc(hidden)]
 pub use crate::released::queue::*;
@@ -34,7 +35,7 @@ const NOISE: f64 = 0.3;
 pub(crate) const OVERTAKES: f64 = 4.0;
 
 /// The share of clients that must give up waiting for a backend to count as serving almost nobody.
-pub(crate) const NEARLY_ALL: f64 = 0.75;
+const NEARLY_ALL: f64 = 0.75;
 
 /// A silent backend is losing its clients once more than this share of them has given up.
 const SILENT_LEAVING_SHARE: f64 = 0.25;
@@ -47,7 +48,7 @@ const LOSES_SAMPLE: f64 = 128.0;
 
 /// The client timeout, in seconds, at or above which requests may be long polls. Long polls are
 /// slow by design, so their latency does not indicate a queue.
-pub(crate) const LONG_POLL: f64 = 8.0;
+const LONG_POLL: f64 = 8.0;
 
 /// The time that a backend needs after a stall before its throughput can be measured again, as a
 /// multiple of its baseline latency.
@@ -55,14 +56,7 @@ const RECOVERY: f64 = 4.0;
 
 /// How long a region counts as too busy to take over another region's traffic after it last had a
 /// queue.
-pub(crate) const FULL_FOR: Duration = Duration::from_secs(30);
-
-/// The minimum time, in seconds, that a request must save to be worth sending to another region.
-const WORTH_MOVING: f64 = 1.0;
-
-/// The number of requests that may always be in flight to a backend, however tightly the backend is
-/// limited.
-pub(crate) const MIN_IN_FLIGHT: f64 = 2.0;
+const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
 /// second.
@@ -115,7 +109,7 @@ pub struct QueueState {
     /// Holds the age in seconds of the newest such request, or `None` if there is no such request.
     pub(crate) outlasts_failures: Option<f64>,
     /// The requests per second that the backend serves while there is no queue.
-    pub(crate) baseline_rate: f64,
+    baseline_rate: f64,
     /// The backend's peak `latency` during its current slow period, in seconds. Another region must
     /// be clearly faster than this to take over the traffic.
     worst: f64,
@@ -134,7 +128,7 @@ pub struct QueueState {
     since_surge: Option<Duration>,
     /// Whether the backend is returning responses. If true, `delay` is the latency of actual
     /// responses. If false, `delay` is the time since the last response.
-    pub(crate) is_answering: bool,
+    is_answering: bool,
     /// Whether the backend accepts requests but responds to nobody.
     pub(crate) is_hung: bool,
     /// When the backend last served a request. Unlike the breaker's evidence, this includes the
@@ -237,52 +231,14 @@ impl QueueState {
     ///
     /// Returns false during a traffic spike, because a request can then overtake others by reaching
     /// an endpoint with a shorter queue.
-    pub(crate) fn is_slow_without_queue(&self) -> bool {
+    fn is_slow_without_queue(&self) -> bool {
         self.overtaken > 0.5 && !self.began_with_spike
-    }
-
-    /// Returns the longest queueing time, in seconds, that is acceptable at this backend. A longer
-    /// time justifies moving requests to another region.
-    pub(crate) fn short_wait(&self) -> f64 {
-        2.0 * self.usual + WORTH_MOVING
-    }
-
-    /// Returns the total requests per second that the backend can take without building a long
-    /// queue. The total includes its normal traffic. Only a queue reveals this rate, so the result
-    /// is infinite unless the backend was at capacity recently.
-    pub fn room(&self) -> f64 {
-        let served = match (self.is_full, self.was_full) {
-            (true, _) => self.served,
-            (false, true) => self.served.max(self.baseline_rate),
-            (false, false) => return f64::INFINITY,
-        };
-        // Estimate the spare capacity as if no client gave up, so that abandoned requests do not
-        // count as freeing capacity.
-        let mut queue = *self;
-        queue.served = served;
-        queue.leaving = 0.0;
-        queue.rate_for(self.short_wait())
-    }
-
-    /// Returns the requests per second to admit so that the time spent in the backend's queue
-    /// approaches `limit` seconds.
-    pub(crate) fn rate_for(&self, limit: f64) -> f64 {
-        let room = (self.outflow() * limit).max(MIN_IN_FLIGHT) - self.ahead();
-        // Count abandoned requests as part of the backend's throughput, except during a traffic spike.
-        // Such requests are left over from an earlier fault, so each one that leaves the queue makes
-        // room for a new request.
-        let steady = if self.is_in_demand {
-            self.served
-        } else {
-            self.outflow()
-        };
-        steady + room / (limit / 2.0).max(1.0)
     }
 
     /// Returns the requests per second that leave the backend's queue, whether served or abandoned.
     /// The result is capped at twice the served rate, because clients that give up at the back of a
     /// long queue do not make it move faster.
-    pub(crate) fn outflow(&self) -> f64 {
+    fn outflow(&self) -> f64 {
         self.served / (1.0 - self.leaving.min(0.5))
     }
 
@@ -299,7 +255,7 @@ impl QueueState {
 
     /// Returns the share of the demand to admit so that the backend receives `part` times its
     /// current throughput. Returns 0 while the backend is not responding.
-    pub(crate) fn share_to_serve(&self, part: f64) -> f64 {
+    fn share_to_serve(&self, part: f64) -> f64 {
         if self.is_answering {
             part * self.served / self.wanted
         } else {

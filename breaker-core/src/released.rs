@@ -6,7 +6,6 @@
 mod failover_limit;
 mod first_comparison;
 mod first_limiter;
-pub(crate) mod queue_limiter;
 
 pub(crate) mod root {
     pub use crate::{

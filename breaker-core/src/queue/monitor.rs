@@ -162,7 +162,7 @@ impl QueueMonitor {
 
     /// Returns for how many seconds the backend has sent no response although requests were
     /// pending. The time is measured up to the latest sample.
-    pub(crate) fn silent_for(&self) -> f64 {
+    pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
     }
 
@@ -378,7 +378,7 @@ impl QueueMonitor {
     }
 
     /// Returns the latency of the fastest fifth of recent responses, in seconds.
-    pub(crate) fn quick(&self) -> Option<f64> {
+    pub(super) fn quick(&self) -> Option<f64> {
         let mut left = QUICK * self.latest.iter().sum::<f32>();
         let found = self.latest.iter().position(|count| {
             left -= count;
@@ -389,7 +389,7 @@ impl QueueMonitor {
 
     /// Returns whether the backend's queue drained so recently that most requests sent afterwards
     /// have not had a response yet.
-    pub(crate) fn is_recovering(&self) -> bool {
+    pub(super) fn is_recovering(&self) -> bool {
         self.at < self.recovered_at
     }
 
@@ -397,7 +397,7 @@ impl QueueMonitor {
     /// the requests that were in it. The throughput is assumed to be `capacity` until new responses
     /// show the real value. During the next `recovery` seconds, a lack of responses does not lower
     /// that assumption.
-    pub(crate) fn restart(&mut self, capacity: f64, recovery: f64) {
+    pub(super) fn restart(&mut self, capacity: f64, recovery: f64) {
         self.assumed_capacity = capacity;
         self.recovered_at = self.at + Duration::from_secs_f64(recovery);
         self.served = Mean::of_rate(capacity);

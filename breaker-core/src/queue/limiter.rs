@@ -1,5 +1,4 @@
-//! Computes the share of a backend's demand that it can serve before clients time out. The
-//! control plane runs this only while agents report latencies without following the learned limit.
+//! Computes the share of a backend's demand that it can serve before clients time out.
 //!
 //! Requests are admitted at about the rate at which the backend serves them. That rate is adjusted
 //! up or down so that queued requests are served just before their clients would give up. The
@@ -7,8 +6,8 @@
 
 use std::time::Duration;
 
+use super::{Elsewhere, FULL_FOR, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
 use crate::{
-    queue::{Elsewhere, FULL_FOR, LONG_POLL, MIN_IN_FLIGHT, NEARLY_ALL, QueueMonitor, QueueState},
     shed::{Mix, Priority},
     time::Timestamp,
     waits::Waits,
@@ -31,6 +30,9 @@ const QUEUED: f64 = 1.2;
 /// requests. The shorter time causes LOW requests to be shed first.
 const LOW_WAITS: f64 = 0.75;
 
+/// The minimum time, in seconds, that a request must save to be worth sending to another region.
+const WORTH_MOVING: f64 = 1.0;
+
 /// A backend with a long queue counts as overloaded only if it still serves at least this share of
 /// its baseline rate. With lower throughput, it has probably slowed down or stalled instead.
 const WORKING: f64 = 0.5;
@@ -38,6 +40,10 @@ const WORKING: f64 = 0.5;
 /// The period, in seconds, over which a backend's response rate is averaged to estimate its
 /// capacity.
 const CAPACITY_SPAN: f64 = 1.5;
+
+/// The number of requests that may always be in flight to a backend, however tightly the backend is
+/// limited.
+const MIN_IN_FLIGHT: f64 = 2.0;
 
 /// Lower bounds on the traffic sent to a backend that is still responding, as shares of its current
 /// throughput. `MIN_SHARE_WHILE_ALL_WAIT` applies while no client gives up, and the bound falls
@@ -323,16 +329,56 @@ fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     })
 }
 
+/// Returns the requests per second to admit so that the time spent in the backend's queue
+/// approaches `limit` seconds.
+fn rate_for(queue: &QueueState, limit: f64) -> f64 {
+    let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
+    // Count abandoned requests as part of the backend's throughput, except during a traffic spike.
+    // Such requests are left over from an earlier fault, so each one that leaves the queue makes
+    // room for a new request.
+    let steady = if queue.is_in_demand {
+        queue.served
+    } else {
+        queue.outflow()
+    };
+    steady + room / (limit / 2.0).max(1.0)
+}
+
 /// Returns the share of the demand to admit so that requests queue at the backend for `limit`
 /// seconds. The result exceeds 1 if there is spare capacity.
 fn share_for(queue: &QueueState, limit: f64) -> f64 {
-    queue.rate_for(limit) / queue.wanted
+    rate_for(queue, limit) / queue.wanted
 }
 
 fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
     let above_low = 1.0 - mix.shares()[Priority::Low];
     let for_low = share_for(queue, LOW_WAITS * limit);
     share_for(queue, limit).min(for_low.max(above_low))
+}
+
+impl QueueState {
+    /// Returns the longest queueing time, in seconds, that is acceptable at this backend. A longer
+    /// time justifies moving requests to another region.
+    pub(super) fn short_wait(&self) -> f64 {
+        2.0 * self.usual + WORTH_MOVING
+    }
+
+    /// Returns the total requests per second that the backend can take without building a long
+    /// queue. The total includes its normal traffic. Only a queue reveals this rate, so the result
+    /// is infinite unless the backend was at capacity recently.
+    pub fn room(&self) -> f64 {
+        let served = match (self.is_full, self.was_full) {
+            (true, _) => self.served,
+            (false, true) => self.served.max(self.baseline_rate),
+            (false, false) => return f64::INFINITY,
+        };
+        // Estimate the spare capacity as if no client gave up, so that abandoned requests do not
+        // count as freeing capacity.
+        let mut queue = *self;
+        queue.served = served;
+        queue.leaving = 0.0;
+        rate_for(&queue, self.short_wait())
+    }
 }
 
 /// Returns the share of the demand to keep in this region. The share is below 1 if this backend's
