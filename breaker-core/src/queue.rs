@@ -20,6 +20,7 @@ use std::time::Duration;
 use crate::time::Timestamp;
 
 pub use self::limiter::{Limiter, LimiterInputs};
+pub(crate) use self::monitor::BY_CHANCE;
 pub use self::monitor::QueueMonitor;
 
 #[doc(hidden)]

@@ -202,28 +202,11 @@ pub(crate) fn next(held: Option<Throttle>, load: &Load, now: Timestamp) -> Optio
     }
     let admission = held.map_or(1.0, |held| held.admission);
     let next = admission_after(held, load, now);
-    let ends = next >= 1.0;
     let moved = (next - admission).abs() >= STEP.min(admission / 20.0);
-    match held {
-        None if ends || !moved => None,
-        None => Some(Throttle {
-            admission: next,
-            since: now,
-            changed: now,
-            told: next,
-        }),
-        Some(_) if ends => None,
-        Some(_) if !moved => held,
-        Some(held) => Some(Throttle {
-            admission: next,
-            changed: now,
-            told: if deserves_event(held.told, next) {
-                next
-            } else {
-                held.told
-            },
-            ..held
-        }),
+    if moved || next >= 1.0 {
+        set(held, next, now)
+    } else {
+        held
     }
 }
 

@@ -29,7 +29,7 @@ const WHILE_FULL: f64 = 0.05;
 
 /// The number of extra requests in flight that random variation can explain. Only a larger excess
 /// over the backend's normal number suggests a queue.
-const BY_CHANCE: f64 = 5.0;
+pub(crate) const BY_CHANCE: f64 = 5.0;
 
 /// A failover region counts as busy, so that other failover regions should take some of its
 /// traffic, if at least one of these holds:

@@ -4,7 +4,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::time::Timestamp;
+use crate::{queue::BY_CHANCE, throttle::FLOOR, time::Timestamp};
 
 /// A snapshot of a backend's traffic, summed over all agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -29,7 +29,7 @@ impl Flow {
         let usual = self.usual.as_secs_f64();
         let longer = (self.took.as_secs_f64() - usual).max(0.0);
         let felt = LAGS * self.answered * longer;
-        (self.in_flight - UNUSUAL * self.answered * usual).min(felt) - FEW
+        (self.in_flight - UNUSUAL * self.answered * usual).min(felt) - BY_CHANCE
     }
 }
 
@@ -48,18 +48,12 @@ pub enum Slowness {
 }
 
 /// The period over which a backend's rates of responses and of throttled requests are measured.
+/// A slow backend is also observed for this long before its slowness is attributed to a cause.
 pub const SPAN: Duration = Duration::from_secs(1);
-
-/// How long a slow backend is observed before deciding whether overload causes its slowness.
-const WATCHED: Duration = Duration::from_millis(1000);
 
 /// A backend is considered to have a queue if its requests in flight exceed this multiple of the
 /// normal number.
 const UNUSUAL: f64 = 1.7;
-
-/// The number of extra requests in flight that random variation can explain. It is subtracted from
-/// the estimated length of a backend's queue.
-const FEW: f64 = 5.0;
 
 /// Caps the estimated queue length at this multiple of what recent latencies suggest. Latencies
 /// understate a growing queue, because the requests that just completed joined it when it was
@@ -88,9 +82,6 @@ const HELPS_WITHIN: Duration = Duration::from_secs(4);
 /// If reducing a slow backend's load did not make it faster, the load is not reduced again for this
 /// long.
 const NOT_AGAIN: Duration = Duration::from_secs(60);
-
-/// The minimum share of an overloaded backend's demand that is admitted.
-const FLOOR: f64 = 0.05;
 
 /// Finds the cause of one backend's slowness, and the share of its demand that it can serve.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -155,9 +146,7 @@ impl Queue {
             State::Usual if waits <= 0.0 => (State::Usual, Slowness::None),
             State::Usual => (State::Watched { since: now }, Slowness::Unclear),
             State::Watched { .. } if waits <= 0.0 => (State::Usual, Slowness::None),
-            State::Watched { since } if now.since(since) < WATCHED => {
-                (self.state, Slowness::Unclear)
-            }
+            State::Watched { since } if now.since(since) < SPAN => (self.state, Slowness::Unclear),
             State::Watched { .. } if self.is_left_waiting(flow) => {
                 let load = State::Load {
                     since: now,
@@ -189,7 +178,7 @@ impl Queue {
                 capacity,
                 at,
             } => {
-                if now.since(since) >= HELPS_WITHIN && waits > 0.5 * waited.max(FEW) {
+                if now.since(since) >= HELPS_WITHIN && waits > 0.5 * waited.max(BY_CHANCE) {
                     let until = now + NOT_AGAIN;
                     return (State::Itself { until }, Slowness::Itself);
                 }

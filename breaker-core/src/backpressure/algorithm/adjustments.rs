@@ -29,8 +29,6 @@ pub(super) enum Adjustment {
     To(f64),
     /// Another replica or the control plane has decided on the limit.
     Adopt(LearnedState),
-    /// The backend's size has changed by this factor.
-    Scale(f64),
     /// Almost all clients gave up, so the measured latency may show only their timeout.
     Halve,
     /// The backend has a queue with `in_flight` requests.
@@ -57,7 +55,6 @@ impl LimitAlgorithm {
             Adjustment::AtLeast(least) => limit.max(least),
             Adjustment::Adopt(leader) if leader.is_limiting => leader.places.max(f64::MIN_POSITIVE),
             Adjustment::Adopt(leader) => leader.places,
-            Adjustment::Scale(factor) => factor * limit,
             Adjustment::Halve => {
                 let least = self.baseline.in_flight().max(NO_QUEUE_IN_FLIGHT);
                 limit.min((self.last.in_flight / 2.0).max(least))
@@ -107,7 +104,7 @@ impl LimitAlgorithm {
         if let Some(model) = &mut self.model {
             model.scale_workers(factor);
         }
-        self.set_limit(Adjustment::Scale(factor), all, terms);
+        self.set_limit(Adjustment::To(factor * self.concurrency), all, terms);
     }
 
     /// Learns from the latency of one cohort of requests, and adjusts the limit to it.
