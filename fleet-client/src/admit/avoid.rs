@@ -34,6 +34,10 @@ const REJECTIONS: u32 = 3;
 /// hide the overload, because the control plane detects it from the rejections.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
+/// Connections that still break this long after a backend was first avoided are no longer explained
+/// by a restart or a leader election.
+const RESETS_PERSIST: Duration = Duration::from_secs(2);
+
 /// The current reasons why requests should try other regions before one backend. Requests read this
 /// state, but rarely write it.
 #[derive(Debug, Default)]
@@ -45,6 +49,8 @@ pub struct Avoid {
     /// When the backend stops being avoided for broken connections, in milliseconds on the agent's
     /// clock.
     resets_until_ms: AtomicU64,
+    /// When the current series of avoidances for broken connections began, on the same clock.
+    resets_since_ms: AtomicU64,
     /// The latest of `retry_after_until_ms`, `slow_until_ms` and `resets_until_ms`, so that a
     /// request needs to read only one value.
     until_ms: AtomicU64,
@@ -94,8 +100,21 @@ impl Avoid {
     /// Makes requests try other regions first for a while, because connections to the backend keep
     /// breaking. Returns `true` if the backend is newly avoided for that reason.
     pub fn resets(&self, now: Timestamp) -> bool {
-        self.resets_count.load(Relaxed)
-            && self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
+        if !self.resets_count.load(Relaxed) {
+            return false;
+        }
+        let until = self.resets_until_ms.load(Relaxed);
+        if until == 0 || now.since(Timestamp::from_millis(until)) > resets::AVOIDED_FOR {
+            self.resets_since_ms.store(now.as_millis(), Relaxed);
+        }
+        self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
+    }
+
+    /// Returns whether connections went on breaking, or broke again, after the backend was avoided.
+    pub(crate) fn resets_persist(&self) -> bool {
+        let since = Timestamp::from_millis(self.resets_since_ms.load(Relaxed));
+        let until = Timestamp::from_millis(self.resets_until_ms.load(Relaxed));
+        until.since(since) >= resets::AVOIDED_FOR + RESETS_PERSIST
     }
 
     /// Sets whether requests should try other regions first when connections to this backend keep
@@ -212,6 +231,18 @@ mod tests {
         assert!(avoid.is_on(at(6000)));
         avoid.set_unhealthy(false);
         assert!(!avoid.is_on(at(6000)));
+    }
+
+    #[test]
+    fn resets_persist_only_if_they_outlast_a_restart() {
+        let avoid = Avoid::default();
+        avoid.set_resets_count(true);
+        let persist_after_reset_at = |ms| {
+            avoid.resets(Timestamp::from_millis(ms));
+            avoid.resets_persist()
+        };
+        let persist = [1000, 2900, 3000, 14_000, 60_000].map(persist_after_reset_at);
+        assert_eq!(persist, [false, false, true, true, false]);
     }
 
     #[test]

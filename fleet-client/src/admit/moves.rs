@@ -24,6 +24,7 @@ impl SharedState {
         use DiversionReason as Reason;
         match reason {
             Reason::LearnedLimit if self.queue.is_overloaded() => Grounds::Proof,
+            Reason::Resets if self.avoid.resets_persist() => Grounds::Proof,
             Reason::LearnedLimit
             | Reason::Slow
             | Reason::RetryAfter
