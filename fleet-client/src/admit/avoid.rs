@@ -36,7 +36,7 @@ const REFUSED_FOR: Duration = Duration::from_secs(1);
 
 /// Connections that still break this long after a backend was first avoided are no longer explained
 /// by a restart or a leader election.
-const RESETS_PERSIST: Duration = Duration::from_secs(2);
+const RESETS_PERSIST: Duration = Duration::from_secs(1);
 
 /// The current reasons why requests should try other regions before one backend. Requests read this
 /// state, but rarely write it.
@@ -241,7 +241,7 @@ mod tests {
             avoid.resets(Timestamp::from_millis(ms));
             avoid.resets_persist()
         };
-        let persist = [1000, 2900, 3000, 14_000, 60_000].map(persist_after_reset_at);
+        let persist = [1000, 1900, 2000, 14_000, 60_000].map(persist_after_reset_at);
         assert_eq!(persist, [false, false, true, true, false]);
     }
 
