@@ -222,8 +222,9 @@ impl AddedFlags {
             flag("staged", "RAMPMETER_CTL_STAGED", "Roll out the change in stages, even if the file has no `rollout` section"),
             flag("skip-stages", "RAMPMETER_CTL_SKIP_STAGES", "Apply the change to all agents at once, even if the file has a `rollout` \
                  section. This cancels any running rollout of the same owner"),
-            flag("allow-rejections", "RAMPMETER_CTL_ALLOW_REJECTIONS", "Declare that the change is meant to reject requests, as a new quota or access \
-                 rule is. Rejections and 4xx responses then cause no rollback"),
+            flag("allow-rejections", "RAMPMETER_CTL_ALLOW_REJECTIONS", "Declare that the change is meant to reject requests, as a lower capacity \
+                 is. Rejections and 4xx responses then cause no rollback. For a new quota or \
+                 access rule, use --confirm"),
             flag("no-wait", "RAMPMETER_CTL_NO_WAIT", "Return as soon as the rollout has started, instead of waiting for it to finish"),
             strict("Treat warnings as errors: apply nothing, and exit with code 6"),
         ])
