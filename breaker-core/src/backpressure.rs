@@ -12,6 +12,7 @@
 //! | `inputs`, `phase` | define the algorithm's inputs and phases |
 //! | `overload` | distinguishes a sustained overload from a burst |
 //! | `limit` | divides the limit among priorities and agents |
+//! | `bulkhead` | caps a client or route whose slow requests occupy the backend |
 //!
 //! The control plane runs the [`LimitAlgorithm`] for the fleet. Each agent runs its own copy
 //! for when the control plane is unreachable. Times are in seconds, rates are in requests per
@@ -19,6 +20,7 @@
 
 mod algorithm;
 mod baseline;
+mod bulkhead;
 mod capacity_tests;
 mod cohorts;
 mod demand;
@@ -33,6 +35,7 @@ mod throughput;
 
 pub use self::{
     algorithm::LimitAlgorithm,
+    bulkhead::{Bulkhead, Cap, Held, Holders},
     cohorts::{STEP_MS, Step, speed},
     demand::{Demand, DemandTracker, Sample},
     inputs::{LearnedState, LimitInputs},
@@ -45,6 +48,16 @@ pub use crate::released::backpressure::*;
 
 /// A backend with at most this many requests in flight is never considered to have a queue.
 const NO_QUEUE_IN_FLIGHT: f64 = 2.5;
+
+/// The share of a limit that must be in use for the limit to count as reached.
+const NEAR: f64 = 0.8;
+
+/// A delay of this many seconds is no longer explained by a pause.
+const BEYOND_PAUSE: f64 = 3.0;
+
+/// The share by which a limit that has cured an overload rises per second, in case the backend gains
+/// capacity.
+const GROWTH: f64 = 0.02;
 
 /// Updates an exponential moving average: moves `mean` towards `value` by the fraction `weight` of
 /// their difference.

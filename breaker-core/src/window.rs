@@ -371,6 +371,15 @@ impl Window {
         Self { slots }
     }
 
+    /// Counts all failures as overload responses instead.
+    pub(crate) fn count_failures_as_overloads(&mut self) {
+        for slot in &mut self.slots {
+            slot.overloads = slot
+                .overloads
+                .saturating_add(std::mem::take(&mut slot.failures));
+        }
+    }
+
     /// Sums the outcomes in the slots that start at or after `since`.
     pub fn total_since(&self, since: Timestamp) -> Counts {
         self.seen_since(since).counts

@@ -1,13 +1,18 @@
 //! Converts to and from protobuf the messages through which the fleet learns and shares each
 //! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
-use breaker_core::backpressure::{Demand, Grant, LearnedState, Sample, Step, speed};
+use breaker_core::backpressure::{
+    Cap, Demand, Grant, Held, Holders, LearnedState, Sample, Step, speed,
+};
 
 use crate::v1;
 
 /// The maximum to which numbers in received messages are clamped. It is above any realistic count,
 /// rate or time.
 const MOST: f64 = 1e7;
+
+/// The number of clients and routes whose requests in flight an agent reports. Each request has three keys.
+const MOST_HOLDERS: usize = 9;
 
 fn number(wire: impl Into<f64>) -> f64 {
     Some(wire.into())
@@ -84,6 +89,34 @@ impl From<&v1::FlowReport> for Sample {
     }
 }
 
+impl v1::FlowReport {
+    /// Reports the totals of `holders`, the capped key, and the keys that hold the most time.
+    pub fn set_holders(&mut self, holders: &Holders, cap: Option<Cap>) {
+        let mut keys = Vec::from_iter(&holders.by_key);
+        keys.sort_by_key(|(key, held)| {
+            let is_capped = cap.is_some_and(|cap| cap.key == **key);
+            std::cmp::Reverse((is_capped, held.seconds.to_bits()))
+        });
+        let all = (holders.all.requests > 0.0).then_some((&0, &holders.all));
+        let entries = all.into_iter().chain(keys.into_iter().take(MOST_HOLDERS));
+        self.held = Vec::from_iter(entries.map(|(key, held)| v1::HeldRequests {
+            key: *key,
+            requests: held.requests as u32,
+            seconds: held.seconds as f32,
+        }));
+    }
+
+    /// Returns the reported requests in flight, by client and route.
+    pub fn holders(&self) -> Holders {
+        let held = |wire: &v1::HeldRequests| Held::new(number(wire.requests), number(wire.seconds));
+        let keys = self.held.iter().skip(1).take(MOST_HOLDERS);
+        let mut holders = Holders::default();
+        holders.all = self.held.first().map(held).unwrap_or_default();
+        holders.by_key = keys.map(|wire| (wire.key, held(wire))).collect();
+        holders
+    }
+}
+
 impl From<LearnedState> for v1::LimitMemory {
     fn from(memory: LearnedState) -> Self {
         Self {
@@ -121,6 +154,13 @@ impl From<Grant> for v1::LimitGrant {
 }
 
 impl v1::LimitGrant {
+    /// Returns the cap on a client or route, if there is one.
+    pub fn cap(&self) -> Option<Cap> {
+        let mut cap = Cap::default();
+        (cap.key, cap.admitted) = (self.capped_key, number(self.capped_admitted));
+        (cap.key != 0).then_some(cap)
+    }
+
     /// Converts this message to a `Grant`, which is one agent's share of a backend's learned
     /// concurrency limit. Returns `None` if the backend no longer has a limit.
     pub fn grant(&self) -> Option<Grant> {

@@ -13,7 +13,7 @@ mod transitions;
 
 use self::slow_failures::SlowFailures;
 use super::{
-    Demand, LearnedState, Limit, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, Step,
+    Demand, LearnedState, Limit, LimitInputs, NEAR, NO_QUEUE_IN_FLIGHT, Phase, Step,
     baseline::LoadBaseline,
     capacity_tests::CapacityTests,
     cohorts::{Cohort, Cohorts},
@@ -26,9 +26,6 @@ use super::{
 /// seconds of traffic. For example, 1 s at 100 requests per second allows 100 extra requests in
 /// flight.
 const SPARE: f64 = 1.0;
-
-/// The share of the concurrency limit that must be in use for the limit to count as reached.
-const NEAR: f64 = 0.8;
 
 /// Sets the rate of probe requests, which detect when an unresponsive backend recovers. Probes are
 /// sent in addition to the concurrency limit. Their rate is this constant divided by the seconds

@@ -223,6 +223,7 @@ impl<'a> Evaluation<'a> {
             Stage::Reset => {
                 self.share = self.measure_queue(breaker, now);
                 let queue = self.queue();
+                self.controller.refusals.judge_errors(&queue, now);
                 self.controller
                     .stall
                     .observe(observed, &queue, breaker, now);
@@ -320,6 +321,7 @@ impl<'a> Evaluation<'a> {
             queue: self.queue(),
             in_flight: &self.controller.in_flight,
             sees_fleet: self.observed.metered.is_some(),
+            errors_are_excess: self.errors_are_excess(),
             can_leave_if_slow: !self.controller.must_stay_if_slow,
         };
         let known = Known {
@@ -342,6 +344,11 @@ impl<'a> Evaluation<'a> {
             verdict.pops.clear();
         }
         verdict
+    }
+
+    /// Returns whether the backend's errors are taken for the excess of an overload.
+    fn errors_are_excess(&self) -> bool {
+        self.controller.refusals.includes_errors && self.policy.overload_throttle
     }
 
     fn queue(&self) -> QueueState {
@@ -390,9 +397,14 @@ impl<'a> Evaluation<'a> {
     /// responses.
     fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
         let suspects = &verdict.evidence.suspects;
-        let load = self
-            .observed
-            .load(suspects, breaker.evidence_since(), now)?;
+        // A backend with a queue gets a concurrency limit, whatever its errors.
+        let recounted = (self.errors_are_excess() && !self.queue().is_full)
+            .then(|| self.observed.view.with_failures_as_overloads());
+        let observed = Observations {
+            view: recounted.as_ref().unwrap_or(self.observed.view),
+            ..*self.observed
+        };
+        let load = observed.load(suspects, breaker.evidence_since(), now)?;
         if breaker.is_metered_for_slowness() || self.observed.fails_for_callee {
             self.controller.refusals = OverloadCause::default();
             let confirmed = load.confirmed && !self.observed.fails_for_callee;
@@ -400,8 +412,8 @@ impl<'a> Evaluation<'a> {
         }
         let in_flight = &self.controller.in_flight;
         let figures = Statistics {
-            view: self.observed.view,
-            metered: self.observed.metered?,
+            view: observed.view,
+            metered: observed.metered?,
             suspects,
             load: in_flight.as_sent(load, now),
             in_flight,

@@ -29,6 +29,8 @@ pub(super) struct Opening<'a> {
     /// Whether the request outcomes being judged come from the whole fleet, as opposed to a single
     /// agent.
     pub(super) sees_fleet: bool,
+    /// Whether the backend's errors count as overload responses, because it keeps its throughput.
+    pub(super) errors_are_excess: bool,
     /// Whether a breaker that opens for slow calls would stay open.
     pub(super) can_leave_if_slow: bool,
 }
@@ -40,6 +42,7 @@ impl Opening<'_> {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict, now),
             TripReason::OverloadRate if self.throttle_is_enough() => (false, false),
+            TripReason::FailureRate if self.is_only_overloaded(&verdict) => (false, false),
             _ if self.sees_fleet && serves_again(&verdict) => (false, false),
             _ if self.policy.is_alone => self.if_alone(&verdict),
             _ => (true, true),
@@ -146,6 +149,15 @@ impl Opening<'_> {
             (false, false) => false,
         };
         policy.overload_throttle && is_overloaded
+    }
+
+    /// Returns whether the errors are the excess of an overload, and too few to open the breaker as
+    /// such. A failure rate that the fleet file sets applies to all errors.
+    fn is_only_overloaded(&self, verdict: &Verdict) -> bool {
+        let sent = verdict.recent.requests as f64 + self.queue.waiting;
+        self.errors_are_excess
+            && !self.policy.has_fixed_failure_rate()
+            && (verdict.recent.failures as f64) < self.policy.overload_rate_threshold * sent
     }
 
     /// Returns whether the backend accepts enough requests for its breaker to stay closed. Pending

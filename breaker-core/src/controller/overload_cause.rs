@@ -7,6 +7,10 @@
 //!
 //! The controller also watches the effect of removing the throttle, and restores it if rejections
 //! rise sharply.
+//!
+//! Some backends answer their excess with other errors, such as 500 or gRPC's `UNAVAILABLE`. Errors
+//! therefore count as rejections while a backend keeps its throughput under rising demand, unless the
+//! test shows that load does not cause them.
 
 use std::time::Duration;
 
@@ -84,6 +88,10 @@ pub(super) struct OverloadCause {
     /// The last time at which the backend was throttled, with its rejection rate and throughput at
     /// that time. Used to detect whether removing the throttle made things worse.
     throttled: Option<(Timestamp, Before)>,
+    /// Whether errors count as rejections.
+    pub(super) includes_errors: bool,
+    /// When a test last showed that less traffic does not help.
+    refuted_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -236,6 +244,18 @@ impl Statistics<'_> {
 }
 
 impl OverloadCause {
+    /// Decides whether errors count as rejections. They continue to while they are throttled, because
+    /// the higher demand soon becomes the normal one.
+    pub(super) fn judge_errors(&mut self, queue: &QueueState, now: Timestamp) {
+        let is_throttled = self
+            .throttled
+            .is_some_and(|(at, _)| now.since(at) < LONGEST);
+        self.includes_errors = (queue.keeps_throughput() || (self.includes_errors && is_throttled))
+            && self
+                .refuted_at
+                .is_none_or(|at| now.since(at) >= LATER_PAUSE);
+    }
+
     /// Returns the backend's load statistics from which to adjust the throttle, or `None` to leave
     /// the throttle unchanged. `admission` is the share of requests that the throttle currently
     /// admits.
@@ -257,7 +277,12 @@ impl OverloadCause {
         if !matches!(self.state, State::Paused { .. }) {
             self.throttled = Some((statistics.now, Before::of(&statistics.load)));
         }
-        self.state.load(admission, statistics)
+        let was_testing = matches!(self.state, State::Testing { .. });
+        let load = self.state.load(admission, statistics);
+        if was_testing && matches!(self.state, State::Paused { .. }) {
+            self.refuted_at = Some(statistics.now);
+        }
+        load
     }
 
     /// Checks whether a throttle that was just removed must be restored, because the backend

@@ -229,6 +229,18 @@ impl FleetView {
         })
     }
 
+    /// Returns a copy in which all failures count as overload responses.
+    pub(crate) fn with_failures_as_overloads(&self) -> Self {
+        let mut view = self.clone();
+        for pop in &mut view.pops {
+            let agents = pop.worst.iter_mut().map(|agent| &mut agent.window);
+            let accused = pop.accused.iter_mut().map(|one| &mut one.window);
+            (agents.chain(accused).chain([&mut pop.total]))
+                .for_each(Window::count_failures_as_overloads);
+        }
+        view
+    }
+
     /// Returns the time of the latest request that the backend served, however slowly.
     pub(crate) fn last_served(&self) -> Option<Timestamp> {
         self.pops

@@ -134,6 +134,22 @@ impl ConcurrencyLimits {
         Some(explain::limit(&limit) + &heavy.unwrap_or_default() + &basis)
     }
 
+    /// Describes the cap on a client or route of a backend, if there is one.
+    pub(crate) fn explain_cap(&self, name: &BackendName) -> Option<String> {
+        let state = self.0.lock();
+        let pool = state.pools.get(name)?;
+        let turned_away = 100.0 * (1.0 - pool.cap?.admitted);
+        let example = match pool.capped_example.as_str() {
+            "" => String::new(),
+            example => format!(", such as {example},"),
+        };
+        Some(format!(
+            "the slow requests of one client or route{example} occupied most of its workers, so they \
+             are capped at {:.0} in flight, and {turned_away:.0} % of them are moved or rejected",
+            pool.bulkhead.slots()
+        ))
+    }
+
     /// Returns whether a backend needs a throttle instead of a concurrency limit. A throttle admits
     /// a fixed fraction of requests. It is needed if the backend may be used by agents that cannot
     /// enforce a concurrency limit (older versions, Envoy and HAProxy).
@@ -200,10 +216,10 @@ impl ConcurrencyLimits {
             let others =
                 others.filter(|(_, (_, changed))| now.since(*changed) < REGISTER_COUNTS_FOR);
             let others = Vec::from_iter(others.map(|(replica, (register, _))| (replica, register)));
-            let before = pool.limit;
+            let (before, was_restricted) = (pool.limit, pool.is_restricted());
             pool.is_spared = downstream::waits_for_any(ctx, fleet, name, &limited);
             pool.decide(ctx, name, &others, now);
-            if before.is_some() || pool.limit.is_some() {
+            if was_restricted || pool.is_restricted() {
                 pool.grant(
                     ctx.snapshots(),
                     name,

@@ -68,6 +68,8 @@ pub struct Avoid {
     /// Whether the backend [is under high load](breaker_core::queue::QueueMonitor::is_loaded). This
     /// affects only requests that would fail over to this backend from other regions.
     is_loaded: AtomicBool,
+    /// Whether the backend fails many requests, and is used only because no other region can serve.
+    pub(crate) needs_standby: AtomicBool,
 }
 
 impl Avoid {

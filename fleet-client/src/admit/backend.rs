@@ -26,7 +26,10 @@ use crate::{
     admit::{
         avoid::Avoid,
         backpressure::{
-            endpoint_slots::EndpointSlots, fleet_slots::FleetSlots, learned_slots::LearnedSlots,
+            bulkhead::{CurrentCap, TrackedRequests},
+            endpoint_slots::EndpointSlots,
+            fleet_slots::FleetSlots,
+            learned_slots::LearnedSlots,
             queue::Queue,
         },
         counts::{
@@ -92,6 +95,7 @@ impl Backend {
             stance: ArcSwap::from_pointee(AdmissionRule::pass()),
             avoid: Avoid::default(),
             interchangeable: ArcSwap::default(),
+            needs_approval: AtomicBool::new(false),
             addresses: Addresses::default(),
             attachment: Attachment::default(),
             in_flight: CachePadded(AtomicU32::new(0)),
@@ -107,6 +111,7 @@ impl Backend {
             streams: Streams::default(),
             baselines: Baselines::default(),
             long_polls: LongPolls::default(),
+            cap: CurrentCap::default(),
             round_trip: RoundTrip::default(),
             failover: FailoverRoom(learned_slots.clone()),
             learned_slots,
@@ -126,6 +131,7 @@ impl Backend {
                 recorder: Recorder::marking(mark.clone()),
                 diversions: DiversionCounters::default(),
                 waits: WaitCounts::default(),
+                tracked: TrackedRequests::default(),
                 shed_positions: ByPriority::default(),
                 samples: Samples::marking(mark.clone()),
                 shared: shared.clone(),
@@ -212,6 +218,8 @@ pub struct SharedState {
     pub avoid: Avoid,
     /// The service's `failover.interchangeable` setting.
     pub(crate) interchangeable: ArcSwap<Interchangeable>,
+    /// Whether a failover needs an operator's approval.
+    pub(crate) needs_approval: AtomicBool,
     /// The backend's endpoints and their addresses.
     pub addresses: Addresses,
     /// Extra state for the backend that belongs to the proxy which uses this library.
@@ -238,6 +246,7 @@ pub struct SharedState {
     streams: Streams,
     pub(crate) baselines: Baselines,
     pub(crate) long_polls: LongPolls,
+    pub(crate) cap: CurrentCap,
     pub round_trip: RoundTrip,
     /// Gives access to the learned concurrency limit. This field exists only for compatibility with
     /// the released API.
@@ -350,6 +359,7 @@ pub struct Shard {
     /// Counts the requests that were meant for this backend but were diverted or rejected.
     pub(crate) diversions: DiversionCounters,
     pub waits: WaitCounts,
+    pub(crate) tracked: TrackedRequests,
     /// Generates a number in `[0, 1)` that decides whether an anonymous request is rejected when
     /// load is shed. Other requests use the hash of their shed key (a value that identifies the
     /// user) instead.

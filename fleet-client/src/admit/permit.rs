@@ -22,7 +22,7 @@ use breaker_core::{
 use self::sampling::{Counted, Sending};
 use crate::admit::{
     backend::{BackendIndex, Shard},
-    backpressure::{endpoint_slots::EndpointSlot, learned_slots::Ending},
+    backpressure::{bulkhead::Tracked, endpoint_slots::EndpointSlot, learned_slots::Ending},
     counts::{
         diversion::{DiversionReason, MovedFrom},
         recorder::{Counts, Tally},
@@ -60,6 +60,7 @@ pub struct Admitted {
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
     /// is released.
     pub(crate) slot_taken_at: cell::Cell<Option<Timestamp>>,
+    pub(crate) tracked: cell::RefCell<Option<Tracked>>,
     /// The slot that the request holds under `limits.endpoint_concurrency`.
     pub(crate) endpoint_slot: cell::RefCell<Option<EndpointSlot>>,
     /// How long the request waited in the backend's admission queue before it was admitted.

@@ -2,9 +2,13 @@
 //! so each request sees one consistent configuration. A backend that stays in the configuration
 //! keeps its counters, index and admission rule.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use breaker_core::ids::{BackendName, PopId, ServiceName};
+use breaker_core::steering::{FailoverMode, SteeringSettings};
 use fleet_config::{FleetConfig, FleetOptions, model::Fleet};
 #[cfg(feature = "cache")]
 use response_cache::store::Store;
@@ -200,6 +204,9 @@ impl Snapshot {
                 .shared
                 .interchangeable
                 .store(of_service.interchangeable.into());
+            let mode = SteeringSettings::from(of_service.failover.unwrap_or_default()).mode;
+            let needs_approval = &backend.shared.needs_approval;
+            needs_approval.store(mode == FailoverMode::Manual, Relaxed);
             let per_endpoint = of_service.endpoint_concurrency;
             backend.shared.endpoint_slots.configure(per_endpoint);
             let statuses = Arc::new(of_service.failure_statuses.clone());

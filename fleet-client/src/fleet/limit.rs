@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration
 use breaker_core::{
     ByPriority, Timestamp,
     backpressure::{
-        DemandTracker, Grant, LearnedState, Limit, LimitAlgorithm, LimitInputs, Phase, STEP_MS,
-        Sample, Step,
+        Bulkhead, Cap, DemandTracker, Grant, Holders, LearnedState, Limit, LimitAlgorithm,
+        LimitInputs, Phase, STEP_MS, Sample, Step,
     },
     explain,
 };
@@ -59,6 +59,12 @@ pub(super) struct LocalLimit {
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
     is_active: bool,
+    /// The cap that applies, the control plane's cap, and the state for deciding without it.
+    cap: Option<Cap>,
+    granted_cap: Option<Cap>,
+    bulkhead: Bulkhead,
+    holders: Holders,
+    capped_arrivals: u32,
     /// Whether this agent's own requests suggest that a limit may soon be needed.
     is_near: bool,
     /// The time, in seconds, for which the agent may still use one extra concurrency slot. This is
@@ -78,6 +84,7 @@ impl LocalLimit {
 
     pub(super) fn grant(&mut self, wire: &v1::LimitGrant) {
         self.granted = wire.grant();
+        self.granted_cap = wire.cap();
         self.granted_replaces_throttle = wire.replaces_throttle;
     }
 
@@ -92,7 +99,7 @@ impl LocalLimit {
     /// Returns whether a concurrency limit is active or may be needed soon, in which case the agent
     /// reports to the control plane more often.
     pub(super) fn is_hot(&self) -> bool {
-        self.is_active || self.granted.is_some() || self.is_near
+        self.is_active || self.granted.is_some() || self.is_near || self.cap.is_some()
     }
 
     /// Returns whether any requests have arrived, are queued or are in flight. While this is
@@ -120,6 +127,9 @@ impl LocalLimit {
         }
         self.sampled = now;
         let seconds = now.as_millis() as f64 / 1e3;
+        if self.is_hot() || self.holders.all.requests > 0.0 {
+            self.holders = backend.holders(now);
+        }
         let (sample, has_news) = self.sample(backend, settings.is_standby, now);
         self.demand_tracker.add(sample, seconds);
         // A replica that arrives during a contingency limit has not seen the backend's normal latency.
@@ -156,6 +166,7 @@ impl LocalLimit {
                  plane");
         }
         self.own = own;
+        self.follow_cap(backend, settings.is_on, obeys_fleet, seconds);
         self.is_near = self.algorithm.is_near_limit(&terms.own);
         let grant = granted
             .filter(|_| settings.is_on)
@@ -166,7 +177,24 @@ impl LocalLimit {
         if grant.is_some() || !backend.shared.queue.is_idle() {
             backend.shared.offer_room();
         }
-        has_news
+        has_news || (self.is_hot() && self.holders.all.requests > 0.0)
+    }
+
+    /// Applies the control plane's cap on a client or route, or this agent's own.
+    fn follow_cap(&mut self, backend: &Backend, is_on: bool, obeys_fleet: bool, seconds: f64) {
+        let current = &backend.shared.cap;
+        if self.cap.is_some() {
+            let arrivals = current.arrivals.swap(0, Relaxed);
+            self.bulkhead.count_arrivals(arrivals.into());
+            self.capped_arrivals = self.capped_arrivals.saturating_add(arrivals);
+        }
+        let own = self
+            .bulkhead
+            .decide(&self.holders, self.own.as_ref(), seconds);
+        let cap = if obeys_fleet { self.granted_cap } else { own }.filter(|_| is_on);
+        if std::mem::replace(&mut self.cap, cap) != cap {
+            current.set(cap);
+        }
     }
 
     fn sample(&mut self, backend: &Backend, is_standby: bool, now: Timestamp) -> (Sample, bool) {
@@ -238,6 +266,7 @@ impl LocalLimit {
             self.unreported.wanted,
             self.unreported.unserved,
             self.granted,
+            self.granted_cap,
         ) = Default::default();
     }
 
@@ -261,6 +290,11 @@ impl LocalLimit {
             .map(Into::into);
         (report.heavy_path, report.heavy_share) =
             backend.shared.queue.heavy_path().unwrap_or_default();
+        if self.is_hot() {
+            report.set_holders(&self.holders, self.cap);
+            report.capped_arrivals = std::mem::take(&mut self.capped_arrivals);
+            report.capped_example = backend.shared.cap.example.lock().clone();
+        }
         report
     }
 }

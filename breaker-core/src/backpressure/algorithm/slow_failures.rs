@@ -6,7 +6,7 @@
 
 use super::{LimitAlgorithm, NEAR, adjustments::Adjustment};
 use crate::backpressure::{
-    Demand, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, STEP_MS, Step,
+    Demand, GROWTH, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, STEP_MS, Step,
     cohorts::NOISE,
     throughput::{LOSING, RECENT, has_collapsed},
 };
@@ -31,8 +31,7 @@ enum Cause {
     Unknown,
     /// The limit is low until the time `until`, because `in_flight` requests mostly failed.
     Testing { until: f64, in_flight: f64 },
-    /// A lower limit ended the failures. The model may not raise the limit above `ceiling`, which grows
-    /// by 2 % per second in case the backend gains capacity.
+    /// A lower limit ended the failures. The model may not raise the limit above `ceiling`, which grows slowly.
     Load { ceiling: f64 },
     /// The failures continued under a lower limit.
     Other,
@@ -103,7 +102,7 @@ impl LimitAlgorithm {
                 }
             }
             Cause::Load { ceiling } if self.phase != Phase::Off => Cause::Load {
-                ceiling: ceiling * (1.0 + 0.02 * passed),
+                ceiling: ceiling * (1.0 + GROWTH * passed),
             },
             _ => Cause::Unknown,
         };

@@ -2,8 +2,8 @@
 
 use super::{LimitAlgorithm, NEAR, QUICK, adjustments::Adjustment};
 use crate::backpressure::{
-    Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, capacity_tests::CapacityTests,
-    model::Estimate,
+    BEYOND_PAUSE, Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+    capacity_tests::CapacityTests, model::Estimate,
 };
 
 /// The concurrency limit is lifted after it has not been needed for this many seconds.
@@ -18,9 +18,7 @@ const LONG_POLL: f64 = 9.0;
 /// backend's normal variation to start a limit.
 const YOUNG_FOR: f64 = 5.0;
 
-/// Clients are about to be lost if they wait `BEYOND_PAUSE` seconds longer than normal, or if the
-/// requests in flight exceed the generous limit by the factor `FLOOD`. A pause causes neither.
-const BEYOND_PAUSE: f64 = 3.0;
+/// Clients are about to be lost if the requests in flight exceed the generous limit by this factor.
 const FLOOD: f64 = 3.0;
 
 /// Clients are also about to be lost if the demand exceeds the throughput by this factor, although

@@ -38,6 +38,9 @@ pub(crate) struct Loaded {
     pub(crate) sheds_every: u64,
     /// The URL or group that those requests belong to. Its window collects their outcomes.
     pub(crate) accused: Option<breaker_core::OutlierCandidate>,
+    /// Whether the backend responds with 500 instead of 503.
+    pub(crate) sheds_with_errors: bool,
+    pub(crate) has_standby: bool,
     pub(crate) patience: u64,
     pub(crate) stands_still: bool,
     pub(crate) fails_for_callee: bool,
@@ -73,6 +76,8 @@ impl Loaded {
             queue: usize::MAX,
             sheds_every: u64::MAX,
             accused: None,
+            sheds_with_errors: false,
+            has_standby: false,
             patience: 3000,
             stands_still: false,
             fails_for_callee: false,
@@ -137,7 +142,15 @@ impl Loaded {
             }
             if self.waiting.len() >= self.queue || self.sent.is_multiple_of(self.sheds_every) {
                 self.got.shed += 1;
-                Self::count(&mut self.outcomes, self.now, 1);
+                let failures = u64::from(self.sheds_with_errors);
+                let counts = Counts {
+                    requests: 1,
+                    failures,
+                    overloads: 1 - failures,
+                    slow: 0,
+                };
+                self.outcomes
+                    .record(Timestamp::from_millis(self.now), counts);
             } else {
                 self.waiting.push_back(self.now);
             }
@@ -179,7 +192,10 @@ impl Loaded {
 
     fn look(&mut self) {
         let now = Timestamp::from_millis(self.now);
-        let policy = BreakerPolicy::default().alone();
+        let mut policy = BreakerPolicy::default();
+        if !self.has_standby {
+            policy = policy.alone();
+        }
         let mut waits = std::mem::take(&mut self.waits);
         for age in self
             .came()

@@ -1,6 +1,6 @@
 //! Tests that a backend returning 503s is throttled only if reducing the load reduces the 503s.
 
-use breaker_core::{OutlierCandidate, OutlierKind, Window, outliers::group};
+use breaker_core::{OutlierCandidate, OutlierKind, Window, breaker::StateName, outliers::group};
 
 use super::loaded::Loaded;
 
@@ -68,4 +68,31 @@ fn a_crowd_is_metered_also_after_refusals_that_load_did_not_cause() {
     backend.rate = 300.0;
     backend.run(4);
     assert!(backend.breaker.throttle.is_some());
+}
+
+#[test]
+fn a_backend_that_fails_its_excess_is_throttled_and_stays_in_use() {
+    let mut backend = Loaded::new();
+    (backend.sheds_with_errors, backend.has_standby) = (true, true);
+    (backend.queue, backend.rate) = (1, 300.0);
+    backend.run(3);
+    // The higher demand lasts long enough to become the normal one.
+    let got = backend.run(100);
+    assert_eq!(backend.breaker.fleet.trips(), 0);
+    assert!(got.served >= 9000 && got.shed <= 2000, "{got:?}");
+}
+
+#[test]
+fn errors_that_do_not_fall_with_load_open_the_breaker_during_a_spike_too() {
+    for (every, seconds) in [(1, 1), (2, 5)] {
+        let mut backend = Loaded::new();
+        (backend.sheds_with_errors, backend.has_standby) = (true, true);
+        (backend.sheds_every, backend.rate) = (every, 150.0);
+        backend.run(seconds);
+        assert_eq!(
+            backend.breaker.fleet.state(),
+            StateName::Open,
+            "every {every}"
+        );
+    }
 }

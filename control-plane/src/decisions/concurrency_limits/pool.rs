@@ -10,7 +10,8 @@ use std::{
 use breaker_core::{
     BackendName, Timestamp,
     backpressure::{
-        Demand, DemandTracker, Grant, LearnedState, Limit, LimitAlgorithm, LimitInputs, STEP_MS,
+        Bulkhead, Cap, Demand, DemandTracker, Grant, Holders, LearnedState, Limit, LimitAlgorithm,
+        LimitInputs, STEP_MS,
     },
     report_requests::pace::hot_reports,
     reporting::CALM,
@@ -54,12 +55,15 @@ pub(super) struct Pool {
     pub(super) algorithm: LimitAlgorithm,
     /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
-    /// The share of the concurrency limit that was last sent to each agent, keyed by session
-    /// number. Each entry holds the share, whether it replaces the agent's throttle (which admits a
-    /// fixed fraction of requests), and the time at which it was sent.
-    granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
+    /// What was last sent to each agent, keyed by session number.
+    granted: BTreeMap<u64, Granted>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
+    pub(super) bulkhead: Bulkhead,
+    /// The cap on a client or route, which this replica sets for its own agents.
+    pub(super) cap: Option<Cap>,
+    /// A description of one capped request, if an agent has sent one.
+    pub(super) capped_example: String,
     /// Whether the other replicas copy this replica's limit, instead of the reverse.
     pub(super) leads: bool,
     /// Whether the backend gets no limit, because it only [waits](crate::decisions::downstream) for another.
@@ -74,8 +78,17 @@ pub(super) struct Pool {
     hot_at: Timestamp,
 }
 
+#[derive(Debug, Clone, Copy)]
+struct Granted {
+    share: Option<Grant>,
+    replaces_throttle: bool,
+    cap: Option<Cap>,
+    at: Timestamp,
+}
+
 #[derive(Debug, Default)]
 struct User {
+    holders: Holders,
     meter: DemandTracker,
     /// The offset between the agent's and this replica's numbering of measurement intervals
     /// (steps). The agent reports a request's step when the request starts and again when it ends.
@@ -99,6 +112,12 @@ struct User {
 
 fn seconds(time: Timestamp) -> f64 {
     time.as_millis() as f64 / 1e3
+}
+
+/// Returns the part of an agent's text that is safe to show to operators.
+fn printable(text: &str) -> String {
+    let shown = text.chars().filter(|c| c.is_ascii_graphic() || *c == ' ');
+    shown.take(LONGEST_PATH).collect()
 }
 
 impl Pool {
@@ -140,6 +159,11 @@ impl Pool {
         user.reported = now;
         user.is_hot = flow.is_hot;
         user.endpoints = flow.endpoints;
+        user.holders = flow.holders();
+        self.bulkhead.count_arrivals(flow.capped_arrivals.into());
+        if self.capped_example.is_empty() {
+            self.capped_example = printable(&flow.capped_example);
+        }
         user.waits_since = now - Ages::from_counts(waits.waiting.iter().copied()).longest();
         let ended = flow
             .steps
@@ -158,12 +182,7 @@ impl Pool {
             self.hot_at = now;
         }
         if flow.waiting.iter().any(|count| *count > 0) {
-            let path = String::from_iter(
-                flow.heavy_path
-                    .chars()
-                    .filter(char::is_ascii_graphic)
-                    .take(LONGEST_PATH),
-            );
+            let path = printable(&flow.heavy_path);
             user.heavy = (!path.is_empty()).then_some((path, flow.heavy_share.clamp(0.0, 1.0)));
         }
     }
@@ -192,7 +211,7 @@ impl Pool {
         now: Timestamp,
     ) {
         let is_idle = self.users.is_empty() && others.is_empty();
-        if self.limit.is_none()
+        if !self.is_restricted()
             && (is_idle || (now.since(self.hot_at) > CALM && now.since(self.decided) < CALM))
         {
             return;
@@ -224,6 +243,20 @@ impl Pool {
             learned.is_limiting = false;
         }
         self.limit = self.algorithm.decide(&terms, seconds(now));
+        let mut holders = Holders::default();
+        let is_current = |user: &&User| now.since(user.reported) < WITNESSED_FOR;
+        for user in self.users.values().filter(is_current) {
+            holders.add(&user.holders);
+        }
+        self.cap = (self.bulkhead).decide(&holders, self.limit.as_ref(), seconds(now));
+        if self.cap.is_none() {
+            self.capped_example.clear();
+        }
+    }
+
+    /// Returns whether the backend has a limit or a cap.
+    pub(super) const fn is_restricted(&self) -> bool {
+        self.limit.is_some() || self.cap.is_some()
     }
 
     /// Returns the path that takes more than half of the backend's time, with its share. One agent's
@@ -300,21 +333,36 @@ impl Pool {
             let grant = self
                 .limit
                 .map(|limit| limit.grant(user.map_or(&idle, |user| &user.meter)));
-            let stands = |(last, replaced, at): &(Grant, bool, Timestamp)| {
-                *replaced == replaces_throttle
-                    && grant.is_some_and(|grant| {
-                        is_alike(last, &grant) || (user.is_none() && now.since(*at) < CALM)
-                    })
+            let stands = |last: &Granted| {
+                let may_lag = user.is_none() && now.since(last.at) < CALM;
+                let same_share = match (last.share, grant) {
+                    (Some(last), Some(grant)) => may_lag || is_alike(&last, &grant),
+                    (last, grant) => last == grant,
+                };
+                let [was, is] = [last.cap, self.cap].map(Option::unwrap_or_default);
+                let same_cap = was.key == is.key
+                    && (was.admitted - is.admitted).abs() <= CHANGED * was.admitted;
+                last.replaces_throttle == replaces_throttle && same_share && same_cap
             };
             let last = before.remove(&session.number).filter(stands);
             if last.is_none() {
                 let mut wire = grant.map(v1::LimitGrant::from).unwrap_or_default();
                 wire.backend = name.to_string();
                 wire.replaces_throttle = replaces_throttle;
+                if let Some(cap) = self.cap {
+                    (wire.capped_key, wire.capped_admitted) = (cap.key, cap.admitted as f32);
+                }
                 session.allowances.put_limit(Some(wire));
             }
-            let held = last.or(grant.map(|grant| (grant, replaces_throttle, now)));
-            self.granted.extend(held.map(|held| (session.number, held)));
+            let sent = Granted {
+                share: grant,
+                replaces_throttle,
+                cap: self.cap,
+                at: now,
+            };
+            if self.is_restricted() {
+                self.granted.insert(session.number, last.unwrap_or(sent));
+            }
         }
     }
 }

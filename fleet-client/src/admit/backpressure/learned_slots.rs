@@ -25,7 +25,9 @@ use breaker_core::{
 use parking_lot::Mutex;
 
 use crate::{
-    admit::{backend::Shard, latency::overdue::NOTICED, permit::Permit},
+    admit::{
+        backend::Shard, backpressure::bulkhead::Tracked, latency::overdue::NOTICED, permit::Permit,
+    },
     clock,
 };
 
@@ -68,6 +70,8 @@ pub(crate) struct LearnedSlots {
     /// stored value is the time at which the count will reach zero, in milliseconds on the agent's
     /// clock. The current count is computed from that time.
     rejections_end: AtomicU64,
+    /// The requests in flight that have a cap of their own, by priority.
+    exempt: [AtomicU32; Priority::ALL.len()],
     /// The counters of requests in flight, one set per CPU core. Each set is allocated on its
     /// core's first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
@@ -99,6 +103,7 @@ impl LearnedSlots {
             limit: AtomicU32::new(u32::MAX),
             replaces_throttle: AtomicBool::new(false),
             rejections_end: AtomicU64::new(0),
+            exempt: Default::default(),
             cores: (0..cores).map(|_| OnceLock::new()).collect(),
         }
     }
@@ -114,7 +119,16 @@ impl LearnedSlots {
     /// Returns the number of requests in flight for each priority.
     pub(crate) fn by_priority(&self) -> [u32; Priority::ALL.len()] {
         let cores = || self.cores.iter().filter_map(OnceLock::get);
-        std::array::from_fn(|at| cores().map(|core| core.in_flight[at].load(SeqCst)).sum())
+        std::array::from_fn(|at| {
+            let all: u32 = cores().map(|core| core.in_flight[at].load(SeqCst)).sum();
+            all.saturating_sub(self.exempt[at].load(Relaxed))
+        })
+    }
+
+    pub(crate) fn set_exempt(&self, requests: [u32; Priority::ALL.len()]) {
+        for (exempt, requests) in self.exempt.iter().zip(requests) {
+            exempt.store(requests, Relaxed);
+        }
     }
 
     pub(crate) fn in_flight(&self) -> u32 {
@@ -277,6 +291,7 @@ pub struct KeptSlot {
     sent: Timestamp,
     started: Instant,
     ending: Ending,
+    _tracked: Option<Tracked>,
 }
 
 impl KeptSlot {
@@ -329,9 +344,10 @@ impl Permit {
 
     /// Keeps a request's concurrency slot occupied after its client disconnects, because the
     /// backend may still be working on it. Returns `None`, and keeps nothing, if the backend is
-    /// below its concurrency limit.
+    /// below its concurrency limit and the request is not capped.
     pub fn keep_place(&self) -> Option<KeptSlot> {
-        self.shard.shared.is_at_limit().then_some(())?;
+        let shared = &self.shard.shared;
+        (shared.is_at_limit() || shared.cap.share_for(&self.info).is_some()).then_some(())?;
         let sent = self.slot_taken_at.take()?;
         Some(KeptSlot {
             shard: self.shard.clone(),
@@ -339,6 +355,7 @@ impl Permit {
             sent,
             started: self.started + sent.since(self.admitted),
             ending: Ending::Unserved,
+            _tracked: self.tracked.take(),
         })
     }
 
@@ -355,8 +372,17 @@ impl Permit {
         self.release_learned_slot(|| latency, Ending::Unserved);
     }
 
+    /// Tracks the request's client and route for as long as it holds its slot.
+    pub(crate) fn track(&self) {
+        if let Some(sent) = self.slot_taken_at.get() {
+            let mut tracked = self.tracked.borrow_mut();
+            tracked.get_or_insert_with(|| Tracked::new(&self.shard, &self.info, sent));
+        }
+    }
+
     pub(crate) fn release_learned_slot(&self, took: impl FnOnce() -> Duration, ending: Ending) {
         if let Some(sent) = self.slot_taken_at.take() {
+            self.tracked.take();
             self.shard.release_learned_slot(
                 self.info.priority,
                 (sent, self.info.kind.size_class() == 0),

@@ -145,7 +145,8 @@ impl Queue {
         let weights = &mut self.lock().weights;
         // An attempt without a latency, such as a long poll, did not keep the backend busy.
         for attempt in attempts.filter(|one| one.end != End::Overdue && one.latency.is_some()) {
-            weights.spent(attempt.url, attempt.at.since(attempt.began).as_secs_f32());
+            let seconds = attempt.at.since(attempt.began).as_secs_f32();
+            weights.spent(attempt.client, attempt.url, seconds);
         }
     }
 

@@ -347,6 +347,19 @@ mod tests {
         assert_eq!((&*path, (100.0 * share).round()), ("/report/*", 87.0));
     }
 
+    #[test]
+    fn a_client_is_charged_for_the_time_that_its_requests_really_take() {
+        let mut lines = overloaded();
+        for client in (0..400).map(|nth| nth % 40) {
+            lines
+                .weights
+                .spent(client, 0, if client == 0 { 0.9 } else { 0.05 });
+            join(&mut lines, Priority::Normal, client, "/");
+        }
+        let [slow, quick] = [0, 1].map(|client| join(&mut lines, Priority::Normal, client, "/"));
+        assert!(quick.key < slow.key);
+    }
+
     /// Ends 100 requests, of which every tenth is a report. The times are in seconds.
     fn spend(lines: &mut SubQueues, on_report: f32, on_item: f32) {
         for nth in 0..100 {
@@ -355,7 +368,7 @@ mod tests {
                 _ => ("/item/1", on_item),
             };
             let url = RequestClass::of("GET", path, Some(0)).url;
-            lines.weights.spent(url, seconds);
+            lines.weights.spent(nth, url, seconds);
         }
     }
 

@@ -395,6 +395,10 @@ impl<'a> Queued<'a> {
         );
         match request.route(service) {
             Ok(permit) => Some(Ok(permit)),
+            // The request's client or route was capped while it waited.
+            Err(_) if refused.among.is_some() => {
+                Some(Err(Denied::Refused(refusal(backend, refused))))
+            }
             Err(_) if is_full => None,
             Err(_) => match request.awaited_instead(backend, refused.reason) {
                 Some(at) if service.regions[at].index == backend.index => None,

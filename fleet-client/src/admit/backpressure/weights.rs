@@ -62,6 +62,9 @@ impl SubQueueId {
 #[derive(Debug)]
 pub(super) struct Weights {
     clients: [f32; COUNTERS],
+    /// The mean time that each client's requests really took, and the same for all requests.
+    took: [f32; COUNTERS],
+    all_took: f32,
     kinds: [f32; COUNTERS],
     /// The time per path with an identifier, such as `/orders/1234`.
     resources: [f32; COUNTERS],
@@ -96,10 +99,16 @@ impl HeavyKind {
     }
 }
 
+fn index(hash: u64) -> usize {
+    (hash ^ hash >> 32) as usize % COUNTERS
+}
+
 impl Default for Weights {
     fn default() -> Self {
         Self {
             clients: [0.0; COUNTERS],
+            took: [0.0; COUNTERS],
+            all_took: 0.0,
             kinds: [0.0; COUNTERS],
             resources: [0.0; COUNTERS],
             lines: Default::default(),
@@ -138,7 +147,6 @@ impl Weights {
             .zip(base)
             .is_some_and(|(takes, base)| takes > TIMES_BASE * base as f32 + 1.0);
         let takes = takes.unwrap_or(mean);
-        let index = |hash: u64| (hash ^ hash >> 32) as usize % COUNTERS;
         let [caller, kind] = [info.client, info.kind.url].map(index);
         let resource = resource(path).map(index);
         let dominates = |time: f32| time > DOMINANT * (self.all + DOUBT * mean);
@@ -168,7 +176,13 @@ impl Weights {
                 ..HeavyKind::default()
             });
         }
-        self.clients[caller] += takes;
+        // Measured times include the wait inside the backend, so only their ratio is used.
+        let slower = self.took[caller] / self.all_took.max(1e-3);
+        self.clients[caller] += if slower > 2.0 {
+            takes.max(slower * mean)
+        } else {
+            takes
+        };
         self.kinds[kind] += takes;
         if let Some(resource) = resource {
             self.resources[resource] += takes;
@@ -190,8 +204,11 @@ impl Weights {
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }
 
-    /// Records that the backend spent `seconds` on a request whose URL has the hash `url`.
-    pub(super) fn spent(&mut self, url: u64, seconds: f32) {
+    /// Records that the backend spent `seconds` on a request, given the hashes of its client and URL.
+    pub(super) fn spent(&mut self, client: u64, url: u64, seconds: f32) {
+        let took = &mut self.took[index(client)];
+        *took += (seconds - *took) / (DOUBT / 2.0);
+        self.all_took += (seconds - self.all_took) / (DOUBT / 2.0 * DOUBT);
         if let Some(heavy) = &mut self.heavy {
             let kept = 1.0 - 1.0 / HALVED_AFTER as f32;
             let own = f32::from(u8::from(url == heavy.url));

@@ -142,6 +142,9 @@ impl Admission<'_> {
         } else {
             rule.treatment(self.now, planned)
         };
+        if !matches!(treatment, Treatment::Refuse(_) | Treatment::Trial(..)) {
+            self.apply_cap(shard)?;
+        }
         match treatment {
             Treatment::Refuse(reason) => Err((reason, None)),
             Treatment::Trial(leases, reason) => {
@@ -160,6 +163,20 @@ impl Admission<'_> {
                 }
             }
             Treatment::Pass => self.pass(shard),
+        }
+    }
+
+    /// Rejects the request if its client or route is capped and has no slot for it.
+    fn apply_cap(&self, shard: &Shard) -> Result<(), (RejectionReason, Option<f64>)> {
+        let cap = &shard.shared.cap;
+        let Some(share) = cap.share_for(self.info) else {
+            return Ok(());
+        };
+        cap.arrivals.fetch_add(1, Relaxed);
+        if self.gate.roll() < share {
+            Ok(())
+        } else {
+            Err((RejectionReason::Throttle, Some(self.gate.roll())))
         }
     }
 
@@ -290,11 +307,12 @@ impl Admission<'_> {
         for kind in self.info.kind.kinds() {
             shard.shared.moved.sent(kind, self.now);
         }
-        Permit(Box::new(Admitted {
+        let permit = Permit(Box::new(Admitted {
             waits,
             handling,
             waiting_poll: shard.shared.long_polls.begin(handling, self.info.priority),
             slot_taken_at: takes_slot.then_some(self.now).into(),
+            tracked: None.into(),
             endpoint_slot: None.into(),
             queued: Duration::ZERO,
             shard: shard.clone(),
@@ -319,7 +337,11 @@ impl Admission<'_> {
             tentative: false,
             counted: false,
             info: *self.info,
-        }))
+        }));
+        if shard.shared.cap.share_for(self.info).is_some() {
+            permit.track();
+        }
+        permit
     }
 
     /// Returns the fault (a deliberate failure or delay) that a running failover drill injects into

@@ -28,6 +28,9 @@ impl Admission<'_> {
         let Some(&home) = order.first() else {
             return Err(Denied::NoRegion);
         };
+        if let Some(trial) = self.trial_at_standby(home, order[1..].iter().copied()) {
+            return Ok(trial);
+        }
         let mut reason = self.reason_to_skip(home);
         // Regions are tried in three passes: normal (0), heavily loaded (1) and avoided (2). Assign
         // each region to a pass up front, stored in two bits per region, because a region's state
@@ -204,6 +207,11 @@ impl Admission<'_> {
         {
             return Ok(self.moved(backend, reason, permit));
         }
+        if let Some(trial) =
+            self.trial_at_standby(placed.region, placed.region + 1..self.regions.len())
+        {
+            return Ok(trial);
+        }
         let refused = match self.ask(backend, planned) {
             Ok(permit) => return Ok(permit),
             Err(refused) => refused,
@@ -295,6 +303,22 @@ impl Admission<'_> {
                 service: service.name.clone(),
             })),
         }
+    }
+
+    /// Sends the request as a trial to a half-open standby, if the region at index `at` fails many
+    /// requests. That region's breaker stays closed until a standby can take over.
+    #[inline]
+    fn trial_at_standby(&self, at: usize, standbys: impl Iterator<Item = usize>) -> Option<Permit> {
+        let from = &self.regions[at];
+        let reason = DiversionReason::AfterFailure;
+        let may_move = from.shared.avoid.needs_standby.load(Relaxed)
+            && !from.shared.needs_approval.load(Relaxed)
+            && from.shared.may_move(reason, self.info);
+        may_move.then_some(())?;
+        let trial = standbys
+            .filter(|at| !self.regions[*at].shared.departure.is_drained())
+            .find_map(|at| self.claim_trial_among(&self.regions[at..=at]))?;
+        Some(self.moved(from, reason, trial))
     }
 
     /// Tries to send the request to one of the given regions whose breaker is HALF_OPEN, as a trial

@@ -66,6 +66,7 @@ impl Permit {
             self.give_back_place();
             return None;
         }
+        self.track();
         if self.waited.get() == Waited::TooLong || self.is_straggler() {
             return None;
         }

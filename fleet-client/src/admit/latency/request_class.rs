@@ -173,7 +173,8 @@ impl RequestClass {
 
 /// Returns `path` with its identifiers replaced by `*`, such as `/orders/*/items`. The result is
 /// the readable name for a group of similar URLs.
-pub(crate) fn without_identifiers(path: &str) -> String {
+#[doc(hidden)]
+pub fn without_identifiers(path: &str) -> String {
     let shown = path.split('/').take(MAX_SEGMENTS + 1).map(|text| {
         if is_identifier(text) || text.len() > LONGEST_WORD {
             "*"

@@ -43,6 +43,11 @@ impl BackendState {
         self.is_avoided = avoid.holds(DiversionReason::Slow, now);
         let is_enforced = self.mode(context) == Mode::Enforce;
         avoid.set_resets_count(is_enforced && !policy.has_fixed_failure_rate());
+        let needs_standby = context.alone && self.local.is_failing(now);
+        // Check before storing, because an unnecessary write would slow down other cores.
+        if avoid.needs_standby.load(Relaxed) != needs_standby {
+            avoid.needs_standby.store(needs_standby, Relaxed);
+        }
         let ended = self.ended_leases(now);
         let rule = AdmissionRule::of(&Inputs {
             decision: context.held.map(|held| &held.decision),

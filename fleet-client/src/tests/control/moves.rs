@@ -129,3 +129,37 @@ fn traffic_that_moves_as_a_whole_follows_a_stale_plan() {
     rig.pass(secs(60));
     assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
 }
+
+#[test]
+fn a_half_open_standby_gets_its_trial_while_the_first_region_fails() {
+    for (failover, failures, trials) in [
+        ("{}", 0, 0),
+        ("{}", 7, 1),
+        ("{mode: manual}", 7, 0),
+        ("{interchangeable: false}", 7, 0),
+    ] {
+        let mut rig = Rig::of(three_regions(&format!("failover: {failover}")));
+        rig.connect();
+        rig.steer(plan([(1.0, 0.0), (0.0, 0.0), (0.0, 0.0)]));
+        rig.decide_for("a", decision(0, closed()));
+        rig.decide_for("b", decision(0, half_open()));
+        rig.decide_for("c", decision(0, open()));
+        for _ in 0..5 {
+            rig.serve(failures, FAILED);
+            rig.serve(3, OutcomeClass::Success);
+            rig.pass(millis(100));
+        }
+        let grant = v1::TrialGrant {
+            backend: "pay/b".to_owned(),
+            lease_id: "l1".to_owned(),
+            expires_in: Some(prost(secs(3))),
+        };
+        rig.control.grant(&grant, rig.now());
+        let info = RequestInfo {
+            idempotent: true,
+            ..RequestInfo::default()
+        };
+        let expected = [10 - trials, trials, 0, 0];
+        assert_eq!(rig.send(10, &info), expected, "{failover}, {failures}");
+    }
+}

@@ -116,6 +116,9 @@ pub(super) async fn explain(
         let queue = explain::queue(&plane.snapshots().queue(name));
         text.push_str(&format!(" The backend is slow: {queue}."));
     }
+    if let Some(cap) = plane.concurrency_limits().explain_cap(name) {
+        text.push_str(&format!(" The backend has a bulkhead: {cap}."));
+    }
     text.push_str(&diverted);
     if let Some(seen) = &seen {
         // Describe the backend's throttle, unless it was set because the backend is slow and the

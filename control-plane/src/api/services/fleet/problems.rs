@@ -156,7 +156,8 @@ fn slow(plane: &Plane) -> Vec<String> {
         let limit = plane
             .concurrency_limits()
             .explain(&name)
-            .map(|limit| format!("it {limit}"));
+            .map(|limit| format!("it {limit}"))
+            .or_else(|| plane.concurrency_limits().explain_cap(&name));
         let how = limit.or_else(|| {
             board
                 .is_slow(&name, &seen, now)
