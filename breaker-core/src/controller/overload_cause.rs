@@ -277,9 +277,12 @@ impl OverloadCause {
         if !matches!(self.state, State::Paused { .. }) {
             self.throttled = Some((statistics.now, Before::of(&statistics.load)));
         }
-        let was_testing = matches!(self.state, State::Testing { .. });
+        let tested = self.state;
         let load = self.state.load(admission, statistics);
-        if was_testing && matches!(self.state, State::Paused { .. }) {
+        // A throttle that only costs throughput ends too, but load then still causes the rejections.
+        if let (State::Testing { before, cut_at: Some(cut_at) }, State::Paused { .. }) = (tested, self.state)
+            && statistics.since(cut_at + before.settles_in()).refused() > before.refused / 2.0
+        {
             self.refuted_at = Some(statistics.now);
         }
         load
