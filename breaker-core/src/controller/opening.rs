@@ -103,7 +103,9 @@ impl Opening<'_> {
         let lasted = last_slow.unwrap_or(now).since(evidence.overall.onset);
         let is_ending = recent.requests.saturating_sub(recent.slow) >= SERVED_AGAIN
             && (recent.slow as f64) < evidence.intolerable * recent.requests as f64;
-        let may_be_pause = is_learned && (lasted < PAUSE || is_ending);
+        // Responses stay slow after a pause, until the backend has worked off its backlog.
+        let catches_up = self.queue.served > 1.2 * self.queue.wanted;
+        let may_be_pause = is_learned && (lasted < PAUSE || is_ending || catches_up);
         // Attribute the slowness to a traffic spike only if the backend still responds. A spike
         // delays responses but does not stop them.
         let is_answering = served >= Some(evidence.overall.onset);
