@@ -19,7 +19,7 @@ use crate::{
     evidence::Suspect,
     outliers::{self, NEARLY_ALL, OutlierCandidate, SMALL_PART},
     queue::QueueState,
-    throttle::{FLOOR, LONGEST, Load, MARGIN, SHORTEST, SPACING},
+    throttle::{FLOOR, LONGEST, Load, MARGIN, SPACING},
     time::Timestamp,
     verdict::FleetView,
     window::{Counts, Window, slot_start},
@@ -90,6 +90,8 @@ pub(super) struct OverloadCause {
     throttled: Option<(Timestamp, Before)>,
     /// Whether errors count as rejections.
     pub(super) includes_errors: bool,
+    /// When they last did so under a throttle.
+    errors_throttled_at: Option<Timestamp>,
     /// When a test last showed that less traffic does not help.
     refuted_at: Option<Timestamp>,
 }
@@ -108,12 +110,7 @@ enum State {
     },
     /// The backend is throttled, because load was confirmed as the cause of its rejections.
     /// `accepted` is its throughput under the throttle, in requests per second.
-    Throttled {
-        accepted: f64,
-        /// The time at which the throttle was tightened to test for overload, and the measurements
-        /// from just before. They are kept to check that the test did not pass by chance.
-        test: Option<(Timestamp, Before)>,
-    },
+    Throttled { accepted: f64 },
     /// Throttling is suspended until `until`, because it did not reduce the backend's rejections.
     /// `wanted` is the demand at which throttling failed to help, in requests per second.
     Paused { until: Timestamp, wanted: f64 },
@@ -277,12 +274,9 @@ impl OverloadCause {
         if !matches!(self.state, State::Paused { .. }) {
             self.throttled = Some((statistics.now, Before::of(&statistics.load)));
         }
-        let tested = self.state;
+        let was_testing = matches!(self.state, State::Testing { .. });
         let load = self.state.load(admission, statistics);
-        // A throttle that only costs throughput ends too, but load then still causes the rejections.
-        if let (State::Testing { before, cut_at: Some(cut_at) }, State::Paused { .. }) = (tested, self.state)
-            && statistics.since(cut_at + before.settles_in()).refused() > before.refused / 2.0
-        {
+        if was_testing && matches!(self.state, State::Paused { .. }) {
             self.refuted_at = Some(statistics.now);
         }
         load
@@ -300,7 +294,9 @@ impl OverloadCause {
         if !before.has_worsened(&after) || odds(after.refused()) <= RELAPSE * odds(before.refused) {
             return None;
         }
-        self.state = State::untested(before.accepted);
+        self.state = State::Throttled {
+            accepted: before.accepted,
+        };
         Some(load)
     }
 }
@@ -323,10 +319,7 @@ impl State {
                         *self = Self::Testing { cut_at, before };
                         return None;
                     }
-                    Some(true) => Self::Throttled {
-                        accepted,
-                        test: Some((cut_at, before)),
-                    },
+                    Some(true) => Self::Throttled { accepted },
                     // The throttle is already at its minimum, so it cannot be tightened further.
                     _ if admission <= MARGIN * FLOOR => paused,
                     // The rejection rate rose despite the throttle. The backend is probably
@@ -342,14 +335,7 @@ impl State {
                 };
                 self.load(admission, statistics)
             }
-            Self::Throttled { accepted, test } if is_cut => {
-                if let Some((cut_at, before)) = test.filter(|(at, _)| now.since(*at) < LONGEST) {
-                    let after = statistics.since(cut_at + before.settles_in());
-                    if before.passed_by_chance(&after) {
-                        *self = Self::paused(now + before.pause, &after);
-                        return Some(not_by_load);
-                    }
-                }
+            Self::Throttled { accepted } if is_cut => {
                 let is_of_few = statistics.load.refused() >= START_SHARE && !statistics.is_of_all();
                 if accepted_now < LOST * accepted || is_of_few {
                     return Some(not_by_load);
@@ -357,7 +343,7 @@ impl State {
                 // Follow a rise in throughput slowly, because rates measured over one second are
                 // noisy.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
-                *self = Self::Throttled { accepted, test };
+                *self = Self::Throttled { accepted };
                 Some(statistics.calm().unwrap_or(statistics.load))
             }
             Self::Paused { until, wanted }
@@ -369,7 +355,7 @@ impl State {
             // A throttle is active that this replica did not set, so another replica set it. Keep
             // the throttle without first testing whether it helps.
             Self::Free | Self::Paused { .. } if is_cut => {
-                *self = Self::untested(0.0);
+                *self = Self::Throttled { accepted: 0.0 };
                 Some(statistics.load)
             }
             _ => match statistics.overload() {
@@ -401,13 +387,6 @@ impl State {
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
         self.cut(load, load.per_second(load.accepted));
         Some(Load { accepted, ..load })
-    }
-
-    const fn untested(accepted: f64) -> Self {
-        Self::Throttled {
-            accepted,
-            test: None,
-        }
     }
 
     fn paused(until: Timestamp, load: &Load) -> Self {
@@ -459,14 +438,6 @@ impl Before {
         let nats = self.nats_for(fallen, after);
         let is_known = nats.abs() >= DECIDES && after.span >= LAG;
         (is_known || age > self.settles_in() + LONGEST_TEST).then_some(nats >= 0.0)
-    }
-
-    /// Returns whether throttling only appeared to help by chance. This is so if the backend now
-    /// serves fewer requests than before the throttle, and still rejects many.
-    fn passed_by_chance(&self, after: &Load) -> bool {
-        after.span >= SHORTEST
-            && after.per_second(after.accepted) < HELD * self.accepted
-            && after.refused() >= HELD * START_SHARE
     }
 
     /// Returns whether the backend's rejection rate in `after` exceeds the earlier rate in `self`

@@ -23,6 +23,10 @@ use crate::backend::{
 /// How long a backend request stays open after its client has disconnected, before it is cancelled.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
+/// How much longer it stays open if its client or route is capped. The cap must count such requests for
+/// as long as they occupy a worker, and it also bounds their number.
+const CAPPED_KEPT_FOR: Duration = Duration::from_secs(50);
+
 /// A future that waits for a backend's response headers. Dropping it before it completes means that
 /// the client has disconnected. The backend request may then be kept open in the background, so
 /// that it still counts towards the backend's concurrency limit.
@@ -59,7 +63,12 @@ impl<F: Future<Output = Sent>> Drop for KeptOpen<'_, F> {
         {
             let load = pool.occupy();
             spawn_local(async move {
-                if let Ok(Ok(response)) = timeout(KEPT_FOR, sent).await
+                let mut sent = sent;
+                let mut ended = timeout(KEPT_FOR, &mut sent).await;
+                if ended.is_err() && place.is_capped() {
+                    ended = timeout(CAPPED_KEPT_FOR, sent).await;
+                }
+                if let Ok(Ok(response)) = ended
                     && response.status().as_u16() < 400
                 {
                     place.served();

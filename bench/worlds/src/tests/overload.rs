@@ -1,8 +1,8 @@
 //! Tests the fleet file's settings for the learned concurrency limit, and how overload is explained
 //! to operators.
 
-use super::{output, score, score_with};
-use crate::gateways::Side::Rampmeter;
+use super::{output, score, score_with, stage};
+use crate::{gateways::Side::Rampmeter, score::Score};
 
 const OVER: &str = "over agents=2 warm=5 end=30";
 
@@ -115,4 +115,33 @@ fn clients_of_a_hung_region_do_not_wait_for_nothing_beside_a_small_standby() {
         "hang regions=2 tell=1 cap=30 west=0.5 rate=20 deadline=5 lasts=40 end=55 agents=2",
     );
     assert!(score.late < 15.0 && score.good > 50.0, "{score:?}");
+}
+
+const SLOW_CLIENT: &str =
+    "batch batch=5 takes=15 requests=even scale=1.5 rate=36 deadline=8 lasts=45 end=60 endpoints=2";
+
+#[test]
+fn one_clients_slow_requests_leave_workers_for_the_others() {
+    for fleet in [
+        "agents=2",
+        "agents=24",
+        "agents=2 plane=0",
+        "agents=2 takes=25",
+    ] {
+        let stage = stage(&format!("{SLOW_CLIENT} cap=213 {fleet}"));
+        let run = Rampmeter.simulate(&stage, None).unwrap();
+        let score = Score::during(&stage, &run, 45.0..60.0);
+        assert!(score.good > 90.0, "{fleet}: {score:?}");
+    }
+}
+
+#[test]
+fn explain_names_a_capped_client_and_a_backend_with_room_caps_nobody() {
+    let replay = |capacity| output(&format!("replay {SLOW_CLIENT} agents=2 cap={capacity}"));
+    let text = replay(213);
+    assert!(
+        text.contains(" from 127.0.1.41, occupied most of its workers"),
+        "{text}"
+    );
+    assert!(!replay(0).contains("bulkhead"));
 }

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use crate::{
     admit::{
         backend::Shard, backpressure::bulkhead::Tracked, latency::overdue::NOTICED, permit::Permit,
+        service::RequestInfo,
     },
     clock,
 };
@@ -287,7 +288,7 @@ impl Shard {
 #[derive(Debug)]
 pub struct KeptSlot {
     shard: Arc<Shard>,
-    priority: Priority,
+    info: RequestInfo,
     sent: Timestamp,
     started: Instant,
     ending: Ending,
@@ -300,12 +301,18 @@ impl KeptSlot {
     pub fn served(mut self) {
         self.ending = Ending::Wasted;
     }
+
+    /// Returns whether the request's client or route is capped.
+    #[doc(hidden)]
+    pub fn is_capped(&self) -> bool {
+        self.shard.shared.cap.share_for(&self.info).is_some()
+    }
 }
 
 impl Drop for KeptSlot {
     fn drop(&mut self) {
         self.shard.release_learned_slot(
-            self.priority,
+            self.info.priority,
             (self.sent, false),
             clock::elapsed(self.started),
             self.ending,
@@ -351,7 +358,7 @@ impl Permit {
         let sent = self.slot_taken_at.take()?;
         Some(KeptSlot {
             shard: self.shard.clone(),
-            priority: self.info.priority,
+            info: self.info,
             sent,
             started: self.started + sent.since(self.admitted),
             ending: Ending::Unserved,
