@@ -223,7 +223,10 @@ impl<'a> Evaluation<'a> {
             Stage::Reset => {
                 self.share = self.measure_queue(breaker, now);
                 let queue = self.queue();
-                self.controller.refusals.judge_errors(&queue, now);
+                let is_throttled = breaker.throttle.is_some() && !breaker.is_metered_for_slowness();
+                self.controller
+                    .refusals
+                    .judge_errors(&queue, is_throttled, now);
                 self.controller
                     .stall
                     .observe(observed, &queue, breaker, now);

@@ -243,11 +243,14 @@ impl Statistics<'_> {
 impl OverloadCause {
     /// Decides whether errors count as rejections. They continue to while they are throttled, because
     /// the higher demand soon becomes the normal one.
-    pub(super) fn judge_errors(&mut self, queue: &QueueState, now: Timestamp) {
-        let is_throttled = self
-            .throttled
-            .is_some_and(|(at, _)| now.since(at) < LONGEST);
-        self.includes_errors = (queue.keeps_throughput() || (self.includes_errors && is_throttled))
+    pub(super) fn judge_errors(&mut self, queue: &QueueState, is_throttled: bool, now: Timestamp) {
+        if self.includes_errors && is_throttled {
+            self.errors_throttled_at = Some(now);
+        }
+        let were_throttled = self
+            .errors_throttled_at
+            .is_some_and(|at| now.since(at) < LONGEST);
+        self.includes_errors = (queue.keeps_throughput() || were_throttled)
             && self
                 .refuted_at
                 .is_none_or(|at| now.since(at) >= LATER_PAUSE);

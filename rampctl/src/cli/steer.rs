@@ -49,7 +49,7 @@ pub enum Mode {
     /// Let every request through, even if requests fail
     #[value(aliases = ["forced_closed", "FORCED_CLOSED"])]
     Closed,
-    /// Record the breaker's decisions, but let every request through
+    /// Record the breaker's decisions, but do not enforce them
     #[value(alias = "SHADOW")]
     Shadow,
     /// Turn the breaker off, so that it makes no decisions

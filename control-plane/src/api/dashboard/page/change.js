@@ -32,7 +32,7 @@ const CHANGES = {
   },
   shadow: {
     title: ({ backend }) => `Put ${backend} in SHADOW mode`,
-    effect: ({ backend }) => `The breaker of ${backend} will record its decisions, but let every request through.`,
+    effect: ({ backend }) => `The breaker of ${backend} will record its decisions, but not enforce them.`,
     call: override('SHADOW'), lasts: true, button: 'Set SHADOW',
   },
   clear: {
