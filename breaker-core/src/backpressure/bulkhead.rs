@@ -3,7 +3,7 @@
 //! The order of a queue cannot do that, because every slow request that gets in keeps its worker. A
 //! client or route is therefore capped if its requests have used most of the time of all requests in
 //! flight, and others have waited behind them for longer than a pause lasts. Its requests must also be
-//! much older than the others, because a stall ages all requests alike.
+//! much older than the others, and stay older, because a stall or a slow database ages all requests alike.
 //!
 //! The cap starts at half of the requests that it had in flight, and rises slowly while nobody waits.
 //! Agents enforce it as a share of requests to admit, which works for any number of agents.
@@ -58,13 +58,17 @@ impl Holders {
         }
     }
 
+    fn besides(&self, held: Held) -> Held {
+        Held::new(
+            self.all.requests - held.requests,
+            self.all.seconds - held.seconds,
+        )
+    }
+
     /// Returns the key whose old requests have used most of the time, if there are other requests.
     fn dominant(&self) -> Option<(u64, Held)> {
         let dominates = |(_, held): &(&u64, &Held)| {
-            let others = Held::new(
-                self.all.requests - held.requests,
-                self.all.seconds - held.seconds,
-            );
+            let others = self.besides(**held);
             held.requests.min(others.requests) > NO_QUEUE_IN_FLIGHT
                 && held.seconds > others.seconds
                 && held.age() > 2.0 * others.age()
@@ -130,10 +134,12 @@ impl Bulkhead {
         }
         let key = self.key?;
         let held = holders.by_key.get(&key).copied().unwrap_or_default();
-        if self.is_enforced && held.age() >= 1.0 && held.requests > self.slots / 2.0 {
+        let is_slower = NEAR * held.age() >= holders.besides(held).age() && held.age() >= 1.0;
+        if self.is_enforced && is_slower && held.requests > self.slots / 2.0 {
             self.since = now;
         } else if now - self.since >= BEYOND_PAUSE {
-            self.is_enforced = !self.is_enforced && others_wait && held.requests > self.slots;
+            self.is_enforced =
+                !self.is_enforced && is_slower && others_wait && held.requests > self.slots;
             (self.key, self.since) = (self.is_enforced.then_some(key), now);
         }
         let free = self.slots - held.requests;
@@ -208,5 +214,14 @@ mod tests {
         run(&mut bulkhead, 2, &holders((32.0, 5.0), (20.0, 1.5)), 10.0);
         let resumed = holders((32.0, 5.0), (0.0, 0.0));
         assert_eq!(run(&mut bulkhead, 2, &resumed, 0.0), None);
+    }
+
+    #[test]
+    fn a_route_that_was_older_only_for_a_moment_is_not_capped() {
+        let all_slow = holders((40.0, 1.6), (6.0, 1.5));
+        let mut bulkhead = Bulkhead::default();
+        run(&mut bulkhead, 1, &holders((40.0, 3.0), (4.0, 1.1)), 10.0);
+        assert_eq!(run(&mut bulkhead, 3, &all_slow, 10.0), None);
+        assert_eq!(run(&mut capped(), 4, &all_slow, 10.0), None);
     }
 }

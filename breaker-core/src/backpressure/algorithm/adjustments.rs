@@ -3,6 +3,7 @@
 use super::{LimitAlgorithm, NEAR, QUICK, SPARE};
 use crate::backpressure::{
     Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+    capacity_tests::TEST_FACTOR,
     cohorts::{Cohort, NOISE},
     model::{Model, SHARED, WHOLE},
     throughput::LOSING,
@@ -173,7 +174,7 @@ impl LimitAlgorithm {
         if is_limited && has_queue {
             self.note_queue();
             // More requests were in flight than a test would send, so that test is not needed.
-            if in_flight > 1.8 * most {
+            if in_flight > TEST_FACTOR * most {
                 self.tests.prove_full(self.backend.base);
             }
         } else if !is_limited && !has_queue {
