@@ -192,7 +192,7 @@ impl Fault<'_> {
             Some(moved) if moved.from.len() < service.backends.len() => {
                 let from = some_of(&moved.from);
                 return format!(
-                    "Rampmeter sends the failing requests to other regions, until {from} serves a trial request."
+                    "Rampmeter keeps the failing requests away from {from}, until a trial request succeeds there."
                 );
             }
             Some(_) => "they fail in every region",
