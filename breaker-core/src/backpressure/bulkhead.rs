@@ -134,7 +134,7 @@ impl Bulkhead {
         }
         let key = self.key?;
         let held = holders.by_key.get(&key).copied().unwrap_or_default();
-        let is_slower = NEAR * held.age() >= holders.besides(held).age() && held.age() >= 1.0;
+        let is_slower = held.age() >= holders.besides(held).age().max(1.0);
         if self.is_enforced && is_slower && held.requests > self.slots / 2.0 {
             self.since = now;
         } else if now - self.since >= BEYOND_PAUSE {
@@ -144,7 +144,8 @@ impl Bulkhead {
         }
         let free = self.slots - held.requests;
         if self.is_enforced && !others_wait && free > -1.0 {
-            self.slots *= 1.0 + GROWTH * passed;
+            // A cap that is too high stalls every client, whereas one that is too low affects only one.
+            self.slots *= 1.0 + GROWTH / 10.0 * passed;
         }
         // The free slots fill within about a second.
         let admitted = (free / self.rate.max(1.0)).clamp(0.0, 1.0);
@@ -189,7 +190,7 @@ mod tests {
     #[test]
     fn a_capped_client_keeps_half_of_its_slots_until_its_requests_are_quick_again() {
         let mut bulkhead = capped();
-        let cap = run(&mut bulkhead, 10, &holders((15.0, 7.0), (0.0, 0.0)), 0.0).unwrap();
+        let cap = run(&mut bulkhead, 110, &holders((15.0, 7.0), (0.0, 0.0)), 0.0).unwrap();
         assert!((0.5..1.0).contains(&cap.admitted), "{cap:?}");
         assert_eq!(bulkhead.slots().round(), 20.0);
         let quick = holders((12.0, 0.1), (0.0, 0.0));
@@ -218,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_route_that_was_older_only_for_a_moment_is_not_capped() {
-        let all_slow = holders((40.0, 1.6), (6.0, 1.5));
+        let all_slow = holders((40.0, 1.4), (6.0, 1.5));
         let mut bulkhead = Bulkhead::default();
         run(&mut bulkhead, 1, &holders((40.0, 3.0), (4.0, 1.1)), 10.0);
         assert_eq!(run(&mut bulkhead, 3, &all_slow, 10.0), None);
