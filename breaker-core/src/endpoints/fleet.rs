@@ -191,7 +191,9 @@ impl Ejections {
         let mut found = Vec::new();
         self.each_outlier(peers, Successes::Known, |is_counted, outlier| {
             if is_one_server(outlier.key) {
-                found.extend(Scope::of(peers, is_counted, &outlier).map(|scope| (outlier, scope)));
+                let scope = Scope::of(peers, is_counted, &outlier);
+                let scope = scope.filter(|scope| !scope.pops.is_empty());
+                found.extend(scope.map(|scope| (outlier, scope)));
             }
         });
         for (outlier, scope) in found {
