@@ -156,10 +156,16 @@ impl Opening<'_> {
     /// Returns whether the errors are the excess of an overload, and too few to open the breaker as
     /// such. A failure rate that the fleet file sets applies to all errors.
     fn is_only_overloaded(&self, verdict: &Verdict) -> bool {
-        let sent = verdict.recent.requests as f64 + self.queue.waiting;
+        let are_few = |failures: u64, ended: u64| {
+            let sent = ended as f64 + self.queue.waiting;
+            (failures as f64) < self.policy.overload_rate_threshold * sent
+        };
+        // The last second still has the successes from before a sudden failure.
+        let since_onset = &verdict.evidence.overall;
         self.errors_are_excess
             && !self.policy.has_fixed_failure_rate()
-            && (verdict.recent.failures as f64) < self.policy.overload_rate_threshold * sent
+            && are_few(verdict.recent.failures, verdict.recent.requests)
+            && are_few(since_onset.bad, since_onset.requests)
     }
 
     /// Returns whether the backend accepts enough requests for its breaker to stay closed. Pending

@@ -39,7 +39,7 @@ const SHORT: Size = Size {
     runs: 1,
 };
 
-/// The size for which docs/reference/benchmarks.md gives the results.
+/// A larger size, for measuring by hand.
 const BENCHMARK: Size = Size {
     agents_per_pop: 5,
     rate: 200.0,

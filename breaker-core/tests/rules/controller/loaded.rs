@@ -102,7 +102,11 @@ impl Loaded {
     }
 
     pub(crate) fn run(&mut self, seconds: u64) -> Got {
-        for _ in 0..seconds * 1000 {
+        self.run_ms(seconds * 1000)
+    }
+
+    pub(crate) fn run_ms(&mut self, milliseconds: u64) -> Got {
+        for _ in 0..milliseconds {
             self.now += 1;
             self.arrive();
             self.work();

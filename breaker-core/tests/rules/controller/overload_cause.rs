@@ -96,3 +96,14 @@ fn errors_that_do_not_fall_with_load_open_the_breaker_during_a_spike_too() {
         );
     }
 }
+
+#[test]
+fn a_backend_that_dies_under_high_demand_opens_at_once() {
+    let mut backend = Loaded::new();
+    (backend.sheds_with_errors, backend.has_standby) = (true, true);
+    (backend.rate, backend.takes) = (150.0, 10);
+    backend.run(2);
+    backend.sheds_every = 1;
+    backend.run_ms(500);
+    assert_eq!(backend.breaker.fleet.state(), StateName::Open);
+}
