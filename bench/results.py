@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the results in the README, and prints them as a Markdown table. It takes about ten minutes.
+"""Measures the results in the README, and prints them as a Markdown table. It takes about seven minutes.
 
     cargo build --profile dist -p control-plane -p gateway-agent -p worlds && bench/results.py
 

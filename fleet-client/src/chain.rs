@@ -2,7 +2,7 @@
 //!
 //! An agent writes a request's priority and shed key into its [`baggage`], and the service copies that
 //! header to the calls that it makes. The baggage also names the service, so the next agent can count
-//! who waits for whom ([`calls`]).
+//! who waits for whom (`calls`).
 
 pub mod baggage;
 pub(crate) mod calls;
