@@ -14,7 +14,7 @@ use super::{
 
 /// One test multiplies the limit by this factor. The other test divides the estimated number of
 /// workers by it.
-pub(super) const TEST_FACTOR: f64 = 1.6;
+const TEST_FACTOR: f64 = 1.6;
 
 /// The two tests alternate at an interval of at least this many base latencies, and at least this
 /// many seconds.

@@ -3,7 +3,6 @@
 use super::{LimitAlgorithm, NEAR, QUICK, SPARE};
 use crate::backpressure::{
     Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
-    capacity_tests::TEST_FACTOR,
     cohorts::{Cohort, NOISE},
     model::{Model, SHARED, WHOLE},
     throughput::LOSING,
@@ -173,8 +172,9 @@ impl LimitAlgorithm {
         let has_queue = enough.is_some() || in_flight > self.backend.workers;
         if is_limited && has_queue {
             self.note_queue();
-            // More requests were in flight than a test would send, so that test is not needed.
-            if in_flight > TEST_FACTOR * most {
+            // More requests were in flight than a test would send, so that test is not needed. The
+            // factor is above the test's own, because a gradual slowdown also looks like a queue.
+            if in_flight > 1.8 * most {
                 self.tests.prove_full(self.backend.base);
             }
         } else if !is_limited && !has_queue {
