@@ -164,13 +164,14 @@ impl QueueState {
         self.is_in_demand && self.wanted > 2.0 * self.baseline_rate
     }
 
-    /// Returns whether the backend is in a traffic spike, and still serves as many requests as before.
+    /// Returns whether the backend gets far more requests than normal, and still serves as many as before.
     /// Work that it has accepted counts too, because responses lag behind at the start of a spike.
     pub(crate) fn keeps_throughput(&self) -> bool {
         let accepts_more = self.is_crowded
             && self.outlasts_failures.is_some()
             && self.waiting > self.baseline_rate * self.usual;
-        self.is_surging() && (accepts_more || self.served > 0.8 * self.baseline_rate)
+        let serves_as_many = self.is_in_demand && self.served > 0.8 * self.baseline_rate;
+        self.wanted > 1.5 * self.baseline_rate && (accepts_more || serves_as_many)
     }
 
     /// Returns whether the latest responses belong to requests that were sent before a traffic
