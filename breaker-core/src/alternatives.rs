@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use crate::{
     health::{Leaving, Standby},
     ids::RegionName,
+    moves::Interchangeable,
     plan::{PlanInput, RegionInput, RegionOrder, plan},
     queue::Elsewhere,
     shed::{ByPriority, Priority},
@@ -48,6 +49,8 @@ pub struct Alternatives {
     pub elsewhere: Elsewhere,
     /// Whether another region responds and may take some of the backend's requests, however few.
     pub has_standby: bool,
+    /// The service's `failover.interchangeable`, or `None` if it has only one region.
+    pub interchangeable: Option<Interchangeable>,
     /// Whether the other regions could replace the backend if it were slow. They must then also be
     /// clearly faster.
     pub(crate) replace_if_slow: bool,
@@ -109,6 +112,7 @@ pub fn alternatives(region: &str, from: &Leaving, service: &ServiceRegions) -> A
         has_standby: others.clone().any(|(name, standby)| {
             service.is_listed(region, name) && standby.judged_for(from).takes_some()
         }),
+        interchangeable: None,
         replace_if_slow: replacing(&if_slow) >= ALL_FIT,
     }
 }

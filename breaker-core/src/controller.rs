@@ -29,9 +29,11 @@ mod opening;
 mod outage;
 mod overload_cause;
 mod schedule;
+mod slowdown;
 mod stall;
 mod trials;
 
+pub(crate) use self::slowdown::is_quick;
 pub use self::{
     evaluation::{ATTEMPTS, Conclusion, Decision, Evaluation},
     observations::{CANDIDATES_TOLD, Observations, Surroundings},
@@ -41,6 +43,7 @@ pub use self::{
 use crate::{
     breaker::Breaker,
     evidence::{Baseline, Evidence},
+    moves::Interchangeable,
     policy::BreakerPolicy,
     queue::{Limiter, QueueMonitor, QueueState},
     time::Timestamp,
@@ -78,6 +81,9 @@ pub struct Controller {
     /// Whether a breaker that opened for slow calls would close again at once, because no faster
     /// region can take the traffic.
     must_stay_if_slow: bool,
+    /// The service's `failover.interchangeable`, or `None` if it has only one region.
+    interchangeable: Option<Interchangeable>,
+    slowdown: slowdown::Slowdown,
     stall: stall::Stall,
     unwanted: low_traffic::LowTraffic,
     /// The results of trial requests that have ended but are not committed yet.
@@ -116,6 +122,12 @@ impl Controller {
         policy: &'a BreakerPolicy,
     ) -> Evaluation<'a> {
         Evaluation::new(self, observed, policy)
+    }
+
+    /// Returns whether a slow response counts as a success for the breaker.
+    fn keeps_writes(&self) -> bool {
+        self.interchangeable
+            .is_some_and(Interchangeable::keeps_writes)
     }
 
     /// Updates the backend's normal failure rates from the request outcomes of one second. Does

@@ -13,10 +13,11 @@ use crate::{
     breaker::{
         Breaker, BreakerEvent, Circuit, StateName, TrialCandidate, TrialLease, TrialOutcome,
     },
-    controller::{Controller, Observations, Surroundings, TrialResult},
+    controller::{Controller, Observations, Surroundings, TrialResult, is_quick},
     evidence::{Baseline, Rule, TripReason},
     health::FAULT_SCORE,
     ids::{AgentId, PopId},
+    moves::Interchangeable,
     outliers::OutlierCandidate,
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
@@ -63,6 +64,8 @@ pub struct Situation<'a> {
     pub tuning: Tuning,
     /// The state of the backend's queue, as measured from this agent's requests.
     pub queue: QueueState,
+    /// Whether the control plane knows that the backend is slow, but still serves.
+    pub is_slow_for_fleet: bool,
 }
 
 impl<'a> Situation<'a> {
@@ -80,6 +83,7 @@ impl<'a> Situation<'a> {
             accused: &[],
             tuning: Tuning::default(),
             queue: QueueState::default(),
+            is_slow_for_fleet: false,
         }
     }
 }
@@ -116,6 +120,10 @@ pub struct LocalBreaker {
     was_alone: bool,
     /// Whether another region could take some of the backend's requests, however few.
     has_standby: bool,
+    /// The service's `failover.interchangeable`, or `None` if it has only one region.
+    interchangeable: Option<Interchangeable>,
+    /// Calls before this time do not count towards [`is_slow`](Self::is_slow).
+    slow_calls_since: Timestamp,
     /// Whether this breaker is probably open for an outdated reason. It opened while the control
     /// plane was unreachable, and the control plane now reports the backend as healthy.
     outdated: bool,
@@ -138,6 +146,8 @@ impl LocalBreaker {
             configured: policy,
             was_alone: false,
             has_standby: false,
+            interchangeable: None,
+            slow_calls_since: Timestamp::default(),
             outdated: false,
             wake_at: None,
             dirty: false,
@@ -180,6 +190,13 @@ impl LocalBreaker {
         self.has_standby = has_standby;
     }
 
+    /// Sets what the service's other regions could do for the backend. Call this before each
+    /// evaluation.
+    pub const fn set_alternatives(&mut self, others: &Alternatives) {
+        self.set_has_standby(others.has_standby);
+        self.interchangeable = others.interchangeable;
+    }
+
     /// Records request outcomes observed at `now`.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         if seen != Seen::default() {
@@ -193,7 +210,10 @@ impl LocalBreaker {
     pub fn reset(&mut self, now: Timestamp) {
         let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
         if !untouched {
-            *self = Self::new(self.configured.clone(), now);
+            *self = Self {
+                interchangeable: self.interchangeable,
+                ..Self::new(self.configured.clone(), now)
+            };
         }
     }
 
@@ -255,14 +275,13 @@ impl LocalBreaker {
         let mut observed = Observations::new(&view, situation.jitter);
         observed.retry_after = [situation.retry_after, None];
         observed.queue = Some(situation.queue);
+        let (slow_call_duration, slow_call_factor) = self.slow_calls(situation);
         let judged_by = BreakerPolicy {
             // Disable the overload throttle while the control plane is unreachable, because only
             // the control plane can throttle.
             overload_throttle: self.policy.overload_throttle && situation.metered,
-            // Do not open a local breaker just because responses are slower than normal, because
-            // the agent itself may be what is slow. Such slowness only makes the agent prefer other
-            // regions (see `is_slow`).
-            slow_call_factor: 0.0,
+            slow_call_duration,
+            slow_call_factor,
             min_request_volume: self.volume(situation),
             failure_rate_threshold: self.threshold(situation),
             ..(*self.policy).clone()
@@ -295,16 +314,50 @@ impl LocalBreaker {
         let since = self
             .breaker
             .evidence_since()
+            .max(self.slow_calls_since)
             .max(now - self.configured.window);
         let rule = Rule::new(
             TripReason::SlowCallRate,
             &self.configured,
             Baseline::default(),
         );
-        let learned = self.configured.slow_call_duration.is_none();
-        let score = rule.filter(|_| learned);
+        let keeps_writes = self
+            .interchangeable
+            .is_some_and(Interchangeable::keeps_writes);
+        let opens_instead = self.configured.slow_call_duration.is_some() && !keeps_writes;
+        let score = rule.filter(|_| !opens_instead);
         let score = score.map(|rule| rule.score(&self.window, since));
         score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
+            && !self.is_quick(now)
+    }
+
+    /// Returns whether most of the latest requests were served in their normal time.
+    pub fn is_quick(&self, now: Timestamp) -> bool {
+        is_quick(&self.window, now)
+    }
+
+    /// Makes [`is_slow`](Self::is_slow) ignore the calls so far, because newer knowledge replaces them.
+    pub const fn forget_slow_calls(&mut self, now: Timestamp) {
+        self.slow_calls_since = now;
+    }
+
+    /// Returns the `slow_call_duration` and `slow_call_factor` by which the breaker may open.
+    ///
+    /// A learned threshold normally only makes the agent [prefer other regions](Self::is_slow),
+    /// because the agent itself may be what is slow. That moves no writes, so an agent without a
+    /// control plane must open its own breaker if the backend stops serving.
+    fn slow_calls(&self, situation: &Situation<'_>) -> (Option<Duration>, f64) {
+        let moves_only_reads = self
+            .interchangeable
+            .is_some_and(Interchangeable::moves_only_reads);
+        let policy = &self.policy;
+        if situation.is_slow_for_fleet {
+            (None, 0.0)
+        } else if moves_only_reads && !situation.metered {
+            (policy.slow_call_duration, policy.slow_call_factor)
+        } else {
+            (policy.slow_call_duration, 0.0)
+        }
     }
 
     /// Returns whether so many requests have failed recently that the backend should not receive
@@ -347,6 +400,8 @@ impl LocalBreaker {
         self.outdated &= !self.circuit().is_steady();
         let others = Alternatives {
             has_standby: self.has_standby && !self.outdated,
+            interchangeable: self.interchangeable,
+            replace_if_slow: !situation.alone,
             ..Alternatives::assumed(situation.alone || self.outdated)
         };
         let configured = (&*self.configured, situation.tuning);

@@ -74,6 +74,11 @@ pub struct QueueState {
     pub held: f64,
     /// The share of recent requests that ended without a response.
     pub leaving: f64,
+    /// Like `leaving`, but without the reads that ended without a response.
+    pub(crate) writes_leaving: f64,
+    /// The number of seconds by which the mean of the latest responses exceeds the baseline. Unlike
+    /// `latency`, this does not grow while the backend is silent.
+    pub(crate) slower_by: f64,
     /// The mean latency of recent responses, or the time since the last response if that is longer
     /// and requests are pending.
     pub latency: f64,

@@ -105,9 +105,9 @@ impl Route {
         );
         let head = (request.method(), request.uri(), request.headers());
         let kind = kind.with_wait_hint(None, grpc, head);
-        let idempotent = request.method().is_idempotent();
+        let is_read = request.method().is_safe();
         let headers = request.headers();
-        let mut info = self.ranking.info(headers, kind, idempotent, || self.caller);
+        let mut info = self.ranking.info(headers, kind, is_read, || self.caller);
         if let Some(member) = hop.and_then(Hop::inherited) {
             self.ranking.inherit(&mut info, headers, member);
         }

@@ -62,7 +62,8 @@ pub struct Grant {
     pub base: f64,
     /// The time after which most clients give up, in seconds, if that has been observed.
     pub client_timeout: Option<f64>,
-    /// Whether the backend responds, but the fleet's backlog for it is growing.
+    /// Whether the backend responds, but the fleet's backlog for it is growing. Only agents of version
+    /// 0.2.0 use this.
     pub falls_behind: bool,
 }
 

@@ -8,12 +8,16 @@ use super::{
     opening::Opening,
     outage,
     overload_cause::{OverloadCause, Statistics},
-    schedule, trials,
+    schedule,
+    slowdown::{self, Slowdown},
+    trials,
 };
 use crate::{
     breaker::{Breaker, BreakerEvent, Input, StateName, Step},
+    evidence::TripReason,
     ids::PopId,
-    policy::BreakerPolicy,
+    moves::Interchangeable,
+    policy::{BreakerPolicy, Mode},
     queue::{Limiter, LimiterInputs, QueueMonitor, QueueState},
     throttle::Load,
     time::Timestamp,
@@ -80,6 +84,8 @@ pub struct Conclusion {
     pub is_about_to_open: bool,
     /// Whether any [`Decision`] in this evaluation asked for immediate reports from agents.
     pub wanted_reports: bool,
+    /// If reads should go to other regions because the backend is slow, the share of them that stays.
+    pub staying_reads: Option<f64>,
 }
 
 /// The stages of one evaluation of a backend's breaker, in the order in which they run.
@@ -184,7 +190,9 @@ impl<'a> Evaluation<'a> {
         let is_full =
             self.controller.queue().is_full || self.controller.limiter.was_overloaded(now);
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
+        let demand = self.observed.demand.unwrap_or_default();
         Conclusion {
+            staying_reads: self.controller.slowdown.staying_reads(demand),
             wake_at: self.wake_at,
             next_look: schedule::next_look(interval, self.wake_at, now),
             is_about_to_open: schedule::is_about_to_open(breaker, evidence, now),
@@ -316,7 +324,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    fn judge(&self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Verdict {
+    fn judge(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Verdict {
         let since = breaker.evidence_since();
         let opening = Opening {
             policy: self.policy,
@@ -346,7 +354,36 @@ impl<'a> Evaluation<'a> {
             verdict.fleet = false;
             verdict.pops.clear();
         }
+        self.move_reads(&verdict, breaker, now);
+        let silent_for = self.controller.stall.silent_for(now);
+        if verdict.evidence.rule == TripReason::SlowCallRate
+            && self.controller.keeps_writes()
+            && slowdown::serves(&self.queue(), silent_for)
+        {
+            // These calls must neither open the breaker nor cut its ramp.
+            verdict.fleet = false;
+            verdict.pops.clear();
+            verdict.recent.slow = 0;
+        }
         verdict
+    }
+
+    /// Decides whether reads go to other regions because the backend is slow.
+    fn move_reads(&mut self, verdict: &Verdict, breaker: &Breaker, now: Timestamp) {
+        let (controller, policy) = (&mut *self.controller, self.policy);
+        let may_move = controller
+            .interchangeable
+            .is_some_and(Interchangeable::moves_only_reads)
+            && breaker.mode(policy) == Mode::Enforce
+            && breaker.fleet.state() == StateName::Closed
+            && (!controller.must_stay_if_slow || policy.slow_call_duration.is_some());
+        if may_move {
+            let would_open = verdict.fleet && verdict.evidence.rule == TripReason::SlowCallRate;
+            let view = self.observed.view;
+            controller.slowdown.update(would_open, view, policy, now);
+        } else {
+            controller.slowdown = Slowdown::default();
+        }
     }
 
     /// Returns whether the backend's errors are taken for the excess of an overload.
@@ -457,7 +494,10 @@ impl<'a> Evaluation<'a> {
             matches!(proposal, Proposal::Tick { wants_reports, .. } if wants_reports);
         let input = match proposal {
             Proposal::Input(input) => input,
-            Proposal::EndTrial => self.controller.trials.last()?.input(self.observed),
+            Proposal::EndTrial => {
+                let trial = self.controller.trials.last()?;
+                trial.input(self.observed, self.controller.keeps_writes())
+            }
             Proposal::Throttle { admission } => Input::Meter {
                 admission,
                 load: self.load.as_ref()?,

@@ -54,6 +54,7 @@ impl Controller {
             Circuit::Closed { .. } => None,
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
+        self.interchangeable = others.interchangeable;
         let is_alone = others.is_alone();
         self.stall.responded(queue.responded_at.min(now), now);
         let is_silent = self.stall.is_hung(breaker, now);

@@ -90,6 +90,12 @@ impl Stall {
         };
     }
 
+    /// Returns the time for which the backend has responded to nobody while requests were overdue.
+    pub(super) fn silent_for(&self, now: Timestamp) -> Duration {
+        let ongoing = self.silence.filter(|silence| silence.ended.is_none());
+        ongoing.map_or(Duration::ZERO, |silence| now.since(silence.began))
+    }
+
     /// Returns whether the backend still responds to nobody, and has done so for long enough to be
     /// treated as down. A breaker that opened for the overdue requests has settled that question.
     pub(super) fn is_hung(&self, breaker: &Breaker, now: Timestamp) -> bool {

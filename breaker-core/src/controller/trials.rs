@@ -47,11 +47,14 @@ impl TrialResult {
         }
     }
 
-    pub(super) fn input(&self, observed: &Observations<'_>) -> Input<'_> {
+    /// Returns the input for the breaker. If the service `keeps_writes`, a slow trial succeeds.
+    pub(super) fn input(&self, observed: &Observations<'_>, keeps_writes: bool) -> Input<'_> {
         let lease = self.lease.as_str();
         let jitter = observed.jitter;
         match self.outcome {
-            TrialOutcome::Succeeded if self.slow => Input::SlowTrial { lease, jitter },
+            TrialOutcome::Succeeded if self.slow && !keeps_writes => {
+                Input::SlowTrial { lease, jitter }
+            }
             outcome => Input::Trial {
                 lease,
                 outcome,

@@ -64,6 +64,7 @@ pub struct QueueMonitor {
     wanted: Mean,
     served: Mean,
     leaving: Mean,
+    writes_leaving: Mean,
     lost: Mean,
     overtaken: Mean,
     /// The time at which the newest answered request was sent. Older requests that are still
@@ -106,6 +107,7 @@ impl QueueMonitor {
             wanted: Mean::default(),
             served: Mean::default(),
             leaving: Mean::default(),
+            writes_leaving: Mean::default(),
             lost: Mean::default(),
             overtaken: Mean::default(),
             newest_answered: Timestamp::default(),
@@ -197,6 +199,10 @@ impl QueueMonitor {
         };
         let ended = answered + left + errors;
         self.leaving.add(left, ended, (-ended / latest).exp());
+        let writes_left = (left - waits.reads_left as f64).max(0.0);
+        let counted = answered + writes_left;
+        self.writes_leaving
+            .add(writes_left, counted, (-counted / latest).exp());
         let overtaken = self.count_overtaken(&gave_up, waits);
         self.overtaken.add(overtaken, left, (-ended / latest).exp());
         let lost = waits.left.total() as f64;
@@ -268,6 +274,7 @@ impl QueueMonitor {
         // baseline latency.
         let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
         let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
+        let response_time = mean(self.latest.iter().copied());
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
         let mut state = QueueState {
             wanted: self.wanted.get(),
@@ -279,11 +286,13 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
+            writes_leaving: self.writes_leaving.get(),
+            slower_by: (response_time - usual).max(0.0),
             // Compute the share of requests that got no response. Leave out the first two such
             // requests, because so few prove nothing.
             lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
             overtaken: self.overtaken.sum / (self.overtaken.weight + 1.0),
-            latency: mean(self.latest.iter().copied()).max(silent),
+            latency: response_time.max(silent),
             usual,
             delay: quick.unwrap_or_default().max(silent),
             excess: if is_used { excess.max(0.0) } else { 0.0 },

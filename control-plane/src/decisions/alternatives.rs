@@ -45,6 +45,7 @@ pub(crate) fn of(
     });
     let regions = ServiceRegions::new(regions.collect(), demand, settings.target_utilization);
     let mut found = alternatives(name.region(), &leaving(ctx, name, breaker), &regions);
+    found.interchangeable = Some(service.interchangeable);
     if is_manual || service.interchangeable.moves_whole() {
         // Such a plan has no headroom, so agents cannot move the requests that a throttle rejects.
         found.overflow = 0.0;

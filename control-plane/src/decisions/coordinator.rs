@@ -13,6 +13,7 @@ mod breakers;
 mod endpoint_health;
 mod failover;
 mod memory;
+mod moved_reads;
 mod schedule;
 
 use std::{

@@ -46,6 +46,8 @@ pub struct Avoid {
     retry_after_until_ms: AtomicU64,
     /// When the backend stops being avoided for slowness, in milliseconds on the agent's clock.
     slow_until_ms: AtomicU64,
+    /// The share of requests that a slow backend still gets, as the bits of an `f32`.
+    staying: AtomicU32,
     /// When the backend stops being avoided for broken connections, in milliseconds on the agent's
     /// clock.
     resets_until_ms: AtomicU64,
@@ -99,6 +101,19 @@ impl Avoid {
         self.extend(&self.slow_until_ms, now, wait)
     }
 
+    /// Sets the share of requests that a slow backend still gets, so that its recovery is noticed.
+    pub(crate) fn set_staying(&self, share: f32) {
+        // Check before storing, because an unnecessary write would slow down other cores.
+        if self.staying.load(Relaxed) != share.to_bits() {
+            self.staying.store(share.to_bits(), Relaxed);
+        }
+    }
+
+    /// Returns whether a request stays at a slow backend. `roll` must be uniform in `[0, 1)`.
+    pub(crate) fn stays_if_slow(&self, roll: f64) -> bool {
+        roll < f64::from(f32::from_bits(self.staying.load(Relaxed)))
+    }
+
     /// Makes requests try other regions first for a while, because connections to the backend keep
     /// breaking. Returns `true` if the backend is newly avoided for that reason.
     pub fn resets(&self, now: Timestamp) -> bool {
@@ -129,8 +144,7 @@ impl Avoid {
     }
 
     /// Stops sending requests to other regions first because this backend is slow. This is called
-    /// when no other region could take the requests, or when the slowness is caused by a traffic
-    /// spike.
+    /// when it is quick again, when no other region could take the requests, or in a traffic spike.
     pub(crate) fn end_slow(&self, now: Timestamp) {
         self.end(&self.slow_until_ms, now);
     }

@@ -18,7 +18,7 @@ pub struct Lease {
     /// The lease's ID, assigned by the control plane or by the local breaker.
     pub id: String,
     /// The time from which any request may claim this lease and become the trial request. Before
-    /// this time, only idempotent requests may claim the lease.
+    /// this time, only reads may claim the lease.
     pub any_from: Timestamp,
     /// The last moment at which a request may claim this lease and become the trial request. The
     /// deadline leaves time to return an unclaimed lease to its issuer before the lease expires.
@@ -45,14 +45,14 @@ impl Lease {
     ///
     /// The lease can be claimed only while at least `total` remains, so that the trial ends before
     /// the next lease is granted. For example, a lease of 11 s with a `total` of 10 s can be
-    /// claimed during its first second. If the service has `idempotent` requests, the first half of
+    /// claimed during its first second. If the service `has_reads`, the first half of
     /// the time for claiming is reserved for them.
     pub fn new(
         id: String,
         now: Timestamp,
         expires_in: Duration,
         total: Duration,
-        idempotent: bool,
+        has_reads: bool,
     ) -> Self {
         let slack = expires_in.saturating_sub(total);
         let claimable = if slack.is_zero() {
@@ -62,7 +62,7 @@ impl Lease {
         };
         Self {
             id,
-            any_from: if idempotent { now + claimable / 2 } else { now },
+            any_from: if has_reads { now + claimable / 2 } else { now },
             claim_until: now + claimable,
             state: AtomicU8::new(FREE),
         }
@@ -75,16 +75,16 @@ impl Lease {
     }
 
     /// Returns whether a request may claim this lease at `now` and become the trial request.
-    /// Non-idempotent requests must wait until `any_from`.
-    pub(crate) fn is_for(&self, now: Timestamp, idempotent: bool) -> bool {
-        let open = now < self.claim_until && (idempotent || now >= self.any_from);
+    /// Writes must wait until `any_from`.
+    pub(crate) fn is_for(&self, now: Timestamp, is_read: bool) -> bool {
+        let open = now < self.claim_until && (is_read || now >= self.any_from);
         open && self.state.load(Relaxed) == FREE
     }
 
     /// Tries to reserve this lease for the calling request. Returns `true` if the request got the
     /// lease and is now the backend's trial request.
-    pub(crate) fn claim(&self, now: Timestamp, idempotent: bool) -> bool {
-        self.is_for(now, idempotent) && self.change(FREE, CLAIMED)
+    pub(crate) fn claim(&self, now: Timestamp, is_read: bool) -> bool {
+        self.is_for(now, is_read) && self.change(FREE, CLAIMED)
     }
 
     /// Gives up this lease unused, so that no request can claim it for a trial any more. Returns

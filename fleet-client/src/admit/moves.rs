@@ -1,10 +1,15 @@
-//! Says how strong each reason to move a request is, and applies [`breaker_core::moves`] to it.
-//! Every move that the failover plan does not prescribe passes [`SharedState::may_move`].
+//! Says which reasons prove that a region does not serve a request, and applies
+//! [`breaker_core::moves`] to them. Every move that the failover plan does not prescribe is checked
+//! here.
 
-use breaker_core::moves::Grounds;
+use std::time::Duration;
+
+use breaker_core::{Timestamp, moves::Grounds};
 
 use crate::admit::{
-    backend::SharedState, counts::diversion::DiversionReason, service::RequestInfo,
+    backend::{Shard, SharedState},
+    counts::diversion::DiversionReason,
+    service::RequestInfo,
 };
 
 impl SharedState {
@@ -15,36 +20,62 @@ impl SharedState {
 
     /// Returns whether the request may leave this backend for another region for `reason`.
     pub(crate) fn may_move(&self, reason: DiversionReason, info: &RequestInfo) -> bool {
-        self.interchangeable
-            .load()
-            .allows(self.grounds(reason), info.idempotent)
+        self.may_move_on(self.grounds(reason), info)
+    }
+
+    pub(crate) fn may_move_on(&self, grounds: Grounds, info: &RequestInfo) -> bool {
+        self.interchangeable.load().allows(grounds, info.is_read())
     }
 
     fn grounds(&self, reason: DiversionReason) -> Grounds {
         use DiversionReason as Reason;
         match reason {
-            Reason::LearnedLimit if self.queue.is_overloaded() => Grounds::Proof,
             Reason::Resets if self.avoid.resets_persist() => Grounds::Proof,
-            Reason::LearnedLimit
-            | Reason::Slow
+            // The region is slow or full.
+            Reason::Slow
+            | Reason::Loaded
+            | Reason::LearnedLimit
+            | Reason::Throttle
             | Reason::RetryAfter
+            | Reason::Decision
+            // A few errors do not show that the region is down.
             | Reason::Resets
-            | Reason::Loaded => Grounds::Suspicion,
+            | Reason::AfterRefusal
+            | Reason::AfterFailure => Grounds::Suspicion,
             // These have passed a breaker's thresholds.
             Reason::BreakerOpen
             | Reason::Ramp
-            | Reason::Throttle
-            | Reason::Decision
             | Reason::LocalOpen
             | Reason::LocalRamp
             | Reason::FailingUrl
             // An operator has asked for these, by a command, a health check or a limit.
             | Reason::Override
             | Reason::Unhealthy
-            | Reason::Limit
-            // A request is retried only if it may be repeated or never reached its region.
-            | Reason::AfterRefusal
-            | Reason::AfterFailure => Grounds::Proof,
+            | Reason::Limit => Grounds::Proof,
+        }
+    }
+}
+
+impl Shard {
+    /// Records a request that ended without a response. Reads that may move are counted separately,
+    /// so that their impatient clients do not make the writes leave too.
+    pub(crate) fn count_unanswered(&self, info: &RequestInfo, waited: Duration) {
+        self.waits.left(waited);
+        if info.is_read() && self.shared.interchangeable.load().moves_only_reads() {
+            self.waits.read_left();
+        }
+    }
+
+    /// Returns the grounds for retrying a request in another region after it failed at this backend.
+    /// The failure proves nothing by itself, so the grounds are those for moving a new request.
+    pub(crate) fn grounds_for_retry(&self, info: &RequestInfo, now: Timestamp) -> Grounds {
+        let is_proof = |reason| self.shared.grounds(reason) == Grounds::Proof;
+        let is_down = self.shared.stance.load().is_shut()
+            || (self.is_avoided(info, now) && self.avoided_for(info, now).any(is_proof));
+        if is_down {
+            Grounds::Proof
+        } else {
+            Grounds::Suspicion
         }
     }
 }

@@ -350,12 +350,13 @@ impl Permit {
             OutcomeClass::Success => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone if has_header => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone => {
-                self.shard.waits.left(self.queued + waited());
+                self.shard
+                    .count_unanswered(&self.info, self.queued + waited());
             }
             // A timeout counts as the client giving up, unless a retry may follow, because then the
             // client is still waiting.
             OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {
-                self.shard.waits.left(waited());
+                self.shard.count_unanswered(&self.info, waited());
             }
             OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
         }

@@ -61,10 +61,10 @@ impl Ranking {
         &self,
         headers: &HeaderMap,
         kind: RequestClass,
-        idempotent: bool,
+        is_read: bool,
         address: impl FnOnce() -> ShedKey,
     ) -> RequestInfo {
-        let info = self.of_headers(headers, idempotent);
+        let info = self.of_headers(headers, is_read);
         let caller = info
             .caller
             .or(info.key.filter(|_| !self.by_address))
@@ -101,12 +101,12 @@ impl Ranking {
             .unwrap_or_else(address)
     }
 
-    fn of_headers(&self, headers: &HeaderMap, idempotent: bool) -> RequestInfo {
+    fn of_headers(&self, headers: &HeaderMap, is_read: bool) -> RequestInfo {
         RequestInfo {
             priority: self.priority(headers),
             key: hashed(self.shed_key.as_ref(), headers),
             caller: hashed(self.caller.as_ref(), headers),
-            idempotent,
+            idempotent: is_read,
             ..RequestInfo::default()
         }
     }

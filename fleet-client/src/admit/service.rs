@@ -173,8 +173,7 @@ pub struct RequestInfo {
     /// The hash that identifies the client whose quota this request is charged to, if the service
     /// has per-client quotas.
     pub caller: Option<ShedKey>,
-    /// Whether the request is repeatable. Such a request is preferred as a trial request, and moves
-    /// to another region on weaker evidence.
+    /// Whether the request [is a read](Self::is_read). The field keeps its released name.
     pub idempotent: bool,
     /// The request's kind (method, path and body size), which selects the baseline latency that its
     /// response time is compared with.
@@ -183,4 +182,13 @@ pub struct RequestInfo {
     /// from the first of these that the request has: a quota key, a load-shedding key, an IP
     /// address.
     pub client: u64,
+}
+
+impl RequestInfo {
+    /// Returns whether the request is a read, which may leave a region that still serves requests.
+    /// Reads are also preferred as trial requests. Every other request is a write.
+    #[inline]
+    pub const fn is_read(&self) -> bool {
+        self.idempotent
+    }
 }

@@ -7,6 +7,7 @@ mod leases;
 mod refresh;
 mod reports;
 mod samples;
+mod slowness;
 
 use std::{collections::VecDeque, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -17,7 +18,7 @@ use fleet_config::Service;
 use parking_lot::Mutex;
 use rampmeter_api::convert::decision::Decision;
 
-use self::counts::total;
+use self::{counts::total, slowness::MovedReads};
 use crate::{
     addresses::judge::Judge,
     admit::{
@@ -110,7 +111,7 @@ pub struct BackendState {
     /// remembers request outcomes.
     retry_after: Duration,
     retry_after_at: Timestamp,
-    idempotent_at: Option<Timestamp>,
+    read_at: Option<Timestamp>,
     /// The number of recent requests per priority, as exponentially decaying counts. They give each
     /// priority's share of the traffic, which decides which priorities are shed.
     wanted: ByPriority,
@@ -127,6 +128,8 @@ pub struct BackendState {
     /// `true`, the backend is rechecked regularly, so that the preference ends if the other regions
     /// can no longer take the requests.
     is_avoided: bool,
+    /// The control plane's instruction to send reads elsewhere, because the backend is slow.
+    moved_reads: Option<MovedReads>,
 }
 
 impl BackendState {
@@ -153,13 +156,14 @@ impl BackendState {
             queue: None,
             retry_after: Duration::ZERO,
             retry_after_at: now,
-            idempotent_at: None,
+            read_at: None,
             wanted: ByPriority::default(),
             wanted_at: now,
             is_alone: false,
             taken_over: false,
             overridden: false,
             is_avoided: false,
+            moved_reads: None,
             backend,
         }
     }
@@ -246,6 +250,7 @@ impl BackendState {
         let passes = self.backend.shared.stance.load().rule == Rule::Pass;
         passes
             && !self.is_avoided
+            && self.moved_reads.is_none()
             && self.backend.learned_limit().is_none()
             && !self.overridden
             && self.leases.is_empty()

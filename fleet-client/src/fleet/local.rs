@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use breaker_core::{
     AgentId, BreakerPolicy, Circuit, OutlierCandidate, PopId, Seen, Timestamp, TrialLease, Tuning,
+    alternatives::Alternatives,
     breaker::{BreakerEvent, StateName},
     controller::TrialResult,
     ids::NameError,
@@ -67,7 +68,7 @@ pub struct EvaluationInputs<'a> {
     pub retry_after: Option<Duration>,
     /// The service's total timeout, which is the longest that a request can take.
     pub total: Duration,
-    /// Whether the service has recently had idempotent requests. If so, those are preferred as
+    /// Whether the service has recently had reads. If so, those are preferred as
     /// trial requests, which test whether the backend has recovered.
     pub idempotent: bool,
     /// Whether the control plane's decisions are up to date. If so, the local breaker leaves
@@ -150,9 +151,9 @@ impl Local {
         self.breaker.rejoined();
     }
 
-    /// See [`LocalBreaker::set_has_standby`].
-    pub(super) const fn set_has_standby(&mut self, has_standby: bool) {
-        self.breaker.set_has_standby(has_standby);
+    /// See [`LocalBreaker::set_alternatives`].
+    pub(super) const fn set_alternatives(&mut self, others: &Alternatives) {
+        self.breaker.set_alternatives(others);
     }
 
     /// Notifies the local breaker that this backend no longer has an alternative region, because an
@@ -172,16 +173,18 @@ impl Local {
     /// Advances the local breaker, based on recent request outcomes, expired timers and finished
     /// trial requests. Returns the resulting events, such as state changes.
     pub fn evaluate(&mut self, moment: &EvaluationInputs<'_>) -> Vec<BreakerEvent> {
-        self.evaluate_with(moment, Tuning::default(), QueueState::default())
+        self.evaluate_with(moment, Tuning::default(), QueueState::default(), false)
     }
 
     /// Advances the local breaker and returns the resulting events, such as state changes. Unlike
-    /// `evaluate`, it also considers the service's `tuning` and the backend's `queue`.
+    /// `evaluate`, it also considers the service's `tuning`, the backend's `queue`, and whether the
+    /// control plane finds the backend slow.
     pub(super) fn evaluate_with(
         &mut self,
         moment: &EvaluationInputs<'_>,
         tuning: Tuning,
         queue: QueueState,
+        is_slow_for_fleet: bool,
     ) -> Vec<BreakerEvent> {
         let Identity { agent, pop } = moment.identity;
         let now = moment.now;
@@ -192,6 +195,7 @@ impl Local {
         situation.alone = moment.alone;
         situation.tuning = tuning;
         situation.queue = queue;
+        situation.is_slow_for_fleet = is_slow_for_fleet;
         situation.accused = &moment.accused;
         let trial = self.ended_trial(now);
         let happenings = self.breaker.evaluate(&situation, trial, now);
@@ -222,6 +226,16 @@ impl Local {
     /// a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
         self.breaker.is_slow(now)
+    }
+
+    /// See [`LocalBreaker::is_quick`].
+    pub(super) fn is_quick(&self, now: Timestamp) -> bool {
+        self.breaker.is_quick(now)
+    }
+
+    /// See [`LocalBreaker::forget_slow_calls`].
+    pub(super) const fn forget_slow_calls(&mut self, now: Timestamp) {
+        self.breaker.forget_slow_calls(now);
     }
 
     /// Returns the result of a finished trial request, if there is one. A trial that no request

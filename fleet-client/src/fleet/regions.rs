@@ -65,6 +65,8 @@ impl Control {
         let regions = Vec::from_iter(regions);
         let order = regions.iter().map(|(region, _)| region.clone()).collect();
         let regions = ServiceRegions::new(regions.into_iter().collect(), [(order, 1.0)], 1.0);
-        alternatives(name.region(), &leaving, &regions)
+        let mut found = alternatives(name.region(), &leaving, &regions);
+        found.interchangeable = Some(**service.regions[0].shared.interchangeable.load());
+        found
     }
 }

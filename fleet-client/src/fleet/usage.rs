@@ -122,6 +122,7 @@ impl Control {
     /// slots and learned limit, and the list of clients that send the most requests.
     pub(super) fn allow(&mut self, allowances: v1::Allowances) {
         self.take_moved_kinds(&allowances.moved_kinds, self.clock.now());
+        self.take_moved_reads(&allowances.moved_reads, self.clock.now());
         self.take_baselines(&allowances.baselines, self.clock.now());
         if let Some(list) = allowances.connection_checks {
             self.probing.connections.assign(list.checks);

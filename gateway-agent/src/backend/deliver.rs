@@ -130,7 +130,7 @@ pub(crate) fn deliver(
         // End gRPC and server-sent event streams when an operator drains the backend's region,
         // because their clients reconnect automatically. An event stream in response to a POST is
         // left running, because the client could not resume it.
-        if grpc || (call.trip.info.idempotent && !sized && is_event_stream(&parts.headers)) {
+        if grpc || (call.trip.is_get() && !sized && is_event_stream(&parts.headers)) {
             relay.leave_when_drained();
             if !grpc {
                 parts.extensions.insert(UntilClose);

@@ -49,14 +49,14 @@ impl Measure {
     #[inline]
     pub(super) fn of(answered: &Answered, progress: &Progress, call: &Call<'_>) -> Self {
         let response = &answered.response;
-        let is_read = call.trip.info.idempotent;
+        let is_get = call.trip.is_get();
         if call.grpc
             || !is_stream(response, progress)
             || call.trip.destination.first_byte == Some(Duration::ZERO)
-            || (is_read && is_event_stream(response.headers()))
+            || (is_get && is_event_stream(response.headers()))
         {
             Self::Nothing
-        } else if is_read {
+        } else if is_get {
             Self::Duration
         } else if answered.first.is_some() {
             Self::Nothing

@@ -50,6 +50,14 @@ pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
     }
 }
 
+/// Returns whether a request is a read, which may leave a region that still serves requests. A PUT or
+/// DELETE is safe to repeat, but another region may not have the state that it changes. It is
+/// therefore a read only if its route says so.
+#[inline]
+pub(crate) fn is_read(route: Repeatable, request: &Parts) -> bool {
+    is_repeatable(route, request) && (route != Repeatable::ByMethod || request.method.is_safe())
+}
+
 /// Returns whether a response is a 503, or a gRPC `UNAVAILABLE` without a retry pushback header. In
 /// both cases another endpoint may be able to serve the request.
 pub(crate) fn is_unavailable(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
@@ -178,6 +186,29 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_put_is_repeatable_but_is_a_read_only_if_its_route_says_so() {
+        use Repeatable::*;
+        for (route, method, key, expected) in [
+            (ByMethod, "GET", "", (true, true)),
+            (ByMethod, "HEAD", "", (true, true)),
+            (ByMethod, "OPTIONS", "", (true, true)),
+            (ByMethod, "PUT", "", (true, false)),
+            (ByMethod, "DELETE", "k", (true, false)),
+            (ByMethod, "POST", "k", (false, false)),
+            (Always, "POST", "", (true, true)),
+            (WithIdempotencyKey, "POST", "k", (true, true)),
+            (WithIdempotencyKey, "PUT", "", (false, false)),
+            (Never, "GET", "", (false, false)),
+        ] {
+            let request = http::Request::builder().method(method);
+            let request = request.header(IDEMPOTENCY_KEY, key).body(()).unwrap();
+            let (parts, ()) = request.into_parts();
+            let found = (is_repeatable(route, &parts), is_read(route, &parts));
+            assert_eq!(found, expected, "{route:?} {method} {key:?}");
+        }
+    }
 
     #[test]
     fn what_failed_on_the_way_is_worth_it_and_what_is_too_much_is_not() {

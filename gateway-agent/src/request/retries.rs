@@ -3,7 +3,7 @@
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use breaker_core::{FailureKind, Version};
+use breaker_core::{FailureKind, Version, moves::Grounds};
 use fleet_client::{
     admit::{
         backend::BackendIndex,
@@ -40,6 +40,13 @@ use crate::{
 /// The number of endpoints that a request tries in one region before its retries prefer another
 /// region. If this many endpoints have failed, the whole region is probably at fault.
 const ENDPOINTS_FIRST: u32 = 2;
+
+/// Takes the place of [`ENDPOINTS_FIRST`] if the endpoints refuse connections. Such attempts cost
+/// almost nothing, and several endpoints can stop before discovery removes them.
+const REFUSING_ENDPOINTS_FIRST: u32 = 8;
+
+/// A region that has responded within this time can be reached, however many endpoints cannot.
+const REACHABLE_FOR: Duration = Duration::from_secs(1);
 
 /// The reason why an attempt to forward a request failed. It determines whether, when and where the
 /// request is retried.
@@ -92,6 +99,8 @@ pub(crate) struct Attempts<'a> {
     /// made at this backend.
     upstream: &'a Upstream,
     here: u32,
+    /// Whether this backend has responded to one of those attempts.
+    has_responded: bool,
     tried: Vec<Rc<Pool>>,
     /// The endpoints that rejected this request as overloaded. A retry never goes back to them.
     busy: Vec<Rc<Pool>>,
@@ -118,6 +127,7 @@ impl<'a> Attempts<'a> {
             trip,
             upstream,
             here: 1,
+            has_responded: false,
             tried: vec![pool],
             busy: Vec::new(),
             left: Vec::new(),
@@ -140,6 +150,7 @@ impl<'a> Attempts<'a> {
         let trip = self.trip;
         while let Some(mut again) = last.again.take() {
             self.spent += last.waited;
+            self.has_responded |= last.answer.is_ok();
             let cause = self.cause(&last.answer);
             let Some(next) = self.next(cause, &mut again, &mut last.answer).await? else {
                 break;
@@ -249,16 +260,16 @@ impl<'a> Attempts<'a> {
         retries.is_some_and(|retries| retries.configured)
     }
 
-    /// Returns the service's retry settings if this request has retries left.
-    fn retries_left(&self) -> Option<&'a Retries> {
-        let retries = self.upstream.retries.as_deref();
-        retries.filter(|retries| retries.may_resend(self.retries))
+    fn has_retries_left(&self) -> bool {
+        let retries = self.upstream.retries.as_ref();
+        retries.is_some_and(|retries| retries.may_resend(self.retries))
     }
 
     /// Chooses where the request's next attempt goes, trying these options in order:
     ///
     /// 1. Move to the endpoint or region that was chosen while the last attempt was hanging.
-    /// 2. Make a normal retry.
+    /// 2. Make a normal retry. An attempt that sent nothing uses up no retry, as long as the request
+    ///    goes on to an endpoint or region that it has not tried.
     /// 3. Wait until an endpoint accepts a connection. If none does, `answer` is replaced with the
     ///    connection error.
     async fn next(
@@ -276,13 +287,15 @@ impl<'a> Attempts<'a> {
             self.count_from_last_attempt();
         }
         self.has_only_waited &= is_waiting && !self.is_configured();
+        let is_free = matches!(cause, Cause::Unsent(_)) && !is_waiting;
         let retry = match self.trip.moved.take() {
             Some(next) => Some(next),
-            None => self.retry(cause, &mut again.owed).await,
+            None if is_free || self.has_retries_left() => self.retry(cause, &mut again.owed).await,
+            None => None,
         };
-        if retry.is_some() {
-            self.retries += 1;
-            return Ok(retry);
+        if let Some(next) = retry {
+            self.retries += u32::from(!(is_free && self.is_untried(&next)));
+            return Ok(Some(next));
         }
         let Cause::Unsent(error) = cause else {
             return Ok(None);
@@ -342,8 +355,8 @@ impl<'a> Attempts<'a> {
     /// the request was never sent, or its connection broke and the retry goes to a different
     /// endpoint.
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
-        let retries = self.retries_left()?;
         let upstream = self.upstream;
+        let retries = upstream.retries.as_deref()?;
         if !retries.regions && self.endpoint(cause).is_none() {
             return None;
         }
@@ -377,10 +390,13 @@ impl<'a> Attempts<'a> {
     }
 
     /// Returns the delay before the next retry. The delay is zero if the backend rejected the last
-    /// attempt. Returns `None` if waiting would exceed the total timeout or the client's deadline.
+    /// attempt, or if nothing was sent and a usable endpoint is left.
+    /// Returns `None` if waiting would exceed the total timeout or the client's deadline.
     fn backoff(&self, retries: &Retries, cause: Cause) -> Option<Duration> {
         let roll = unit(self.trip.core.dice.roll());
-        let wait = if cause.is_refusal() {
+        let tries_next = matches!(cause, Cause::Unsent(_))
+            && self.upstream.endpoints.has_other(&self.tried, true);
+        let wait = if cause.is_refusal() || tries_next {
             Duration::ZERO
         } else {
             retry::backoff(&retries.settings, self.retries + 1, roll)
@@ -403,17 +419,44 @@ impl<'a> Attempts<'a> {
     /// Returns whether to report a failed attempt to the backend's breaker immediately, before the
     /// retry backoff. Reporting is postponed if one of these holds:
     ///
-    /// - Another endpoint of the same backend may still serve the request.
+    /// - Another endpoint of the same backend may still serve the request, and few have failed.
     /// - The request is waiting for a connection and has no other region to go to.
     fn counts_at_once(&self, cause: Cause) -> bool {
         let endpoints = &self.upstream.endpoints;
         let only = self.trip.service().regions.len() < 2;
         let stays = endpoints.has_other(&self.tried, !only);
         match cause {
-            Cause::Unsent(_) => !stays && self.another_region_serves(),
+            Cause::Unsent(error) if self.another_region_serves() => {
+                !stays || self.has_tried_many(error)
+            }
+            Cause::Unsent(error) => {
+                self.has_tried_many(error) && self.trip.may_wait(error).is_none()
+            }
             Cause::Reset | Cause::Failed => !stays,
             Cause::Busy | Cause::OverQuota => false,
         }
+    }
+
+    /// Returns whether so many endpoints have failed that the whole region is probably at fault.
+    fn has_tried_many(&self, error: AgentError) -> bool {
+        self.here
+            >= match error {
+                AgentError::ConnectTimeout => ENDPOINTS_FIRST,
+                _ => REFUSING_ENDPOINTS_FIRST,
+            }
+    }
+
+    /// Returns whether the request cannot reach its region, which lets a write leave it. That is the
+    /// case if no usable endpoint is left, or if many have failed and none responds to anybody.
+    fn is_unreachable(&self, cause: Cause) -> bool {
+        let Cause::Unsent(error) = cause else {
+            return false;
+        };
+        let since = self.trip.core.gate.now() - REACHABLE_FOR;
+        let is_silent = !self.upstream.shared.shared.has_responded_since(since);
+        !self.has_responded
+            && (!self.upstream.endpoints.has_other(&self.tried, true)
+                || (is_silent && self.has_tried_many(error)))
     }
 
     /// Returns whether a region that this request has not tried yet is admitting requests.
@@ -427,12 +470,20 @@ impl<'a> Attempts<'a> {
         self.tried.iter().any(|tried| Rc::ptr_eq(tried, pool))
     }
 
+    fn is_untried(&self, next: &NextTry) -> bool {
+        match next {
+            NextTry::Here(pool) => !self.has_tried(pool),
+            NextTry::Elsewhere(permit) => !self.left.contains(&permit.backend()),
+        }
+    }
+
     /// Picks an endpoint of the same backend for a retry. An endpoint that has rejected this
     /// request is never picked.
     ///
     /// After a rejection, picks an untried endpoint that is not repeatedly rejecting other
     /// requests. After a failure, picks any untried endpoint. If none is left and the service has
-    /// `retry:`, an endpoint that failed may be tried again.
+    /// `retry:`, an endpoint that failed may be tried again. So may one whose connection broke, by a
+    /// write that needs to find out whether its region can still be reached.
     fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
         let endpoints = &self.upstream.endpoints;
         let not = |these: &[Rc<Pool>]| {
@@ -447,14 +498,19 @@ impl<'a> Attempts<'a> {
             // sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
-                let once_more = || self.is_configured().then(|| not(&self.busy))?;
+                let has_standby = self.trip.service().regions.len() > 1;
+                let checks_region =
+                    cause == Cause::Reset && has_standby && !self.trip.info.is_read();
+                let may_return = self.has_retries_left() && (self.is_configured() || checks_region);
+                let once_more = || may_return.then(|| not(&self.busy))?;
                 not(&self.tried).or_else(once_more)
             }
         }
     }
 
     /// Chooses the target of a retry. The order of preference is a second endpoint of the same
-    /// backend, another region, and then any other [endpoint](Self::endpoint).
+    /// backend, another region, and then any other [endpoint](Self::endpoint). A request that was not
+    /// sent prefers its region for as long as that may be reachable.
     fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
         let core = &self.trip.core;
         let service = self.trip.service();
@@ -464,12 +520,22 @@ impl<'a> Attempts<'a> {
             let goes_on = core.gate.may_go_on(service, owed.permit()?);
             goes_on.then_some(NextTry::Here(pool))
         };
+        let is_unreachable = self.is_unreachable(cause);
         let elsewhere = || {
-            let from = self.upstream.index();
-            let permit = core.gate.readmit(service, info, from, &self.shunned(cause));
+            let (from, shunned) = (self.upstream.index(), self.shunned(cause));
+            let permit = if is_unreachable {
+                core.gate
+                    .readmit_on(Grounds::Proof, service, info, from, &shunned)
+            } else {
+                core.gate.readmit(service, info, from, &shunned)
+            };
             permit.map(NextTry::Elsewhere)
         };
-        if self.here < ENDPOINTS_FIRST && self.upstream.endpoints.has_other(&self.tried, true) {
+        let prefers_here = match cause {
+            Cause::Unsent(_) => !is_unreachable,
+            _ => self.here < ENDPOINTS_FIRST,
+        };
+        if prefers_here && self.upstream.endpoints.has_other(&self.tried, true) {
             here().or_else(elsewhere)
         } else {
             elsewhere().or_else(here)
@@ -491,7 +557,12 @@ impl<'a> Attempts<'a> {
             .iter()
             .map(|region| region.index);
         let full = regions.filter(keeps_refusing);
-        full.chain(self.refused.iter().copied()).collect()
+        let tried = if self.has_retries_left() {
+            &self.refused
+        } else {
+            &self.left
+        };
+        full.chain(tried.iter().copied()).collect()
     }
 
     /// Records the final outcome of the previous attempt, and returns the admission permit and the
@@ -530,6 +601,7 @@ impl<'a> Attempts<'a> {
         }
         self.upstream = to;
         self.here = 0;
+        self.has_responded = false;
         Some((permit, pool))
     }
 }

@@ -41,6 +41,7 @@ pub(crate) struct Trip<'a> {
     prefixes: Prefixes,
     pub(crate) grpc: bool,
     /// Whether the request may be sent again even though a backend may already have processed it.
+    /// [`RequestInfo::is_read`] says whether it may be sent to another region.
     pub(crate) is_repeatable: bool,
     /// Whether the request is an ordinary one or opens a tunnel.
     pub(crate) work: Work,
@@ -85,14 +86,15 @@ impl<'a> Trip<'a> {
         let grpc = asked.is_call();
         let headers = &asked.parts.headers;
         let is_repeatable = retry::is_repeatable(context.destination.repeatable, &asked.parts);
-        // A tunnel stays in its region for long, and is never retried.
-        let idempotent = is_repeatable && asked.upgrade.is_none();
+        // A tunnel may carry writes, and stays in its region for long.
+        let is_read =
+            retry::is_read(context.destination.repeatable, &asked.parts) && asked.upgrade.is_none();
         let method = Method::of(asked.parts.method.as_str());
         let class = asked.class().on_route(context.destination.key, method);
         let head = (&asked.parts.method, &asked.parts.uri, headers);
         let class = class.with_wait_hint(context.destination.long_poll, grpc, head);
         let ranking = &context.destination.ranking;
-        let mut info = ranking.info(headers, class, idempotent, || client.address_key(headers));
+        let mut info = ranking.info(headers, class, is_read, || client.address_key(headers));
         if let Some(member) = context.hop.as_ref().and_then(|hop| hop.inherited()) {
             ranking.inherit(&mut info, headers, member);
         }
@@ -120,6 +122,11 @@ impl<'a> Trip<'a> {
 }
 
 impl Trip<'_> {
+    /// Returns whether the method is GET, which watches and subscriptions use.
+    pub(crate) fn is_get(&self) -> bool {
+        self.method == Method::Get
+    }
+
     /// Records in `permit` that an attempt at the endpoint of `pool` begins.
     pub(crate) fn sending(&self, permit: &mut Permit, pool: &Pool, now: Instant) {
         permit.sending(pool.target(), self.destination.key, self.method, now);

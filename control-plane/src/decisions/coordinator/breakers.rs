@@ -105,6 +105,9 @@ impl Coordinator {
             now = ctx.clock().now();
         }
         let conclusion = look.finish(&record.breaker, now);
+        memory
+            .moved_reads
+            .tell(ctx.as_ref(), name, conclusion.staying_reads, now);
 
         // The backend's request queue is measured only from this replica's agents, so scale the
         // measurement up to the whole fleet's demand.

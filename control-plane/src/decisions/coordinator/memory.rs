@@ -8,7 +8,7 @@ use breaker_core::{
 };
 use fleet_config::Endpoint;
 
-use super::endpoint_health::EndpointHealth;
+use super::{endpoint_health::EndpointHealth, moved_reads::MovedReads};
 use crate::{state::config::ActiveConfig, store::ReplicaView};
 
 /// The quiet period that prevents repeated events about an agent whose failures no other agent
@@ -38,6 +38,7 @@ pub(super) struct BackendMemory {
     /// lost data and started a new history.
     pub(super) epoch: u64,
     pub(super) recent_events: RecentEvents,
+    pub(super) moved_reads: MovedReads,
     /// The backend's configured endpoints at the last evaluation, kept to detect when a new fleet
     /// file replaces them.
     endpoints: Vec<Endpoint>,

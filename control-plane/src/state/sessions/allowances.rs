@@ -52,6 +52,13 @@ impl AllowanceOutbox {
         self.filled.notify_one();
     }
 
+    pub(crate) fn put_moved_reads(&self, reads: v1::MovedReads) {
+        let moved = &mut self.waiting.lock().moved_reads;
+        moved.retain(|older| older.backend != reads.backend);
+        moved.push(reads);
+        self.filled.notify_one();
+    }
+
     pub(crate) fn put_heavy(&self, callers: v1::HeavyCallers) {
         let heavy = &mut self.waiting.lock().heavy;
         heavy.retain(|older| older.service != callers.service);

@@ -37,10 +37,6 @@ const STARVING_AFTER: Duration = Duration::from_secs(3);
 /// queued request.
 const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
 
-/// How long a backend must keep falling behind before any request may leave for another region. Rates
-/// lag by about a second, so the backlog after a pause seems to grow for that long.
-const BEHIND_FOR: Duration = Duration::from_secs(2);
-
 /// The queue of requests that are waiting for a free concurrency slot at one backend.
 #[derive(Debug, Default)]
 pub struct Queue {
@@ -65,11 +61,6 @@ pub struct Queue {
     left_ms: AtomicU64,
     /// When the backend's breaker last opened, in milliseconds on the agent's clock.
     opened_ms: AtomicU64,
-    /// Whether an overload has been sustained under the current learned limit. This stays set until
-    /// the limit is lifted, because moving the excess removes the backlog that showed the overload.
-    is_overloaded: AtomicBool,
-    /// Since when the backend has been falling behind, in milliseconds on the agent's clock, or 0.
-    behind_since_ms: AtomicU64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -180,30 +171,9 @@ impl Queue {
         now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
     }
 
-    /// Returns whether the backend's overload is known to be sustained.
-    pub(crate) fn is_overloaded(&self) -> bool {
-        self.is_overloaded.load(Relaxed)
-    }
-
-    /// Counts an overload as sustained once its backlog has kept growing, or requests are rejected for it.
-    fn follow_overload(&self, grant: Option<&Grant>, now: Timestamp) {
-        let since_ms = match self.behind_since_ms.load(Relaxed) {
-            _ if !grant.is_some_and(|grant| grant.falls_behind) => 0,
-            0 => now.as_millis(),
-            earlier => earlier,
-        };
-        self.behind_since_ms.store(since_ms, Relaxed);
-        let has_lasted = since_ms > 0 && now.since(Timestamp::from_millis(since_ms)) >= BEHIND_FOR;
-        let rejects = |grant: &Grant| grant.served.iter().any(|share| *share < 1.0);
-        let is_overloaded =
-            grant.is_some_and(|grant| self.is_overloaded() || has_lasted || rejects(grant));
-        self.is_overloaded.store(is_overloaded, Relaxed);
-    }
-
     /// Applies `grant`, this agent's share of the learned concurrency limit, to the queue. Then
     /// rejects the requests that have waited too long and that the backend has no capacity for.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
-        self.follow_overload(grant.as_ref(), now);
         let mut sub_queues = self.lock();
         let is_patient = self.settings.load().timeout.is_some();
         sub_queues.grant = grant;

@@ -440,7 +440,7 @@ impl Drop for Queued<'_> {
                 .count(Tally::Abandoned);
             let waited = now.since(self.entry.arrived);
             if waited >= NOTICED {
-                self.backend.shards[self.gate.core()].waits.left(waited);
+                self.backend.shards[self.gate.core()].count_unanswered(self.waiter.info, waited);
             }
         }
         self.gauge().fetch_sub(1, SeqCst);

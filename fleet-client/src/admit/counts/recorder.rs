@@ -25,7 +25,7 @@ use crate::admit::{counts::dirty_set::Mark, rejection::RejectionReason};
 pub enum Tally {
     /// Requests meant for the backend, including rejected ones.
     Demand,
-    /// Idempotent requests meant for the backend, including rejected ones.
+    /// Reads meant for the backend, including rejected ones.
     IdempotentDemand,
     /// Incoming requests of CRITICAL priority. A service's counter includes all such requests. A
     /// backend's counter excludes those that the failover plan sent to other regions.

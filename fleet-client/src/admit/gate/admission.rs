@@ -84,7 +84,7 @@ impl Admission<'_> {
 
     pub(in crate::admit) fn count_demand(&self, shard: &Shard) {
         shard.recorder.count(Tally::Demand);
-        if self.info.idempotent {
+        if self.info.is_read() {
             shard.recorder.count(Tally::IdempotentDemand);
         }
     }
@@ -221,18 +221,18 @@ impl Admission<'_> {
         reason: RejectionReason,
     ) -> Result<Arc<Lease>, RejectionReason> {
         let now = self.now;
-        let idempotent = self.info.idempotent;
+        let is_read = self.info.is_read();
         // Before taking a concurrency slot, check that a lease (permission to send a trial request)
         // is available, so that no stalled client is disconnected for a request that cannot be
         // sent.
-        let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
+        let mut free = leases.iter().filter(|lease| lease.is_for(now, is_read));
         if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(shard)) {
             return Err(reason);
         }
         if !self.enter(shard) {
             return Err(RejectionReason::Limit);
         }
-        let claimed = leases.iter().find(|lease| lease.claim(now, idempotent));
+        let claimed = leases.iter().find(|lease| lease.claim(now, is_read));
         if claimed.is_none() {
             shard.leave();
         }

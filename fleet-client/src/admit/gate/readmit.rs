@@ -1,12 +1,11 @@
 //! Decides whether a failed request may be retried, and in which region, because retries must pass
 //! admission control too.
 
-use breaker_core::plan::bands::AssignedRegion;
+use breaker_core::{moves::Grounds, plan::bands::AssignedRegion};
 
 use crate::{
     admit::{
         backend::BackendIndex,
-        counts::diversion::DiversionReason,
         gate::{Admission, CoreGate},
         permit::Permit,
         rejection::{Rejected, RejectionReason},
@@ -20,7 +19,7 @@ use crate::{
 impl CoreGate {
     /// Admits the retry of a failed request to another region, skipping `failed` and the regions in
     /// `refused`. The request is not counted in the service's demand or charged to its quota a
-    /// second time.
+    /// second time. By default, a write is admitted only if the region of `failed` is down.
     pub fn readmit(
         &self,
         service: &Service,
@@ -29,9 +28,24 @@ impl CoreGate {
         refused: &[BackendIndex],
     ) -> Option<Permit> {
         let at = service.regions.iter().position(|b| b.index == failed)?;
+        let grounds = service.regions[at].shards[self.core].grounds_for_retry(info, self.now());
+        self.readmit_on(grounds, service, info, failed, refused)
+    }
+
+    /// Admits a retry like [`readmit`](Self::readmit), for calling code that has its own `grounds`.
+    #[doc(hidden)]
+    pub fn readmit_on(
+        &self,
+        grounds: Grounds,
+        service: &Service,
+        info: &RequestInfo,
+        failed: BackendIndex,
+        refused: &[BackendIndex],
+    ) -> Option<Permit> {
+        let at = service.regions.iter().position(|b| b.index == failed)?;
         let routing = service.way.load();
         let request = self.admission_request(service, &routing, info, clock::instant());
-        request.elsewhere(at, refused, service)
+        request.elsewhere(at, grounds, refused, service)
     }
 
     /// Returns whether a failed request may be retried at the same backend. The retry needs no new
@@ -81,15 +95,14 @@ impl Admission<'_> {
     fn elsewhere(
         &self,
         failed: usize,
+        grounds: Grounds,
         refused: &[BackendIndex],
         service: &Service,
     ) -> Option<Permit> {
         let is_out = |at: usize| {
             at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
         };
-        let may_move = self.regions[failed]
-            .shared
-            .may_move(DiversionReason::AfterFailure, self.info);
+        let may_move = self.regions[failed].shared.may_move_on(grounds, self.info);
         let (bands, planned) = match &self.routing.course {
             Strategy::InOrder(_) if !may_move => return None,
             Strategy::InOrder(order) => {

@@ -5,6 +5,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use breaker_core::{
     admission::retry_after,
+    moves::Grounds,
     plan::bands::{AssignedRegion, Bands},
 };
 
@@ -73,7 +74,11 @@ impl Admission<'_> {
     #[inline]
     fn reason_to_skip(&self, at: usize) -> Option<DiversionReason> {
         let shard = &self.regions[at].shards[self.gate.core()];
-        let is_allowed = |reason: &DiversionReason| shard.shared.may_move(*reason, self.info);
+        let stays = || shard.shared.avoid.stays_if_slow(self.gate.roll());
+        let is_allowed = |reason: &DiversionReason| {
+            shard.shared.may_move(*reason, self.info)
+                && !(*reason == DiversionReason::Slow && stays())
+        };
         let avoided = || shard.avoided_for(self.info, self.now).find(is_allowed);
         let loaded = || self.is_busier(at).then_some(DiversionReason::Loaded);
         self.avoids(at)
@@ -313,7 +318,7 @@ impl Admission<'_> {
         let reason = DiversionReason::AfterFailure;
         let may_move = from.shared.avoid.needs_standby.load(Relaxed)
             && !from.shared.needs_approval.load(Relaxed)
-            && from.shared.may_move(reason, self.info);
+            && from.shared.may_move_on(Grounds::Proof, self.info);
         may_move.then_some(())?;
         let trial = standbys
             .filter(|at| !self.regions[*at].shared.departure.is_drained())

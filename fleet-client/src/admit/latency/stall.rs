@@ -44,6 +44,12 @@ impl Stall {
 }
 
 impl SharedState {
+    /// Returns whether the backend has sent this agent a response after the time `since`.
+    #[doc(hidden)]
+    pub fn has_responded_since(&self, since: Timestamp) -> bool {
+        self.answered_ms.load(Relaxed) > since.as_millis()
+    }
+
     /// Returns whether the backend responded recently enough that clients should wait for it to
     /// recover.
     pub fn may_recover(&self, now: Timestamp) -> bool {

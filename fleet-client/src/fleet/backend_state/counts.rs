@@ -65,7 +65,7 @@ impl BackendState {
             self.retry_after_at = now;
         }
         if delta.get(Tally::IdempotentDemand) > 0 {
-            self.idempotent_at = Some(now);
+            self.read_at = Some(now);
         }
         self.want(&delta, now);
         let queue = self.queue.get_or_insert_with(|| LocalQueue::new(now));

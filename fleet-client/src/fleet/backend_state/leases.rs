@@ -9,9 +9,9 @@ use rampmeter_api::convert::decision::Decision;
 use super::BackendState;
 use crate::admit::{lease::Lease, rule::ruling};
 
-/// How long after an idempotent request the service is assumed to have idempotent traffic. During
-/// that time, idempotent requests are preferred as recovery trials.
-const IDEMPOTENT_LATELY: Duration = Duration::from_secs(2);
+/// How long after a read the service is assumed to have reads. During that time, reads are preferred
+/// as trial requests.
+const READS_LATELY: Duration = Duration::from_secs(2);
 
 impl BackendState {
     /// Accepts the control plane's permission (a lease) to send one trial request to this backend.
@@ -33,16 +33,16 @@ impl BackendState {
         };
         let known = self.leases.iter().any(|lease| lease.id == id);
         if waiting && !known {
-            let idempotent = self.idempotent(now);
-            let lease = Lease::new(id.to_owned(), now, expires_in, self.total, idempotent);
+            let has_reads = self.has_reads(now);
+            let lease = Lease::new(id.to_owned(), now, expires_in, self.total, has_reads);
             self.leases.push(Arc::new(lease));
         }
         waiting
     }
 
-    pub(super) fn idempotent(&self, now: Timestamp) -> bool {
-        let at = self.idempotent_at;
-        at.is_some_and(|at| now.since(at) < IDEMPOTENT_LATELY)
+    pub(super) fn has_reads(&self, now: Timestamp) -> bool {
+        let at = self.read_at;
+        at.is_some_and(|at| now.since(at) < READS_LATELY)
     }
 
     /// Handles a newer decision from the control plane. Unless the breaker is now half-open, no

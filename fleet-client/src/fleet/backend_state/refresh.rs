@@ -37,6 +37,7 @@ impl BackendState {
         let over = context.held.and_then(|held| held.decision.over.as_ref());
         self.overridden = over.is_some_and(|over| now < over.expires);
         self.is_alone = context.alone;
+        self.expire_moved_reads(fresh, now);
         self.move_local(context, fresh);
         let avoid = &self.backend.shared.avoid;
         let policy = &self.local.configured;
@@ -141,35 +142,21 @@ impl BackendState {
             identity: context.identity,
             retry_after: (!self.retry_after.is_zero()).then_some(self.retry_after),
             total: self.total,
-            idempotent: self.idempotent(now),
+            idempotent: self.has_reads(now),
             metered: fresh,
             alone: context.alone,
             accused: self.blame.evidence(),
             now,
         };
-        for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
+        let (queue, is_slow) = (self.queue(), self.moved_reads.is_some());
+        for happening in self
+            .local
+            .evaluate_with(&moment, self.tuning, queue, is_slow)
+        {
             self.log(&happening);
         }
-        // If the control plane is throttling the backend, the backend is slow because of load and
-        // the throttle already deals with that. Requests are then not diverted to other regions as
-        // well.
-        let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        // If the backend is slow because of a traffic spike, do not divert requests. Only the
-        // control plane knows whether another region can take the extra load.
-        let is_crowd = self.queue().answers_surge();
-        let avoid = &self.backend.shared.avoid;
-        // While the local breaker is open or half-open, do not try other regions first. Doing so
-        // would leave this backend without trial requests, and its breaker could never close.
-        let is_shut = self.local.state() != StateName::Closed;
-        if context.alone || is_crowd || is_shut {
-            avoid.end_slow(now);
-        } else if !metered
-            && self.local.is_slow(now)
-            && avoid.slow(now, self.local.configured.open_duration)
-        {
-            tracing::info!(backend = %self.backend.name, "backend is much slower than its baseline at this agent; trying other regions \
-                 first");
-        }
+        let is_throttled = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
+        self.avoid_if_slow(context, is_throttled);
     }
 
     fn log(&mut self, happening: &BreakerEvent) {

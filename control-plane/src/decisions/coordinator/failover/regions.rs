@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    BreakerPolicy, Mode, Steering, Timestamp, Version,
+    Mode, Steering, Timestamp, TripReason, Version,
     health::Availability,
     ids::RegionName,
     plan::{Plan, RegionInput},
@@ -66,7 +66,7 @@ impl Regions {
             // failover plan could make agents move or reject traffic, which must not happen in this
             // mode.
             let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
-            let mut read = Region::read(seen, capacity, &service.breaker, now);
+            let mut read = Region::read(seen, capacity, service, now);
             if is_empty(backend) && !are_all_empty {
                 read.input.admission = 0.0;
                 read.shows_capacity = false;
@@ -174,19 +174,23 @@ impl Region {
     fn read(
         seen: Option<Arc<BackendSnapshot>>,
         capacity: Option<f64>,
-        policy: &BreakerPolicy,
+        service: &Service,
         now: Timestamp,
     ) -> Self {
         let region = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
-            Availability::for_plan(&seen.breaker, seen.evidence.as_ref(), policy, now)
+            Availability::for_plan(&seen.breaker, seen.evidence.as_ref(), &service.breaker, now)
         });
+        // Writes return to a slow region too, because it serves them.
+        let evidence = seen.as_ref().and_then(|seen| seen.evidence.as_ref());
+        let is_merely_slow = service.interchangeable.keeps_writes()
+            && evidence.is_some_and(|evidence| evidence.rule == TripReason::SlowCallRate);
         Self {
             input: RegionInput {
                 capacity,
                 configured: capacity.is_some(),
                 admission: region.admission(),
                 drained: false,
-                calm: !region.is_failing(),
+                calm: !region.is_failing() || is_merely_slow,
             },
             shows_capacity: region.shows_capacity(),
             may_queue: false,
