@@ -55,3 +55,68 @@ impl Interchangeable {
         matches!(self, Self::Never)
     }
 }
+
+/// A throttle of a region that keeps its writes. Reads leave first, which frees their part of the
+/// admitted share for writes. What fits in no region is still rejected by priority.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct ReadsFirst {
+    /// The share of the writes that the region admits.
+    pub writes: f64,
+    /// The share of the reads that the region admits.
+    pub reads: f64,
+}
+
+impl ReadsFirst {
+    /// Divides a throttle that admits the share `admitted` of the demand. `reads` is the share of the
+    /// demand that is reads, and `room` is the share that other regions could take.
+    pub fn new(admitted: f64, reads: f64, room: f64) -> Self {
+        if reads <= 0.0 {
+            return Self {
+                writes: admitted,
+                reads: admitted,
+            };
+        }
+        let writes = (admitted + room).min(admitted / (1.0 - reads)).min(1.0);
+        Self {
+            writes,
+            reads: ((admitted - (1.0 - reads) * writes) / reads).max(0.0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn writes_get_the_share_of_the_reads_that_can_leave() {
+        for ((admitted, reads, room), expected) in [
+            ((0.5, 0.75, 1.0), (1.0, 1.0 / 3.0)),
+            ((0.25, 0.5, 1.0), (0.5, 0.0)),
+            ((0.5, 0.5, 0.25), (0.75, 0.25)),
+            ((0.5, 0.5, 0.0), (0.5, 0.5)),
+            ((0.5, 0.0, 1.0), (0.5, 0.5)),
+            ((0.5, 1.0, 1.0), (1.0, 0.5)),
+        ] {
+            let shares = ReadsFirst::new(admitted, reads, room);
+            assert_eq!((shares.writes, shares.reads), expected, "{reads}, {room}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_region_gets_what_the_throttle_admits(
+            admitted in 0.01..1.0f64,
+            reads in 0.0..=1.0f64,
+            room in 0.0..2.0f64,
+        ) {
+            let shares = ReadsFirst::new(admitted, reads, room);
+            let sent = reads * shares.reads + (1.0 - reads) * shares.writes;
+            prop_assert!((sent - admitted).abs() < 1e-9, "{shares:?}");
+            prop_assert!(reads * (shares.writes - shares.reads) <= room + 1e-9, "{shares:?}");
+        }
+    }
+}

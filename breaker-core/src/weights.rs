@@ -12,6 +12,9 @@
 //! | an open breaker | only if no region can take over and every request fails immediately |
 //! | a limit caused by queueing, or any other ramp | never |
 //!
+//! Weights move reads and writes alike, so a throttle moves nothing unless the service's regions
+//! are interchangeable.
+//!
 //! Such a proxy cannot see a queue either, only higher latency and clients giving up. A region
 //! where most clients give up counts as overrun. It gets less failover traffic, and none once that
 //! traffic's preferred region is serving again.
@@ -56,6 +59,9 @@ pub struct Region {
     pub is_drained: bool,
     /// Whether the service's traffic [moves only as a whole](crate::moves::Interchangeable::Never).
     pub moves_whole: bool,
+    /// Whether the service [keeps its writes](crate::moves::Interchangeable::keeps_writes) in a
+    /// region that serves them.
+    pub keeps_writes: bool,
     recent: Recent,
     is_alone: bool,
     has_wanted_ramp: bool,
@@ -230,6 +236,13 @@ impl<'a> Spread<'a> {
             .is_some_and(|reason| self.regions[at].rejection_helps(reason))
     }
 
+    /// Returns whether the requests that the region at index `at` does not admit must stay there.
+    fn keeps_excess(&self, at: usize) -> bool {
+        self.regions[at].keeps_writes
+            && self.admitted[at] > 0.0
+            && self.weights[at].limit == Some(RejectionReason::Throttle)
+    }
+
     /// Assigns requests that no region admits to the region at index `at`. `share` is their share
     /// of the service's requests. If `is_refused` is true, the proxy is told to reject these
     /// requests.
@@ -246,6 +259,9 @@ impl<'a> Spread<'a> {
         for at in order {
             self.weights[*at].share = left * self.admitted[*at];
             left -= self.weights[*at].share;
+            if self.keeps_excess(*at) {
+                self.leave(*at, std::mem::take(&mut left), self.rejection_helps(*at));
+            }
         }
         let last = order
             .iter()
@@ -274,7 +290,8 @@ impl<'a> Spread<'a> {
                 region,
                 within: (within - admitted) / (1.0 - admitted),
             };
-            match bands.alternate(refused, |at| 1.0 - self.admitted[at]) {
+            let other = bands.alternate(refused, |at| 1.0 - self.admitted[at]);
+            match other.filter(|_| !self.keeps_excess(region)) {
                 Some(other) => {
                     self.weights[other].share += step;
                     self.weights[region].moved += step;

@@ -49,6 +49,9 @@ pub(crate) fn of(
     if is_manual || service.interchangeable.moves_whole() {
         // Such a plan has no headroom, so agents cannot move the requests that a throttle rejects.
         found.overflow = 0.0;
+    }
+    if is_manual || service.interchangeable.keeps_writes() {
+        // A throttle must not reject more requests on the assumption that all of them can move.
         found.elsewhere.room = 0.0;
     }
     let backends = service.backends.values();

@@ -95,6 +95,7 @@ impl Backend {
             stance: ArcSwap::from_pointee(AdmissionRule::pass()),
             avoid: Avoid::default(),
             interchangeable: ArcSwap::default(),
+            read_share: AtomicU32::new(0),
             needs_approval: AtomicBool::new(false),
             addresses: Addresses::default(),
             attachment: Attachment::default(),
@@ -218,6 +219,9 @@ pub struct SharedState {
     pub avoid: Avoid,
     /// The service's `failover.interchangeable` setting.
     pub(crate) interchangeable: ArcSwap<Interchangeable>,
+    /// The share of the demand that is reads, as the bits of an `f32`. It is kept up to date only
+    /// while the backend is throttled.
+    pub(crate) read_share: AtomicU32,
     /// Whether a failover needs an operator's approval.
     pub(crate) needs_approval: AtomicBool,
     /// The backend's endpoints and their addresses.

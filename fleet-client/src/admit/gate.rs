@@ -8,6 +8,7 @@
 mod admission;
 mod readmit;
 mod regions;
+mod shares;
 
 use std::{
     sync::{

@@ -115,6 +115,8 @@ pub struct BackendState {
     /// The number of recent requests per priority, as exponentially decaying counts. They give each
     /// priority's share of the traffic, which decides which priorities are shed.
     wanted: ByPriority,
+    /// The part of `wanted` that is reads.
+    wanted_reads: f64,
     wanted_at: Timestamp,
     /// Whether the other regions lack room for this backend's requests.
     is_alone: bool,
@@ -158,6 +160,7 @@ impl BackendState {
             retry_after_at: now,
             read_at: None,
             wanted: ByPriority::default(),
+            wanted_reads: 0.0,
             wanted_at: now,
             is_alone: false,
             taken_over: false,

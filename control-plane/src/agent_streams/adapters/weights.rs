@@ -104,11 +104,9 @@ impl Steering {
             });
             let mut region = region.unwrap_or_default();
             region.is_missing = !(asker.has)(name);
-            region.moves_whole = fleet
-                .file
-                .service(service.as_str())
-                .interchangeable
-                .moves_whole();
+            let interchangeable = fleet.file.service(service.as_str()).interchangeable;
+            region.moves_whole = interchangeable.moves_whole();
+            region.keeps_writes = interchangeable.keeps_writes();
             region.is_drained = steering.is_drained(name.region(), now);
             region
         };

@@ -155,11 +155,9 @@ impl Admission<'_> {
             // within that share when it arrived, so do not check it again.
             Treatment::Share(..) if self.has_waited(shard) => self.pass(shard),
             Treatment::Share(share, reason) => {
-                let rank = self.rank(shard, rule);
-                if rank < share {
-                    self.pass(shard)
-                } else {
-                    Err((reason, Some((rank - share) / (1.0 - share))))
+                match self.beyond_share(shard, rule, (share, reason)) {
+                    None => self.pass(shard),
+                    among => Err((reason, among)),
                 }
             }
             Treatment::Pass => self.pass(shard),

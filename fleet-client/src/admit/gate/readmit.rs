@@ -60,7 +60,9 @@ impl CoreGate {
         match rule.treatment(request.now, planned) {
             _ if rule.shadow || permit.is_trial() => true,
             Treatment::Pass => true,
-            Treatment::Share(share, _) => request.rank(&permit.shard, &rule) < share,
+            Treatment::Share(share, reason) => request
+                .beyond_share(&permit.shard, &rule, (share, reason))
+                .is_none(),
             Treatment::Trial(..) | Treatment::Refuse(_) => false,
         }
     }

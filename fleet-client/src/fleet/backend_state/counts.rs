@@ -106,7 +106,18 @@ impl BackendState {
         let fades = now.since(self.wanted_at).as_secs_f64() / MIX_LASTS.as_secs_f64();
         let left = ByPriority(self.wanted.0.map(|rate| rate * (-fades).exp()));
         self.wanted = left + delta.wanted();
+        // Demand also counts the requests that only looked for a trial lease.
+        let reads = delta.get(Tally::IdempotentDemand) as f64;
+        let share = reads / delta.get(Tally::Demand).max(1) as f64;
+        self.wanted_reads = self.wanted_reads * (-fades).exp() + share * delta.wanted().total();
         self.wanted_at = now;
+    }
+
+    /// Tells requests which share of the demand is reads, because a throttle moves those first.
+    pub(super) fn publish_read_share(&self) {
+        let share = (self.wanted_reads / self.wanted.total().max(f64::MIN_POSITIVE)).min(1.0);
+        let bits = (share as f32).to_bits();
+        self.backend.shared.read_share.store(bits, Relaxed);
     }
 
     /// Returns the number of requests that are waiting for response headers.

@@ -62,6 +62,9 @@ impl BackendState {
             now,
         });
         let mut rule = self.throttle(rule, context);
+        if rule.throttle().is_some() {
+            self.publish_read_share();
+        }
         // Retry-After depends on how long traffic takes to ramp up after a recovery. A backend with
         // no alternative region has a separate ramp duration (zero by default), so use that
         // duration here.
