@@ -115,7 +115,10 @@ impl Settings {
             one_of(&[("lax", SameSite::Lax), ("none", SameSite::None)]),
         );
         section(fields, "retry", |f| {
-            retry(f, self.service.retry.get_or_insert_default());
+            let settings = self.service.retry.get_or_insert_default();
+            self.service.fixed_max_retries |=
+                f.read("max_retries", &mut settings.max_retries, count(0..=10));
+            retry(f, settings);
             f.read("statuses", &mut self.service.retry_statuses, |at| {
                 list(at, |at| count(500..=599)(at).map(|status| status as u16))
             });
@@ -371,7 +374,6 @@ fn ejection(fields: &mut Fields<'_>, out: &mut Ejection) {
 }
 
 fn retry(fields: &mut Fields<'_>, out: &mut Retry) {
-    fields.read("max_retries", &mut out.max_retries, count(0..=10));
     fields.read("budget_percent", &mut out.budget_percent, |at| {
         positive_number(100.0)(at).inspect(|percent| slips::percent(at, *percent))
     });

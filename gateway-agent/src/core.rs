@@ -32,6 +32,7 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     attached::{Dialing, Proxy},
     backend::{
+        broken,
         connections::Connections,
         discovery,
         endpoints::{Endpoints, Share},
@@ -130,6 +131,8 @@ pub(crate) struct Retries {
     /// endpoint rejected it, the request hangs, or its connection failed. Such a resend always goes
     /// to a different endpoint or region.
     pub(crate) configured: bool,
+    /// The number of times that a request is resent after its connection has broken.
+    pub(crate) after_breaks: u32,
     /// Whether the service has more than one region.
     pub(crate) regions: bool,
     /// The retries of all cores.
@@ -341,6 +344,11 @@ fn retries(
         .and_then(|service| service.regions.first());
     let of_agent = first.map(|backend| Dialing::of(&backend.shared).retries.clone());
     Some(Rc::new(Retries {
+        after_breaks: if service.fixed_max_retries {
+            settings.max_retries
+        } else {
+            broken::RESENDS
+        },
         settings,
         configured: service.retry.is_some(),
         regions,
@@ -350,6 +358,11 @@ fn retries(
 }
 
 impl Upstream {
+    /// Returns the backend's state that all cores share.
+    pub(crate) fn state(&self) -> &fleet_client::admit::backend::SharedState {
+        &self.shared.shared
+    }
+
     /// Returns the index by which routes and permits refer to this backend.
     pub(crate) fn index(&self) -> BackendIndex {
         self.shared.index

@@ -7,7 +7,7 @@
 pub(crate) mod calls;
 mod forwarding;
 mod totals;
-mod traced;
+pub(crate) mod traced;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,6 +3,8 @@
 //! Every replica receives all agents' samples, so each applies [the rule](breaker_core::kinds) and
 //! tells its own agents. Nothing is stored: a move that a replica no longer repeats expires.
 
+mod suspects;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
@@ -18,7 +20,9 @@ use breaker_core::{
 use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 
+use self::suspects::Suspects;
 use crate::{
+    aggregation::traffic::traced::Traced,
     decisions::DecisionContext,
     state::{config::ActiveConfig, events, shutdown::pause},
 };
@@ -63,9 +67,12 @@ struct Known {
 pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let ctx = ctx.as_ref();
     let mut backends = Backends::default();
+    let mut suspects = Suspects::default();
     while pause(ctx, EVERY).await {
         let Some(fleet) = ctx.config() else { continue };
-        let changes = backends.decide(ctx, &fleet);
+        let traced = ctx.traffic().take_traced();
+        let suspected = suspects.take_new(&traced, ctx.clock().now());
+        let changes = backends.decide(ctx, &fleet, traced);
         backends.tell(ctx);
         let sent = backends.known.iter();
         let sent = sent.filter_map(|(name, known)| Some((name.clone(), known.sent.clone()?)));
@@ -79,6 +86,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
                 events::append(ctx, name, vec![event]).await;
             }
         }
+        suspects::record(ctx, &fleet, suspected).await;
     }
 }
 
@@ -87,8 +95,8 @@ impl Backends {
         &mut self,
         ctx: &dyn DecisionContext,
         fleet: &ActiveConfig,
+        mut traced: BTreeMap<BackendName, Traced>,
     ) -> Vec<(BackendName, Change)> {
-        let mut traced = ctx.traffic().take_traced();
         for name in traced.keys() {
             self.known.entry(name.clone()).or_default();
         }
@@ -189,11 +197,8 @@ fn wire(name: &BackendName, kinds: &Kinds, agents: u32, now: Timestamp) -> v1::M
     message
 }
 
-fn describe(fleet: &ActiveConfig, name: &BackendName, change: &Change) -> String {
-    let (kind, group) = match change {
-        Change::Moved(failing) => (failing.kind, failing.group),
-        Change::Served(moved) | Change::Unused(moved) => (moved.kind, moved.group),
-    };
+/// Names the requests of one group by their method and route.
+fn requests_of(fleet: &ActiveConfig, group: u32) -> String {
     let method_on = |route| {
         Method::ALL
             .into_iter()
@@ -207,9 +212,17 @@ fn describe(fleet: &ActiveConfig, name: &BackendName, change: &Change) -> String
             entry.route.conditions()
         ))
     });
-    let mut requests = on_route
+    on_route
         .or_else(|| method_on(0).map(|method| format!("{} requests", method.as_str())))
-        .unwrap_or_else(|| "requests".to_owned());
+        .unwrap_or_else(|| "requests".to_owned())
+}
+
+fn describe(fleet: &ActiveConfig, name: &BackendName, change: &Change) -> String {
+    let (kind, group) = match change {
+        Change::Moved(failing) => (failing.kind, failing.group),
+        Change::Served(moved) | Change::Unused(moved) => (moved.kind, moved.group),
+    };
+    let mut requests = requests_of(fleet, group);
     if kind != u64::from(group) {
         requests = format!("{requests} for one URL (hash {kind:016x})");
     }

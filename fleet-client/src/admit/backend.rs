@@ -43,7 +43,7 @@ use crate::{
             baseline::Baselines, long_polls::LongPolls, round_trip::RoundTrip, stall::Stall,
             streams::Streams,
         },
-        outliers::{endpoints::FailedEndpoints, samples::Moved},
+        outliers::{endpoints::FailedEndpoints, samples::Moved, suspects::Suspects},
         permit::Permit,
         rule::AdmissionRule,
         samples::Samples,
@@ -122,6 +122,7 @@ impl Backend {
             answered_ms: AtomicU64::new(0),
             failing: AtomicBool::new(false),
             moved: Moved::default(),
+            suspects: Suspects::default(),
             failed_endpoints: FailedEndpoints::default(),
             shuts: AtomicU32::new(0),
             wake,
@@ -272,6 +273,9 @@ pub struct SharedState {
     /// The URLs whose requests try other regions first, because those URLs fail only at this
     /// backend.
     pub moved: Moved,
+    /// The requests that may crash endpoints.
+    #[doc(hidden)]
+    pub suspects: Suspects,
     pub(crate) failed_endpoints: FailedEndpoints,
     /// The number of times that the backend's breaker has opened at this agent.
     pub(crate) shuts: AtomicU32,

@@ -7,3 +7,4 @@ pub(crate) mod endpoints;
 pub mod prefixes;
 pub mod samples;
 pub(crate) mod served;
+pub(crate) mod suspects;

@@ -167,6 +167,14 @@ impl Link {
         self.rows(vec![report]);
     }
 
+    /// Queues the groups of the requests that may crash endpoints of the backend `name`.
+    pub(super) fn suspects(&self, name: &BackendName, groups: Vec<u32>) {
+        let mut report = v1::AttemptsReport::default();
+        report.backend = name.to_string();
+        report.suspects = groups;
+        self.rows(vec![report]);
+    }
+
     /// Queues `reports` in a message of their own, or drops them if the queue is full.
     pub(super) fn rows(&self, reports: Vec<v1::AttemptsReport>) {
         if !reports.is_empty() {

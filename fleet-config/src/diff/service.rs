@@ -45,6 +45,7 @@ pub(super) fn show(service: &Service) -> Shown {
         priority,
         trusted_callers,
         retry,
+        fixed_max_retries,
         retry_statuses,
         quota,
         fallback,
@@ -86,9 +87,11 @@ pub(super) fn show(service: &Service) -> Shown {
     let backends = backends
         .iter()
         .map(|(region, backend)| (region, show_backend(backend)));
-    let retry = retry
-        .as_ref()
-        .map(|retry| sections::retry(retry).and("statuses", any(retry_statuses)));
+    let retry = retry.as_ref().map(|retry| {
+        sections::retry(retry)
+            .and("statuses", any(retry_statuses))
+            .fixed("max_retries", *fixed_max_retries)
+    });
     let fallback = fallback.as_ref().map(|kept| {
         sections::fallback(kept)
             .and("credential_headers", any(credential_headers))

@@ -89,6 +89,9 @@ pub struct Service {
     pub trusted_callers: Vec<crate::AddressRange>,
     /// The settings for retrying failed requests.
     pub retry: Option<Retry>,
+    /// Whether the file sets `retry.max_retries` explicitly. If so, that number also applies to a
+    /// request whose connections keep breaking.
+    pub fixed_max_retries: bool,
     /// The HTTP statuses after which a request is retried. If empty, the default list of statuses
     /// applies.
     pub retry_statuses: Vec<u16>,

@@ -86,6 +86,14 @@ impl Failure {
         self.remote_http2_error().is_some_and(h2::Error::is_go_away)
     }
 
+    /// Returns whether the connection or stream broke while the endpoint may have been processing the
+    /// request. An endpoint that turns a stream away is still running.
+    pub(crate) fn is_broken_connection(&self) -> bool {
+        matches!(self, Self::Reset(error) if !error.is_canceled())
+            && !self.is_go_away()
+            && !self.is_refused_stream()
+    }
+
     /// Returns the HTTP/2 error if this failure was caused by an RST_STREAM or GOAWAY frame from
     /// the endpoint, or `None` for any other failure.
     fn remote_http2_error(&self) -> Option<&h2::Error> {

@@ -19,6 +19,7 @@ use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use crate::backend::{
+    broken,
     deliver::is_event_stream,
     exchange::SendingPermit,
     failure::Failure,
@@ -137,7 +138,9 @@ pub(super) async fn hold(
             return Ok(answered);
         }
     };
-    let spare = answered.spare.filter(|_| call.trip.is_repeatable);
+    let spare = broken::copy_to_resend(answered.spare, &why, call.trip, sending);
+    // The response had begun, so even a GOAWAY does not show that the request was not processed.
+    let spare = spare.filter(|_| call.trip.is_repeatable);
     Err(Failed {
         why,
         again: spare.map(|spare| spare.unpack()),

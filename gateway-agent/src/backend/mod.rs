@@ -3,6 +3,7 @@
 
 mod abandoned;
 pub(crate) mod auth_pool;
+pub(crate) mod broken;
 pub(crate) mod connection;
 pub(crate) mod connections;
 pub(crate) mod deliver;

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::backend::{
     abandoned::KeptOpen,
+    broken,
     connection::{Connection, Unsent},
     exchange::SendingPermit,
     failure::Failure,
@@ -38,7 +39,10 @@ pub(super) async fn attempt(
 ) -> Result<Answered, Failed> {
     let protocol = protocol_of(&request);
     let made = call.trip.connected.take().map(|connection| *connection);
-    let Some(mut connection) = made.or_else(|| pool.take(protocol, now, call.trip.tie)) else {
+    // A pooled connection may already be dead, and its breaking would count against the request.
+    let may_reuse = call.trip.breaks.get() == 0 || call.trip.tie.is_some();
+    let pooled = || may_reuse.then(|| pool.take(protocol, now, call.trip.tie))?;
+    let Some(mut connection) = made.or_else(pooled) else {
         let afresh = attempt_afresh(pool, protocol, timeouts, request, call, sending);
         return afresh.boxed_local().await;
     };
@@ -67,7 +71,7 @@ pub(super) async fn attempt(
         }
         Err(failure) => failure,
     };
-    let spare = spare.filter(|_| is_safe_to_resend(&failure.why, call));
+    let spare = failure.copy_to_resend(spare, call, sending);
     let stale = connection.reused && went_stale(&failure.why, &connection);
     let once_more = match (failure.unsent, spare) {
         (Some(request), _) if connection.reused => request,
@@ -87,12 +91,6 @@ pub(super) async fn attempt(
     };
     let afresh = attempt_afresh(pool, protocol, timeouts, once_more, call, sending);
     afresh.boxed_local().await
-}
-
-/// Returns whether a request that was written to a connection may be sent again after this failure.
-/// Otherwise its copy is dropped, so that no later step can resend, retry or move the request.
-fn is_safe_to_resend(why: &Failure, call: &Call<'_>) -> bool {
-    call.trip.is_repeatable || why.is_go_away()
 }
 
 /// Returns the HTTP version to use for sending `request`.
@@ -199,7 +197,7 @@ pub(super) async fn attempt_afresh(
             first: None,
         }),
         Err(failure) => {
-            let spare = spare.filter(|_| is_safe_to_resend(&failure.why, call));
+            let spare = failure.copy_to_resend(spare, call, sending);
             Err(Failed {
                 why: failure.why,
                 again: failure.unsent.or(spare.map(|spare| spare.unpack())),
@@ -213,6 +211,19 @@ pub(super) async fn attempt_afresh(
 struct FailedSend {
     why: Failure,
     unsent: Option<Box<Request<Upload>>>,
+}
+
+impl FailedSend {
+    /// Returns the `spare` copy of a request that was written, if it may be sent again.
+    fn copy_to_resend(
+        &self,
+        spare: Option<Box<RetryCopy>>,
+        call: &Call<'_>,
+        sending: &SendingPermit,
+    ) -> Option<Box<RetryCopy>> {
+        let was_written = self.unsent.is_none();
+        was_written.then(|| broken::copy_to_resend(spare, &self.why, call.trip, sending))?
+    }
 }
 
 pub(super) type Sent = Result<Box<Response<Incoming>>, Unsent>;

@@ -453,7 +453,7 @@ impl<'a> Attempts<'a> {
             return false;
         };
         let since = self.trip.core.gate.now() - REACHABLE_FOR;
-        let is_silent = !self.upstream.shared.shared.has_responded_since(since);
+        let is_silent = !self.upstream.state().has_responded_since(since);
         !self.has_responded
             && (!self.upstream.endpoints.has_other(&self.tried, true)
                 || (is_silent && self.has_tried_many(error)))

@@ -59,6 +59,8 @@ pub(crate) struct Trip<'a> {
     pub(crate) connected: Cell<Option<Box<Connection>>>,
     /// The number of times the request was resent because an HTTP/2 endpoint did not process it.
     pub(crate) resends: Cell<u8>,
+    /// The number of connections that broke after the request was written to them.
+    pub(crate) breaks: Cell<u32>,
     /// Whether the request's `Idempotency-Key` was sent again while an earlier attempt may still
     /// have been running.
     has_duplicate_key: Cell<bool>,
@@ -116,6 +118,7 @@ impl<'a> Trip<'a> {
             moved: Cell::new(None),
             connected: Cell::new(None),
             resends: Cell::new(0),
+            breaks: Cell::new(0),
             has_duplicate_key: Cell::new(false),
         }
     }

@@ -72,6 +72,10 @@ impl Control {
             if hot.is_some_and(|hot| backend_state.unreported.is_left_over(now, hot)) {
                 self.agenda.awake.insert(name.clone());
             }
+            let suspects = backend_state.backend.shared.suspects.take_groups();
+            if let Some(link) = self.link.as_ref().filter(|_| !suspects.is_empty()) {
+                link.suspects(&name, suspects);
+            }
             if backend_state.drain(now) || !backend_state.is_quiet() {
                 self.refresh(&name, now);
             } else if backend_state.is_awake(now) {

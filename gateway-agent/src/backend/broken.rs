@@ -1,0 +1,47 @@
+//! Limits how often a request is resent after its connection has broken.
+//!
+//! The endpoint is usually at fault, but the request may also have crashed it, as an export that
+//! exhausts the memory does. Each resend would then crash another endpoint. A request that breaks a
+//! second connection therefore fails, and is reported to the operator.
+
+use fleet_client::admit::latency::request_class::without_identifiers;
+
+use crate::{
+    backend::{exchange::SendingPermit, failure::Failure, retry_copy::RetryCopy},
+    request::trip::Trip,
+};
+
+/// The number of resends after broken connections, unless the service sets `retry.max_retries`.
+pub(crate) const RESENDS: u32 = 1;
+
+/// Returns the copy of a request that was written to a connection, if it may be sent again after this
+/// failure. Otherwise the copy is dropped, so that no later step can resend, retry or move the request.
+pub(super) fn copy_to_resend(
+    copy: Option<Box<RetryCopy>>,
+    why: &Failure,
+    trip: &Trip<'_>,
+    sending: &SendingPermit,
+) -> Option<Box<RetryCopy>> {
+    let copy = copy.filter(|_| trip.is_repeatable || why.is_go_away());
+    if !why.is_broken_connection() {
+        return copy;
+    }
+    let breaks = trip.breaks.get() + 1;
+    trip.breaks.set(breaks);
+    let upstream = sending.with(|permit| trip.table.upstream(permit.backend()))?;
+    let retries = upstream.retries.as_ref();
+    if breaks <= retries.map_or(RESENDS, |retries| retries.after_breaks) {
+        return copy;
+    }
+    let suspects = &upstream.state().suspects;
+    if suspects.add(&trip.info.kind, trip.core.gate.now()) {
+        let (method, path) = copy
+            .as_ref()
+            .map(|copy| copy.method_and_path())
+            .unwrap_or_default();
+        let path = without_identifiers(path);
+        tracing::warn!(backend = %upstream.name, method, path, breaks, "a request's connection broke \
+             each time that it was sent, so it is not sent again; it may crash endpoints");
+    }
+    None
+}
