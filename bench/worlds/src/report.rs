@@ -29,7 +29,7 @@ const FAR: f64 = 12.0;
 /// places.
 type Column = (&'static str, fn(&Score) -> f64, usize);
 
-const COLUMNS: [Column; 13] = [
+const COLUMNS: [Column; 14] = [
     ("good %", |score| score.good, 1),
     ("waited s", |score| score.waited, 2),
     ("critical %", |score| score.by_priority[0], 1),
@@ -39,6 +39,7 @@ const COLUMNS: [Column; 13] = [
     ("refused %", |score| score.refused, 1),
     ("late %", |score| score.late, 1),
     ("moved %", |score| score.moved, 1),
+    ("writes moved %", |score| score.writes_moved, 1),
     ("needless %", |score| score.needless, 1),
     ("p50 ms", |score| score.p50, 0),
     ("p99 ms", |score| score.p99, 0),
@@ -264,6 +265,7 @@ fn typical(all: &[Compared], side: usize) -> Score {
         refused: mean(|score| score.refused),
         late: mean(|score| score.late),
         moved: mean(|score| score.moved),
+        writes_moved: mean(|score| score.writes_moved),
         needless: mean(|score| score.needless),
         p50: spread(all, side, |score| score.p50)[1],
         p99: spread(all, side, |score| score.p99)[1],

@@ -38,6 +38,8 @@ pub(crate) struct Score {
     pub(crate) late: f64,
     /// The percentage of requests that were served by a region other than the gateway's first.
     pub(crate) moved: f64,
+    /// The percentage of writes that were served by a region other than the gateway's first.
+    pub(crate) writes_moved: f64,
     /// The median latency of successful responses, in milliseconds.
     pub(crate) p50: f64,
     pub(crate) p99: f64,
@@ -96,10 +98,11 @@ impl Score {
         let refused = calls
             .iter()
             .filter(|(_, outcome)| outcome.answer == Answer::Refused);
-        let moved = calls.iter().map(|(call, outcome)| match outcome.answer {
+        let has_moved = |(call, outcome): &(&Call, &Outcome)| match outcome.answer {
             Answer::From { region, .. } => region != stage.order(call.agent)[0],
             Answer::Refused | Answer::Broken | Answer::Late | Answer::Unsent => false,
-        });
+        };
+        let writes = calls.iter().filter(|(call, _)| !call.kind.method.is_safe());
         let good = calls.iter().filter(|(_, outcome)| outcome.answer.is_good());
         let mut took: Vec<_> = good.map(|(_, outcome)| outcome.took * 1e3).collect();
         Self {
@@ -111,7 +114,8 @@ impl Score {
             busy: 100.0 * mean(refused.map(|(_, outcome)| outcome.busy)),
             refused: percent(answers().map(|answer| answer == Answer::Refused)),
             late: percent(answers().map(|answer| answer == Answer::Late)),
-            moved: percent(moved),
+            moved: percent(calls.iter().map(has_moved)),
+            writes_moved: percent(writes.map(has_moved)),
             p50: quantile(&mut took, 0.5),
             p99: quantile(&mut took, 0.99),
             reached_dead: run.reached_dead.into(),

@@ -12,6 +12,7 @@ mod sharing;
 mod site;
 mod sizes;
 mod standbys;
+mod writes;
 
 use std::sync::Arc;
 

@@ -96,6 +96,32 @@ fn percents(weights: Option<Weights>) -> Vec<(u32, u32)> {
 }
 
 #[test]
+fn a_throttle_moves_a_proxys_traffic_only_if_its_writes_may_move() {
+    for (is_slow, keeps_writes, expected) in [
+        (true, false, [(60, 0), (40, 0)]),
+        (false, false, [(60, 0), (40, 0)]),
+        (true, true, [(100, 0), (0, 0)]),
+        (false, true, [(100, 40), (0, 0)]),
+    ] {
+        let mut breaker = Breaker::new(1, NOW);
+        breaker.slow = is_slow;
+        breaker.throttle = Some(breaker_core::throttle::Throttle {
+            admission: 0.6,
+            since: NOW,
+            changed: NOW,
+            told: 0.6,
+        });
+        let (policy, pop) = (BreakerPolicy::default(), PopId::new("p").expect("a name"));
+        let mut home = Region::of(&breaker, &policy, &pop, Recent::default(), NOW);
+        home.keeps_writes = keeps_writes;
+        let regions = [home, Region::default()];
+        assert_eq!(percents(in_order(&regions)), expected);
+        let bands = [(1.0, 0.0), (0.0, 1.0)];
+        assert_eq!(percents(planned(&bands, &regions)), expected);
+    }
+}
+
+#[test]
 fn a_proxy_is_told_nothing_while_all_is_well_or_in_shadow() {
     let well = [Region::default(), Region::default()];
     assert_eq!(in_order(&well), None);

@@ -5,6 +5,7 @@
 mod candidate;
 mod diversions;
 mod explain;
+mod kept_writes;
 mod overview;
 mod problems;
 mod render;

@@ -2,7 +2,7 @@
 
 use breaker_core::backpressure::Grant;
 
-use super::*;
+use super::{plans::about, *};
 use crate::admit::backend::SharedState;
 
 /// Returns two agents with this `failover.interchangeable`: one without a failover plan, and one
@@ -19,7 +19,7 @@ fn home(rig: &Rig) -> Arc<SharedState> {
     rig.service().regions[0].shared.clone()
 }
 
-/// Returns whether a repeatable request moves, and whether another request does.
+/// Returns whether a read moves, and whether a write does.
 fn moves(rig: &Rig) -> [bool; 2] {
     [true, false].map(|idempotent| {
         let info = RequestInfo {
@@ -40,8 +40,8 @@ fn limit(rig: &Rig, served: f64) {
 }
 
 #[test]
-fn a_suspicion_moves_only_repeatable_requests_by_default() {
-    let suspicions: [fn(&Rig); 4] = [
+fn a_slow_or_full_region_loses_only_its_reads_by_default() {
+    let suspicions: [fn(&Rig); 5] = [
         |rig| assert!(home(rig).avoid.slow(rig.now(), secs(60))),
         |rig| assert!(home(rig).avoid.resets(rig.now())),
         |rig| {
@@ -52,6 +52,7 @@ fn a_suspicion_moves_only_repeatable_requests_by_default() {
             }
         },
         |rig| limit(rig, 1.0),
+        |rig| limit(rig, 0.5),
     ];
     for (setting, expected) in [
         ("for_repeatable", [true, false]),
@@ -62,6 +63,9 @@ fn a_suspicion_moves_only_repeatable_requests_by_default() {
             for rig in rigs(setting) {
                 suspect(&rig);
                 assert_eq!(moves(&rig), expected, "{setting}, suspicion {nth}");
+                let (write, from) = (RequestInfo::default(), home(&rig).index);
+                let retry = rig.gate.readmit(&rig.service(), &write, from, &[]);
+                assert_eq!(retry.is_some(), expected[1], "{setting}, suspicion {nth}");
             }
         }
     }
@@ -69,10 +73,9 @@ fn a_suspicion_moves_only_repeatable_requests_by_default() {
 
 #[test]
 fn proof_moves_every_request_unless_traffic_moves_as_a_whole() {
-    let proofs: [fn(&mut Rig); 3] = [
+    let proofs: [fn(&mut Rig); 2] = [
         |rig| rig.decide_for("a", decision(0, open())),
         |rig| assert!(home(rig).avoid.set_unhealthy(true)),
-        |rig| limit(rig, 0.5),
     ];
     for (setting, expected) in [("for_repeatable", true), ("false", false)] {
         for (nth, prove) in proofs.iter().enumerate() {
@@ -92,34 +95,75 @@ fn proof_moves_every_request_unless_traffic_moves_as_a_whole() {
 }
 
 #[test]
-fn a_limit_delays_a_request_until_the_overload_has_once_been_sustained() {
+fn a_write_waits_at_the_limit_however_long_the_overload_lasts() {
     for rig in rigs("for_repeatable") {
-        let waits = || matches!(rig.info(&RequestInfo::default()), Err(Denied::Full(_)));
-        limit(&rig, 1.0);
-        assert!(waits());
         limit(&rig, 0.5);
-        limit(&rig, 1.0);
-        assert_eq!(moves(&rig), [true; 2]);
-        home(&rig).queue.follow(None, rig.now());
-        limit(&rig, 1.0);
-        assert!(waits());
+        let mut grant = Grant::default();
+        (grant.served, grant.falls_behind) = ([0.5; 4], true);
+        for second in 1..60 {
+            let now = rig.now() + secs(second);
+            home(&rig).queue.follow(Some(grant), now);
+            let write = rig.info(&RequestInfo::default());
+            assert!(matches!(write, Err(Denied::Full(_))), "{second}");
+        }
     }
 }
 
 #[test]
-fn a_backlog_must_grow_for_two_seconds_without_a_break() {
-    let [rig, _] = rigs("for_repeatable");
-    limit(&rig, 1.0);
-    let mut grant = Grant::default();
-    grant.served = [1.0; 4];
-    for (second, falls_behind) in (1..).zip([true, true, false, true, true, true]) {
-        assert_eq!(moves(&rig), [true, false], "{second}");
-        grant.falls_behind = falls_behind;
-        home(&rig)
-            .queue
-            .follow(Some(grant), rig.now() + secs(second));
+fn a_throttle_gives_writes_the_share_of_the_reads_that_can_leave() {
+    let read = RequestInfo {
+        idempotent: true,
+        ..RequestInfo::default()
+    };
+    // Each list has the requests in the three regions, and then the rejected ones.
+    for (throttle, headroom, reads, writes) in [
+        (0.6, 1.0, [20, 80, 0, 0], [100, 0, 0, 0]),
+        (0.3, 1.0, [0, 100, 0, 0], [60, 0, 0, 40]),
+        (0.5, 0.2, [30, 40, 0, 30], [70, 0, 0, 30]),
+        (0.5, 0.0, [50, 0, 0, 50], [50, 0, 0, 50]),
+    ] {
+        let mut rig = Rig::of(three_regions(""));
+        rig.connect();
+        rig.steer(plan([(1.0, 0.0), (0.0, headroom), (0.0, 0.0)]));
+        for info in [&read, &RequestInfo::default()] {
+            rig.send(5000, info);
+        }
+        let throttled = v1::Decision {
+            throttle: Some(throttle),
+            ..decision(0, closed())
+        };
+        rig.decide_for("a", throttled);
+        about(&rig.send(100, &read), &reads);
+        about(&rig.send(100, &RequestInfo::default()), &writes);
     }
-    assert_eq!(moves(&rig), [true; 2]);
+}
+
+#[test]
+fn the_control_plane_moves_most_reads_until_it_says_otherwise_or_falls_silent() {
+    let read = RequestInfo {
+        idempotent: true,
+        ..RequestInfo::default()
+    };
+    let tell = |rig: &mut Rig, valid_for: Option<Duration>| {
+        let mut message = v1::MovedReads::default();
+        message.backend = "pay/a".to_owned();
+        message.valid_for = valid_for.map(prost);
+        message.staying = 0.05;
+        let now = rig.now();
+        rig.control.take_moved_reads(&[message], now);
+    };
+    for mut rig in rigs("for_repeatable") {
+        rig.decide_for("a", decision(0, closed()));
+        tell(&mut rig, Some(secs(2)));
+        let stayed = rig.send(2000, &read)[0];
+        assert!((30..200).contains(&stayed), "{stayed}");
+        assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
+        tell(&mut rig, None);
+        assert_eq!(rig.send(10, &read), [10, 0, 0, 0]);
+        tell(&mut rig, Some(secs(2)));
+        rig.pass(secs(3));
+        assert_eq!(rig.send(10, &read), [10, 0, 0, 0]);
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn planned(parts: [(f64, f64); 3]) -> Rig {
 }
 
 /// Asserts that each count is within 3 of the expected one.
-fn about(found: &[usize], expected: &[usize]) {
+pub(super) fn about(found: &[usize], expected: &[usize]) {
     let near = |(found, expected): (&usize, &usize)| found.abs_diff(*expected) <= 3;
     let alike = found.len() == expected.len();
     let near = alike && found.iter().zip(expected).all(near);

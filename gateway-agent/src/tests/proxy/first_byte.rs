@@ -50,12 +50,15 @@ async fn taught(settings: &str, request: &str) -> (Rig, Scripted) {
 
 #[tokio::test]
 async fn work_without_a_first_byte_is_overdue_and_then_abandoned() {
-    let (rig, backend) = taught(SLOW, POST).await;
-    let (client, _upstream) = open(&rig, &backend, POST, EVENTS).await;
-    rig.counted("r", Tally::Overdue, 1).await;
-    drop(client);
-    rig.counted("r", Tally::Abandoned, 1).await;
-    assert_eq!(rig.served(Tally::Abandoned), 1);
+    let repeatable = format!("routes: [{{path_prefix: /, repeatable: true}}]\n    {SLOW}");
+    for settings in [SLOW, &repeatable] {
+        let (rig, backend) = taught(settings, POST).await;
+        let (client, _upstream) = open(&rig, &backend, POST, EVENTS).await;
+        rig.counted("r", Tally::Overdue, 1).await;
+        drop(client);
+        rig.counted("r", Tally::Abandoned, 1).await;
+        assert_eq!(rig.served(Tally::Abandoned), 1);
+    }
 }
 
 #[tokio::test]

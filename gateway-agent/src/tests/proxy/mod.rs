@@ -5,6 +5,7 @@ mod answers;
 mod backpressure;
 mod beside;
 mod bodies;
+mod broken;
 mod chain;
 mod checks;
 mod connections;
@@ -53,6 +54,7 @@ mod uploads;
 mod upstream_tls;
 mod waiting;
 mod websocket;
+mod writes;
 
 /// A request without a body.
 const GET: &str = "GET / HTTP/1.1\r\nhost: a.example\r\n\r\n";

@@ -13,16 +13,16 @@ use super::{
 };
 
 const BUSY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
-const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+pub(super) const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
 
-async fn status(rig: &Rig, request: &str) -> String {
+pub(super) async fn status(rig: &Rig, request: &str) -> String {
     let mut client = rig.client().await;
     client.write(request).await;
     client.head().await["http/1.1 ".len()..][..3].to_owned()
 }
 
 /// Starts an agent with the endpoints `near` in region `r`, and a second region `far`.
-fn with_far(near: &[std::net::SocketAddr], far: &Same, settings: &str) -> Rig {
+pub(super) fn with_far(near: &[std::net::SocketAddr], far: &Same, settings: &str) -> Rig {
     let far = format!(
         "backends: {{far: {{endpoints: ['http://{}']}}, ",
         far.address

@@ -13,7 +13,7 @@ use rampmeter_api::{
 };
 use tonic::Status;
 
-use super::{decode, diversions, render, services};
+use super::{decode, diversions, kept_writes, render, services};
 use crate::{
     agent_streams::adapters::weights,
     aggregation::{AggregationContext, snapshots::BackendSnapshot},
@@ -120,6 +120,13 @@ pub(super) async fn explain(
         text.push_str(&format!(" The backend has a bulkhead: {cap}."));
     }
     text.push_str(&diverted);
+    text.push_str(&kept_writes::sentence(
+        plane,
+        fleet,
+        name,
+        (breaker, policy),
+        is_slow,
+    ));
     if let Some(seen) = &seen {
         // Describe the backend's throttle, unless it was set because the backend is slow and the
         // text already describes a concurrency limit. Such a throttle only imitates that limit for

@@ -1,0 +1,151 @@
+//! Tests that writes stay in a region that serves them, and leave one that does not.
+
+use std::{ops::Range, sync::Arc};
+
+use super::parse;
+use crate::{
+    gateways::Side::Rampmeter,
+    log::Log,
+    model::{Stage, callers::Run},
+    score::Score,
+};
+
+/// A site whose requests are 30 % writes. Its fault lasts from the 15th to the 35th second.
+const SITE: &str = "site on=region pops=2 cores=1 rate=30 paths=4 warm=15 lasts=20 end=45";
+
+struct Played {
+    stage: Arc<Stage>,
+    run: Run,
+    log: Log,
+}
+
+impl Played {
+    fn new(words: &str, interchangeable: &str) -> Self {
+        let mut world = parse(words).unwrap();
+        world.yaml = format!("failover: {{interchangeable: {interchangeable}}}");
+        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+        let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
+        Self { stage, run, log }
+    }
+
+    fn by_default(words: &str) -> Self {
+        Self::new(words, "for_repeatable")
+    }
+
+    fn during(&self, seconds: Range<f64>) -> Score {
+        Score::during(&self.stage, &self.run, seconds)
+    }
+
+    fn score(&self) -> Score {
+        Score::of(&self.stage, &self.run)
+    }
+
+    fn says(&self, words: &str) -> bool {
+        let lines = self.log.lines();
+        lines.iter().any(|line| line.message.contains(words))
+    }
+}
+
+#[test]
+fn a_slow_region_loses_its_reads_until_it_is_quick_again_in_a_fleet_of_any_size() {
+    for agents in [2, 30] {
+        let played = Played::by_default(&format!("{SITE} how=slow agents={agents}"));
+        let (all, slow) = (played.score(), played.during(18.0..33.0));
+        assert_eq!((all.served(), all.writes_moved), (100.0, 0.0), "{agents}");
+        assert!(slow.moved > 60.0, "{agents}: {slow:?}");
+        assert_eq!(played.during(37.0..45.0).moved, 0.0, "{agents}");
+        assert!(played.says("Writes stay with the slow backend although"));
+    }
+}
+
+#[test]
+fn an_agent_without_a_control_plane_moves_and_returns_the_reads_by_itself() {
+    let played = Played::by_default(&format!("{SITE} how=slow agents=2 plane=0"));
+    let slow = played.during(22.0..33.0);
+    assert_eq!(played.score().writes_moved, 0.0);
+    assert!(slow.moved > 60.0, "{slow:?}");
+    assert_eq!(played.during(38.0..45.0).moved, 0.0);
+}
+
+#[test]
+fn a_slow_region_loses_everything_or_nothing_if_the_key_is_set() {
+    let world = format!("{SITE} how=slow agents=4");
+    let slow = Played::new(&world, "true").during(19.0..33.0);
+    assert!(slow.writes_moved > 90.0, "{slow:?}");
+    let played = Played::new(&world, "false");
+    let all = played.score();
+    assert_eq!((all.good, all.moved), (100.0, 0.0));
+    assert!(played.says("because failover.interchangeable is false"));
+}
+
+#[test]
+fn a_threshold_for_slow_calls_moves_no_writes_either() {
+    let mut world = parse(&format!("{SITE} how=slow agents=4")).unwrap();
+    world.yaml = "breaker: {slow_call_duration: 500ms}".into();
+    let stage = Arc::new(Stage::new(world));
+    let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
+    assert!(score.writes_moved == 0.0 && score.moved > 30.0, "{score:?}");
+}
+
+#[test]
+fn reads_return_to_a_service_without_writes() {
+    let world = "cold regions=2 requests=reports times=20 cap=0 rate=20 agents=4 lasts=20 end=55";
+    let played = Played::by_default(world);
+    let (start, end) = (played.stage.world.warm, played.stage.world.end);
+    let slow = played.during(start + 8.0..start + 20.0);
+    assert!(slow.moved > 90.0, "{slow:?}");
+    assert_eq!(played.during(start + 33.0..end).moved, 0.0);
+}
+
+#[test]
+fn a_region_that_responds_to_nobody_loses_its_writes_within_about_five_seconds() {
+    for (fleet, interchangeable, within) in [
+        ("agents=2", "for_repeatable", 5.0),
+        ("agents=30", "for_repeatable", 5.0),
+        ("agents=2", "false", 5.0),
+        ("agents=2 plane=0", "for_repeatable", 5.5),
+    ] {
+        let played = Played::new(&format!("{SITE} how=hang {fleet}"), interchangeable);
+        let score = played.during(15.0 + within..35.0);
+        assert!(score.writes_moved > 97.0, "{fleet}: {score:?}");
+    }
+}
+
+#[test]
+fn writes_leave_a_region_that_responds_after_most_clients_have_given_up() {
+    let world = "cold regions=2 requests=site times=40 cap=0 deadline=1 agents=2 lasts=20 end=40";
+    let played = Played::by_default(world);
+    let start = played.stage.world.warm;
+    let score = played.during(start + 6.0..start + 20.0);
+    assert!(score.writes_moved > 80.0, "{score:?}");
+}
+
+#[test]
+fn reads_make_room_for_writes_in_an_overload() {
+    // The first backend queues its excess, and the second rejects it.
+    for backend in ["", " queue=2"] {
+        let world =
+            format!("over regions=2 west=3 requests=site deadline=5 agents=2 end=45{backend}");
+        let played = Played::by_default(&world);
+        let (all, settled) = (played.score(), played.during(25.0..45.0));
+        assert_eq!(all.writes_moved, 0.0, "{backend}");
+        assert!(settled.good > 90.0, "{backend}: {settled:?}");
+    }
+}
+
+#[test]
+fn explain_names_the_key_if_writes_wait_beside_a_standby_with_room() {
+    let world = "over regions=2 requests=completions deadline=10 agents=2 end=35";
+    let played = Played::by_default(world);
+    assert_eq!(played.score().moved, 0.0);
+    assert!(played.says("Writes wait or are rejected although another region has room"));
+    assert!(played.says("set failover.interchangeable: true"));
+    let played = Played::new(world, "true");
+    assert!(played.score().moved > 20.0 && !played.says("although another region has room"));
+}
+
+#[test]
+fn the_control_plane_names_the_route_of_a_request_that_breaks_two_connections() {
+    let played = Played::by_default("url status=0 regions=1 agents=2 end=20");
+    assert!(played.says("one of the GET requests on the route"));
+}
