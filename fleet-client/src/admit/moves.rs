@@ -8,8 +8,8 @@ use breaker_core::{Timestamp, moves::Grounds};
 
 use crate::admit::{
     backend::{Shard, SharedState},
-    counts::diversion::DiversionReason,
-    service::RequestInfo,
+    counts::diversion::{DiversionReason, MovedFrom},
+    service::{RequestInfo, Service},
 };
 
 impl SharedState {
@@ -77,5 +77,15 @@ impl Shard {
         } else {
             Grounds::Suspicion
         }
+    }
+}
+
+impl Service {
+    /// Returns whether a write would have stayed at the backend that a request has `moved` from.
+    #[doc(hidden)]
+    pub fn keeps_writes_despite(&self, moved: MovedFrom) -> bool {
+        let write = RequestInfo::default();
+        let mut regions = self.regions.iter();
+        regions.any(|one| one.index == moved.backend && !one.shared.may_move(moved.reason, &write))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use breaker_core::Timestamp;
 use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use http::StatusCode;
 
@@ -43,6 +44,40 @@ async fn a_rejected_put_or_delete_goes_to_another_region_only_if_the_fleet_file_
         );
         assert_eq!(far.requests(), usize::from(expected == "200"));
     }
+}
+
+#[tokio::test]
+async fn a_read_that_the_standby_does_not_find_goes_to_the_region_that_has_the_writes() {
+    for (settings, in_standby, expected, at_home) in [
+        ("", StatusCode::NOT_FOUND, "200", 1),
+        ("", StatusCode::NO_CONTENT, "204", 0),
+        (
+            "failover: {interchangeable: true}",
+            StatusCode::NOT_FOUND,
+            "404",
+            0,
+        ),
+    ] {
+        let near = Same::start(StatusCode::OK).await;
+        let far = Same::start(in_standby).await;
+        let rig = with_far(&[near.address], &far, settings);
+        let avoid = &rig.backend("r").shared.avoid;
+        avoid.slow(
+            Timestamp::default(),
+            Duration::from_secs(86_400 * 365 * 100),
+        );
+        assert_eq!(status(&rig, GET).await, expected, "{settings}");
+        assert_eq!((near.requests(), far.requests()), (at_home, 1));
+    }
+}
+
+#[tokio::test]
+async fn the_404_of_a_standby_is_final_while_the_first_region_is_down() {
+    let far = Same::start(StatusCode::NOT_FOUND).await;
+    let rig = with_far(&[nobody()], &far, "");
+    rig.refuse("r", RejectionReason::Open, Duration::MAX);
+    assert_eq!(status(&rig, GET).await, "404");
+    assert_eq!(far.requests(), 1);
 }
 
 #[tokio::test]
