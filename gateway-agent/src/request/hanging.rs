@@ -105,10 +105,12 @@ impl Trip<'_> {
     ///
     /// A move repeats the request's work, so this is strict. Requests of this kind must be known to
     /// be quick, and the endpoint must have served no newer request. A request may still be slow by
-    /// its nature, so only its first attempt moves.
+    /// its nature, so only its first attempt moves. A write never does, because its original may
+    /// still take effect.
     fn is_let_down(&self, permit: &Permit, pool: &Pool, sent: Duration, owed: Duration) -> bool {
         let is_pinned = self.tie.is_some() || self.destination.affinity.is_some();
         owed >= NOTICED
+            && self.info.is_read()
             && !is_pinned
             && self.delivery.get() != Delivery::Retried
             && !permit.shard.shared.has_learned_limit()
