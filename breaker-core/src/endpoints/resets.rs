@@ -66,8 +66,13 @@ impl Resets {
         }
     }
 
+    /// Returns whether a connection has broken recently.
+    pub const fn is_recent(self) -> bool {
+        self.responses_due > 0
+    }
+
     fn first(self) -> Option<Duration> {
-        (self.responses_due > 0).then_some(self.since)
+        self.is_recent().then_some(self.since)
     }
 }
 

@@ -225,6 +225,14 @@ impl Endpoints {
         resets::keep_breaking(usable, now)
     }
 
+    /// Returns whether a connection has recently broken at a usable endpoint that is not in `tried`.
+    pub(crate) fn break_elsewhere(&self, tried: &[Rc<Pool>]) -> bool {
+        self.refresh();
+        let view = self.view.borrow();
+        let mut usable = view.usable.iter().map(|at| &view.pools[*at]);
+        usable.any(|pool| !is_among(pool, tried) && pool.balance().resets().is_recent())
+    }
+
     /// Returns whether the backend has an endpoint that is not in `tried`. If `usable` is set, only
     /// usable endpoints count.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {

@@ -533,6 +533,8 @@ impl<'a> Attempts<'a> {
         };
         let prefers_here = match cause {
             Cause::Unsent(_) => !is_unreachable,
+            // There may be only one resend, which must not be spent on a region that is failing.
+            Cause::Reset if self.upstream.endpoints.break_elsewhere(&self.tried) => false,
             _ => self.here < ENDPOINTS_FIRST,
         };
         if prefers_here && self.upstream.endpoints.has_other(&self.tried, true) {
