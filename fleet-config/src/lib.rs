@@ -56,6 +56,7 @@ pub mod three_way;
 mod thresholds;
 mod ties;
 mod tree;
+mod trusted_callers;
 mod units;
 mod values;
 

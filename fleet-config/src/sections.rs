@@ -132,7 +132,7 @@ impl Settings {
             f.read(
                 "trusted_callers",
                 &mut self.service.trusted_callers,
-                crate::access::or_none(crate::access::ranges),
+                crate::trusted_callers::read,
             );
         });
         section(fields, "fallback", |f| {

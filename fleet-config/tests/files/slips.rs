@@ -92,6 +92,23 @@ fn trusting_every_address_as_a_proxy_gets_a_warning() {
     assert!(host.warnings[1].starts_with("trusted_proxies[2]: this range trusts every client"));
 }
 
+#[test]
+fn trusting_every_address_as_a_caller_gets_a_warning() {
+    let of = |ranges: &str| {
+        warnings(
+            "path_prefix: /",
+            "",
+            &format!("priority: {{trusted_callers: {ranges}}}"),
+        )
+    };
+    for every in ["0.0.0.0/0", "::/0"] {
+        let start = format!("services.pay.priority.trusted_callers: {every} trusts every client");
+        let found = of(&format!("[10.0.0.0/8, '{every}']"));
+        assert!(found.starts_with(&start), "{found}");
+    }
+    assert_eq!(of("[10.0.0.0/8]") + &of("none"), "");
+}
+
 /// A platform's file without the files of its teams.
 const PLATFORM: &str =
     "pops: {fra1: {region_order: [eu-west-1, us-east]}, iad1: {region_order: [us-east]}}
