@@ -22,6 +22,12 @@ const AHEAD: Duration = Duration::from_secs(24 * 3600);
 /// How far two replicas' estimates of the store's clock may differ.
 const CLOCK_ERROR: Duration = Duration::from_secs(1);
 
+/// Returns the start of a fleet's ID, for logs. The rest must stay secret, because agents derive the key
+/// of the hash in `baggage` from it.
+pub(super) fn shown(fleet: &str) -> String {
+    format!("{fleet:.8}")
+}
+
 /// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
 /// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
 /// successful sync.
@@ -46,7 +52,7 @@ pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: Ag
         outdo(ctx, &brought).await;
     } else {
         tracing::warn!(
-            %agent, fleet = %brought.fleet, own = %identity.fleet,
+            %agent, fleet = shown(&brought.fleet), own = shown(&identity.fleet),
             "ignoring an agent's decisions, because they belong to another fleet"
         );
     }
@@ -96,7 +102,8 @@ pub(crate) async fn adopt(ctx: &dyn AggregationContext, identity: &Identity) {
     let (brought, others) = ctx.agent_copies().gathering.take(fleet);
     if others > 0 {
         tracing::warn!(
-            agents = others, own = %identity.fleet,
+            agents = others,
+            own = shown(&identity.fleet),
             "some reconnected agents do not identify themselves as part of this fleet: their \
              decisions are not restored"
         );

@@ -142,7 +142,12 @@ pub(crate) async fn remember_identity(ctx: &dyn StateContext) {
     if let Some(stored) = adoption::identify(ctx, false).await
         && stored.fleet != known.fleet
     {
-        tracing::warn!(was = %known.fleet, now = %stored.fleet, "the store has a different fleet identity; adopting it");
+        let [was, now] = [&known, &stored].map(|identity| adoption::shown(&identity.fleet));
+        tracing::warn!(
+            was,
+            now,
+            "the store has a different fleet identity; adopting it"
+        );
         ctx.fleet_identity().send_replace(Some(stored));
     }
 }

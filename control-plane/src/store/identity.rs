@@ -23,7 +23,8 @@ pub struct Identify {
 /// The identity of the fleet that a store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The fleet's random name, which contains no spaces.
+    /// The fleet's random name, which contains no spaces. Only agents and replicas may learn it, because
+    /// agents derive the key of the hash in `baggage` from it.
     pub fleet: String,
     /// Whether the fleet identity was newly generated, because most agents reported no existing
     /// identity.
