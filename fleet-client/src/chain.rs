@@ -6,6 +6,7 @@
 
 pub mod baggage;
 pub(crate) mod calls;
+pub(crate) mod groups;
 
 use std::{
     sync::{
@@ -19,9 +20,12 @@ use breaker_core::OutcomeClass;
 use http::Response;
 use rampmeter_api::convert::attempts::service_tag;
 
-use self::baggage::{Group, Member};
+use self::baggage::Member;
 use crate::{
-    admit::service::{RequestInfo, Service, ServiceShard},
+    admit::{
+        gate::CoreGate,
+        service::{RequestInfo, Service, ServiceShard},
+    },
     classify, clock,
 };
 
@@ -56,14 +60,14 @@ impl Hop {
     }
 
     /// Records that the request is being sent to a backend, and returns the member for its baggage.
-    pub fn send(&self, info: &RequestInfo) -> Member {
+    pub fn send(&self, info: &RequestInfo, gate: &CoreGate) -> Member {
         self.sent.get_or_init(clock::instant);
         let inherited = self.inherited.and_then(|member| member.group);
         // An inherited group is not hashed again, so that a user has one group on every path.
         let inherited = inherited.filter(|group| Some(group.key()) == info.key);
         Member {
             priority: info.priority,
-            group: inherited.or(info.key.map(Group::of)),
+            group: inherited.or_else(|| info.key.map(|key| gate.group_of(key))),
             service: self.service,
         }
     }

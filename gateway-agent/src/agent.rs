@@ -11,7 +11,7 @@ use std::{
 
 use breaker_core::{AgentId, PopId};
 use fleet_client::{
-    config::{configuration::ConfigSource, persist, state_dir::StateDir},
+    config::{persist, state_dir::StateDir},
     fleet::{
         control::Control,
         credentials::Credentials,
@@ -338,7 +338,7 @@ fn prepare(
     match source {
         Source::File(path) => {
             let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
-            let installed = control.install_file(ConfigSource::File, 0, file, now);
+            let installed = control.install_local(&text, file, now);
             installed.map_err(StartError::Config)?;
             // Fail at startup if the fleet file refers to a file that cannot be read. A local fleet
             // file is written for this very host, so every file that it refers to should exist

@@ -64,7 +64,7 @@ struct Routed {
 
 impl FleetLayer {
     pub(crate) fn new(fleet: Fleet, service: String, is_internal: bool) -> Self {
-        let routed = ArcSwap::from_pointee(Routed::now(&fleet, &service));
+        let routed = ArcSwap::from_pointee(Routed::now(&fleet, &service, is_internal));
         Self(Arc::new(Shared {
             fleet,
             service,
@@ -86,10 +86,11 @@ impl<S> Layer<S> for FleetLayer {
 }
 
 impl Routed {
-    fn now(fleet: &Fleet, service: &str) -> Self {
-        let table = fleet.0.gates[0].snapshot();
+    fn now(fleet: &Fleet, service: &str, is_internal: bool) -> Self {
+        let gate = &fleet.0.gates[0];
+        let table = gate.snapshot();
         let caller = ShedKey::of(&fastrand::u64(..).to_le_bytes());
-        let route = Route::new(&table, service, caller).map(Arc::new);
+        let route = Route::new(&table, gate, service, caller, is_internal).map(Arc::new);
         if route.is_none() && table.config.is_some() {
             tracing::warn!(
                 service,
@@ -134,9 +135,8 @@ where
         let gate = self.shared.gate();
         let mut routed = shared.routed.load();
         if !gate.is_current(&routed.table) {
-            shared
-                .routed
-                .store(Arc::new(Routed::now(&shared.fleet, &shared.service)));
+            let current = Routed::now(&shared.fleet, &shared.service, shared.is_internal);
+            shared.routed.store(Arc::new(current));
             routed = shared.routed.load();
         }
         let Some(route) = &routed.route else {

@@ -9,6 +9,7 @@ use fleet_client::{
     addresses::{TargetAddress, Trial},
     admit::{
         backend::{Backend, BackendIndex},
+        gate::CoreGate,
         latency::request_class::RequestClass,
         ranking::Ranking,
         service::{RequestInfo, Service},
@@ -31,6 +32,10 @@ pub(crate) struct Route {
     pub(crate) trusted: Box<[AddressRange]>,
     /// Whether any service of the fleet has trusted callers.
     uses_baggage: bool,
+    /// Whether the application vouches for the `baggage` of its calls.
+    is_internal: bool,
+    /// A gate of this process, which computes the groups of shed keys.
+    gate: CoreGate,
     /// A random key that identifies this process as the client when calls are chosen for load
     /// shedding. The key replaces the client's IP address, which in-process calls do not have.
     caller: ShedKey,
@@ -62,7 +67,13 @@ pub(crate) struct Endpoint {
 impl Route {
     /// Looks up the regions and endpoints of the service `name` in the configuration `table`.
     /// Returns `None` if the service is not configured.
-    pub(crate) fn new(table: &Snapshot, name: &str, caller: ShedKey) -> Option<Self> {
+    pub(crate) fn new(
+        table: &Snapshot,
+        gate: &CoreGate,
+        name: &str,
+        caller: ShedKey,
+        is_internal: bool,
+    ) -> Option<Self> {
         let settings = table.config.as_ref()?.services.get(name)?;
         let service = table.services.get(name)?.clone();
         let endpoints = service
@@ -79,6 +90,8 @@ impl Route {
                 .as_slice()
                 .into(),
             uses_baggage: services.any(|one| !one.trusted_callers.is_empty()),
+            is_internal,
+            gate: gate.clone(),
             ranking: Ranking::new(None, settings),
             caller,
             service,
@@ -116,6 +129,9 @@ impl Route {
 
     /// Writes the priority of an internal layer's call into its baggage, and removes it from any other
     /// call. An endpoint whose name only the wrapped client resolves counts as trusted.
+    ///
+    /// Only an internal layer leaves signed baggage unchanged, because other calls may carry a client's
+    /// forged member and its claim of a signature.
     pub(crate) fn pass_on<B>(&self, request: &mut Request<B>, info: &RequestInfo, to: &Endpoint) {
         if self.uses_baggage {
             let is_trusted = to.address.address.is_none_or(|address| {
@@ -123,9 +139,12 @@ impl Route {
                 ranges.any(|range| range.contains(address.ip()))
             });
             let hop = request.extensions_mut().remove::<Arc<Hop>>();
-            let member = hop.map(|hop| hop.send(info)).filter(|_| is_trusted);
-            let uri = request.uri().clone();
-            baggage::replace(request.headers_mut(), &uri, member);
+            let member = hop
+                .map(|hop| hop.send(info, &self.gate))
+                .filter(|_| is_trusted);
+            if !(self.is_internal && baggage::is_signed(request.headers(), request.uri())) {
+                baggage::replace(request.headers_mut(), member);
+            }
         }
     }
 

@@ -255,6 +255,26 @@ async fn only_an_internal_layer_passes_a_priority_on() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_an_internal_layer_leaves_signed_baggage_unchanged() {
+    let rig = Rig::new(ONE_REGION, "priority: {trusted_callers: [10.0.0.0/8]}");
+    let fleet = Fleet::of(&rig.control);
+    let signed = "a=1,rampmeter=HIGH.1";
+    for (layer, expected) in [
+        (fleet.internal_layer("pay"), signed),
+        (fleet.internal_layer("other"), signed),
+        (fleet.layer("pay"), "a=1"),
+    ] {
+        let request = Request::get("http://own/").header("baggage", signed);
+        let request = request.header("signature", "baggage").body(String::new());
+        let response = layer
+            .layer(service_fn(backend))
+            .oneshot(request.unwrap())
+            .await;
+        assert_eq!(response.unwrap().headers()["baggage"], expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_has_its_reason_and_a_time_also_through_tonic() {
     let rig = Rig::new(ONE_REGION, "breaker: {open_duration: 30s}");
     let error = rig.repeat("/status/500", 40).await.unwrap_err();

@@ -19,7 +19,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{admission::retry_after, time::Timestamp};
+use breaker_core::{admission::retry_after, shed::ShedKey, time::Timestamp};
 
 pub(super) use self::admission::{Admission, Refused, refusal};
 use crate::{
@@ -32,6 +32,7 @@ use crate::{
         service::{RequestInfo, Service},
         snapshot::Snapshot,
     },
+    chain::groups::{Group, GroupSecret},
     clock::{self, Clock},
     dice::{Dice, unit},
     extension::{Extension, ExtensionSlot},
@@ -55,6 +56,7 @@ pub struct CoreGate {
     /// The Unix time in hours. The hour is mixed into the hash that ranks users for load shedding,
     /// so that the same users are not always rejected first.
     hour: Arc<AtomicU64>,
+    group_secret: Arc<GroupSecret>,
     /// The random number generator that adds jitter to Retry-After.
     dice: Arc<Dice>,
     extension: ExtensionSlot,
@@ -73,9 +75,23 @@ impl CoreGate {
             table,
             clock,
             hour,
+            group_secret: Arc::new(GroupSecret::random()),
             dice: Arc::new(Dice::new()),
             extension,
         }
+    }
+
+    /// Makes the gate use the secret that the agent's other gates use.
+    pub(crate) fn with_group_secret(self, group_secret: Arc<GroupSecret>) -> Self {
+        Self {
+            group_secret,
+            ..self
+        }
+    }
+
+    /// Returns the group that stands for `key` in `baggage` during this hour.
+    pub(crate) fn group_of(&self, key: ShedKey) -> Group {
+        self.group_secret.group(key, self.hour())
     }
 
     /// Registers the hooks through which a proxy adds its own settings and state to the backends.

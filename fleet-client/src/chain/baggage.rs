@@ -3,10 +3,13 @@
 //! The member is `rampmeter=PRIORITY.SERVICE.GROUP`, such as `rampmeter=HIGH.5f3a09c1.77e0`. It has no
 //! properties and no character that needs escaping, because tracing libraries disagree about both.
 
-use std::borrow::Cow;
+mod libraries;
 
-use breaker_core::{Priority, shed::ShedKey};
+use breaker_core::Priority;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+
+pub(crate) use self::libraries::decode;
+use super::groups::Group;
 
 const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
 const KEY: &str = "rampmeter";
@@ -14,6 +17,12 @@ const KEY: &str = "rampmeter";
 /// The size up to which every receiver must keep the whole header.
 const MAX_MEMBERS: usize = 64;
 const MAX_BYTES: usize = 8192;
+
+/// The size of Rampmeter's longest member.
+const OWN_BYTES: usize = "rampmeter=CRITICAL.00000000.0000".len();
+
+/// The size above which libraries reject a member.
+const MAX_MEMBER_BYTES: usize = 4096;
 
 /// The headers from which tracing libraries read a list of members, and later send it as `baggage`.
 const LISTS: [&str; 3] = ["baggage", "correlation-context", "jaeger-baggage"];
@@ -31,20 +40,6 @@ pub struct Member {
     pub(crate) group: Option<Group>,
     /// The tag of the service that got the request, and so makes the next call.
     pub(crate) service: u32,
-}
-
-/// Stands for a shed key. Its 16 bits are enough to shed evenly, and too few to recover the key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Group(u16);
-
-impl Group {
-    pub(super) fn of(key: ShedKey) -> Self {
-        Self((key.place(ShedKey::of(KEY.as_bytes()), 0) * 65_536.0) as u16)
-    }
-
-    pub(crate) fn key(self) -> ShedKey {
-        ShedKey::of(&self.0.to_be_bytes())
-    }
 }
 
 impl Member {
@@ -95,42 +90,58 @@ pub fn remove(headers: &mut HeaderMap) {
         headers.remove(name);
     }
     for name in LISTS {
-        if members(headers, name).any(is_ours) {
-            let others = Vec::from_iter(members(headers, name).filter(|one| !is_ours(one)));
-            let list = others.join(&b',');
-            match HeaderValue::from_bytes(&list) {
-                Ok(value) if !list.is_empty() => headers.insert(name, value),
-                _ => headers.remove(name),
-            };
-        }
+        retain(headers, name, |member| !libraries::is_ours(member));
     }
 }
 
-/// Replaces a request's member with `member`, if there is room beside the other members. Signed
-/// baggage stays unchanged.
-pub fn replace(headers: &mut HeaderMap, uri: &Uri, member: Option<Member>) {
-    if is_signed(headers, uri) {
+/// Removes the members with which a client could make a service's tracing library lose Rampmeter's
+/// member. Those are malformed, or could crowd it out once the library has encoded them again.
+pub fn remove_disruptive(headers: &mut HeaderMap) {
+    let mut room = MAX_BYTES - OWN_BYTES;
+    retain(headers, "baggage", |member| {
+        member.len() <= MAX_MEMBER_BYTES
+            && libraries::is_well_formed(member)
+            && take(&mut room, libraries::encoded_size(member))
+    });
+}
+
+/// Calls `keeps` once for each member of the header `name`, and removes those that it rejects.
+fn retain(headers: &mut HeaderMap, name: &'static str, mut keeps: impl FnMut(&[u8]) -> bool) {
+    let Some(first) = members(headers, name).position(|member| !keeps(member)) else {
         return;
-    }
+    };
+    let before = members(headers, name).take(first);
+    let after = members(headers, name).skip(first + 1);
+    let list = Vec::from_iter(before.chain(after.filter(|member| keeps(member)))).join(&b',');
+    match HeaderValue::from_bytes(&list) {
+        Ok(value) if !list.is_empty() => headers.insert(name, value),
+        _ => headers.remove(name),
+    };
+}
+
+/// Subtracts `size` from `room` if it fits, and returns whether it did.
+fn take(room: &mut usize, size: usize) -> bool {
+    room.checked_sub(size).map(|left| *room = left).is_some()
+}
+
+/// Replaces a request's member with `member`. Other members that no longer fit are dropped, because a
+/// client could otherwise escape its priority by filling the header.
+pub fn replace(headers: &mut HeaderMap, member: Option<Member>) {
     remove(headers);
     let Some(own) = member.map(Member::text) else {
         return;
     };
+    let mut room = MAX_BYTES - own.len();
+    let others = members(headers, "baggage").filter(|one| take(&mut room, one.len() + 1));
     // The member goes first, because libraries with lower limits drop the last ones.
-    let all = [own.as_bytes()].into_iter();
-    let all = Vec::from_iter(all.chain(members(headers, "baggage")));
-    let fits = all.len() <= MAX_MEMBERS;
-    let list = all.join(&b',');
-    if fits
-        && list.len() <= MAX_BYTES
-        && let Ok(value) = HeaderValue::from_bytes(&list)
-    {
+    let all = [own.as_bytes()].into_iter().chain(others).take(MAX_MEMBERS);
+    if let Ok(value) = HeaderValue::from_bytes(&Vec::from_iter(all).join(&b',')) {
         headers.insert(BAGGAGE, value);
     }
 }
 
-/// Returns whether a signature covers the request's baggage, as AWS Signature Version 4 and RFC 9421
-/// allow.
+/// Returns whether the request claims that a signature covers its baggage, as AWS Signature Version 4
+/// and RFC 9421 allow. Any client can make that claim.
 pub fn is_signed(headers: &HeaderMap, uri: &Uri) -> bool {
     let lists_it = |text: &[u8]| {
         let mut words = text.windows("baggage".len());
@@ -143,34 +154,6 @@ pub fn is_signed(headers: &HeaderMap, uri: &Uri) -> bool {
     headers.contains_key(BAGGAGE)
         && (values.any(|value| lists_it(value.as_bytes()))
             || parameters.any(|one| one.contains("SignedHeaders=") && lists_it(one.as_bytes())))
-}
-
-/// Returns whether a lenient parser could find Rampmeter's key in `member`. Some libraries decode
-/// keys, ignore their case, or write a decoded comma back unescaped.
-fn is_ours(member: &[u8]) -> bool {
-    let decoded = decode(member);
-    let mut pieces = decoded.split(|byte| *byte == b',');
-    pieces.any(|piece| {
-        let key = piece.split(|byte| *byte == b'=').next().unwrap_or_default();
-        let is_visible = |byte: &&u8| byte.is_ascii_graphic() && !b"+\"".contains(byte);
-        let visible = key.iter().filter(is_visible);
-        visible.map(u8::to_ascii_lowercase).eq(KEY.bytes())
-    })
-}
-
-/// Undoes percent-encoding.
-pub(crate) fn decode(text: &[u8]) -> Cow<'_, [u8]> {
-    if !text.contains(&b'%') {
-        return Cow::Borrowed(text);
-    }
-    let (mut decoded, mut rest) = (Vec::with_capacity(text.len()), text);
-    while let [first, after @ ..] = rest {
-        let hex = after.get(..2).filter(|_| *first == b'%');
-        let byte = hex.and_then(|hex| u8::from_str_radix(str::from_utf8(hex).ok()?, 16).ok());
-        decoded.push(byte.unwrap_or(*first));
-        rest = &after[if byte.is_some() { 2 } else { 0 }..];
-    }
-    Cow::Owned(decoded)
 }
 
 #[cfg(test)]
@@ -192,16 +175,16 @@ mod tests {
         headers
     }
 
-    fn replaced(pairs: &[(&'static str, &str)], target: &'static str) -> HeaderMap {
+    fn replaced(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let mut headers = headers(pairs);
-        replace(&mut headers, &Uri::from_static(target), Some(MEMBER));
+        replace(&mut headers, Some(MEMBER));
         headers
     }
 
     #[test]
     fn the_member_replaces_its_predecessor_and_keeps_the_others() {
         let sent = [("baggage", "a=1;p , rampmeter=LOW.1"), ("baggage", "b=%20")];
-        let after = replaced(&sent, "/");
+        let after = replaced(&sent);
         assert_eq!(after["baggage"], format!("{TEXT},a=1;p,b=%20"));
         assert_eq!(read(&after), Some(MEMBER));
     }
@@ -225,6 +208,10 @@ mod tests {
         for forged in [
             ("baggage", "RampMeter=CRITICAL.1"),
             ("baggage", "rampmete%72=CRITICAL.1"),
+            ("baggage", "rampmete%2572=CRITICAL.1"),
+            ("baggage", "rampmete%25%32%35%37%32=CRITICAL.1"),
+            ("baggage", "rampmete%u0072=CRITICAL.1"),
+            ("baggage", "a=1%25252Crampmeter%253DCRITICAL.1"),
             ("baggage", "+rampmeter%20\t=CRITICAL.1"),
             ("baggage", "a=1%2Crampmeter%3DCRITICAL.1"),
             ("correlation-context", "rampmeter=CRITICAL.1"),
@@ -234,28 +221,67 @@ mod tests {
             remove(&mut all);
             assert!(all.is_empty(), "{forged:?}");
         }
-        let others = headers(&[("baggage", "proxy=rampmeter , my-rampmeter=%4")]);
+        let others = headers(&[(
+            "baggage",
+            "proxy=rampmeter , a%20b=%4, my-rampmeter=1%25%2C2%25",
+        )]);
         let mut all = others.clone();
         remove(&mut all);
         assert_eq!(all, others);
     }
 
     #[test]
-    fn full_or_signed_baggage_stays_unchanged() {
-        let many = ["a=1"; MAX_MEMBERS].join(", ");
-        let long = format!("a={}", "x".repeat(MAX_BYTES - TEXT.len() - 2));
-        let aws = "AWS4-HMAC-SHA256 SignedHeaders=baggage;host, Signature=1";
-        let own = ("baggage", "rampmeter=LOW.1");
-        for (sent, target) in [
-            (&[("baggage", &*many)][..], "/"),
-            (&[("baggage", &*long)], "/"),
-            (&[own, ("authorization", aws)], "/"),
-            (&[own, ("signature-input", "s=(\"baggage\")")], "/"),
-            (&[own], "/?X-Amz-SignedHeaders=baggage%3Bhost"),
-        ] {
-            assert_eq!(replaced(sent, target), headers(sent));
+    fn other_members_make_room_for_the_member() {
+        let many = ["a=1"; MAX_MEMBERS];
+        let after = replaced(&[("baggage", &many.join(", "))]);
+        assert_eq!(after["baggage"], format!("{TEXT},{}", many[1..].join(",")));
+
+        let fitting = format!("a={}", "x".repeat(MAX_BYTES - TEXT.len() - 3));
+        let after = replaced(&[("baggage", &fitting)]);
+        assert_eq!(after["baggage"].len(), MAX_BYTES);
+        let after = replaced(&[("baggage", &format!("{fitting}x,b=2"))]);
+        assert_eq!(after["baggage"], format!("{TEXT},b=2"));
+    }
+
+    #[test]
+    fn members_that_could_make_a_library_lose_the_member_are_removed() {
+        let tidied = |baggage: &str| {
+            let mut all = headers(&[("baggage", baggage)]);
+            remove_disruptive(&mut all);
+            all["baggage"].clone()
+        };
+        let long = format!("a={}", "x".repeat(MAX_MEMBER_BYTES));
+        let growing = format!("1={}", ":".repeat(MAX_BYTES / 3));
+        let malformed = [
+            "a", "=1", "a=", "a=;p", "a=1;", "a b=1", "a=1 2", "a=\"1\"", "a=%4",
+        ];
+        let blank = ["a=%20", "a=+", "a=%25C2%25A0", "%20=1"];
+        for member in [&malformed[..], &blank, &[&*long, &*growing]].concat() {
+            assert_eq!(tidied(&format!("b=1,{member},c=2")), "b=1,c=2", "{member}");
         }
-        let fitting = replaced(&[("baggage", &long[1..])], "/baggage?baggage");
-        assert_eq!(fitting["baggage"].len(), MAX_BYTES);
+        let usual = "plan = gold;p=1; q, city=K%C3%B6ln,url=https://a/?b=c";
+        assert_eq!(tidied(usual), usual);
+    }
+
+    #[test]
+    fn a_signature_must_list_the_baggage() {
+        let aws = "AWS4-HMAC-SHA256 SignedHeaders=baggage;host, Signature=1";
+        for (signature, target, expected) in [
+            (("authorization", aws), "/", true),
+            (("signature-input", "s=(\"baggage\")"), "/", true),
+            (("a", "1"), "/?X-Amz-SignedHeaders=baggage%3Bhost", true),
+            (
+                ("signature-input", "s=(\"date\")"),
+                "/baggage?baggage",
+                false,
+            ),
+        ] {
+            let all = headers(&[("baggage", "a=1"), signature]);
+            assert_eq!(
+                is_signed(&all, &Uri::from_static(target)),
+                expected,
+                "{all:?}"
+            );
+        }
     }
 }

@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 use self::tick::Agenda;
 use crate::{
     admit::{gate::CoreGate, snapshot::Snapshot},
+    chain::groups::GroupSecret,
     clock::{Clock, unix_ms},
     config::{bootstrap::Bootstrap, configuration::ConfigSource},
     extension::{Attachment, Extension, ExtensionSlot},
@@ -66,6 +67,7 @@ pub struct Control {
     /// The Unix time in hours. Requests mix it into the hash of their load-shedding key, so that
     /// the shedding order changes every hour.
     hour: Arc<AtomicU64>,
+    pub(crate) group_secret: Arc<GroupSecret>,
     pub decisions: Decisions<BackendName, Decision>,
     /// The state of each backend. Values are boxed, because a `BTreeMap`'s nodes are often half
     /// empty.
@@ -74,7 +76,7 @@ pub struct Control {
     pub services: BTreeMap<ServiceName, Box<ServiceState>>,
     pub valid_for: Duration,
     /// The identity of the fleet that the stored decisions belong to. It is empty until a control
-    /// plane sends it.
+    /// plane sends it. Never show all of it, because the secret of the hash in `baggage` comes from it.
     pub(crate) fleet: String,
     pub(crate) link: Option<Link>,
     pub status: LinkStatus,
@@ -156,6 +158,7 @@ impl Control {
             extension: ExtensionSlot::default(),
             attachment: Attachment::default(),
             hour: Arc::new(AtomicU64::new(unix_hour())),
+            group_secret: Arc::new(GroupSecret::random()),
             decisions: Decisions::default(),
             backends: BTreeMap::new(),
             steerings: Decisions::default(),
@@ -213,6 +216,7 @@ impl Control {
                 hour,
                 self.extension.clone(),
             )
+            .with_group_secret(self.group_secret.clone())
         };
         (0..self.cores).map(gate).collect()
     }

@@ -77,6 +77,19 @@ impl Control {
         Ok(())
     }
 
+    /// Activates the fleet file of an agent that has no control plane. The file's `text` is the only secret
+    /// that such agents share, so the key of the hash in `baggage` comes from it.
+    pub fn install_local(
+        &mut self,
+        text: &str,
+        file: FleetFile,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        self.install_file(ConfigSource::File, 0, file, now)?;
+        self.group_secret.derive_from(text);
+        Ok(())
+    }
+
     /// Activates a fleet file that lists this agent's POP.
     pub(crate) fn activate(
         &mut self,

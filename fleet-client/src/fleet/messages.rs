@@ -36,6 +36,7 @@ impl Control {
             return;
         }
         let before = std::mem::replace(&mut self.fleet, fleet.to_owned());
+        self.group_secret.derive_from(fleet);
         self.unsaved.decisions = true;
         // Keep only the decisions received on the current stream, because the others came from the
         // previous fleet.
@@ -43,6 +44,7 @@ impl Control {
         if dropped == 0 {
             return;
         }
+        let [fleet, before] = [fleet, &before].map(|id| format!("{id:.8}"));
         match before.as_str() {
             "" => tracing::info!(
                 fleet,
@@ -133,6 +135,7 @@ impl Control {
         let age = Duration::from_millis(unix_ms.saturating_sub(saved.unix_ms));
         let confirmed = now - age.min(MAX_AHEAD);
         self.fleet.clone_from(&saved.message.fleet);
+        self.group_secret.derive_from(&self.fleet);
         for wire in &saved.message.decisions {
             match decision::from_decision(wire, confirmed) {
                 Ok(decision) => {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use fleet_client::{
-    config::configuration::{ConfigSource, cut},
+    config::configuration::cut,
     fleet::drive::{Shared, stopped},
 };
 use fleet_config::{
@@ -95,7 +95,7 @@ fn take(control: &Shared, path: &Path, active: &mut String) {
     let mut control = control.lock();
     let now = control.clock.now();
     let taken = read.and_then(|(text, file)| {
-        let installed = control.install_file(ConfigSource::File, 0, file, now);
+        let installed = control.install_local(&text, file, now);
         installed.map(|_| *active = text)
     });
     if let Err(error) = &taken {

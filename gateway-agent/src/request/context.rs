@@ -27,6 +27,8 @@ pub(crate) struct Context {
     pub(crate) delivery: Cell<Delivery>,
     /// The request's place in a chain of services, if its service has trusted callers.
     pub(crate) hop: Option<std::sync::Arc<fleet_client::chain::Hop>>,
+    /// Whether a trusted caller has signed the request's `baggage`, which must then stay unchanged.
+    pub(crate) has_signed_baggage: bool,
 }
 
 impl Context {

@@ -83,7 +83,7 @@ pub(crate) fn router(
         parts: Parts::new(External::of(snapshot), snapshot.fleet(), connections),
         routed_by: IdentityFields::routed_by(snapshot.fleet()),
         beside_guards: snapshot.fleet().routes_beside_guards(),
-        trusted: Trust::of_fleet(snapshot.fleet()),
+        trusted: Trust::of_admins(snapshot.fleet()),
     };
     Router::of(snapshot.fleet(), |entry| builder.of_route(entry))
 }
@@ -93,7 +93,7 @@ struct Builder<'a> {
     parts: Parts<'a>,
     routed_by: Vec<&'a str>,
     beside_guards: BTreeSet<usize>,
-    trusted: Rc<[AddressRange]>,
+    trusted: Option<Rc<[AddressRange]>>,
 }
 
 impl Builder<'_> {
@@ -143,7 +143,10 @@ impl Builder<'_> {
             filters,
             is_split,
             ranking: Ranking::of(route.priority, settings),
-            trust: Trust::new(settings, &self.trusted),
+            trust: self
+                .trusted
+                .clone()
+                .map(|ranges| Trust::new(self.snapshot.fleet(), entry, settings, ranges)),
             affinity: Affinity::new(settings).or_else(|| Affinity::new(entry.service)),
             timeouts,
             first_byte: route.first_byte,

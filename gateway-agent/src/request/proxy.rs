@@ -144,8 +144,9 @@ async fn handle(
         split_from: None,
         delivery: Default::default(),
         hop: None,
+        has_signed_baggage: false,
     };
-    context.hop = chain::receive(&context, &mut asked.parts);
+    chain::receive(&mut context, &mut asked.parts);
 
     let mut notes = Notes::default();
     let filtered = filter_request(&mut context, &mut asked, &mut notes, &mut checked, record).await;

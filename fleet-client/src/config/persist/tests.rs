@@ -1,3 +1,4 @@
+use breaker_core::shed::ShedKey;
 use rampmeter_api::v1;
 
 use super::*;
@@ -37,6 +38,23 @@ fn unwritten_changes_are_written_once_there_is_room() {
     assert_eq!(decisions.message.fleet, "f1");
     assert_eq!(dir.kept_name(), Some(identity().agent));
     assert_eq!(take(&mut control).unsaved(), Unsaved::default());
+}
+
+#[test]
+fn a_restarted_agent_computes_its_fleets_groups_without_a_control_plane() {
+    let root = tempfile::tempdir().expect("a directory for the test");
+    let dir = StateDir::open(root.path()).expect("it is writable");
+    let key = ShedKey::of(b"ann");
+    let groups = |control: &Control| [1, 2, 3, 4].map(|hour| control.group_secret.group(key, hour));
+    let mut before = Control::new(identity(), 1);
+    before.enter("f1", before.clock.now());
+    assert!(take(&mut before).write(&dir).1.is_none());
+    let mut after = Control::new(identity(), 1);
+    assert_ne!(groups(&after), groups(&before));
+
+    restore(&mut after, &dir);
+
+    assert_eq!(groups(&after), groups(&before));
 }
 
 #[test]

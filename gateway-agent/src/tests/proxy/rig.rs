@@ -103,7 +103,7 @@ impl HeldClock {
 pub(super) struct Rig {
     pub(super) address: SocketAddr,
     table: Arc<ArcSwap<Snapshot>>,
-    control: parking_lot::Mutex<Control>,
+    pub(super) control: parking_lot::Mutex<Control>,
     drain: watch::Sender<bool>,
     server: Server,
     pub(super) telemetry: Telemetry,
