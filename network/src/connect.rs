@@ -2,82 +2,23 @@
 
 use std::{io, net::SocketAddr};
 
-use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use tokio::{net::TcpStream, task::spawn_blocking, time::sleep};
+use tokio::{net::TcpStream, time::sleep};
 
 use crate::last_good::{self, Entry};
-use crate::{ATTEMPT_DELAY, alternate_families, race};
+use crate::{ATTEMPT_DELAY, LookupError, alternate_families, lookup, race, resolve};
 
 /// How long a connection waits for DNS before it considers the name's last good addresses. A lookup
 /// that takes longer still updates those addresses for the next connection.
 const LOOKUP_WAIT: std::time::Duration = std::time::Duration::from_millis(300);
-
-/// Why a DNS lookup returned no addresses.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum LookupError {
-    /// The resolver reports that the name has no addresses.
-    #[error("{0}")]
-    NoSuchName(io::Error),
-    /// The DNS resolver failed, so it is unknown whether the name has addresses.
-    #[error("{0}")]
-    Failed(io::Error),
-}
-
-/// Resolves a host with the system's resolver.
-///
-/// # Errors
-/// Fails if the host has no addresses or the resolver fails.
-pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupError> {
-    if let Ok(address) = host.parse() {
-        return Ok(vec![SocketAddr::new(address, port)]);
-    }
-    last_good::mark_asked(host);
-    let host = host.to_owned();
-    let found = spawn_blocking(move || {
-        let hints = AddrInfoHints {
-            socktype: SockType::Stream.into(),
-            ..AddrInfoHints::default()
-        };
-        match getaddrinfo(Some(&host), Some(&port.to_string()), Some(hints)) {
-            Ok(found) => {
-                let found = Vec::from_iter(found.flatten().map(|info| info.sockaddr));
-                if !last_good::is_reserved(&host) {
-                    last_good::remember(&host, found.iter().map(SocketAddr::ip));
-                }
-                Ok(found)
-            }
-            Err(error) => Err(match error.kind() {
-                LookupErrorKind::NoName | LookupErrorKind::NoData => {
-                    if !last_good::is_reserved(&host) {
-                        last_good::mark_deleted(&host);
-                    }
-                    LookupError::NoSuchName(error.into())
-                }
-                _ => LookupError::Failed(error.into()),
-            }),
-        }
-    });
-    found
-        .await
-        .map_err(|error| LookupError::Failed(error.into()))?
-}
-
-impl LookupError {
-    fn into_io(self) -> io::Error {
-        let (Self::NoSuchName(error) | Self::Failed(error)) = self;
-        error
-    }
-}
 
 /// Waits for the `lookup` of a host whose identity will be verified, and falls back to the host's
 /// last good addresses if the lookup is slow or has no result.
 async fn resolve_verified(
     host: &str,
     port: u16,
-    lookup: impl Future<Output = Result<Vec<SocketAddr>, LookupError>>,
+    lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
 ) -> io::Result<Vec<SocketAddr>> {
     let known = || last_good::recall(host).map(|entry| entry.addresses(port));
     let known_later = async {
@@ -86,7 +27,7 @@ async fn resolve_verified(
     };
     tokio::select! {
         biased;
-        found = lookup => found.or_else(|error| known().ok_or(error.into_io())),
+        found = lookup => found.or_else(|error| known().ok_or(error)),
         Some(addresses) = known_later => Ok(addresses),
     }
 }
@@ -143,8 +84,7 @@ pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
     port: u16,
     handshake: impl Fn(TcpStream) -> F,
 ) -> io::Result<T> {
-    let addresses = lookup(host, port).await.map_err(LookupError::into_io)?;
-    connect_any(addresses, handshake).await
+    connect_any(resolve(host, port).await?, handshake).await
 }
 
 /// Connects like [`connect_then`], for a `handshake` that verifies the peer's identity or sends
@@ -157,7 +97,7 @@ pub async fn connect_verified<T, F: Future<Output = io::Result<T>>>(
     port: u16,
     handshake: impl Fn(TcpStream) -> F,
 ) -> io::Result<T> {
-    let addresses = resolve_verified(host, port, lookup(host, port)).await?;
+    let addresses = resolve_verified(host, port, resolve(host, port)).await?;
     connect_any(addresses, handshake).await
 }
 
@@ -209,6 +149,7 @@ pub fn host_of(uri: &Uri) -> &str {
 mod tests {
     use std::time::Duration;
 
+    use futures_util::TryFutureExt;
     use tokio::time::{Instant, timeout};
 
     use super::*;
@@ -233,7 +174,8 @@ mod tests {
         last_good::remember(host, [at(2)[0].ip()]);
         let plain = resolve_plain(host, 80, moved(host, 5 * SECOND));
         assert_eq!(plain.await.unwrap(), at(3));
-        let verified = resolve_verified(host, 80, moved(host, SECOND));
+        let verified =
+            resolve_verified(host, 80, moved(host, SECOND).map_err(LookupError::into_io));
         assert_eq!(verified.await.unwrap(), at(2));
     }
 
@@ -263,6 +205,7 @@ mod tests {
         assert!(resolve_plain(host, 80, missing()).await.is_err());
         last_good::mark_deleted(host);
         assert!(resolve_plain(host, 80, failed()).await.is_err());
-        assert_eq!(resolve_verified(host, 80, missing()).await.unwrap(), at(2));
+        let verified = resolve_verified(host, 80, missing().map_err(LookupError::into_io));
+        assert_eq!(verified.await.unwrap(), at(2));
     }
 }

@@ -9,11 +9,13 @@ use hickory_resolver::{
     config::{ConnectionConfig, LookupIpStrategy, NameServerConfig, ResolverConfig, ResolverOpts},
     lookup::Lookup,
     net::{NetError, runtime::TokioRuntimeProvider},
-    proto::rr::RData,
-    system_conf::read_system_conf,
+    proto::rr::{RData, RecordType},
+    system_conf::{parse_resolv_conf, read_system_conf},
 };
 
 use crate::LookupError;
+
+mod denial;
 
 /// The maximum number of SRV targets that are resolved concurrently.
 const AT_A_TIME: usize = 16;
@@ -45,13 +47,30 @@ impl Resolver {
     /// # Errors
     /// Fails if `/etc/resolv.conf` is needed and cannot be read.
     pub fn new(servers: &[SocketAddr]) -> Result<Self, String> {
-        let (config, mut options) = match servers {
+        let (config, options) = match servers {
             [] => read_system_conf().map_err(|error| format!("/etc/resolv.conf: {error}"))?,
             _ => (
                 ResolverConfig::from_name_servers(Vec::new()),
                 ResolverOpts::default(),
             ),
         };
+        Self::with(config, options, servers)
+    }
+
+    /// Creates a resolver from the text of `/etc/resolv.conf`. Like the system's resolver, it
+    /// queries this machine if the text names no server.
+    pub(crate) fn of_resolv_conf(text: &str) -> Result<Self, String> {
+        let (config, options) = parse_resolv_conf(text)
+            .or_else(|_| parse_resolv_conf(format!("{text}\nnameserver 127.0.0.1\n")))
+            .map_err(|error| format!("/etc/resolv.conf: {error}"))?;
+        Self::with(config, options, &[])
+    }
+
+    fn with(
+        config: ResolverConfig,
+        mut options: ResolverOpts,
+        servers: &[SocketAddr],
+    ) -> Result<Self, String> {
         // Disable the resolver's cache, because the calling code caches results itself.
         options.cache_size = 0;
         options.negative_max_ttl = Some(Duration::ZERO);
@@ -84,12 +103,21 @@ impl Resolver {
         port: u16,
     ) -> BoxFuture<'a, Result<Answer, LookupError>> {
         Box::pin(async move {
-            let found = self.names.lookup_ip(host).await.map_err(error)?;
+            let found = match self.names.lookup_ip(host).await {
+                Ok(found) => found,
+                Err(error) => return Err(classify(error, self.confirm_no_address(host)).await),
+            };
             Ok(Answer {
                 addresses: found.iter().map(|ip| SocketAddr::new(ip, port)).collect(),
                 ttl: ttl(found.as_lookup()),
             })
         })
+    }
+
+    /// Succeeds if DNS denies that `host` has an address. Otherwise, returns why it may have one.
+    pub(crate) async fn confirm_no_address(&self, host: &str) -> Result<(), String> {
+        let types = [RecordType::A, RecordType::AAAA];
+        denial::confirm(&self.names, &self.records.0, host, &types).await
     }
 
     /// Resolves a name's SRV records to addresses. Records are tried in groups of equal priority,
@@ -107,8 +135,14 @@ impl Resolver {
         // Use a new TCP connection for each SRV query, because a long-lived connection works badly
         // with dnsmasq. dnsmasq serves only a few connections at a time, and on each one keeps
         // returning the records that it had when the connection was opened.
-        let asked = build((*self.records).clone()).map_err(error)?;
-        let found = asked.srv_lookup(name).await.map_err(error)?;
+        let asked = build((*self.records).clone()).map_err(failed)?;
+        let found = match asked.srv_lookup(name).await {
+            Ok(found) => found,
+            Err(error) => {
+                let denied = denial::confirm(&asked, &self.records.0, name, &[RecordType::SRV]);
+                return Err(classify(error, denied).await);
+            }
+        };
         drop(asked);
         let records = found
             .answers()
@@ -189,10 +223,23 @@ fn ttl(found: &Lookup) -> Duration {
     Duration::from_secs(least.unwrap_or_default().into())
 }
 
-fn error(error: NetError) -> LookupError {
-    if error.is_no_records_found() {
-        LookupError::NoSuchName(std::io::Error::other("DNS has no such record"))
-    } else {
-        LookupError::Failed(std::io::Error::other(error.to_string()))
+/// Converts the `error` of a lookup. A denial counts only if its `confirmation` succeeds.
+async fn classify(
+    error: NetError,
+    confirmation: impl Future<Output = Result<(), String>>,
+) -> LookupError {
+    if !error.is_no_records_found() {
+        return failed(error);
+    }
+    match confirmation.await {
+        Ok(()) => LookupError::NoSuchName(std::io::Error::other("DNS has no such record")),
+        Err(why) => failed(why),
     }
 }
+
+fn failed(why: impl ToString) -> LookupError {
+    LookupError::Failed(std::io::Error::other(why.to_string()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -11,12 +11,12 @@ pub mod dns;
 pub mod fetch;
 pub mod last_good;
 mod local;
+mod lookup;
 mod race;
 
 pub use self::{
-    connect::{
-        LookupError, connect, connect_plain, connect_then, connect_verified, host_of, lookup,
-    },
+    connect::{connect, connect_plain, connect_then, connect_verified, host_of},
     local::{is_forwarded, is_forwarded_for_this_machine, is_loopback_host, is_this_machine},
+    lookup::{LookupError, lookup, resolve},
     race::{ATTEMPT_DELAY, alternate_families, race},
 };

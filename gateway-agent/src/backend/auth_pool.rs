@@ -254,7 +254,7 @@ impl AuthPool {
         lookup.take_if(|last| last.peek().is_some());
         let host = self.host.clone();
         let port = self.port;
-        let next = async move { network::lookup(&host, port).await.map_err(failed) };
+        let next = async move { network::resolve(&host, port).await.map_err(failed) };
         lookup
             .get_or_insert_with(|| next.boxed_local().shared())
             .clone()
