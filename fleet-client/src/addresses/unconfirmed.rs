@@ -4,7 +4,8 @@
 //! another service. It is therefore used only with proof that it still reaches the same server.
 //! With TLS, the certificate is the proof. Without TLS, the proof is an open connection that DNS
 //! confirmed. Neither a new connection nor a health check proves anything, because any server can
-//! accept them.
+//! accept them. The exception is a connection that replaces one whose server still responds, which
+//! [inherits](Established::inherit_from) the proof.
 
 use std::{
     collections::BTreeMap,
@@ -59,7 +60,7 @@ impl Evidence {
     }
 
     fn has_confirmed_connection(&self) -> bool {
-        let Some((oldest, confirmed)) = self.open.values().next().zip(self.confirmed) else {
+        let Some((oldest, confirmed)) = self.open.values().min().zip(self.confirmed) else {
             return false;
         };
         // DNS servers sometimes deny a name for a moment, which must not stop a service that has
@@ -75,6 +76,23 @@ impl Evidence {
 pub struct Established {
     target: Arc<TargetAddress>,
     serial: u64,
+}
+
+impl Established {
+    /// Makes this connection count as being as old as `old`. Call this only if the server of `old`
+    /// has responded since this connection was established, so that the address cannot have changed
+    /// hands in between. Nothing is inherited from another address, or across a failed attempt.
+    pub fn inherit_from(&self, old: &Self) {
+        if !Arc::ptr_eq(&self.target, &old.target) {
+            return;
+        }
+        let open = &mut self.target.evidence.lock().open;
+        if let Some(since) = open.get(&old.serial).copied()
+            && let Some(own) = open.get_mut(&self.serial)
+        {
+            *own = since.min(*own);
+        }
+    }
 }
 
 impl Drop for Established {
@@ -275,6 +293,38 @@ mod tests {
         backend.now += 2 * DNS_LAG;
         assert!(!backend.survives(Doubt::Deleted));
         assert!(backend.addresses.is_unresolved());
+    }
+
+    #[test]
+    fn a_replacement_inherits_the_proof() {
+        let mut backend = Backend::plain();
+        let old = backend.connect();
+        backend.confirm_after(DNS_LAG / 2);
+        let _of_another_core = backend.connect();
+        let new = backend.connect();
+        new.inherit_from(&old);
+        drop(old);
+        backend.confirm_after(DNS_LAG / 2);
+        assert!(backend.survives(Doubt::Deleted));
+        drop(new);
+        assert!(!backend.survives(Doubt::Deleted));
+    }
+
+    #[test]
+    fn no_proof_is_inherited_from_another_address_or_across_a_failed_attempt() {
+        for is_another_address in [true, false] {
+            let mut backend = Backend::plain();
+            let other = Backend::plain();
+            let (own, foreign) = (backend.connect(), other.connect());
+            backend.confirm_after(DNS_LAG);
+            if !is_another_address {
+                backend.addresses.refused(&backend.target());
+            }
+            let new = backend.connect();
+            new.inherit_from(if is_another_address { &foreign } else { &own });
+            drop(own);
+            assert!(!backend.survives(Doubt::Deleted));
+        }
     }
 
     #[test]

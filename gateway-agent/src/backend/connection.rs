@@ -317,6 +317,10 @@ impl Multiplexed {
         now.saturating_duration_since(self.streams.opened)
     }
 
+    pub(crate) fn received(&self) -> &Received {
+        &self.streams.line.received
+    }
+
     /// Returns the number of open streams.
     pub(crate) fn streams(&self) -> u32 {
         self.streams.open.get()

@@ -1,11 +1,12 @@
 //! Tracks connection-level state of an HTTP/2 backend connection: the backend's stream limit, and
-//! when data last arrived.
+//! when data last arrived. Data also shows that the server still has its address, which lets a
+//! replacement inherit the connection's age as proof for an address that DNS no longer lists.
 
 use std::{
     cell::{Cell, RefCell},
     fmt,
     pin::Pin,
-    rc::Rc,
+    rc::{Rc, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -19,11 +20,14 @@ use crate::{
     serve::executor::Holding,
 };
 
+/// How long data from a server shows that the server still has its address. The response on an old
+/// connection often arrives just before the replacement is ready, and may be its last data.
+pub(crate) const STILL_THERE: Duration = Duration::from_secs(1);
+
 /// hyper's HTTP/2 connection future, which also exposes the backend's settings.
 type Driver = http2::Connection<TokioIo<FrameLimited>, Upload, Holding<Open>>;
 
 /// The state of one HTTP/2 connection, shared by its task and its streams.
-#[derive(Default)]
 pub(crate) struct Http2State {
     /// hyper's connection future, which must be polled to send and receive HTTP/2 frames. `None`
     /// before the handshake and after the connection has ended.
@@ -44,23 +48,45 @@ pub(crate) struct Received {
     /// them.
     settled: Cell<bool>,
     waiting: Notify,
+    open: Weak<Open>,
+    /// The connection that has replaced this one, and inherits its proof when data next arrives.
+    heir: RefCell<Option<Weak<Open>>>,
 }
 
-impl Default for Received {
-    fn default() -> Self {
+impl Received {
+    fn new(open: &Rc<Open>) -> Self {
         Self {
             last: Cell::new(Instant::now()),
             reads: Cell::new(0),
             settled: Cell::new(false),
             waiting: Notify::new(),
+            open: Rc::downgrade(open),
+            heir: RefCell::new(None),
         }
     }
-}
 
-impl Received {
     pub(crate) fn at(&self, now: Instant) {
         self.last.set(now);
         self.reads.update(|n| n + 1);
+        self.pass_on_proof();
+    }
+
+    /// Lets the connection of `heir` inherit this connection's proof, as soon as this connection's
+    /// server has shown that it still has its address. An open socket does not show that, because a
+    /// server can vanish without closing its connections.
+    pub(crate) fn bequeath(&self, heir: &Self) {
+        self.heir.replace(Some(heir.open.clone()));
+        if !self.is_silent_for(STILL_THERE) {
+            self.pass_on_proof();
+        }
+    }
+
+    fn pass_on_proof(&self) {
+        if let Some(heir) = self.heir.take()
+            && let Some((heir, own)) = heir.upgrade().zip(self.open.upgrade())
+        {
+            heir.inherit_from(&own);
+        }
     }
 
     /// Returns a counter that increases whenever data arrives.
@@ -94,6 +120,14 @@ impl Received {
 }
 
 impl Http2State {
+    /// Creates the state of the connection that `open` counts.
+    pub(crate) fn new(open: &Rc<Open>) -> Self {
+        Self {
+            driver: RefCell::new(None),
+            received: Rc::new(Received::new(open)),
+        }
+    }
+
     /// Stores hyper's connection future after the handshake, so that `poll` can run it.
     pub(crate) fn drive(&self, driver: Driver) {
         *self.driver.borrow_mut() = Some(driver);

@@ -92,7 +92,17 @@ pub(crate) struct Open {
     _counted: Counted,
     _place: TargetConnection,
     /// The record of the connection at the address that it reached, once it is established.
-    _established: Option<Established>,
+    established: Option<Established>,
+}
+
+impl Open {
+    /// Takes over from `old` its [proof](Established::inherit_from) that the address has not
+    /// changed hands.
+    pub(crate) fn inherit_from(&self, old: &Self) {
+        if let (Some(own), Some(old)) = (&self.established, &old.established) {
+            own.inherit_from(old);
+        }
+    }
 }
 
 impl Drop for Open {
@@ -271,10 +281,10 @@ impl Pool {
     ) -> Result<Multiplexed, ConnectError> {
         let limits = self.connections.limits();
         let (stream, open) = self.open(open, true, limit).await?;
-        let line = Rc::new(Http2State::default());
         // Share the guard that counts this connection with hyper's executor. hyper moves the socket
         // into a task of its own, so the socket may stay open after this task has ended.
         let open = Rc::new(open);
+        let line = Rc::new(Http2State::new(&open));
         let (sender, task) = http2::Builder::new(Holding(open.clone()))
             .initial_stream_window_size(H2_STREAM_WINDOW)
             .initial_connection_window_size(H2_BACKEND_WINDOW)
@@ -321,7 +331,7 @@ impl Pool {
             pool: self.clone(),
             _counted: counted,
             _place: place,
-            _established: None,
+            established: None,
         }
     }
 
@@ -334,7 +344,7 @@ impl Pool {
     ) -> Result<(Stream, Open), ConnectError> {
         let began = Instant::now();
         let (stream, reached) = self.race(http2, limit).await?;
-        open._established = Some(reached.established(clock::instant()));
+        open.established = Some(reached.established(clock::instant()));
         self.note_reached(reached);
         self.recovery.connected(began);
         Ok((stream, open))

@@ -101,7 +101,13 @@ impl Pool {
         self.renews_from.set(None);
         let mut all = self.multiplexed.borrow_mut();
         match old.and_then(|old| all.iter().position(|other| other.is(&old))) {
-            Some(at) => all[at] = new,
+            Some(at) => {
+                // A server that is shutting down may already have given its port to another.
+                if !all[at].is_closed() {
+                    all[at].received().bequeath(new.received());
+                }
+                all[at] = new;
+            }
             None => all.push(new),
         }
     }

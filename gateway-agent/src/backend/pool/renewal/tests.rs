@@ -8,9 +8,13 @@ use std::{
 
 use breaker_core::ids::BackendName;
 use bytes::Bytes;
-use fleet_client::admit::{
-    backend::{Backend, BackendIndex},
-    counts::dirty_set::Mark,
+use fleet_client::{
+    addresses::Doubt,
+    admit::{
+        backend::{Backend, BackendIndex},
+        counts::dirty_set::Mark,
+    },
+    clock,
 };
 use fleet_config::{Ejection, Endpoint, Scheme};
 use http::{Request, Response};
@@ -26,6 +30,7 @@ use crate::{
         connection::Connection,
         connections::Connections,
         endpoints::Share,
+        http2_state::STILL_THERE,
         pool::Protocol,
         upload::{Progress, Upload},
     },
@@ -126,6 +131,37 @@ async fn an_old_connection_is_replaced_and_closes_after_its_last_stream() {
         until(|| pool.open.get() == 1).await;
     }))
     .await;
+}
+
+#[tokio::test]
+async fn a_replacement_keeps_a_deleted_name_only_if_the_old_server_is_still_there() {
+    for (responds_before, responds_after) in [(true, false), (false, true), (false, false)] {
+        run(Box::pin(async {
+            let (pool, mut long) = balanced(2).await;
+            assert_eq!(server_of(&mut take(&pool, Duration::ZERO)).await, "0");
+            // DNS confirms the address ten minutes after a time between the two connections.
+            let (addresses, name) = (&pool.shared.addresses, pool.endpoint());
+            let confirmed = clock::instant() + Duration::from_mins(10);
+            addresses.confirm(name, Vec::from_iter(pool.target.address), confirmed);
+            let last_data = if responds_before {
+                Instant::now() + PATIENCE
+            } else {
+                Instant::now() - STILL_THERE
+            };
+            let old = pool.multiplexed.borrow()[0].clone();
+            old.received().at(last_data);
+            drop((old, take(&pool, MAX_AGE)));
+            until(|| pool.renews_from.get().is_none()).await;
+            if responds_after {
+                assert_eq!(server_of(&mut long).await, "0");
+            }
+            drop(long);
+            until(|| pool.open.get() == 1).await;
+            let dropped = addresses.doubt(name, Doubt::Deleted, confirmed);
+            assert_eq!(dropped.is_empty(), responds_before || responds_after);
+        }))
+        .await;
+    }
 }
 
 #[tokio::test]
