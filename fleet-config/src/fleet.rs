@@ -16,6 +16,7 @@ use crate::{
     references::{check_regions, check_routes},
     rollout, router, routes,
     sections::Settings,
+    service_header,
     settings::UpstreamProtocol,
     slips,
     spelling::{Respelled, plain_spaces, respell},
@@ -140,6 +141,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
+        service_header::warn(&fleet, &places);
         // Warn about CORS preflight requests that no route matches, but only if the configuration
         // is complete, because another file may have the matching route.
         if !root.report.is_partial {

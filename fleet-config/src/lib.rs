@@ -48,6 +48,7 @@ mod router;
 mod routes;
 pub mod secrets;
 mod sections;
+mod service_header;
 mod settings;
 mod slips;
 mod spelling;

@@ -74,12 +74,13 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
     }
 }
 
-fn overlap(one: &Route, other: &Route) -> bool {
+/// Returns whether one request can meet both routes' conditions on method, headers and query.
+pub(crate) fn overlap(one: &Route, other: &Route) -> bool {
     let shares_method = one
         .methods
         .iter()
         .any(|method| other.methods.contains(method));
-    (one.methods.is_empty() || shares_method)
+    (one.methods.is_empty() || other.methods.is_empty() || shares_method)
         && !contradict(&one.headers, &other.headers)
         && !contradict(&one.query, &other.query)
 }

@@ -18,6 +18,7 @@ mod preflights;
 mod refused;
 mod safety;
 mod schema;
+mod service_header;
 mod slips;
 mod spelling;
 mod teams;
