@@ -18,8 +18,9 @@ static_resources:
                 route_config:
                   request_headers_to_remove: [x-forwarded-host, x-forwarded-port, x-forwarded-prefix, x-forwarded-server, x-real-ip]
                   virtual_hosts:
-                    - name: all
-                      domains: ["*"]
+                    - name: public
+                      # Do not use "*", because a client could use its Host header to choose an internal route of the agents.
+                      domains: [www.example.com, "www.example.com:8000", "10.0.0.1:8000"]
                       # Retry only failed connections, each time at another agent.
                       retry_policy:
                         retry_on: connect-failure

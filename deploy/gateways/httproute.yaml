@@ -4,6 +4,8 @@ kind: HTTPRoute
 metadata: {name: payments}
 spec:
   parentRefs: [{name: gateway}]
+  # Without hostnames, a client could use its Host header to choose an internal route of the agents.
+  hostnames: [www.example.com]
   rules:
     - matches: [{path: {type: PathPrefix, value: /payments}}]
       filters:

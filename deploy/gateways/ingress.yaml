@@ -9,6 +9,7 @@ metadata:
     nginx.ingress.kubernetes.io/proxy-read-timeout: "70"
 spec:
   rules:
+    # Without a host, a client could use its Host header to choose an internal route of the agents.
     - host: payments.example.com
       http:
         paths:

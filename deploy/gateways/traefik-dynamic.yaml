@@ -2,11 +2,21 @@
 # Run `traefik --entrypoints.web.address=10.0.0.1:8000 --providers.file.filename=traefik-dynamic.yaml`.
 # Traefik itself passes on WebSocket upgrades, and replaces the X-Forwarded-* and X-Real-IP headers of its clients.
 http:
+  # Every rule names its hosts, because a client could use its Host header to choose an internal route of the agents.
+  # Without a priority, the longest rule wins, and these would outrank a rule of yours such as PathPrefix(`/payments/admin`).
   routers:
-    payments: {rule: "PathPrefix(`/payments`)", middlewares: [payments, retry], service: payments}
-    search: {rule: "PathPrefix(`/search`)", middlewares: [search, retry], service: search}
+    payments:
+      rule: "(Host(`www.example.com`) || Host(`10.0.0.1`)) && PathPrefix(`/payments`)"
+      priority: 2
+      middlewares: [payments, retry]
+      service: payments
+    search:
+      rule: "(Host(`www.example.com`) || Host(`10.0.0.1`)) && PathPrefix(`/search`)"
+      priority: 2
+      middlewares: [search, retry]
+      service: search
     # This service does not use Rampmeter.
-    website: {rule: "PathPrefix(`/`)", service: website}
+    website: {rule: "Host(`www.example.com`) || Host(`10.0.0.1`)", priority: 1, service: website}
 
   middlewares:
     payments: {headers: {customRequestHeaders: {X-Service: payments}}}

@@ -5,7 +5,7 @@ use std::{env, fs, time::Duration};
 use e2e::{Process, eventually, settled};
 use test_support::{free_port, until};
 
-use super::site::{Server, Site, says};
+use super::site::{Server, Site, refuses, says};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/gateways");
 
@@ -19,6 +19,7 @@ const GATEWAY_REACTS: Duration = Duration::from_secs(90);
 /// and respond to a WebSocket upgrade with 418.
 const SERVICES: &str = "server {
     listen 10.0.0.1:9000; listen 10.0.1.10:9000; listen 10.0.2.10:9000; listen 10.0.3.10:9000;
+    listen 10.0.4.10:9000;
     underscores_in_headers on;
     location /search/error { return 503; }
     location /search/large { add_header a LARGE; add_header b LARGE; return 200 large; }
@@ -31,6 +32,12 @@ const SERVICES: &str = "server {
     }
     location / { return 200 'at=$server_addr for=$http_x_forwarded_for via=$http_via'; }
 }";
+
+/// An internal service, which follows the example's services. No gateway has a route to it.
+const INTERNAL: &str = "  stock:
+    routes: [{hosts: [stock.internal], path_prefix: /}]
+    backends: {us-east: {endpoints: ['http://10.0.4.10:9000']}}
+";
 
 pub(super) fn example(name: &str) -> String {
     fs::read_to_string(format!("{EXAMPLES}/{name}")).expect(name)
@@ -64,12 +71,9 @@ impl Scene {
         let site = Site::new();
         let ports = [(); 4].map(|()| free_port());
         site.write("host.yaml", on_loopback(host_file, ports));
-        for name in [
-            "fleet.yaml",
-            "envoy.yaml",
-            "haproxy.cfg",
-            "traefik-dynamic.yaml",
-        ] {
+        let fleet = example("fleet.yaml") + INTERNAL;
+        site.write("fleet.yaml", on_loopback(&fleet, ports));
+        for name in ["envoy.yaml", "haproxy.cfg", "traefik-dynamic.yaml"] {
             site.write(name, on_loopback(&example(name), ports));
         }
         let services = SERVICES.replace("LARGE", &"x".repeat(3000));
@@ -161,6 +165,45 @@ impl Scene {
         assert!(!text.contains("at=127.0.2.10"), "{text}");
     }
 
+    fn check_hosts(&self) {
+        let [port, agent, ..] = self.ports;
+        let direct = format!("-H host:stock.internal -H x-service:search 127.0.0.11:{agent}");
+        says(self.site.curl(&direct), "at=127.0.4.10");
+        for host in [
+            "www.example.com",
+            "WWW.Example.com",
+            &format!("www.example.com:{port}"),
+        ] {
+            let text = self.get(&format!("-H host:{host}"), "/search");
+            assert!(text.contains("at=127.0.2.10"), "{host}: {text}");
+        }
+        for host in [
+            "stock.internal",
+            "STOCK.Internal",
+            "stock.internal.",
+            &format!("stock.internal:{port}"),
+            "stock.internal:80@www.example.com",
+            "www.example.com:80@stock.internal",
+            "stock.internal,www.example.com",
+        ] {
+            let target = format!("--request-target http://{host}/search");
+            for flags in [
+                format!("-H host:{host}"),
+                format!("-H host:{host} {target}"),
+                format!("-H host:www.example.com {target}"),
+                format!("-H host: --http1.0 {target}"),
+                format!("-H host:{host} --request-target http://www.example.com/search"),
+            ] {
+                let text = self.get(&flags, "/search");
+                let is_rejected = text.contains("returned error: 4");
+                assert!(
+                    is_rejected || text.contains("at=127.0.2.10"),
+                    "{flags}: {text}"
+                );
+            }
+        }
+    }
+
     async fn until_all(&self, path: &str, part: &str) {
         eventually(
             &format!("{path} gives {part}"),
@@ -183,6 +226,7 @@ impl Scene {
         assert_eq!(self.count("/", &direct(3)), 10);
 
         self.check_headers();
+        self.check_hosts();
         let targets = self.targets();
 
         // No rejection and no response of a backend makes the gateway eject or bypass the agents.
@@ -267,6 +311,24 @@ async fn a_gateway_that_is_not_trusted_is_named_in_the_log_and_in_the_status() {
     })
     .await;
     says(scene.rampctl("status"), "such as 127.0.0.1,");
+}
+
+#[test]
+fn the_example_fleet_file_has_a_warning_only_with_an_unprotected_internal_route() {
+    let site = Site::new();
+    let validate = |more: &str| {
+        site.write("fleet.yaml", example("fleet.yaml") + more);
+        site.run("rampctl validate --strict fleet.yaml")
+    };
+    validate("").unwrap();
+    refuses(validate(INTERNAL), "without requiring x-service");
+    validate(&format!("{INTERNAL}    access: {{allow: [10.8.0.0/16]}}")).unwrap();
+}
+
+#[test]
+fn the_kubernetes_examples_name_their_hosts() {
+    assert!(example("httproute.yaml").contains("\n  hostnames: [www.example.com]"));
+    assert!(example("ingress.yaml").contains("- host: payments.example.com"));
 }
 
 #[test]
