@@ -38,6 +38,7 @@ pub use self::{
     evaluation::{ATTEMPTS, Conclusion, Decision, Evaluation},
     observations::{CANDIDATES_TOLD, Observations, Surroundings},
     schedule::{CALM, HOT, SPACING},
+    slowdown::Avoidance,
     trials::{IDLE_FOR, TrialResult},
 };
 use crate::{
@@ -83,6 +84,8 @@ pub struct Controller {
     must_stay_if_slow: bool,
     /// The service's `failover.interchangeable`, or `None` if it has only one region.
     interchangeable: Option<Interchangeable>,
+    /// Whether another region responds and may take some of the requests.
+    has_standby: bool,
     slowdown: slowdown::Slowdown,
     stall: stall::Stall,
     unwanted: low_traffic::LowTraffic,

@@ -158,6 +158,12 @@ impl QueueState {
         self.is_stalled() && self.leaving > SILENT_LEAVING_SHARE
     }
 
+    /// Returns whether most writes end without a response, because their clients give up or they time
+    /// out. A traffic spike does not count, because moving it would overload the next region too.
+    pub fn loses_writes(&self) -> bool {
+        self.writes_leaving > 0.5 && self.is_slow() && !self.is_crowded && !self.is_slow_by_demand
+    }
+
     /// Returns whether clients are known to give up after only a few seconds.
     pub fn callers_leave_soon(&self) -> bool {
         self.patience.is_some_and(|patience| patience < LONG_POLL)

@@ -9,7 +9,7 @@ use super::{
     outage,
     overload_cause::{OverloadCause, Statistics},
     schedule,
-    slowdown::{self, Slowdown},
+    slowdown::{self, Avoidance, Slowdown},
     trials,
 };
 use crate::{
@@ -84,8 +84,8 @@ pub struct Conclusion {
     pub is_about_to_open: bool,
     /// Whether any [`Decision`] in this evaluation asked for immediate reports from agents.
     pub wanted_reports: bool,
-    /// If reads should go to other regions because the backend is slow, the share of them that stays.
-    pub staying_reads: Option<f64>,
+    /// Set if agents should try other regions first, because the backend is slow.
+    pub avoidance: Option<Avoidance>,
 }
 
 /// The stages of one evaluation of a backend's breaker, in the order in which they run.
@@ -192,7 +192,7 @@ impl<'a> Evaluation<'a> {
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
         let demand = self.observed.demand.unwrap_or_default();
         Conclusion {
-            staying_reads: self.controller.slowdown.staying_reads(demand),
+            avoidance: self.controller.slowdown.avoidance(demand),
             wake_at: self.wake_at,
             next_look: schedule::next_look(interval, self.wake_at, now),
             is_about_to_open: schedule::is_about_to_open(breaker, evidence, now),
@@ -370,20 +370,21 @@ impl<'a> Evaluation<'a> {
 
     /// Decides whether reads go to other regions because the backend is slow.
     fn move_reads(&mut self, verdict: &Verdict, breaker: &Breaker, now: Timestamp) {
+        let loses_writes = self.queue().loses_writes();
         let (controller, policy) = (&mut *self.controller, self.policy);
         let may_move = controller
             .interchangeable
             .is_some_and(Interchangeable::moves_only_reads)
             && breaker.mode(policy) == Mode::Enforce
-            && breaker.fleet.state() == StateName::Closed
-            && (!controller.must_stay_if_slow || policy.slow_call_duration.is_some());
-        if may_move {
+            && breaker.fleet.state() == StateName::Closed;
+        if may_move && (!controller.must_stay_if_slow || policy.slow_call_duration.is_some()) {
             let would_open = verdict.fleet && verdict.evidence.rule == TripReason::SlowCallRate;
             let view = self.observed.view;
             controller.slowdown.update(would_open, view, policy, now);
         } else {
             controller.slowdown = Slowdown::default();
         }
+        controller.slowdown.with_writes = may_move && controller.has_standby && loses_writes;
     }
 
     /// Returns whether the backend's errors are taken for the excess of an overload.

@@ -55,6 +55,7 @@ impl Controller {
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
         self.interchangeable = others.interchangeable;
+        self.has_standby = others.has_standby;
         let is_alone = others.is_alone();
         self.stall.responded(queue.responded_at.min(now), now);
         let is_silent = self.stall.is_hung(breaker, now);

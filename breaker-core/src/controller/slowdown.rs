@@ -4,6 +4,9 @@
 //! not serve: it has responded to nobody for some seconds, or most writes end without a response.
 //! Until then the breaker stays closed, and agents are told to send only the reads elsewhere.
 //!
+//! Clients that give up within a second leave no slow calls, so the breaker cannot open for them. If
+//! most writes end that way, agents are told to send the writes elsewhere too.
+//!
 //! The reads return as soon as the requests that stayed are quick again. A few reads always stay,
 //! because a service may have no writes that could show this.
 
@@ -20,9 +23,6 @@ const SILENT_FOR: Duration = Duration::from_millis(4500);
 /// A backend that is known to be slow may be silent for this multiple of its extra latency.
 const SILENT_LATENCIES: f64 = 2.0;
 
-/// A backend does not serve if more than this share of its writes ends without a response.
-const MOST_WRITES: f64 = 0.5;
-
 /// The reads per second that the whole fleet keeps sending to a slow backend, and the largest share
 /// of its reads that they may be.
 const STAYING_RATE: f64 = 0.5;
@@ -37,7 +37,7 @@ const LATEST_SPAN: Duration = Duration::from_secs(1);
 pub(super) fn serves(queue: &QueueState, silent_for: Duration) -> bool {
     let is_silent =
         silent_for >= SILENT_FOR && silent_for.as_secs_f64() >= SILENT_LATENCIES * queue.slower_by;
-    !is_silent && queue.writes_leaving <= MOST_WRITES
+    !is_silent && !queue.loses_writes()
 }
 
 /// Returns whether most of the latest requests were served in their normal time.
@@ -55,11 +55,22 @@ pub(crate) fn is_quick(window: &Window, now: Timestamp) -> bool {
     requests >= LATEST_REQUESTS && bad < requests.div_ceil(2)
 }
 
-/// Whether reads avoid a backend because it is slow.
+/// The instruction to try other regions before a slow backend.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub struct Avoidance {
+    /// The share of the requests that stays, from 0 to 1.
+    pub staying: f64,
+    /// Whether writes move too, because the backend does not serve them.
+    pub with_writes: bool,
+}
+
+/// Whether requests avoid a backend because it is slow.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Slowdown {
     /// The time of the latest slow call, while reads avoid the backend.
     slow_at: Option<Timestamp>,
+    pub(super) with_writes: bool,
 }
 
 impl Slowdown {
@@ -81,9 +92,11 @@ impl Slowdown {
         self.slow_at = slow_at.filter(|at| is_known(at) && !is_quick(&all, now));
     }
 
-    /// Returns the share of the reads that stay, or `None` if no reads move.
-    pub(super) fn staying_reads(&self, demand: f64) -> Option<f64> {
-        self.slow_at
-            .map(|_| (STAYING_RATE / demand).min(STAYING_SHARE))
+    /// Returns the instruction for agents, given the requests per second meant for the backend.
+    pub(super) fn avoidance(&self, demand: f64) -> Option<Avoidance> {
+        (self.slow_at.is_some() || self.with_writes).then(|| Avoidance {
+            staying: (STAYING_RATE / demand).min(STAYING_SHARE),
+            with_writes: self.with_writes,
+        })
     }
 }

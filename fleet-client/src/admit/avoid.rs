@@ -48,6 +48,8 @@ pub struct Avoid {
     slow_until_ms: AtomicU64,
     /// The share of requests that a slow backend still gets, as the bits of an `f32`.
     staying: AtomicU32,
+    /// Whether the backend is so slow that most clients of writes give up.
+    loses_writes: AtomicBool,
     /// When the backend stops being avoided for broken connections, in milliseconds on the agent's
     /// clock.
     resets_until_ms: AtomicU64,
@@ -107,6 +109,18 @@ impl Avoid {
         if self.staying.load(Relaxed) != share.to_bits() {
             self.staying.store(share.to_bits(), Relaxed);
         }
+    }
+
+    pub(crate) fn set_loses_writes(&self, loses: bool) {
+        // Check before storing, because an unnecessary write would slow down other cores.
+        if self.loses_writes() != loses {
+            self.loses_writes.store(loses, Relaxed);
+        }
+    }
+
+    /// Returns whether the backend is so slow that most clients of writes give up.
+    pub(crate) fn loses_writes(&self) -> bool {
+        self.loses_writes.load(Relaxed)
     }
 
     /// Returns whether a request stays at a slow backend. `roll` must be uniform in `[0, 1)`.

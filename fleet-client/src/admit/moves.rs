@@ -31,6 +31,7 @@ impl SharedState {
         use DiversionReason as Reason;
         match reason {
             Reason::Resets if self.avoid.resets_persist() => Grounds::Proof,
+            Reason::Slow | Reason::LearnedLimit if self.avoid.loses_writes() => Grounds::Proof,
             // The region is slow or full.
             Reason::Slow
             | Reason::Loaded

@@ -56,6 +56,8 @@ enum Cause {
     Unsent(AgentError),
     /// The connection broke before a response arrived.
     Reset,
+    /// A drill pretends that no connection to the backend can be opened.
+    DrilledDead,
     /// The endpoint rejected the request as overloaded (503).
     Busy,
     /// The backend rejected the request with 429. Retrying at another of its endpoints is
@@ -238,11 +240,8 @@ impl<'a> Attempts<'a> {
             Err(error @ (AgentError::Connect | AgentError::ConnectTimeout)) => {
                 return Cause::Unsent(*error);
             }
-            // Treat a drill's simulated connect failure as a reset, because there is no real
-            // connection to wait for.
-            Err(AgentError::Reset | AgentError::Drill(FailureKind::Connect)) => {
-                return Cause::Reset;
-            }
+            Err(AgentError::Reset) => return Cause::Reset,
+            Err(AgentError::Drill(FailureKind::Connect)) => return Cause::DrilledDead,
             Err(_) => return Cause::Failed,
         };
         match classify::refusal(self.trip.grpc, status, fields) {
@@ -362,7 +361,7 @@ impl<'a> Attempts<'a> {
         }
         let wait = self.backoff(retries, cause)?;
         let paid = match cause {
-            Cause::Unsent(_) | Cause::Reset => None,
+            Cause::Unsent(_) | Cause::Reset | Cause::DrilledDead => None,
             Cause::Busy | Cause::OverQuota | Cause::Failed => Some(self.pay(retries)?),
         };
         if self.counts_at_once(cause) {
@@ -432,7 +431,7 @@ impl<'a> Attempts<'a> {
             Cause::Unsent(error) => {
                 self.has_tried_many(error) && self.trip.may_wait(error).is_none()
             }
-            Cause::Reset | Cause::Failed => !stays,
+            Cause::Reset | Cause::DrilledDead | Cause::Failed => !stays,
             Cause::Busy | Cause::OverQuota => false,
         }
     }
@@ -450,7 +449,7 @@ impl<'a> Attempts<'a> {
     /// case if no usable endpoint is left, or if many have failed and none responds to anybody.
     fn is_unreachable(&self, cause: Cause) -> bool {
         let Cause::Unsent(error) = cause else {
-            return false;
+            return cause == Cause::DrilledDead;
         };
         let since = self.trip.core.gate.now() - REACHABLE_FOR;
         let is_silent = !self.upstream.state().has_responded_since(since);
@@ -497,7 +496,7 @@ impl<'a> Attempts<'a> {
             // tried, the request waits for a connection instead, because that reconnects to them
             // sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
-            Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
+            Cause::Unsent(_) | Cause::Reset | Cause::DrilledDead | Cause::Failed => {
                 let has_standby = self.trip.service().regions.len() > 1;
                 let checks_region =
                     cause == Cause::Reset && has_standby && !self.trip.info.is_read();
@@ -532,7 +531,7 @@ impl<'a> Attempts<'a> {
             permit.map(NextTry::Elsewhere)
         };
         let prefers_here = match cause {
-            Cause::Unsent(_) => !is_unreachable,
+            Cause::Unsent(_) | Cause::DrilledDead => !is_unreachable,
             // There may be only one resend, which must not be spent on a region that is failing.
             Cause::Reset if self.upstream.endpoints.break_elsewhere(&self.tried) => false,
             _ => self.here < ENDPOINTS_FIRST,

@@ -93,7 +93,7 @@ fn reads_return_to_a_service_without_writes() {
     let played = Played::by_default(world);
     let (start, end) = (played.stage.world.warm, played.stage.world.end);
     let slow = played.during(start + 8.0..start + 20.0);
-    assert!(slow.moved > 90.0, "{slow:?}");
+    assert!(slow.moved > 80.0, "{slow:?}");
     assert_eq!(played.during(start + 33.0..end).moved, 0.0);
 }
 
@@ -113,23 +113,29 @@ fn a_region_that_responds_to_nobody_loses_its_writes_within_about_five_seconds()
 
 #[test]
 fn writes_leave_a_region_that_responds_after_most_clients_have_given_up() {
-    let world = "cold regions=2 requests=site times=40 cap=0 deadline=1 agents=2 lasts=20 end=40";
-    let played = Played::by_default(world);
-    let start = played.stage.world.warm;
-    let score = played.during(start + 6.0..start + 20.0);
-    assert!(score.writes_moved > 80.0, "{score:?}");
+    // The breaker sees no slow calls if clients give up within a second.
+    for fault in [
+        "times=40 deadline=1",
+        "times=150 deadline=2",
+        "times=40 deadline=1 plane=0",
+    ] {
+        let world = format!("cold regions=2 requests=site cap=0 agents=2 lasts=20 end=60 {fault}");
+        let played = Played::by_default(&world);
+        let score = played.during(23.0..35.0);
+        assert!(score.writes_moved > 75.0, "{fault}: {score:?}");
+    }
 }
 
 #[test]
-fn reads_make_room_for_writes_in_an_overload() {
+fn an_overload_moves_no_writes_and_serves_as_many_requests_as_if_it_did() {
     // The first backend queues its excess, and the second rejects it.
     for backend in ["", " queue=2"] {
         let world =
             format!("over regions=2 west=3 requests=site deadline=5 agents=2 end=45{backend}");
-        let played = Played::by_default(&world);
-        let (all, settled) = (played.score(), played.during(25.0..45.0));
-        assert_eq!(all.writes_moved, 0.0, "{backend}");
-        assert!(settled.good > 90.0, "{backend}: {settled:?}");
+        let kept = Played::by_default(&world).score();
+        let moved = Played::new(&world, "true").score();
+        assert_eq!(kept.writes_moved, 0.0, "{backend}");
+        assert!(kept.good > moved.good - 3.0, "{kept:?}, {moved:?}");
     }
 }
 

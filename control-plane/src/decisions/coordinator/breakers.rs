@@ -107,7 +107,7 @@ impl Coordinator {
         let conclusion = look.finish(&record.breaker, now);
         memory
             .moved_reads
-            .tell(ctx.as_ref(), name, conclusion.staying_reads, now);
+            .tell(ctx.as_ref(), name, conclusion.avoidance, now);
 
         // The backend's request queue is measured only from this replica's agents, so scale the
         // measurement up to the whole fleet's demand.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Timestamp};
+use breaker_core::{BackendName, Timestamp, controller::Avoidance};
 use rampmeter_api::{convert::duration, v1};
 
 use crate::state::StateContext;
@@ -17,36 +17,43 @@ const VALID_FOR: Duration = Duration::from_secs(10);
 /// What this replica's agents were last told about one backend's reads.
 #[derive(Debug, Default)]
 pub(super) struct MovedReads {
-    /// When the agents were last told to move them, or `None` if the reads do not move.
-    sent_at: Option<Timestamp>,
+    /// The last instruction and when it was sent, or `None` if the reads do not move.
+    sent: Option<(Avoidance, Timestamp)>,
 }
 
 impl MovedReads {
-    /// Sends the instruction if it has changed or is due again. `staying` is the share of the reads
-    /// that stays, or `None` if none should move.
+    /// Sends `avoidance`, or its end, if it has changed or is due again.
     pub(super) fn tell(
         &mut self,
         ctx: &dyn StateContext,
         name: &BackendName,
-        staying: Option<f64>,
+        avoidance: Option<Avoidance>,
         now: Timestamp,
     ) {
-        match (self.sent_at, staying) {
-            (None, None) => return,
-            (Some(at), Some(_)) if now.since(at) < REPEATED_EVERY => return,
-            (Some(_), Some(_)) => {}
-            (None, Some(_)) => {
-                tracing::info!(backend = %name, "reads go to other regions first, because the backend is slow");
-            }
-            (Some(_), None) => {
-                tracing::info!(backend = %name, "reads no longer avoid the backend for being slow");
-            }
+        let with_writes = avoidance.map(|avoidance| avoidance.with_writes);
+        if with_writes != self.sent.map(|(sent, _)| sent.with_writes) {
+            let news = match with_writes {
+                Some(false) => "reads go to other regions first, because the backend is slow",
+                Some(true) => {
+                    "all requests go to other regions first, because most clients of writes give up"
+                }
+                None => "requests no longer avoid the backend for being slow",
+            };
+            tracing::info!(backend = %name, "{news}");
+        } else if self
+            .sent
+            .is_none_or(|(_, at)| now.since(at) < REPEATED_EVERY)
+        {
+            return;
         }
-        self.sent_at = staying.map(|_| now);
+        self.sent = avoidance.map(|avoidance| (avoidance, now));
         let mut message = v1::MovedReads::default();
         message.backend = name.to_string();
-        message.valid_for = staying.map(|_| duration(VALID_FOR));
-        message.staying = staying.unwrap_or_default() as f32;
+        if let Some(avoidance) = avoidance {
+            message.valid_for = Some(duration(VALID_FOR));
+            message.staying = avoidance.staying as f32;
+            message.with_writes = avoidance.with_writes;
+        }
         for session in ctx.sessions().connected() {
             session.allowances.put_moved_reads(message.clone());
         }

@@ -159,7 +159,7 @@ impl BackendState {
             self.log(&happening);
         }
         let is_throttled = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        self.avoid_if_slow(context, is_throttled);
+        self.avoid_if_slow(context, fresh, is_throttled);
     }
 
     fn log(&mut self, happening: &BreakerEvent) {

@@ -1,5 +1,5 @@
 //! Decides when an agent tries other regions before a slow backend. The control plane's
-//! [instruction](breaker_core::controller::Conclusion::staying_reads) takes precedence over what the
+//! [instruction](breaker_core::controller::Avoidance) takes precedence over what the
 //! agent has seen itself, because one agent of a large fleet sees few requests.
 
 use std::time::Duration;
@@ -18,6 +18,7 @@ const LONGEST: Duration = Duration::from_secs(60);
 pub(super) struct MovedReads {
     /// The share of the reads that stays, from 0 to 1.
     staying: f32,
+    with_writes: bool,
     until: Timestamp,
 }
 
@@ -33,6 +34,7 @@ impl Control {
                 Some(valid_for) => {
                     state.moved_reads = Some(MovedReads {
                         staying: message.staying,
+                        with_writes: message.with_writes,
                         until: now + LONGEST.min(valid_for),
                     });
                 }
@@ -68,9 +70,13 @@ impl BackendState {
 
     /// Starts or stops trying other regions first. If the control plane throttles the backend
     /// (`is_throttled`), load is the cause and the throttle already moves the excess.
-    pub(super) fn avoid_if_slow(&mut self, context: &Context<'_>, is_throttled: bool) {
+    pub(super) fn avoid_if_slow(&mut self, context: &Context<'_>, fresh: bool, is_throttled: bool) {
         let now = context.now;
         let avoid = &self.backend.shared.avoid;
+        avoid.set_loses_writes(match self.moved_reads {
+            Some(moved) => moved.with_writes,
+            None => !fresh && self.queue().loses_writes(),
+        });
         avoid.set_staying(self.moved_reads.map_or(0.0, |moved| moved.staying));
         let mut has_begun = false;
         if self.local.state() != StateName::Closed {

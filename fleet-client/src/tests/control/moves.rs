@@ -111,10 +111,7 @@ fn a_write_waits_at_the_limit_however_long_the_overload_lasts() {
 
 #[test]
 fn a_throttle_gives_writes_the_share_of_the_reads_that_can_leave() {
-    let read = RequestInfo {
-        idempotent: true,
-        ..RequestInfo::default()
-    };
+    let read = read();
     // Each list has the requests in the three regions, and then the rejected ones.
     for (throttle, headroom, reads, writes) in [
         (0.6, 1.0, [20, 80, 0, 0], [100, 0, 0, 0]),
@@ -140,10 +137,7 @@ fn a_throttle_gives_writes_the_share_of_the_reads_that_can_leave() {
 
 #[test]
 fn the_control_plane_moves_most_reads_until_it_says_otherwise_or_falls_silent() {
-    let read = RequestInfo {
-        idempotent: true,
-        ..RequestInfo::default()
-    };
+    let read = read();
     let tell = |rig: &mut Rig, valid_for: Option<Duration>| {
         let mut message = v1::MovedReads::default();
         message.backend = "pay/a".to_owned();

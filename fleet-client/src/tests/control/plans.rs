@@ -113,7 +113,10 @@ fn requests_refused_by_a_throttle_share_the_headroom_too() {
             ..decision(0, closed())
         },
     );
-    about(&rig.send(100, &RequestInfo::default()), &[50, 20, 0, 30]);
+    about(&rig.send(100, &RequestInfo::default()), &[50, 0, 0, 50]);
+    // The first reads make the agent learn that they are nearly all of the demand.
+    rig.send(10_000, &read());
+    about(&rig.send(100, &read()), &[50, 20, 0, 30]);
     let refused = (0..20).find_map(|_| rig.ask(false).err()).expect("one is");
     assert_eq!(refused.reason, RejectionReason::Throttle);
     assert!((secs(1)..secs(7)).contains(&refused.retry_after));

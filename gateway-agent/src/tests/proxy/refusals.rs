@@ -177,7 +177,8 @@ async fn a_call_goes_elsewhere_after_a_pushback_unless_that_forbids_it() {
             let response = Response::builder().header("grpc-status", "0");
             response.body(full("")).expect("a response")
         });
-        let rig = two(near.await, far.await, "retry: {grpc_codes: [UNAVAILABLE]}");
+        let settings = "retry: {grpc_codes: [UNAVAILABLE]}\n    failover: {interchangeable: true}";
+        let rig = two(near.await, far.await, settings);
         let mut client = client(rig.address).await;
         let response = within(client.send_request(grpc(full("?")))).await;
         let response = response.expect("an answer");

@@ -9,6 +9,9 @@ use super::{
     rig::{Rig, Scripted, fleet, within},
 };
 
+/// Lets a retry go to the second region, where the tests look for it.
+const ANY_REGION: &str = "failover: {interchangeable: true}";
+
 /// The ways in which the first region fails. The empty string closes the connection without a
 /// response.
 const FAILURES: [&str; 4] = ["429 Slow", "503 Down\r\nretry-after: 1", "503 Down", ""];
@@ -22,7 +25,7 @@ async fn is_sent_again(
 ) -> bool {
     let near = Scripted::start().await;
     let far = Scripted::start().await;
-    let settings = format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}");
+    let settings = format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}\n    {ANY_REGION}");
     let rig = Rig::start(&fleet(
         &[("near", near.address), ("far", far.address)],
         &settings,
@@ -151,7 +154,8 @@ async fn a_call_is_made_again_by_its_route_or_by_a_listed_code() {
             }
         });
         for (near, expected) in all.into_iter().zip(expected) {
-            let settings = format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}");
+            let settings =
+                format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}\n    {ANY_REGION}");
             let rig = Rig::start(&fleet(
                 &[("near", near), ("far", answers("0", "a").await)],
                 &settings,
