@@ -36,6 +36,11 @@ use crate::{
     attached::Serving,
 };
 
+/// Stands for the error in a bootstrap file. The error itself can quote a route's secret path, and
+/// everyone can read this page by default.
+const BOOTSTRAP_REJECTED: &str =
+    "the bootstrap file was rejected; see this agent's log or `rampctl status` for the cause";
+
 /// Returns the complete JSON document served at `/state`.
 pub fn state(control: &Control) -> Value {
     let now = control.clock.now();
@@ -55,7 +60,7 @@ pub fn state(control: &Control) -> Value {
             "error": control.config_error,
         },
         "host": {"error": control.host_error, "warning": control.host_warning()},
-        "bootstrap": {"error": control.bootstrap_error()},
+        "bootstrap": {"error": control.bootstrap_error().map(|_| BOOTSTRAP_REJECTED)},
         "problems": control.problems(),
         "control_plane": link(control),
         "errors": errors(control),

@@ -96,9 +96,11 @@ mod tests {
         let expect = async |why: &str| {
             sleep(CHECK_EVERY * 3).await;
             let control = control.lock();
-            let state = state::state(&control);
-            let error = state["bootstrap"]["error"].as_str().unwrap_or("none");
+            let error = control.bootstrap_error().unwrap_or("none".to_owned());
             assert!(error.contains(why), "{error}");
+            let state = state::state(&control);
+            assert_eq!(state["bootstrap"]["error"].is_null(), why == "none");
+            assert!(!state.to_string().contains("secret"), "{state}");
             let value = u8::from(why != "none");
             let line = format!("rampmeter_agent_bootstrap_config_refused {value}");
             assert!(metrics::page(&control).contains(&line));
@@ -107,6 +109,8 @@ mod tests {
             expect("none").await;
             fs::write(&path, valid.replace("routes", "rutes")).unwrap();
             expect("rutes").await;
+            fs::write(&path, valid.replace("path: /", "path: hooks/secret")).unwrap();
+            expect("hooks/secret").await;
             File::create(&path).unwrap().set_len(700 << 20).unwrap();
             expect("larger than the limit").await;
             fs::write(&path, valid).unwrap();
