@@ -22,9 +22,10 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             } else {
                 one.owners.into_iter().collect()
             };
-            owners
-                .into_iter()
-                .map(move |owner| (Labels::of([one.id.as_str(), &owner, &one.reason]), true))
+            owners.into_iter().map(move |owner| {
+                let why = without_details(&one.reason);
+                (Labels::of([one.id.as_str(), &owner, why]), true)
+            })
         });
     all.gauge(
         "rampmeter_control_rollout_taken_back",
@@ -49,4 +50,43 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "Maps each service to its owner. The value is always 1.",
     )
     .by(&["service", "owner"], owners);
+}
+
+/// Cuts the reason for a rollback before its details, which can quote a route's conditions or other
+/// parts of the fleet file. Every version puts such details in parentheses or after a colon.
+fn without_details(reason: &str) -> &str {
+    let starts = [" (", ": "]
+        .into_iter()
+        .filter_map(|mark| reason.find(mark));
+    &reason[..starts.min().unwrap_or(reason.len())]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rampmeter_api::{convert::timestamp, v1};
+
+    use super::*;
+    use crate::store::{ReplicaId, memory::MemoryStore};
+
+    #[tokio::test]
+    async fn the_reason_for_a_rollback_quotes_nothing_from_the_fleet_file() {
+        for (why, details) in [
+            ("9 of 9 requests for pay failed", " (GET on path /secret)"),
+            ("agent a rejected the file", ": \"/secret (\" is not valid"),
+            ("9 of 9 got a 4xx. Apply it with --confirm deny:pay", ""),
+        ] {
+            let name = ReplicaId::new("one");
+            let store = Arc::new(MemoryStore::new(name.clone()));
+            let plane = Plane::unstarted(name, store, String::new());
+            let mut rollout = v1::Rollout::default();
+            (rollout.id, rollout.reason) = ("7".to_owned(), format!("{why}{details}"));
+            rollout.set_state(v1::RolloutState::TakenBack);
+            rollout.update_time = Some(timestamp(plane.clock().now()));
+            plane.journal().lock().rollouts.put(rollout);
+            let page = crate::api::families::all(&plane).to_string();
+            assert!(page.contains(&format!(",why=\"{why}\"}} 1")), "{page}");
+        }
+    }
 }
