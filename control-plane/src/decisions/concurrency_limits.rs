@@ -5,6 +5,7 @@
 //! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
 //! the [leading replica](super::leader).
 
+mod describe;
 mod pool;
 
 use std::{
@@ -16,7 +17,6 @@ use std::{
 use breaker_core::{
     BackendName, Timestamp,
     backpressure::{Limit, Phase},
-    explain,
 };
 use indexmap::IndexMap;
 use parking_lot::Mutex;
@@ -108,46 +108,25 @@ impl ConcurrencyLimits {
         Some((algorithm.phase(), algorithm.estimated_workers()))
     }
 
+    /// Returns whether requests are reaching a backend's concurrency limit.
+    pub(crate) fn is_reached(&self, name: &BackendName) -> bool {
+        let state = self.0.lock();
+        state
+            .pools
+            .get(name)
+            .and_then(Pool::reached_limit)
+            .is_some()
+    }
+
     /// Describes a backend's concurrency limit for operators, or returns `None` if requests are not
     /// reaching the limit.
-    pub(crate) fn explain(&self, name: &BackendName) -> Option<String> {
-        let state = self.0.lock();
-        let pool = state.pools.get(name)?;
-        let limit = pool.limit.filter(|limit| {
-            limit.share < 1.0
-                || limit.demand.waiting > 0.0
-                || limit.demand.in_flight + 1.0 > limit.memory.places
-        })?;
-        let heavy = pool.heavy_path().map(|(path, share)| {
-            format!(
-                "; {path} accounts for {:.0} % of the backend's time",
-                share * 100.0
-            )
-        });
-        let basis = match pool.algorithm.estimated_workers() {
-            Some(workers) => format!(
-                "; the limit rests on an estimate of {workers:.1} workers and {:.0} ms per request",
-                1e3 * limit.memory.base
-            ),
-            None => "; the backend's capacity has not been estimated yet".to_owned(),
-        };
-        Some(explain::limit(&limit) + &heavy.unwrap_or_default() + &basis)
+    pub(crate) fn explain(&self, fleet: &ActiveConfig, name: &BackendName) -> Option<String> {
+        describe::limit(self.0.lock().pools.get(name)?, fleet)
     }
 
     /// Describes the cap on a client or route of a backend, if there is one.
-    pub(crate) fn explain_cap(&self, name: &BackendName) -> Option<String> {
-        let state = self.0.lock();
-        let pool = state.pools.get(name)?;
-        let turned_away = 100.0 * (1.0 - pool.cap?.admitted);
-        let example = match pool.capped_example.as_str() {
-            "" => String::new(),
-            example => format!(", such as {example},"),
-        };
-        Some(format!(
-            "the slow requests of one client or route{example} occupied most of its workers, so they \
-             are capped at {:.0} in flight, and {turned_away:.0} % of them are moved or rejected",
-            pool.bulkhead.slots()
-        ))
+    pub(crate) fn explain_cap(&self, fleet: &ActiveConfig, name: &BackendName) -> Option<String> {
+        describe::cap(self.0.lock().pools.get(name)?, fleet)
     }
 
     /// Returns whether a backend needs a throttle instead of a concurrency limit. A throttle admits

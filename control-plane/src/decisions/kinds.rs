@@ -9,13 +9,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
     BackendName, Timestamp,
-    kinds::{
-        fleet::{Change, Context, Kinds, Move},
-        group_of,
-    },
+    kinds::fleet::{Change, Context, Kinds, Move},
     policy::Mode,
     report_requests::pace,
-    traffic::Method,
 };
 use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
@@ -197,32 +193,14 @@ fn wire(name: &BackendName, kinds: &Kinds, agents: u32, now: Timestamp) -> v1::M
     message
 }
 
-/// Names the requests of one group by their method and route.
-fn requests_of(fleet: &ActiveConfig, group: u32) -> String {
-    let method_on = |route| {
-        Method::ALL
-            .into_iter()
-            .find(|method| group_of(route, *method) == group)
-    };
-    let on_route = fleet.file.routes().find_map(|entry| {
-        let method = method_on(entry.route.key())?;
-        Some(format!(
-            "{} requests on the route \"{}\"",
-            method.as_str(),
-            entry.route.conditions()
-        ))
-    });
-    on_route
-        .or_else(|| method_on(0).map(|method| format!("{} requests", method.as_str())))
-        .unwrap_or_else(|| "requests".to_owned())
-}
-
 fn describe(fleet: &ActiveConfig, name: &BackendName, change: &Change) -> String {
     let (kind, group) = match change {
         Change::Moved(failing) => (failing.kind, failing.group),
         Change::Served(moved) | Change::Unused(moved) => (moved.kind, moved.group),
     };
-    let mut requests = requests_of(fleet, group);
+    let mut requests = fleet
+        .requests_in(group)
+        .unwrap_or_else(|| "requests".to_owned());
     if kind != u64::from(group) {
         requests = format!("{requests} for one URL (hash {kind:016x})");
     }

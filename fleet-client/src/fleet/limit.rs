@@ -288,12 +288,12 @@ impl LocalLimit {
         report.own_limit = Some(self.algorithm.memory())
             .filter(|memory| memory.is_limiting)
             .map(Into::into);
-        (report.heavy_path, report.heavy_share) =
-            backend.shared.queue.heavy_path().unwrap_or_default();
+        (report.heavy_url, report.heavy_group, report.heavy_share) =
+            backend.shared.queue.heavy_url().unwrap_or_default();
         if self.is_hot() {
             report.set_holders(&self.holders, self.cap);
             report.capped_arrivals = std::mem::take(&mut self.capped_arrivals);
-            report.capped_example = backend.shared.cap.example.lock().clone();
+            report.capped = backend.capped_request();
         }
         report
     }

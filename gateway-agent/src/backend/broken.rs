@@ -4,8 +4,6 @@
 //! exhausts the memory does. Each resend would then crash another endpoint. A request that breaks a
 //! second connection therefore fails, and is reported to the operator.
 
-use fleet_client::admit::latency::request_class::without_identifiers;
-
 use crate::{
     backend::{exchange::SendingPermit, failure::Failure, retry_copy::RetryCopy},
     request::trip::Trip,
@@ -39,7 +37,6 @@ pub(super) fn copy_to_resend(
             .as_ref()
             .map(|copy| copy.method_and_path())
             .unwrap_or_default();
-        let path = without_identifiers(path);
         tracing::warn!(backend = %upstream.name, method, path, breaks, "a request's connection broke \
              each time that it was sent, so it is not sent again; it may crash endpoints");
     }

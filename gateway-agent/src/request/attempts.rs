@@ -146,7 +146,6 @@ fn begin<'a>(
         && let Some(from) = trip.table.upstream(moved.backend)
     {
         record.moved(&from.name, moved.reason);
-        trip.describe_if_capped(&asked);
     }
     let preferred = trip.service().regions.first();
     if preferred.is_some_and(|backend| backend.index != permit.backend()) {

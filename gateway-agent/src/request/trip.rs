@@ -11,7 +11,6 @@ use fleet_client::{
     admit::{
         backend::BackendIndex,
         backpressure::Waiter,
-        latency::request_class::without_identifiers,
         outliers::prefixes::Prefixes,
         permit::Permit,
         rejection::{Denied, RejectionReason},
@@ -155,28 +154,10 @@ impl Trip<'_> {
         denied: Denied,
         asked: &ClientRequest,
     ) -> Result<Permit, Rejection> {
-        self.describe_if_capped(asked);
         match denied {
             Denied::Full(_) => Box::pin(self.wait(denied, asked)).await,
             denied => Err(self.rejection(denied)),
         }
-    }
-
-    /// Lets `rampctl explain` name this request's client and route, if they are capped.
-    pub(crate) fn describe_if_capped(&self, asked: &ClientRequest) {
-        self.service().describe_if_capped(&self.info, || {
-            let head = &asked.parts;
-            let named = || head.headers.get(http::header::HOST)?.to_str().ok();
-            let host = head.uri.host().or_else(named).unwrap_or_default();
-            let path = without_identifiers(asked.path());
-            let forwarded = self.client.forwards_for(&head.headers);
-            let address = forwarded.unwrap_or(self.client.address.as_bytes());
-            format!(
-                "{} {host}{path} from {}",
-                head.method,
-                String::from_utf8_lossy(address)
-            )
-        });
     }
 
     async fn wait(&self, denied: Denied, asked: &ClientRequest) -> Result<Permit, Rejection> {

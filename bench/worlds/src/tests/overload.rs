@@ -74,7 +74,7 @@ fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
         " and serves ",
         "; the limit rests on an estimate of ",
         " LOW priority requests",
-        "; /reports/* accounts for ",
+        "; one URL (GET requests on the route \"path_prefix /\") accounts for ",
     ];
     // A replay explains only every 10 s, and a limit does not reject requests at every moment.
     let mut said = Vec::new();

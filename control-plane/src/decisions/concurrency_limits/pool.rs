@@ -47,9 +47,6 @@ const CHANGED: f64 = 0.05;
 /// active. The demand is shared if the mean number of requests in flight is at least this value.
 const SHARED_FROM: f64 = 1.0;
 
-/// The maximum number of characters of a request path that are shown to operators.
-const LONGEST_PATH: usize = 200;
-
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     pub(super) algorithm: LimitAlgorithm,
@@ -62,8 +59,8 @@ pub(super) struct Pool {
     pub(super) bulkhead: Bulkhead,
     /// The cap on a client or route, which this replica sets for its own agents.
     pub(super) cap: Option<Cap>,
-    /// A description of one capped request, if an agent has sent one.
-    pub(super) capped_example: String,
+    /// One request under `cap`, if an agent has reported one.
+    pub(super) capped: Option<v1::CappedRequest>,
     /// Whether the other replicas copy this replica's limit, instead of the reverse.
     pub(super) leads: bool,
     /// Whether the backend gets no limit, because it only [waits](crate::decisions::downstream) for another.
@@ -106,18 +103,12 @@ struct User {
     waits_since: Timestamp,
     /// The mean number of the agent's requests in flight, which is its use of the backend's time.
     in_flight: f64,
-    /// The path that took most of that time when the agent last had a queue, with its share.
-    heavy: Option<(String, f32)>,
+    /// The URL and group that took most of that time when the agent last had a queue, with their share.
+    heavy: Option<((u64, u32), f32)>,
 }
 
 fn seconds(time: Timestamp) -> f64 {
     time.as_millis() as f64 / 1e3
-}
-
-/// Returns the part of an agent's text that is safe to show to operators.
-fn printable(text: &str) -> String {
-    let shown = text.chars().filter(|c| c.is_ascii_graphic() || *c == ' ');
-    shown.take(LONGEST_PATH).collect()
 }
 
 impl Pool {
@@ -161,9 +152,8 @@ impl Pool {
         user.endpoints = flow.endpoints;
         user.holders = flow.holders();
         self.bulkhead.count_arrivals(flow.capped_arrivals.into());
-        if self.capped_example.is_empty() {
-            self.capped_example = printable(&flow.capped_example);
-        }
+        let mut capped = [self.capped, flow.capped].into_iter().flatten();
+        self.capped = capped.find(|one| self.cap.is_some_and(|cap| cap.key == one.key));
         user.waits_since = now - Ages::from_counts(waits.waiting.iter().copied()).longest();
         let ended = flow
             .steps
@@ -182,8 +172,8 @@ impl Pool {
             self.hot_at = now;
         }
         if flow.waiting.iter().any(|count| *count > 0) {
-            let path = printable(&flow.heavy_path);
-            user.heavy = (!path.is_empty()).then_some((path, flow.heavy_share.clamp(0.0, 1.0)));
+            let kind = (flow.heavy_url, flow.heavy_group);
+            user.heavy = (flow.heavy_url != 0).then_some((kind, flow.heavy_share.clamp(0.0, 1.0)));
         }
     }
 
@@ -249,9 +239,7 @@ impl Pool {
             holders.add(&user.holders);
         }
         self.cap = (self.bulkhead).decide(&holders, self.limit.as_ref(), seconds(now));
-        if self.cap.is_none() {
-            self.capped_example.clear();
-        }
+        (self.capped).take_if(|one| self.cap.is_none_or(|cap| cap.key != one.key));
     }
 
     /// Returns whether the backend has a limit or a cap.
@@ -259,17 +247,28 @@ impl Pool {
         self.limit.is_some() || self.cap.is_some()
     }
 
-    /// Returns the path that takes more than half of the backend's time, with its share. One agent's
-    /// traffic may be unlike the fleet's, so each agent counts by the time that it uses.
-    pub(super) fn heavy_path(&self) -> Option<(&str, f64)> {
+    /// Returns the limit if requests are reaching it.
+    pub(super) fn reached_limit(&self) -> Option<Limit> {
+        self.limit.filter(|limit| {
+            limit.share < 1.0
+                || limit.demand.waiting > 0.0
+                || limit.demand.in_flight + 1.0 > limit.memory.places
+        })
+    }
+
+    /// Returns the group of the URL that takes more than half of the backend's time, with the URL's
+    /// share. One agent's traffic may be unlike the fleet's, so each agent counts by the time that it
+    /// uses.
+    pub(super) fn heavy_url(&self) -> Option<(u32, f64)> {
         let all: f64 = self.users.values().map(|user| user.in_flight).sum();
-        let mut shares = BTreeMap::<&str, f64>::new();
+        let mut shares = BTreeMap::<_, f64>::new();
         for user in self.users.values() {
-            if let Some((path, share)) = &user.heavy {
-                *shares.entry(path).or_default() += f64::from(*share) * user.in_flight / all;
+            if let Some((kind, share)) = user.heavy {
+                *shares.entry(kind).or_default() += f64::from(share) * user.in_flight / all;
             }
         }
-        shares.into_iter().find(|(_, share)| *share > 0.5)
+        let ((_, group), share) = shares.into_iter().find(|(_, share)| *share > 0.5)?;
+        Some((group, share))
     }
 
     /// Returns the median of the numbers of endpoints that agents report, or 0 if no agent reports one.
@@ -390,10 +389,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_named_only_if_it_dominates_the_time_of_all_agents_together() {
+    fn a_url_is_named_only_if_it_dominates_the_time_of_all_agents_together() {
         let named = |in_flight: [f64; 2]| {
             let mut pool = Pool::default();
-            let heavy = [None, Some(("/write".to_owned(), 0.75))];
+            let heavy = [None, Some(((1, 7), 0.75))];
             for (number, (in_flight, heavy)) in (0..).zip(in_flight.into_iter().zip(heavy)) {
                 let user = User {
                     in_flight,
@@ -402,11 +401,11 @@ mod tests {
                 };
                 pool.users.insert(number, user);
             }
-            pool.heavy_path()
-                .map(|(path, share)| format!("{path} {share:.2}"))
+            pool.heavy_url()
+                .map(|(group, share)| format!("{group} {share:.2}"))
         };
         assert_eq!(named([9.0, 1.0]), None);
-        assert_eq!(named([2.0, 8.0]).as_deref(), Some("/write 0.60"));
+        assert_eq!(named([2.0, 8.0]).as_deref(), Some("7 0.60"));
         assert_eq!(named([0.0, 0.0]), None);
     }
 }

@@ -6,7 +6,6 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{BackendName, Timestamp};
 use rampmeter_api::v1;
 
-use super::requests_of;
 use crate::{
     aggregation::traffic::traced::Traced,
     decisions::DecisionContext,
@@ -54,10 +53,11 @@ pub(super) async fn record(
     suspects: Vec<(BackendName, u32)>,
 ) {
     for (name, group) in suspects {
+        let requests = fleet.requests_in(group);
         let summary = format!(
             "one of the {} broke a connection to {name} each time that it was sent, and was not \
              sent again; if endpoints crashed, the agents' logs have the path that may be the cause",
-            requests_of(fleet, group)
+            requests.as_deref().unwrap_or("requests")
         );
         tracing::warn!(backend = %name, "{summary}");
         if ctx.ejections().leads(ctx.clock().now()) {

@@ -90,8 +90,7 @@ impl Facts {
             let is_used =
                 !snapshot.figures.is_idle() && !matches!(state, State::Down | State::TakenOut);
             let is_throttled = seen.breaker.is_metered_for_slowness();
-            let is_full =
-                is_used && (is_throttled || ctx.concurrency_limits().explain(name).is_some());
+            let is_full = is_used && (is_throttled || ctx.concurrency_limits().is_reached(name));
             Some(BackendFacts {
                 name: name.clone(),
                 state,

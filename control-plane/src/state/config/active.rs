@@ -5,7 +5,9 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use breaker_core::{BackendName, BreakerPolicy, Timestamp, Tuning, shed::ShedKey};
+use breaker_core::{
+    BackendName, BreakerPolicy, Timestamp, Tuning, kinds::group_of, shed::ShedKey, traffic::Method,
+};
 use fleet_config::{features, model};
 
 use super::envoy_clusters::ClusterIndex;
@@ -111,12 +113,28 @@ impl ActiveConfig {
     /// Returns the conditions of the route with this key, or `None` if there is no such route. Key
     /// 0 stands for requests without a route, and has an empty name.
     pub(crate) fn route_name(&self, key: u64) -> Option<&str> {
-        let names = self.route_names.get_or_init(|| {
+        self.route_names().get(&key).map(String::as_str)
+    }
+
+    /// Describes a [group](group_of) of requests by its method and route, or returns `None` if no
+    /// route has that group.
+    pub(crate) fn requests_in(&self, group: u32) -> Option<String> {
+        self.route_names().iter().find_map(|(key, route)| {
+            let mut methods = Method::ALL.into_iter();
+            let method = methods.find(|one| group_of(*key, *one) == group)?.as_str();
+            Some(match route.as_str() {
+                "" => format!("{method} requests"),
+                _ => format!("{method} requests on the route \"{route}\""),
+            })
+        })
+    }
+
+    fn route_names(&self) -> &HashMap<u64, String> {
+        self.route_names.get_or_init(|| {
             let routes = self.file.routes();
             let names = routes.map(|entry| (entry.route.key(), entry.route.conditions()));
             names.chain([(0, String::new())]).collect()
-        });
-        names.get(&key).map(String::as_str)
+        })
     }
 
     /// Returns a backend's breaker policy, or `None` if the backend is not configured.

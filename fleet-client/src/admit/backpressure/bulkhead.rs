@@ -15,10 +15,11 @@ use breaker_core::{
     backpressure::{Cap, Held, Holders},
 };
 use parking_lot::Mutex;
+use rampmeter_api::v1;
 
 use crate::admit::{
     backend::{Backend, Shard},
-    service::{RequestInfo, Service},
+    service::RequestInfo,
 };
 
 /// The cap that applies at one backend.
@@ -30,8 +31,6 @@ pub(crate) struct CurrentCap {
     admitted: AtomicU64,
     /// The capped requests that have arrived since the background task last took the count.
     pub(crate) arrivals: AtomicU32,
-    /// A description of one capped request, for `rampctl explain`.
-    pub(crate) example: Mutex<String>,
 }
 
 fn keys(info: &RequestInfo) -> [u64; 3] {
@@ -43,9 +42,7 @@ impl CurrentCap {
     pub(crate) fn set(&self, cap: Option<Cap>) {
         let cap = cap.unwrap_or_default();
         self.admitted.store(cap.admitted.to_bits(), Relaxed);
-        if self.key.swap(cap.key, Relaxed) != cap.key {
-            self.example.lock().clear();
-        }
+        self.key.store(cap.key, Relaxed);
     }
 
     /// Returns the share of such requests that is admitted, if the request is capped.
@@ -119,19 +116,57 @@ impl Backend {
         self.shared.learned_slots.set_exempt(exempt);
         holders
     }
+
+    /// Describes the oldest capped request in flight, so that the control plane can name its route.
+    pub(crate) fn capped_request(&self) -> Option<v1::CappedRequest> {
+        let key = Some(self.shared.cap.key.load(Relaxed)).filter(|key| *key != 0)?;
+        let of_shards = self.shards.iter().filter_map(|shard| {
+            let requests = shard.tracked.0.lock();
+            let capped = requests.values().filter(|one| one.keys.contains(&key));
+            capped.map(|one| (one.sent, one.keys)).min()
+        });
+        let (_, [client, _, group]) = of_shards.min()?;
+        let mut capped = v1::CappedRequest::default();
+        (capped.key, capped.is_client, capped.group) = (key, client == key, group as u32);
+        Some(capped)
+    }
 }
 
-impl Service {
-    /// Describes a request that was rejected or moved, in case a backend has capped its client or route.
-    #[doc(hidden)]
-    pub fn describe_if_capped(&self, info: &RequestInfo, describe: impl Fn() -> String) {
-        for cap in self.regions.iter().map(|region| &region.shared.cap) {
-            if cap.share_for(info).is_some()
-                && let Some(mut example) = cap.example.try_lock()
-                && example.is_empty()
-            {
-                *example = describe();
-            }
-        }
+#[cfg(test)]
+mod tests {
+    use breaker_core::{BackendName, traffic::Method};
+
+    use super::*;
+    use crate::admit::{backend::BackendIndex, latency::request_class::RequestClass};
+
+    #[test]
+    fn a_cap_is_described_by_the_route_of_its_oldest_request() {
+        let name = BackendName::parse("pay/r").expect("a name");
+        let backend = Backend::new(name, BackendIndex(0), 2, Arc::default(), Default::default());
+        let request = |client, path, route| RequestInfo {
+            client,
+            kind: RequestClass::of("GET", path, Some(0)).on_route(route, Method::Get),
+            ..RequestInfo::default()
+        };
+        let requests = [
+            request(1, "/a", 7),
+            request(2, "/b", 8),
+            request(2, "/c", 9),
+        ];
+        let _tracked = Vec::from_iter((0..).zip(&requests).map(|(nth, info)| {
+            let sent = Timestamp::from_millis(nth);
+            Tracked::new(&backend.shards[nth as usize % 2], info, sent)
+        }));
+        let described = |key| {
+            let mut cap = Cap::default();
+            cap.key = key;
+            backend.shared.cap.set(Some(cap));
+            let capped = backend.capped_request()?;
+            Some((capped.is_client, capped.group))
+        };
+        let [_, older, newer] = requests.map(|info| info.kind);
+        assert_eq!(described(2), Some((true, older.group())));
+        assert_eq!(described(newer.url), Some((false, newer.group())));
+        assert_eq!([described(0), described(3)], [None, None]);
     }
 }

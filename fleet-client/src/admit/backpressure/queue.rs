@@ -141,10 +141,10 @@ impl Queue {
         }
     }
 
-    /// Returns the URL path whose requests take more than half of the backend's time, and that
-    /// path's share of the time. Returns `None` if there is no such path or the queue is empty.
-    pub(crate) fn heavy_path(&self) -> Option<(String, f32)> {
-        (!self.is_idle()).then(|| self.lock().weights.heavy_path())?
+    /// Returns the URL whose requests take more than half of the backend's time, with its group and
+    /// its share of the time. Returns `None` if there is no such URL or the queue is empty.
+    pub(crate) fn heavy_url(&self) -> Option<(u64, u32, f32)> {
+        (!self.is_idle()).then(|| self.lock().weights.heavy_url())?
     }
 
     pub(crate) fn note_wanted(&self) {

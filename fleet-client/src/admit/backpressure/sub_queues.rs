@@ -343,8 +343,8 @@ mod tests {
         let item = join(&mut lines, Priority::Normal, 1, "/item/1");
         assert_eq!((lines.next(false), lines.reserve()), (Some(item.key), 0.0));
         spend(&mut lines, 3.0, 0.05);
-        let (path, share) = lines.weights.heavy_path().unwrap();
-        assert_eq!((&*path, (100.0 * share).round()), ("/report/*", 87.0));
+        let (url, _, share) = lines.weights.heavy_url().unwrap();
+        assert_eq!((url, (100.0 * share).round()), (reports(), 87.0));
     }
 
     #[test]
@@ -358,6 +358,11 @@ mod tests {
         }
         let [slow, quick] = [0, 1].map(|client| join(&mut lines, Priority::Normal, client, "/"));
         assert!(quick.key < slow.key);
+    }
+
+    /// Returns the hash of the URL of all reports.
+    fn reports() -> u64 {
+        RequestClass::of("GET", "/report/1", Some(0)).url
     }
 
     /// Ends 100 requests, of which every tenth is a report. The times are in seconds.
@@ -379,10 +384,10 @@ mod tests {
             join(&mut lines, Priority::Normal, client, "/report/1234");
             join(&mut lines, Priority::Normal, client, "/item/1");
         }
-        assert_eq!(lines.weights.heavy_path(), None, "nothing was measured");
+        assert_eq!(lines.weights.heavy_url(), None, "nothing was measured");
         spend(&mut lines, 3.0, 3.0);
-        assert_eq!(lines.weights.heavy_path(), None);
+        assert_eq!(lines.weights.heavy_url(), None);
         spend(&mut lines, 9.0, 3.0);
-        assert_eq!(lines.weights.heavy_path().unwrap().0, "/report/*");
+        assert_eq!(lines.weights.heavy_url().unwrap().0, reports());
     }
 }

@@ -3,10 +3,7 @@
 
 use breaker_core::{Priority, heavy_clients::is_heavy};
 
-use crate::admit::{
-    latency::request_class::{resource, without_identifiers},
-    service::RequestInfo,
-};
+use crate::admit::{latency::request_class::resource, service::RequestInfo};
 
 /// The size of each hash table that tracks the backend's time by client, kind of request or resource.
 const COUNTERS: usize = 256;
@@ -82,7 +79,8 @@ pub(super) struct Weights {
 struct HeavyKind {
     counter: usize,
     url: u64,
-    path: String,
+    /// The hash of the URL's method and route.
+    group: u32,
     /// The seconds that the backend has recently spent on this kind, and on all requests.
     own_time: f32,
     all_time: f32,
@@ -172,7 +170,7 @@ impl Weights {
             self.heavy = Some(HeavyKind {
                 counter: kind,
                 url: info.kind.url,
-                path: without_identifiers(path),
+                group: info.kind.group(),
                 ..HeavyKind::default()
             });
         }
@@ -219,9 +217,9 @@ impl Weights {
         }
     }
 
-    /// Returns the URL path whose requests take more than half of the backend's time, and that
-    /// path's share of the time. Returns `None` if no path dominates, or if there is only one path.
-    pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
+    /// Returns the URL whose requests take more than half of the backend's time, with its group and
+    /// its share of the time. Returns `None` if no URL dominates, or if there is only one URL.
+    pub(super) fn heavy_url(&self) -> Option<(u64, u32, f32)> {
         let heavy = self.heavy.as_ref().filter(|heavy| heavy.attempts > DOUBT)?;
         let dominates = |share: f32| share > DOMINANT && share < 1.0;
         let expected = self.kinds[heavy.counter] / self.all;
@@ -230,6 +228,6 @@ impl Weights {
         // kind's share, but not that the kind is slower.
         let confirmed = heavy.is_slower().then_some(expected);
         let share = dominates(measured).then_some(measured).or(confirmed)?;
-        dominates(expected).then(|| (heavy.path.clone(), share))
+        dominates(expected).then_some((heavy.url, heavy.group, share))
     }
 }

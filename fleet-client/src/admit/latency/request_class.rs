@@ -20,10 +20,6 @@ const MAX_SEGMENTS: usize = 8;
 /// have fewer; numbers, dates, UUIDs and hashes have more.
 const DIGITS_OF_IDENTIFIER: usize = 3;
 
-/// The maximum length of a path segment in the readable name of a URL, such as `/orders/*/items`.
-/// Longer segments are shown as `*`.
-const LONGEST_WORD: usize = 60;
-
 /// The body size, in bytes, up to which requests are classified without regard to their size.
 /// Larger requests are grouped into size classes, each four times as large as the previous one,
 /// because upload time is proportional to size.
@@ -169,20 +165,6 @@ impl RequestClass {
     fn last_segment(&self) -> u64 {
         (self.url.wrapping_mul(UNSPREAD) ^ self.folder.wrapping_mul(UNSPREAD)) & PARENT
     }
-}
-
-/// Returns `path` with its identifiers replaced by `*`, such as `/orders/*/items`. The result is
-/// the readable name for a group of similar URLs.
-#[doc(hidden)]
-pub fn without_identifiers(path: &str) -> String {
-    let shown = path.split('/').take(MAX_SEGMENTS + 1).map(|text| {
-        if is_identifier(text) || text.len() > LONGEST_WORD {
-            "*"
-        } else {
-            text
-        }
-    });
-    Vec::from_iter(shown).join("/")
 }
 
 /// Returns the hash of `path` if it names a single resource by an identifier, such as `/orders/1234`.

@@ -431,7 +431,7 @@ fn ramping(admission: f64) -> v1::Circuit {
 const FAILED: OutcomeClass = OutcomeClass::Failure(FailureKind::Http5xx);
 
 /// Returns a read. The default request is a write.
-pub(super) fn read() -> RequestInfo {
+pub(crate) fn read() -> RequestInfo {
     RequestInfo {
         idempotent: true,
         ..RequestInfo::default()

@@ -108,7 +108,7 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
-    let limit = plane.concurrency_limits().explain(name);
+    let limit = plane.concurrency_limits().explain(fleet, name);
     if let Some(limit) = &limit {
         let waits = explain::waits(&plane.snapshots().queue(name));
         text.push_str(&format!(" The backend is slow: {waits}; it {limit}."));
@@ -116,7 +116,7 @@ pub(super) async fn explain(
         let queue = explain::queue(&plane.snapshots().queue(name));
         text.push_str(&format!(" The backend is slow: {queue}."));
     }
-    if let Some(cap) = plane.concurrency_limits().explain_cap(name) {
+    if let Some(cap) = plane.concurrency_limits().explain_cap(fleet, name) {
         text.push_str(&format!(" The backend has a bulkhead: {cap}."));
     }
     text.push_str(&diverted);

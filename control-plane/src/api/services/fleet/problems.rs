@@ -149,15 +149,18 @@ fn missing(plane: &Plane, listed: &[v1::Agent]) -> Vec<String> {
 }
 
 fn slow(plane: &Plane) -> Vec<String> {
+    let Some(fleet) = plane.config() else {
+        return Vec::new();
+    };
     let board = plane.snapshots();
     let now = plane.clock().now();
     let all = board.all().into_iter();
     let said = all.filter_map(|(name, seen)| {
         let limit = plane
             .concurrency_limits()
-            .explain(&name)
+            .explain(&fleet, &name)
             .map(|limit| format!("it {limit}"))
-            .or_else(|| plane.concurrency_limits().explain_cap(&name));
+            .or_else(|| plane.concurrency_limits().explain_cap(&fleet, &name));
         let how = limit.or_else(|| {
             board
                 .is_slow(&name, &seen, now)
