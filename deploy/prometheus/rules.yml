@@ -295,7 +295,7 @@ groups:
           summary: >-
             Requests to {{ $labels.service }} fail or get 4xx responses
             {{- range $n, $one := printf "topk(3, route:rampmeter_failing:ratio_rate5m{service=%q})" $labels.service | query | sortByLabel "route" -}}
-            {{ if $n }},{{ else }}:{{ end }} {{ .Value | humanizePercentage }} of {{ .Labels.method }} on {{ .Labels.route }}{{ end }}
+            {{ if $n }},{{ else }}:{{ end }} {{ .Value | humanizePercentage }} of {{ .Labels.method }}{{ with .Labels.route }} on the route {{ . }}{{ end }}{{ end }}
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#route-failing"
 
   - name: rampmeter-fleet

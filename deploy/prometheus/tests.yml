@@ -715,31 +715,31 @@ tests:
   - name: a route that fails or begins to get 404 raises an alert, and two replicas do not double its rate
     interval: 1m
     input_series:
-      - {series: 'rampmeter_control_route_requests_total{service="pay",route="path /export",method="GET",code="504",instance="a"}', values: "0+6x20 120x80"}
-      - {series: 'rampmeter_control_route_failures_total{service="pay",route="path /export",method="GET",instance="a"}', values: "0+6x20 120x80"}
+      - {series: 'rampmeter_control_route_requests_total{service="pay",route="export",method="GET",code="504",instance="a"}', values: "0+6x20 120x80"}
+      - {series: 'rampmeter_control_route_failures_total{service="pay",route="export",method="GET",instance="a"}', values: "0+6x20 120x80"}
       # This replica restarts.
-      - {series: 'rampmeter_control_route_requests_total{service="pay",route="path /export",method="GET",code="504",instance="b"}', values: "0+6x9 0+6x10 60x80"}
-      - {series: 'rampmeter_control_route_failures_total{service="pay",route="path /export",method="GET",instance="b"}', values: "0+6x9 0+6x10 60x80"}
-      - {series: 'rampmeter_control_route_requests_total{service="target",exported_service="cart",route="path /",method="POST",code="200"}', values: "0+60x80 4800x20"}
-      - {series: 'rampmeter_control_route_requests_total{service="target",exported_service="cart",route="path /",method="POST",code="404"}', values: "0x80 60+60x20"}
+      - {series: 'rampmeter_control_route_requests_total{service="pay",route="export",method="GET",code="504",instance="b"}', values: "0+6x9 0+6x10 60x80"}
+      - {series: 'rampmeter_control_route_failures_total{service="pay",route="export",method="GET",instance="b"}', values: "0+6x9 0+6x10 60x80"}
+      - {series: 'rampmeter_control_route_requests_total{service="target",exported_service="cart",route="id:3fa9c2d1e07b",method="POST",code="200"}', values: "0+60x80 4800x20"}
+      - {series: 'rampmeter_control_route_requests_total{service="target",exported_service="cart",route="id:3fa9c2d1e07b",method="POST",code="404"}', values: "0x80 60+60x20"}
       # This route always gets 401, and the next has too few requests.
-      - {series: 'rampmeter_control_route_requests_total{service="login",route="path /",method="GET",code="401"}', values: "0+60x100"}
-      - {series: 'rampmeter_control_route_requests_total{service="rare",route="path /",method="GET",code="500"}', values: "0+1x100"}
-      - {series: 'rampmeter_control_route_failures_total{service="rare",route="path /",method="GET"}', values: "0+1x100"}
+      - {series: 'rampmeter_control_route_requests_total{service="login",route="id:3fa9c2d1e07b",method="GET",code="401"}', values: "0+60x100"}
+      - {series: 'rampmeter_control_route_requests_total{service="rare",route="id:3fa9c2d1e07b",method="GET",code="500"}', values: "0+1x100"}
+      - {series: 'rampmeter_control_route_failures_total{service="rare",route="id:3fa9c2d1e07b",method="GET"}', values: "0+1x100"}
       # This service's failures page its owner already.
-      - {series: 'rampmeter_control_route_requests_total{service="down",route="path /",method="GET",code="500"}', values: "0+60x100"}
-      - {series: 'rampmeter_control_route_failures_total{service="down",route="path /",method="GET"}', values: "0+60x100"}
+      - {series: 'rampmeter_control_route_requests_total{service="down",route="id:3fa9c2d1e07b",method="GET",code="500"}', values: "0+60x100"}
+      - {series: 'rampmeter_control_route_failures_total{service="down",route="id:3fa9c2d1e07b",method="GET"}', values: "0+60x100"}
       - {series: 'rampmeter_agent_service_requests_total{service="down",fate="failed"}', values: "0+60x100"}
       - {series: 'rampmeter_agent_service_requests_total{service="down",fate="drilled"}', values: "0x100"}
     promql_expr_test:
-      - {expr: 'round(60 * route:rampmeter_requests:rate5m{service="pay"})', eval_time: 12m, exp_samples: [{labels: '{service="pay",route="path /export",method="GET"}', value: 6}]}
+      - {expr: 'round(60 * route:rampmeter_requests:rate5m{service="pay"})', eval_time: 12m, exp_samples: [{labels: '{service="pay",route="export",method="GET"}', value: 6}]}
     alert_rule_test:
       - alertname: RampmeterRouteFailing
         eval_time: 12m
         exp_alerts:
           - exp_labels: {severity: warning, service: pay, owner: none}
             exp_annotations:
-              summary: "Requests to pay fail or get 4xx responses: 100% of GET on path /export"
+              summary: "Requests to pay fail or get 4xx responses: 100% of GET on the route export"
               runbook_url: /consoles/rampmeter-runbook.html#route-failing
       - {alertname: RampmeterRouteFailing, eval_time: 80m, exp_alerts: []}
       - alertname: RampmeterRouteFailing
@@ -747,5 +747,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: cart, owner: none}
             exp_annotations:
-              summary: "Requests to cart fail or get 4xx responses: 100% of POST on path /"
+              summary: "Requests to cart fail or get 4xx responses: 100% of POST on the route id:3fa9c2d1e07b"
               runbook_url: /consoles/rampmeter-runbook.html#route-failing

@@ -1,12 +1,13 @@
 //! Parses a service's routes.
 
-use std::net::IpAddr;
+use std::{collections::HashMap, net::IpAddr};
 
 use crate::{
     headers::text_value,
     matcher,
     model::{HostPattern, PathMatch, Route, Service},
     naming::prefix_rewrite,
+    owners::{NAME_RULE, is_name},
     read::{At, Fields},
     redirect,
     repeatable::Repeatable,
@@ -34,7 +35,31 @@ pub(crate) fn read<'a>(at: &At<'a>, service: &Service) -> Vec<(At<'a>, Route)> {
         return Default::default();
     }
     let read = |at: At<'a>| route(&at, service).map(|route| (at, route));
-    items.into_iter().filter_map(read).collect()
+    let routes = Vec::from_iter(items.into_iter().filter_map(read));
+    check_names(&routes);
+    routes
+}
+
+fn name(at: &At<'_>) -> Option<String> {
+    match at.text()? {
+        text if is_name(text) => Some(text.to_owned()),
+        _ => at.refuse("a route name", NAME_RULE),
+    }
+}
+
+/// Reports an error for each route that has the name of an earlier one, because both would have the
+/// same series in the metrics.
+fn check_names(routes: &[(At<'_>, Route)]) {
+    let mut named = HashMap::new();
+    for (at, route) in routes {
+        let Some(name) = &route.name else { continue };
+        if let Some(earlier) = named.insert(name, at) {
+            at.error(format_args!(
+                "{} already has the name {name}: give each route of a service its own name",
+                earlier.path
+            ));
+        }
+    }
 }
 
 /// Parses one route. Returns `None` if the route has errors, because there is then no telling which
@@ -43,6 +68,7 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     let errors = at.report.count();
     let mut fields = at.fields()?;
     let mut route = hosts_and_path(&mut fields);
+    route.name = fields.optional("name", name);
     fields.read("methods", &mut route.methods, |at| {
         distinct(at, "method", method)
     });

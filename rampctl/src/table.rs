@@ -22,8 +22,8 @@ impl Table {
         Self { rows: Vec::new() }
     }
 
-    pub(crate) fn row<const N: usize>(&mut self, cells: [Word; N]) {
-        self.rows.push(cells.into());
+    pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = Word>) {
+        self.rows.push(Vec::from_iter(cells));
     }
 
     /// Appends the table to `out`, starting each line with `indent`.

@@ -2,6 +2,7 @@
 //! dashboard, `rampctl` and the metrics all show these rows.
 
 mod endpoints;
+mod labels;
 mod routes;
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
@@ -14,6 +15,7 @@ use breaker_core::{
 use fleet_config::features;
 use rampmeter_api::{convert::duration, v1};
 
+use self::labels::Labeller;
 use crate::{
     decisions::DecisionContext,
     state::{config::ActiveConfig, endpoint_drains},
@@ -34,6 +36,7 @@ pub(crate) struct Reader<'a> {
     ctx: &'a dyn DecisionContext,
     fleet: &'a ActiveConfig,
     now: Timestamp,
+    labeller: Labeller,
     drains: Vec<v1::EndpointDrain>,
     /// The connected agents whose requests are missing from the statistics.
     unreporting: Vec<String>,
@@ -45,6 +48,7 @@ impl<'a> Reader<'a> {
             ctx,
             fleet,
             now: ctx.clock().now(),
+            labeller: Labeller::new(ctx),
             drains: endpoint_drains::in_force(ctx),
             unreporting: unreporting(ctx),
         }

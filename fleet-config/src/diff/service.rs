@@ -154,8 +154,8 @@ fn any<T: ToString>(items: &[T]) -> Option<Shown> {
     (!items.is_empty()).then(|| leaf(list(items)))
 }
 
-/// Returns the key that identifies a route in a diff. Routes have no names, so the key consists of
-/// their match conditions.
+/// Returns the key that identifies a route in a diff. A name is optional, so the key consists of
+/// the route's match conditions.
 pub(super) fn route_key(route: &Route) -> String {
     format!("[{}]", conditions(route))
 }
@@ -182,6 +182,7 @@ pub(super) fn show_route(route: &Route, inherited: &Filters) -> Shown {
     actions(route, inherited)
         .with([("normalize_path", leaf(route.normalize_path))])
         .fixed("normalize_path", route.fixed_normalize_path)
+        .and("name", route.name.as_ref().map(leaf))
         .and("priority", route.priority.map(sections::word).map(leaf))
         .and(
             "max_request_bytes",

@@ -19,6 +19,8 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Route {
+    /// The name that stands for the route in metrics. It is unique within the service.
+    pub name: Option<String>,
     /// The host patterns, of which the request's host must match at least one. An empty list
     /// matches every host.
     pub hosts: Vec<HostPattern>,

@@ -145,7 +145,7 @@ const CONFINED: Keys = &[
     ("request_headers", "remove"),
     ("response_headers", "remove"),
     ("retry", "base_backoff budget_percent grpc_codes max_retries statuses"),
-    ("routes", "long_poll max_request_bytes normalize_path priority repeatable"),
+    ("routes", "long_poll max_request_bytes name normalize_path priority repeatable"),
     ("routes.redirect", "host path path_prefix port scheme status"),
     ("routes.respond", "body content_type"),
     ("routes.timeouts", "first_byte per_try response_headers total"),

@@ -219,6 +219,27 @@ fn a_first_byte_timeout_is_within_the_total_and_shows_in_a_diff() {
 }
 
 #[test]
+fn a_route_name_is_a_word_that_is_unique_within_its_service_and_shows_in_a_diff() {
+    let parse = |routes: &str| {
+        let text = text("", "").replace("{path: /b}", "{path: /b, name: pay}");
+        FleetFile::parse(&text.replace("{path: /a}", routes), "f")
+    };
+    let [old, new] = ["{path: /a}", "{path: /a, name: pay}"].map(|one| parse(one).expect("valid"));
+    let changes = diff_with_options((&old.config, &old.options), (&new.config, &new.options));
+    assert_eq!(changes, ["+ services.a.routes.[path /a].name: pay"]);
+    let twice = "{path: /a, name: pay}, {path: /c, name: pay}";
+    for (routes, why) in [
+        (twice, "services.a.routes[0] already has the name pay"),
+        ("{path: /a, name: ''}", "is not a route name"),
+        ("{path: /a, name: 'id:0a1b'}", "is not a route name"),
+        ("{path: /a, name: path_prefix /}", "is not a route name"),
+    ] {
+        let errors = parse(routes).expect_err(routes).to_string();
+        assert!(errors.contains(why), "{errors}");
+    }
+}
+
+#[test]
 fn a_limit_per_endpoint_comes_with_a_queue() {
     let changes = changes("", "limits: {endpoint_concurrency: 1}").join("; ");
     for change in ["endpoint_concurrency: 1", "→ 100", "→ 2s"] {

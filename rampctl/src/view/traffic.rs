@@ -42,14 +42,17 @@ pub(crate) fn endpoints(
 /// Renders a table of routes. `more` says how to see the rows that were left out.
 pub(crate) fn routes(list: &ListRoutesResponse, indent: &str, more: &str, eye: Eye) -> String {
     let headings = [
-        "SERVICE", "ROUTE", "METHOD", "REQ/S", "FAILING", "P50", "P99", "STATUS",
+        "SERVICE", "ROUTE", "LABEL", "METHOD", "REQ/S", "FAILING", "P50", "P99", "STATUS",
     ];
     let rows = list.routes.iter().map(|row| {
         let [rate, failing, p50, p99] = figures(row.statistics.as_ref());
         let codes = row.statistics.as_ref().map(codes).unwrap_or_default();
-        let method = Some(row.method.as_str()).filter(|method| !method.is_empty());
-        let (service, method) = (Word::plain(&row.service), method.unwrap_or("-").into());
-        [service, route(row), method, rate, failing, p50, p99, codes]
+        let or_dash = |text: &str| Word::plain(if text.is_empty() { "-" } else { text });
+        let (service, route) = (Word::plain(&row.service), route(row));
+        let (label, method) = (or_dash(&row.label), or_dash(&row.method));
+        [
+            service, route, label, method, rate, failing, p50, p99, codes,
+        ]
     });
     let footer = footer(list.routes.len(), list.total_size, &list.coverage, more);
     render(headings, rows, &footer, indent, eye)
@@ -57,23 +60,19 @@ pub(crate) fn routes(list: &ListRoutesResponse, indent: &str, more: &str, eye: E
 
 /// Renders a table and its footer. An indented table belongs to a page about one backend or
 /// service, so it omits the first column, which would repeat that name.
-fn render(
-    headings: [&str; 8],
-    rows: impl ExactSizeIterator<Item = [Word; 8]>,
+fn render<const N: usize>(
+    headings: [&str; N],
+    rows: impl ExactSizeIterator<Item = [Word; N]>,
     footer: &[Word],
     indent: &str,
     eye: Eye,
 ) -> String {
     let mut out = String::new();
     if rows.len() > 0 {
-        let mut table = Table::new(&headings[usize::from(!indent.is_empty())..]);
+        let omitted = usize::from(!indent.is_empty());
+        let mut table = Table::new(&headings[omitted..]);
         for row in rows {
-            if indent.is_empty() {
-                table.row(row);
-            } else {
-                let [_, rest @ ..] = row;
-                table.row(rest);
-            }
+            table.row(row.into_iter().skip(omitted));
         }
         table.write(&mut out, indent, eye.colour);
     }

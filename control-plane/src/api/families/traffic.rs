@@ -1,7 +1,8 @@
 //! Exports the statistics by endpoint and by route. Every replica has those of the whole fleet.
 //!
-//! Routes come from the fleet file, so each has its own series. Addresses come and go with their
-//! pods, so only a few of each backend are exported, and as gauges.
+//! Routes come from the fleet file, so each has its own series, under a label that reveals none of
+//! its conditions. Addresses come and go with their pods, so only a few of each backend are
+//! exported, and as gauges.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,7 +14,7 @@ use crate::{
     aggregation::AggregationContext,
     plane::Plane,
     reporting::traffic::{Reader, code},
-    state::{StateContext, config::ActiveConfig},
+    state::StateContext,
 };
 
 /// The maximum number of a backend's endpoints that have their own series.
@@ -37,9 +38,10 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     }
     add_states(&endpoints, all);
     add_addresses(&Vec::from_iter(endpoints.into_iter().flat_map(few)), all);
-    add_totals(plane, fleet, all);
+    add_totals(plane, reader.as_ref(), all);
+    routes.retain(|row| row.route.is_empty() || !row.label.is_empty());
     let latencies = routes.iter().flat_map(|row| {
-        let labels = Labels::of([&row.service, &row.route, &row.method]);
+        let labels = Labels::of([&row.service, &row.label, &row.method]);
         percentiles(labels, row.statistics.as_ref())
     });
     let help = "Recent wait for the route's response headers, at the 50th and 99th percentile.";
@@ -101,33 +103,26 @@ fn add_addresses(rows: &[v1::EndpointRow], all: &mut Families) {
         .by(&with(&["address", "percentile"]), latencies);
 }
 
-fn add_totals(plane: &Plane, fleet: Option<&ActiveConfig>, all: &mut Families) {
-    let totals = plane.traffic().totals();
-    // Routes that differ only in a hidden secret have the same name, and share a series.
-    let mut requests = BTreeMap::<_, u64>::new();
-    let mut failures = BTreeMap::<_, u64>::new();
-    for (service, routes) in &totals {
+fn add_totals(plane: &Plane, reader: Option<&Reader<'_>>, all: &mut Families) {
+    let (mut requests, mut failures) = (Vec::new(), Vec::new());
+    for (service, routes) in &plane.traffic().totals() {
+        let known = reader.map(|reader| reader.route_labels(service));
+        let known = known.unwrap_or_default();
         for ((key, method), total) in routes {
-            let Some(route) = fleet.and_then(|fleet| fleet.route_name(*key)) else {
+            let Some(route) = known.get(key) else {
                 continue;
             };
-            let labels = [service.as_str(), route, method.as_str()];
-            *failures.entry(labels).or_default() += total.failures;
+            let (service, method) = (service.as_str(), method.as_str());
             for (status, count) in &total.statuses {
-                *requests.entry((labels, *status)).or_default() += count;
+                requests.push((Labels::of([service, route, method, &code(*status)]), *count));
             }
+            failures.push((Labels::of([service, route, method]), total.failures));
         }
     }
-    let requests = requests.into_iter();
-    let requests = requests.map(|(([service, route, method], status), count)| {
-        (Labels::of([service, route, method, &code(status)]), count)
-    });
     let help =
         "Requests on the route, by the response's status code, or `none` without a response.";
     all.counter("rampmeter_control_route_requests_total", help)
         .by(&[&ROUTE[..], &["code"]].concat(), requests);
-    let failures = failures.into_iter();
-    let failures = failures.map(|(labels, count)| (Labels::of(labels), count));
     let help = "Requests on the route that failed or got an overload response.";
     all.counter("rampmeter_control_route_failures_total", help)
         .by(&ROUTE, failures);

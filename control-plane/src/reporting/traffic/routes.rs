@@ -17,27 +17,27 @@ impl Reader<'_> {
             let all = all.map(|(route, entry)| (route, entry.summary(period.from)));
             (period, Vec::from_iter(all))
         });
-        // Routes that differ only in a hidden secret have the same name, and share a row.
-        let mut routes = BTreeMap::<String, BTreeMap<&str, Summary>>::new();
+        let mut routes = BTreeMap::<u64, BTreeMap<&str, Summary>>::new();
         for route in &self.fleet.file.service(service).routes {
-            routes.entry(route.conditions()).or_default();
+            routes.entry(route.key()).or_default();
         }
         for ((key, method), summary) in summaries {
-            let name = self.fleet.route_name(key);
-            if let Some(name) = name.filter(|_| summary.tally.requests() > 0) {
-                let methods = routes.entry(name.to_owned()).or_default();
-                methods.entry(method.as_str()).or_default().merge(&summary);
+            if summary.tally.requests() > 0 && (key == 0 || routes.contains_key(&key)) {
+                let methods = routes.entry(key).or_default();
+                methods.insert(method.as_str(), summary);
             }
         }
+        let labels = self.route_labels(service);
         let mut rows = Vec::new();
-        for (route, mut methods) in routes {
+        for (key, mut methods) in routes {
             if methods.is_empty() {
                 methods.insert("", Summary::default());
             }
             rows.extend(methods.into_iter().map(|(method, summary)| {
                 let mut row = v1::RouteRow::default();
                 row.service = service.to_owned();
-                row.route.clone_from(&route);
+                row.route = self.fleet.route_name(key).unwrap_or_default().to_owned();
+                row.label = labels.get(&key).cloned().unwrap_or_default();
                 row.method = method.to_owned();
                 row.statistics = statistics(&summary, period);
                 row
@@ -45,6 +45,18 @@ impl Reader<'_> {
         }
         rows.sort_by_cached_key(Row::rank);
         rows
+    }
+
+    /// Returns the `route` label of each of a service's routes that has one, by the route's key. Key 0
+    /// stands for requests without a route, and has an empty label.
+    pub(crate) fn route_labels(&self, service: &str) -> BTreeMap<u64, String> {
+        // If two routes have the same conditions, the first gets the requests, so it is added last.
+        let routes = self.fleet.file.service(service).routes.iter().rev();
+        let mut labels = BTreeMap::from([(0, String::new())]);
+        labels.extend(
+            routes.filter_map(|route| Some((route.key(), self.labeller.label(service, route)?))),
+        );
+        labels
     }
 
     /// Says which requests the rows of these services' routes include.
@@ -62,7 +74,7 @@ impl Reader<'_> {
 
 impl Row for v1::RouteRow {
     fn name(&self) -> String {
-        format!("{} {} {}", self.service, self.route, self.method)
+        [&*self.service, &self.route, &self.label, &self.method].join(" ")
     }
 
     fn rank(&self) -> String {

@@ -48,6 +48,7 @@ const OF_CONTROL_PLANE: &[(&str, Since)] = &[
     ("rollout", Level(6)),
     ("rollout.required", During(6)),
     ("rollout.watch_time", During(6)),
+    ("routes[].name", Level(8)),
 ];
 
 /// A release in `.ci/released/`.

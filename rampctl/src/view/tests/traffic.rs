@@ -76,13 +76,14 @@ fn routes_show_their_most_frequent_status_codes() {
         row("path /login", "POST", statistics(9, &mixed)),
         row("path /old", "", None),
     ];
+    list.routes[0].label = "login".to_owned();
     (list.total_size, list.coverage) = (2, coverage(""));
     let text = "Routes\n".to_owned() + &traffic::routes(&list, "  ", "", eye());
     insta::assert_snapshot!(text, @r"
     Routes
-      ROUTE        METHOD  REQ/S  FAILING  P50   P99   STATUS
-      path /login  POST    1.7    9%       12ms  80ms  401 (60%), 200 (30%), 504 (9%), …
-      path /old    -       -      -        -     -
+      ROUTE        LABEL  METHOD  REQ/S  FAILING  P50   P99   STATUS
+      path /login  login  POST    1.7    9%       12ms  80ms  401 (60%), 200 (30%), 504 (9%), …
+      path /old    -      -       -      -        -     -
       The statistics cover the last 1m.
     ");
 }

@@ -46,12 +46,14 @@ export function servicePage(redraw, [service = '']) {
 const endpoints = (backend) => [fleet.endpointCounts[backend]?.listed ?? 'discovered', avoided(backend) && ` (${avoided(backend)})`];
 
 /** @param {Record<string, any>} row */
-function describe({ route, method, statistics: of }) {
+function describe({ route, label, method, statistics: of }) {
   const own = shown.routes?.get(route) ?? [];
   return {
-    key: `${method} ${route}`,
+    key: `${method} ${label} ${route}`,
     cells: [
-      [route ? h('code', {}, route) : 'no route', own.length > 0 && h('details', {}, h('summary', {}, count(own.length, 'setting')), list(own))],
+      [route ? h('code', {}, route) : 'no route',
+        label && label !== route && h('span', { class: 'faint', title: 'The route label in metrics and alerts' }, ` ${label}`),
+        own.length > 0 && h('details', {}, h('summary', {}, count(own.length, 'setting')), list(own))],
       method || '–', ...statistics(of),
     ],
   };
@@ -72,7 +74,7 @@ async function load(service, redraw) {
   try {
     of.settings = await call('ConfigService/GetServiceSettings', { service });
     of.routes = new Map();
-    // Routes that differ only in a hidden secret share a row.
+    // Routes that differ only in a hidden secret have the same conditions.
     for (const { conditions, settings } of of.settings?.routes ?? []) of.routes.set(conditions, [...of.routes.get(conditions) ?? [], ...settings]);
     of.error = '';
   } catch (error) {

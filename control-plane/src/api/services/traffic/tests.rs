@@ -13,10 +13,10 @@ use crate::{
     api::families,
     decisions::config_changes::apply,
     state::endpoint_drains,
-    store::{AgentPresence, Presence, ReplicaId, memory::MemoryStore},
+    store::{AgentPresence, Identity, Presence, ReplicaId, memory::MemoryStore},
 };
 
-const ROUTES: &str = "{path_prefix: /}, {path_prefix: /login}, {path_prefix: /old}";
+const ROUTES: &str = "{path_prefix: /}, {path_prefix: /login}, {path_prefix: /old, name: old}";
 
 async fn configure(plane: &Plane, routes: &str, endpoints: &str) {
     let file = format!(
@@ -31,8 +31,17 @@ async fn plane(endpoints: &str) -> Arc<Plane> {
     let name = ReplicaId::new("one");
     let store = Arc::new(MemoryStore::new(name.clone()));
     let plane = Plane::new(name, store, "memory".to_owned());
+    join_fleet(&plane, Some("one"));
     configure(&plane, ROUTES, endpoints).await;
     Arc::new(plane)
+}
+
+fn join_fleet(plane: &Plane, id: Option<&str>) {
+    let identity = id.map(|id| Identity {
+        fleet: id.to_owned(),
+        made: true,
+    });
+    plane.fleet_identity().send_replace(identity.map(Arc::new));
 }
 
 /// Returns a row of `count` responses with one status code.
@@ -298,7 +307,7 @@ async fn a_counter_outlasts_the_tables_and_ends_with_its_route() {
     plane.traffic().register(false, plane.clock().now());
     assert!(routes(&plane, "500").await.is_empty());
     report(&plane, [on(&plane, "/old", 500, 1)]);
-    let labels = r#"{service="pay",route="path_prefix /old",method="GET""#;
+    let labels = r#"{service="pay",route="old",method="GET""#;
     let requests = series(&plane, "route_requests_total");
     assert_eq!(requests, [format!(r#"{labels},code="500"}} 8"#)]);
     let failures = series(&plane, "route_failures_total");
@@ -307,4 +316,66 @@ async fn a_counter_outlasts_the_tables_and_ends_with_its_route() {
     configure(&plane, "{path_prefix: /}", "'http://a'").await;
     report(&plane, [on(&plane, "/", 200, 1)]);
     assert_eq!(plane.traffic().totals()["pay"].len(), 1);
+}
+
+/// Routes that have a secret in each kind of condition. Two of them differ only in a hidden value.
+const SECRET_ROUTES: &str = "{path: /hooks/secret1}, {path_prefix: /secret2}, \
+    {path_regex: '/secret3/.*'}, {path_prefix: /, hosts: [secret4.example]}, \
+    {path_prefix: /, headers: {x-origin-verify: secret5}}, {path_prefix: /, query: {k: secret6}}, \
+    {path_prefix: /, headers: {x-api-key: secret7}}, {path_prefix: /, headers: {x-api-key: secret8}}";
+
+/// Applies `routes`, reports a request on each, and returns the `route` labels of the counters.
+async fn labels_of(plane: &Plane, routes: &str) -> BTreeSet<String> {
+    configure(plane, routes, "'http://a'").await;
+    let fleet = plane.config().expect("a file");
+    let rows = fleet.file.routes().map(|entry| {
+        let mut row = responses(200, 1);
+        (row.key, row.method, row.latencies) = (entry.route.key(), 1, vec![20, 1]);
+        row
+    });
+    report(plane, rows);
+    let labels = |name| {
+        let lines = series(plane, name).into_iter();
+        BTreeSet::from_iter(lines.filter_map(|line| Some(line.split('"').nth(3)?.to_owned())))
+    };
+    assert_eq!(
+        labels("route_latency_seconds"),
+        labels("route_requests_total")
+    );
+    labels("route_failures_total")
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_route_has_a_label_that_hides_its_conditions_and_finds_its_row() {
+    let plane = plane("'http://a'").await;
+    let labels = labels_of(&plane, SECRET_ROUTES).await;
+    assert_eq!(labels.len(), 8, "{labels:?}");
+    let page = families::all(&plane).to_string();
+    assert!(!page.contains("secret"), "{page}");
+    for label in labels {
+        assert_eq!(routes(&plane, &label).await.len(), 1, "{label}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_label_outlasts_changes_to_other_routes() {
+    let plane = plane("'http://a'").await;
+    let before = labels_of(&plane, SECRET_ROUTES).await;
+    let more = format!("{{path_prefix: /}}, {{path: /hooks/new, name: hook}}, {SECRET_ROUTES}");
+    let after = labels_of(&plane, &more).await;
+    let changed = Vec::from_iter(after.symmetric_difference(&before));
+    assert_eq!(changed, ["hook", "path_prefix /"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_replicas_of_the_same_fleet_can_compute_a_label() {
+    let labels_in = async |id| {
+        let plane = plane("'http://a'").await;
+        join_fleet(&plane, id);
+        labels_of(&plane, SECRET_ROUTES).await
+    };
+    let own = labels_in(Some("one")).await;
+    assert_eq!(labels_in(Some("one")).await, own);
+    assert!(labels_in(Some("two")).await.is_disjoint(&own));
+    assert!(labels_in(None).await.is_empty());
 }
