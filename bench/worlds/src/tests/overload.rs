@@ -140,8 +140,9 @@ fn explain_names_a_capped_client_and_a_backend_with_room_caps_nobody() {
     let replay = |capacity| output(&format!("replay {SLOW_CLIENT} agents=2 cap={capacity}"));
     let text = replay(213);
     assert!(
-        text.contains(" from 127.0.1.41, occupied most of its workers"),
+        text.contains("one client (GET requests on the route \"path_prefix /\") occupied most"),
         "{text}"
     );
+    assert!(!text.contains("127.0.1.41"), "{text}");
     assert!(!replay(0).contains("bulkhead"));
 }
