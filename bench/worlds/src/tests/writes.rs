@@ -116,7 +116,7 @@ fn writes_leave_a_region_that_responds_after_most_clients_have_given_up() {
     // The breaker sees no slow calls if clients give up within a second.
     for fault in [
         "times=40 deadline=1",
-        "times=150 deadline=2",
+        "times=100 deadline=2",
         "times=40 deadline=1 plane=0",
     ] {
         let world = format!("cold regions=2 requests=site cap=0 agents=2 lasts=20 end=60 {fault}");

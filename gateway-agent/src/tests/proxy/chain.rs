@@ -173,7 +173,7 @@ async fn only_agents_of_one_fleet_or_one_local_file_give_users_the_same_hashes()
         members_after(move |control| {
             control
                 .install_local(&text, file, control.clock.now())
-                .unwrap()
+                .unwrap();
         })
     };
     // An agent reads the hour when it starts, so one of two pairs starts within the same hour.
