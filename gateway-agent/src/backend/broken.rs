@@ -4,8 +4,12 @@
 //! exhausts the memory does. Each resend would then crash another endpoint. A request that breaks a
 //! second connection therefore fails, and is reported to the operator.
 
+use std::{rc::Rc, slice};
+
 use crate::{
-    backend::{exchange::SendingPermit, failure::Failure, retry_copy::RetryCopy},
+    backend::{
+        exchange::SendingPermit, failure::Failure, forward::Call, pool::Pool, retry_copy::RetryCopy,
+    },
     request::trip::Trip,
 };
 
@@ -41,4 +45,19 @@ pub(super) fn copy_to_resend(
              each time that it was sent, so it is not sent again; it may crash endpoints");
     }
     None
+}
+
+/// Returns whether a request whose reused connection broke should be resent to another endpoint. Its
+/// own endpoint may break every connection, and there may be only one resend.
+pub(super) fn prefers_other_endpoint(
+    why: &Failure,
+    pool: &Rc<Pool>,
+    call: &Call<'_>,
+    sending: &SendingPermit,
+) -> bool {
+    let upstream = sending.with(|permit| call.trip.table.upstream(permit.backend()));
+    why.is_broken_connection()
+        && call.may_resend
+        && !call.trip.is_pinned()
+        && upstream.is_some_and(|one| one.endpoints.has_other(slice::from_ref(pool), true))
 }

@@ -17,6 +17,9 @@ pub(crate) enum Failure {
     Connect(ConnectError),
     Upload(UploadFault),
     Reset(hyper::Error),
+    /// A reused connection broke, and the request goes on to another endpoint. The first endpoint may
+    /// only have closed an idle connection.
+    Stale,
     Upgraded,
     /// The response headers exceed a limit on their size or number.
     Oversized(Excess),
@@ -65,7 +68,7 @@ impl Failure {
             | Self::Oversized(_)
             | Self::Coded => None,
             Self::Connect(_) => Some(FailureKind::Connect),
-            Self::Reset(_) | Self::Upgraded => Some(FailureKind::Reset),
+            Self::Reset(_) | Self::Stale | Self::Upgraded => Some(FailureKind::Reset),
             Self::NoFirstByte | Self::Timeout { .. } => Some(FailureKind::Timeout),
         }
     }
@@ -114,9 +117,9 @@ impl Failure {
             Self::Upload(UploadFault::Malformed) => {
                 AgentError::Invalid(Invalid::Ambiguous("the body has a malformed chunk"))
             }
-            Self::Reset(_) | Self::Upload(UploadFault::Superseded | UploadFault::Over) => {
-                AgentError::Reset
-            }
+            Self::Reset(_)
+            | Self::Stale
+            | Self::Upload(UploadFault::Superseded | UploadFault::Over) => AgentError::Reset,
             Self::Oversized(excess) => AgentError::Oversized(*excess),
             Self::Coded => AgentError::Coded,
             Self::Upgraded => AgentError::Upgraded,
@@ -134,7 +137,7 @@ impl Failure {
             | Self::Upgraded
             | Self::Oversized(_)
             | Self::Coded => false,
-            Self::Connect(_) | Self::Reset(_) | Self::NoFirstByte => true,
+            Self::Connect(_) | Self::Reset(_) | Self::Stale | Self::NoFirstByte => true,
             Self::Timeout { per_try } => *per_try,
         }
     }

@@ -255,8 +255,9 @@ impl Failed {
             kind = None;
         }
         // Count the failure against the endpoint, unless the request hung and was moved. The
-        // endpoint or region that such a request left is already known to be faulty.
-        if let Some(kind) = kind.filter(|_| !leaves) {
+        // endpoint or region that such a request left is already known to be faulty. A stale
+        // connection is no fault at all.
+        if let Some(kind) = kind.filter(|_| !leaves && !matches!(self.why, Failure::Stale)) {
             load.judge_attempt(OutcomeClass::Failure(kind), &mut permit);
             if kind == FailureKind::Timeout {
                 load.observe(waited, Instant::now());

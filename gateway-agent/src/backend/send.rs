@@ -77,6 +77,12 @@ pub(super) async fn attempt(
         (Some(request), _) if connection.reused => request,
         (None, Some(spare)) if stale && spare.body().is_end_stream() => {
             let request = spare.unpack();
+            if broken::prefers_other_endpoint(&failure.why, pool, call, sending) {
+                return Err(Failed {
+                    why: Failure::Stale,
+                    again: Some(request),
+                });
+            }
             if !failure.why.is_go_away() {
                 call.trip.note_possible_duplicate(request.headers());
             }

@@ -108,10 +108,9 @@ impl Trip<'_> {
     /// its nature, so only its first attempt moves. A write never does, because its original may
     /// still take effect.
     fn is_let_down(&self, permit: &Permit, pool: &Pool, sent: Duration, owed: Duration) -> bool {
-        let is_pinned = self.tie.is_some() || self.destination.affinity.is_some();
         owed >= NOTICED
             && self.info.is_read()
-            && !is_pinned
+            && !self.is_pinned()
             && self.delivery.get() != Delivery::Retried
             && !permit.shard.shared.has_learned_limit()
             && pool.balance().served_since(sent).is_none()

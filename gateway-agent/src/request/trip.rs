@@ -247,6 +247,11 @@ impl Trip<'_> {
         self.is_repeatable || (self.grpc && self.destination.repeatable == Repeatable::ByMethod)
     }
 
+    /// Returns whether a reserved connection or session affinity ties the request to one endpoint.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.tie.is_some() || self.destination.affinity.is_some()
+    }
+
     /// Returns whether the route explicitly allows this request to be sent twice, as opposed to
     /// relying on an idempotent method.
     pub(crate) fn is_declared_repeatable(&self) -> bool {

@@ -4,7 +4,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
 };
 
@@ -96,5 +96,42 @@ async fn an_explicit_number_of_retries_also_applies_to_broken_connections() {
     for has_idle_connections in [false, true] {
         let crashed = crashes("retry: {max_retries: 3}", has_idle_connections).await;
         assert_eq!(crashed, 4, "{has_idle_connections}");
+    }
+}
+
+/// Starts an endpoint that serves requests until `is_dead` is set. It then still accepts connections,
+/// but closes each one that brings a request, as a port forwarder does.
+async fn forwarded(is_dead: Arc<AtomicBool>, requests: Arc<AtomicUsize>) -> SocketAddr {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let (is_dead, requests) = (is_dead.clone(), requests.clone());
+            tokio::spawn(async move {
+                let mut buffer = [0; 4096];
+                while stream.read(&mut buffer).await.is_ok_and(|read| read > 0) {
+                    requests.fetch_add(1, SeqCst);
+                    if is_dead.load(SeqCst) || stream.write_all(OK.as_bytes()).await.is_err() {
+                        break;
+                    }
+                }
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn the_only_resend_goes_to_another_endpoint() {
+    let (is_dead, requests) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
+    let dying = forwarded(is_dead.clone(), requests.clone()).await;
+    let healthy = forwarded(Arc::default(), Arc::default()).await;
+    let rig = Rig::start(&endpoints(&[dying, healthy], ""));
+    for dies in [false, true] {
+        is_dead.store(dies, SeqCst);
+        while requests.load(SeqCst) == 0 {
+            assert_eq!(status(&rig, GET).await, "200");
+        }
+        assert_eq!(requests.swap(0, SeqCst), 1);
     }
 }
