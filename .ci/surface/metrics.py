@@ -19,7 +19,7 @@ ANY_PORT = "127.0.0.1:0"
 # How long to wait for all metrics, in seconds. Some appear only after the first plan, lease or health check.
 PATIENCE = 20
 # The labels whose values differ between runs. The values of all other labels are part of the public interface.
-FREE_LABELS = {"agent", "call", "endpoint", "replica", "version"}
+FREE_LABELS = {"address", "agent", "call", "endpoint", "replica", "version"}
 # A fleet file that enables every feature that has its own metrics.
 FLEET = """
 pops:
