@@ -82,6 +82,8 @@ pub struct Controller {
     /// Whether a breaker that opened for slow calls would close again at once, because no faster
     /// region can take the traffic.
     must_stay_if_slow: bool,
+    /// The failure rate and the number of requests that open the breaker while another region can serve.
+    configured_thresholds: (f64, u32),
     /// The service's `failover.interchangeable`, or `None` if it has only one region.
     interchangeable: Option<Interchangeable>,
     /// Whether another region responds and may take some of the requests.

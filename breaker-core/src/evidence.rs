@@ -15,6 +15,7 @@ use crate::{
     outcome::FailureCounts,
     outliers::Outlier,
     policy::BreakerPolicy,
+    rules::Exception,
     time::Timestamp,
     window::{Counts, Seen, Window, first_slot, slot_start},
 };
@@ -206,6 +207,16 @@ impl Rule {
         self.metered
     }
 
+    /// Returns whether `score` would count as failing, if the backend did not still serve some requests.
+    pub(crate) fn spares_overloaded(&self, score: &Score) -> bool {
+        let counts = (score.requests, score.bad);
+        self.metered
+            && !score.failing
+            && self
+                .since_onset(0, counts, (CONVICT_SCORE, self.volume))
+                .failing
+    }
+
     /// Returns the rules that the policy enables, in the order in which they are evaluated.
     pub fn all(policy: &BreakerPolicy, baseline: Baseline) -> Vec<Self> {
         TripReason::RATES
@@ -337,7 +348,9 @@ impl Rule {
             best = self.strongest_change(best, &sums.collect::<Vec<_>>(), bar);
         }
         let spare = best.requests.saturating_sub(bar.1);
-        best.failing &= !self.metered || late.is_down(self, best.onset, spare);
+        if best.failing && self.metered && !late.is_down(self, best.onset, spare) {
+            best.failing = !Exception::StillServes.is_on();
+        }
         best
     }
 

@@ -17,6 +17,7 @@ use crate::{
     evidence::{CONVICT_SCORE, Evidence, LEAN_SCORE},
     policy::{BreakerPolicy, Mode},
     queue::QueueState,
+    rules::Exception,
     steering::Steering,
     time::Timestamp,
 };
@@ -225,7 +226,10 @@ impl Standby {
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
-        if self.is_allowed && self.availability.can_serve() && !is_full {
+        if self.is_allowed
+            && self.availability.can_serve()
+            && !(is_full && Exception::FullStandby.decides())
+        {
             self.capacity
         } else {
             0.0

@@ -44,6 +44,7 @@ mod released;
 pub mod report_requests;
 pub mod reporting;
 pub mod rollout;
+pub mod rules;
 pub mod session;
 pub mod shed;
 pub mod slots;

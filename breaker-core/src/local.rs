@@ -21,6 +21,7 @@ use crate::{
     outliers::OutlierCandidate,
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
+    rules::Exception,
     time::Timestamp,
     verdict::{FleetView, PopView},
     window::{Seen, Window, reach},
@@ -286,6 +287,8 @@ impl LocalBreaker {
             failure_rate_threshold: self.threshold(situation),
             ..(*self.policy).clone()
         };
+        Exception::FleetDecides
+            .count_if(|| self.fails_by(&self.policy) && !self.fails_by(&judged_by));
         let mut happenings = Vec::new();
         let mut look = self.controller.look(&observed, &judged_by);
         while let Some(decision) = look.next(&self.breaker, situation, now) {
@@ -375,7 +378,11 @@ impl LocalBreaker {
     /// see consecutive failures by chance.
     fn volume(&self, situation: &Situation<'_>) -> u32 {
         let volume = self.policy.min_request_volume;
-        if situation.alone && situation.metered && !situation.tuning.fixed_volume {
+        if situation.alone
+            && situation.metered
+            && !situation.tuning.fixed_volume
+            && Exception::FleetDecides.is_on()
+        {
             volume.max(VOLUME_BESIDE_FLEET)
         } else {
             volume
@@ -388,11 +395,20 @@ impl LocalBreaker {
     fn threshold(&self, situation: &Situation<'_>) -> f64 {
         let threshold = self.policy.failure_rate_threshold;
         let is_default = threshold > self.configured.failure_rate_threshold;
-        if situation.alone && situation.metered && is_default {
+        if situation.alone && situation.metered && is_default && Exception::FleetDecides.is_on() {
             1.0
         } else {
             threshold
         }
+    }
+
+    /// Returns whether the failures so far reach the thresholds of `policy`.
+    fn fails_by(&self, policy: &BreakerPolicy) -> bool {
+        let rule = Rule::new(TripReason::FailureRate, policy, Baseline::default());
+        rule.is_some_and(|rule| {
+            rule.score(&self.window, self.breaker.evidence_since())
+                .failing
+        })
     }
 
     fn choose_policy(&mut self, situation: &Situation<'_>, now: Timestamp) {

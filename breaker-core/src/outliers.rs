@@ -14,6 +14,7 @@ use std::time::Duration;
 pub(crate) use self::endpoint::blame_endpoint;
 use crate::{
     evidence::Rule,
+    rules::{Exception, Mechanism},
     time::Timestamp,
     window::{Window, slot_start},
 };
@@ -82,6 +83,17 @@ pub struct Outlier {
     pub requests: u64,
     /// The number of the blamed URL's or client's requests that failed or were slow.
     pub bad: u64,
+}
+
+impl Outlier {
+    /// Returns the exception by which this outlier keeps a breaker closed.
+    pub(crate) const fn exception(&self) -> Exception {
+        match self.kind {
+            _ if self.is_endpoint() => Exception::OneEndpoint,
+            OutlierKind::Url => Exception::OneUrl,
+            OutlierKind::Caller => Exception::OneClient,
+        }
+    }
 }
 
 /// Merges the failing URLs and clients reported by other agents or replicas into `all`.
@@ -184,8 +196,8 @@ pub(crate) fn blame(
         };
         let is_alone = bad > 0
             && leaves_others
-            && !is_silent(seen, began)
-            && rule.score(&others, began).nats < rule.lean();
+            && rule.score(&others, began).nats < rule.lean()
+            && !(is_silent(seen, began) && Mechanism::SilentBackend.decides());
         is_alone.then_some(Outlier {
             kind: one.kind,
             requests: own.requests,

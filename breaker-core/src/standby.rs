@@ -12,6 +12,7 @@ use crate::{
     ids::{AgentId, PopId, RegionName},
     plan::RegionInput,
     probing::heaviest,
+    rules::Mechanism,
     shed::{finish, fnv1a},
     steering::{FailoverMode, Observed},
 };
@@ -200,7 +201,9 @@ pub fn leave_out(
         })
     };
     let names = observed.regions.keys();
-    let left_out = names.filter(|name| is_unreachable(name) && is_replaceable(name));
+    let left_out = names.filter(|name| {
+        is_unreachable(name) && is_replaceable(name) && Mechanism::UnreachableStandby.decides()
+    });
     for name in Vec::from_iter(left_out.cloned()) {
         observed
             .regions

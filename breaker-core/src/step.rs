@@ -10,11 +10,12 @@ mod trials;
 
 use std::time::Duration;
 
-pub(crate) use ticks::served_part;
+pub(crate) use ticks::{is_maintenance, served_part};
 
 use crate::{
     breaker::{Breaker, BreakerEvent, Input, Step, TrialOutcome},
     policy::BreakerPolicy,
+    rules::Mechanism,
     time::Timestamp,
 };
 
@@ -129,7 +130,9 @@ impl Opening {
         let spread = 0.8 + 0.4 * self.jitter.clamp(0.0, 1.0);
         // If no other region can serve, do not keep the breaker open for the backend's
         // `Retry-After`. That header is only a guess, and following it would keep clients waiting.
-        let asked = self.retry_after.filter(|_| !policy.is_alone);
+        let asked = self
+            .retry_after
+            .filter(|_| !policy.is_alone && Mechanism::OpenForRetryAfter.decides());
         let asked = asked.unwrap_or_default().min(MAX_RETRY_AFTER);
         base.mul_f64(spread).max(asked)
     }

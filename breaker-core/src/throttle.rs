@@ -18,6 +18,7 @@ pub(crate) use self::mix::next_mix;
 use self::reporting_agents::{confirmed, trusted};
 use crate::{
     evidence::Suspect,
+    rules::Exception,
     shed::ByPriority,
     time::Timestamp,
     verdict::FleetView,
@@ -133,10 +134,10 @@ impl Load {
         };
         let mut loads = (1..=seconds).map(|n| (n, load(n)));
         let found = loads.find(|(n, load)| load.wanted >= VOLUME || *n == seconds);
-        Self {
-            confirmed: confirmed(view, metered, since, now),
-            ..found.map(|(_, load)| load).unwrap_or_default()
-        }
+        let load = found.map(|(_, load)| load).unwrap_or_default();
+        let confirmed = confirmed(view, metered, since, now)
+            || (load.is_overloaded() && !Exception::ThrottleOneAgent.decides());
+        Self { confirmed, ..load }
     }
 
     pub(crate) fn since(

@@ -6,20 +6,23 @@
 //! agent whose failures nobody confirms is a suspect, and its outcomes are excluded from the
 //! fleet's totals.
 
+mod pop;
 pub(crate) mod streak;
 mod unreported;
 mod view;
 
-use std::{borrow::Cow, time::Duration};
+use std::time::Duration;
 
 pub use view::{AgentView, FleetView, PopView};
 
+use self::pop::PopVerdict;
 use crate::{
     evidence::{Evidence, PopEvidence, Rule, Score, Suspect, THROTTLED_VOLUME, TripReason},
     ids::PopId,
     outcome::FailureCounts,
     outliers::{self, Outlier},
     policy::BreakerPolicy,
+    rules::{Exception, Mechanism, Overruled},
     time::Timestamp,
     window::{Counts, FINE, Window, reach, slot_start},
 };
@@ -70,7 +73,7 @@ pub fn judge(
     since: Timestamp,
     now: Timestamp,
 ) -> Verdict {
-    judge_with(view, policy, since, now, Known::default())
+    judge_with(view, policy, since, now, Known::default()).0
 }
 
 /// Additional facts about the agents that are used, together with their reported request outcomes,
@@ -85,14 +88,14 @@ pub(crate) struct Known {
 }
 
 /// Decides whether a backend is failing, like [`judge`]. `known` adds what is known about the
-/// agents beyond their reported outcomes.
+/// agents beyond their reported outcomes. Also returns the exception that keeps the breaker closed.
 pub(crate) fn judge_with(
     view: &FleetView,
     policy: &BreakerPolicy,
     since: Timestamp,
     now: Timestamp,
     known: Known,
-) -> Verdict {
+) -> (Verdict, Overruled) {
     let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
     // Skip each rule for opening the breaker (failures, overload, slow calls) that no request has
@@ -107,11 +110,21 @@ pub(crate) fn judge_with(
     rules.retain(|rule| std::mem::take(&mut is_first) || has_bad(rule));
     // Evaluate each rule for opening the breaker (failures, overload, slow calls), and return the
     // most severe verdict. The first rule wins ties.
+    let judge = |rule| {
+        // Assuming that all agents have reported makes the verdict a guess.
+        let mut overruled = if known.heard.is_some() {
+            Overruled::tentative()
+        } else {
+            Overruled::default()
+        };
+        let verdict = judge_by(rule, view, policy, since, now, known, &mut overruled);
+        ((rule, verdict), overruled)
+    };
     rules
         .iter()
-        .map(|rule| (rule, judge_by(rule, view, policy, since, now, known)))
-        .reduce(|a, b| if weight(&b) > weight(&a) { b } else { a })
-        .map(|(_, verdict)| verdict)
+        .map(judge)
+        .reduce(|a, b| if weight(&b.0) > weight(&a.0) { b } else { a })
+        .map(|((_, verdict), overruled)| (verdict, overruled))
         .expect("failures and overloads are always judged")
 }
 
@@ -128,8 +141,12 @@ fn oldest_evidence(
     now: Timestamp,
 ) -> Timestamp {
     let within = since.max(now - policy.window);
-    if since < within && !policy.is_alone && view.has_fault_since(within) {
-        since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now))
+    if since >= within || policy.is_alone || !view.has_fault_since(within) {
+        return within;
+    }
+    let oldest = since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now));
+    if oldest != within && Mechanism::OlderEvidence.decides() {
+        oldest
     } else {
         within
     }
@@ -153,7 +170,7 @@ pub fn awaits_reports(
     };
     policy.overload_throttle
         && refused >= THROTTLED_VOLUME
-        && judge_with(view, policy, since, now, known).fleet
+        && judge_with(view, policy, since, now, known).0.fleet
 }
 
 fn weight((rule, verdict): &(&Rule, Verdict)) -> (bool, bool, usize, usize, bool) {
@@ -177,6 +194,7 @@ fn judge_by(
     since: Timestamp,
     now: Timestamp,
     known: Known,
+    overruled: &mut Overruled,
 ) -> Verdict {
     let active: Vec<&PopView> = view
         .pops
@@ -225,12 +243,41 @@ fn judge_by(
     };
     let overall = Window::sum(active.iter().map(|pop| &pop.total));
     let still_fails = overall.total_since(since.max(now - FINE)).failures > 0;
-    let all_open = votes >= needed && still_fails && is_open_everywhere(view, known.open_locally);
+    let all_open = votes >= needed
+        && still_fails
+        && is_open_everywhere(view, known.open_locally)
+        && (convicted || Mechanism::OpenEverywhere.decides());
     convicted |= all_open;
     let blamed = blame(rule, &overall, &active, since, now - policy.window);
-    convicted &= blamed.is_none();
+    let mut overall = rule.score(&overall, since);
+    if let Some(blamed) = blamed {
+        if convicted || overall.failing {
+            overruled.by(blamed.exception());
+        }
+        convicted = false;
+    } else if !convicted && overall.failing {
+        let has_suspect = judged.iter().any(|p| p.suspect.is_some());
+        let is_one_agent = lone || (has_suspect && rule.score(&sum, since).nats < rule.lean());
+        convicted = !overruled.by_any([
+            (
+                Exception::Unreported,
+                unreported::may_outweigh(rule, &overall, &active, now),
+            ),
+            (Exception::OneAgent, is_one_agent),
+            (Exception::Quorum, !is_one_agent && votes < needed),
+            (Exception::WorstSource, !is_one_agent && votes >= needed),
+        ]);
+    } else if !convicted && rule.spares_overloaded(&overall) {
+        overruled.by(Exception::StillServes);
+    }
     let thin = convicted
-        && (coverage < policy.min_coverage || unreported::may_lack_pops(view, &active, since, now));
+        && overruled.by_any([
+            (Exception::Coverage, coverage < policy.min_coverage),
+            (
+                Exception::MissingPops,
+                unreported::may_lack_pops(view, &active, since, now),
+            ),
+        ]);
     let fleet = convicted && !thin;
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
@@ -255,13 +302,18 @@ fn judge_by(
         |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
     let failing = pops
         .iter()
-        .filter(|p| p.failing && !fleet && blamed.is_none() && !lone(&p.pop) && !is_early(p));
+        .filter(|p| p.failing && !fleet && blamed.is_none())
+        .filter(|p| {
+            !overruled.by_any([
+                (Exception::OneAgent, lone(&p.pop)),
+                (Exception::NewFault, is_early(p)),
+            ])
+        });
     let failing = failing.map(|p| p.pop.clone()).collect();
     pops.sort_by(|a, b| {
         let order = b.score.cmp_strength(&a.score);
         order.then_with(|| a.pop.cmp(&b.pop))
     });
-    let mut overall = rule.score(&overall, since);
     overall.failing |= all_open;
     Verdict {
         fleet,
@@ -305,7 +357,8 @@ fn convicts(
     now: Timestamp,
 ) -> bool {
     let score = rule.score(seen, since);
-    score.failing && !unreported::may_outweigh(rule, &score, pops, now)
+    score.failing
+        && !(unreported::may_outweigh(rule, &score, pops, now) && Exception::Unreported.is_on())
 }
 
 fn votes(judged: &[PopVerdict<'_>]) -> usize {
@@ -331,7 +384,7 @@ fn count_single_reporters(
     }
     let others: Vec<_> = judged.iter().map(PopVerdict::without_worst).collect();
     let others = Window::sum(others.iter());
-    if !rule.confirms(&others, since).failing {
+    if !rule.confirms(&others, since).failing || !Mechanism::SingleReporters.decides() {
         return;
     }
     for (pop, leans) in judged.iter_mut().zip(leaning) {
@@ -356,11 +409,16 @@ fn blame(
     if accused.is_empty() || rule.bad_of(rule.total(seen, since)) == 0 {
         return None;
     }
-    if rule.reason == TripReason::SlowCallRate && has_fallen_silent(seen) {
+    if rule.reason == TripReason::SlowCallRate
+        && has_fallen_silent(seen)
+        && Mechanism::SilentBackend.decides()
+    {
         return None;
     }
+    let is_on = |blamed: &Outlier| blamed.exception().is_on();
     outliers::blame_endpoint(rule, seen, &accused, since)
-        .or_else(|| outliers::blame(rule, seen, &accused, since, lately))
+        .filter(is_on)
+        .or_else(|| outliers::blame(rule, seen, &accused, since, lately).filter(is_on))
 }
 
 /// Returns whether a backend's other traffic has stopped since some of its requests began to hang.
@@ -387,71 +445,6 @@ fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect>
         pop: pop.pop.clone(),
         score,
     })
-}
-
-/// The result of checking one POP's request outcomes against one rule for opening the breaker
-/// (failures, overload or slow calls).
-struct PopVerdict<'a> {
-    evidence: PopEvidence,
-    suspect: Option<Suspect>,
-    /// The POP's request outcomes, leaving out any agent whose failures no other agent confirms.
-    trusted: Cow<'a, Window>,
-    /// `total` holds all of the POP's request outcomes. `worst` holds those of the agent with the
-    /// worst results, which is left out when the POP is scored.
-    total: &'a Window,
-    worst: Option<&'a Window>,
-}
-
-impl<'a> PopVerdict<'a> {
-    fn new(rule: &Rule, view: &'a PopView, since: Timestamp, now: Timestamp) -> Self {
-        let everyone = rule.total(&view.total, since).requests;
-        let others = |w: &AgentView| everyone.saturating_sub(rule.total(&w.window, since).requests);
-        let worst = view
-            .worst
-            .iter()
-            .map(|w| (rule.score_without(&view.total, &w.window, since), w))
-            .min_by(|(a, _), (b, _)| a.cmp_strength(b));
-        // Score the POP without its worst agent. If that agent is the only one with traffic,
-        // include it, because there is no other evidence.
-        let (score, left_out) = match worst {
-            Some((without, w)) if others(w) > 0 => (without, Some(w)),
-            _ => (rule.score(&view.total, since), None),
-        };
-        let votes_failing = score.nats >= rule.lean();
-        let suspect = left_out
-            .filter(|_| !score.failing)
-            .map(|w| (w, rule.score(&w.window, since)))
-            .filter(|(_, own)| own.failing);
-        let trusted = match suspect {
-            Some((w, _)) => Cow::Owned(view.total.without(&w.window)),
-            None => Cow::Borrowed(&view.total),
-        };
-        Self {
-            evidence: PopEvidence {
-                pop: view.pop.clone(),
-                score,
-                agents: view.agents,
-                votes_failing,
-                failing: score.failing && convicts(rule, &view.total, &[view], since, now),
-                left_out: left_out.map(|w| w.agent.clone()),
-            },
-            suspect: suspect.map(|(w, score)| Suspect {
-                agent: w.agent.clone(),
-                pop: view.pop.clone(),
-                score,
-            }),
-            trusted,
-            total: &view.total,
-            worst: left_out.map(|w| &w.window),
-        }
-    }
-
-    /// Returns the POP's request outcomes without those of its worst agent. The result is empty if
-    /// the POP has no other agent.
-    fn without_worst(&self) -> Window {
-        let worst = self.worst.map(|worst| self.total.without(worst));
-        worst.unwrap_or_default()
-    }
 }
 
 /// Returns the number of POP votes needed to open the breaker fleet-wide: the `quorum` share of the

@@ -31,6 +31,7 @@ use crate::{
         strategy::Strategy,
     },
     policy::BreakerPolicy,
+    rules::{Exception, Mechanism},
     time::Timestamp,
 };
 
@@ -98,7 +99,7 @@ impl Region {
         match reason {
             RejectionReason::Override => true,
             RejectionReason::Open | RejectionReason::HalfOpen => {
-                self.is_alone && self.recent.is_down()
+                self.is_alone && (self.recent.is_down() || !Exception::ProxyKeepsSending.decides())
             }
             RejectionReason::Ramp => self.has_wanted_ramp,
             RejectionReason::Throttle => self.has_tested_throttle,
@@ -154,7 +155,9 @@ impl Weights {
             Strategy::InOrder(order) => spread.in_order(order),
             Strategy::Stale { .. } => return None,
         }
-        spread.relieve_overrun(now);
+        if Mechanism::RelieveOverrun.is_on() {
+            spread.relieve_overrun(now);
+        }
         Some(spread.finish())
     }
 
@@ -241,6 +244,7 @@ impl<'a> Spread<'a> {
         self.regions[at].keeps_writes
             && self.admitted[at] > 0.0
             && self.weights[at].limit == Some(RejectionReason::Throttle)
+            && Exception::WritesStay.decides()
     }
 
     /// Assigns requests that no region admits to the region at index `at`. `share` is their share
@@ -291,7 +295,11 @@ impl<'a> Spread<'a> {
                 within: (within - admitted) / (1.0 - admitted),
             };
             let other = bands.alternate(refused, |at| 1.0 - self.admitted[at]);
-            match other.filter(|_| !self.keeps_excess(region)) {
+            let may_overflow = || {
+                self.weights[region].limit != Some(RejectionReason::Throttle)
+                    || Mechanism::Overflow.is_on()
+            };
+            match other.filter(|_| !self.keeps_excess(region) && may_overflow()) {
                 Some(other) => {
                     self.weights[other].share += step;
                     self.weights[region].moved += step;
@@ -330,6 +338,7 @@ impl<'a> Spread<'a> {
             weight.refused *= room;
         }
         let first = &mut self.weights[self.home];
+        Mechanism::RelieveOverrun.count_if(|| excess > 0.0);
         first.share += excess;
         first.moved = (first.moved - excess).max(0.0);
     }

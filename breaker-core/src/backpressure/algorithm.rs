@@ -21,6 +21,7 @@ use super::{
     overload::{Backend, Overload},
     throughput::{Throughput, has_collapsed},
 };
+use crate::rules::Exception;
 
 /// The spare room in the concurrency limit of a backend that has not shown any queueing yet, in
 /// seconds of traffic. For example, 1 s at 100 requests per second allows 100 extra requests in
@@ -145,7 +146,8 @@ impl LimitAlgorithm {
             self.measured_since.get_or_insert(now);
             self.measure(cohort, &all, terms);
         }
-        if self.throughput.refutes_queue(&all, self.concurrency) {
+        if self.throughput.refutes_queue(&all, self.concurrency) && Exception::LongRunning.decides()
+        {
             self.forget_queue(&all, terms);
         }
         // A quiet backend with a few long polls is silent between any two of its responses, so unanswered
@@ -172,12 +174,17 @@ impl LimitAlgorithm {
         let backend = self.condition(silent);
         self.overload.follow(&all, backend, passed);
         let reserve = self.rate(&all) * self.allowed(terms) / self.concurrency.max(1.0);
+        let probes = self.probes(backend, silent, &all);
         Some(Limit {
             memory: self.learned(1.0),
             demand: self.overload.demand,
             latency: self.last.latency,
             share: 1.0 - self.overload.unserved,
-            probes: self.probes(backend, silent, &all),
+            probes: if probes > 0.0 && Exception::Probes.decides() {
+                probes
+            } else {
+                0.0
+            },
             reserve: if self.phase.has_seen_queue() {
                 reserve.min(NEAR)
             } else {
@@ -192,14 +199,17 @@ impl LimitAlgorithm {
     /// slowed down needs a test for that, unless it already loses requests.
     fn condition(&self, silent: f64) -> Backend {
         let base = self.backend.base;
-        let is_unproven = self.model.is_some()
-            && self.tests.needs_proof(base, &self.baseline)
-            && !self.throughput.is_losing();
+        let is_unproven = || {
+            self.model.is_some()
+                && self.tests.needs_proof(base, &self.baseline)
+                && !self.throughput.is_losing()
+                && Exception::UnprovenQueue.decides()
+        };
         if silent > SPARE + self.last.latency.min(2.0 * base) {
             Backend::Silent
         } else if self.phase.has_seen_queue()
             && self.at - self.queued_at < 2.0 * (SPARE + base)
-            && !is_unproven
+            && !is_unproven()
         {
             Backend::Full
         } else {

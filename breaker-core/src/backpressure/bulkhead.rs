@@ -11,6 +11,7 @@
 use std::{collections::BTreeMap, ops::AddAssign};
 
 use super::{BEYOND_PAUSE, GROWTH, Limit, NEAR, NO_QUEUE_IN_FLIGHT, blend, cohorts::NOISE};
+use crate::rules::Mechanism;
 
 /// A number of requests in flight, and the sum of their ages in seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -149,7 +150,7 @@ impl Bulkhead {
         }
         // The free slots fill within about a second.
         let admitted = (free / self.rate.max(1.0)).clamp(0.0, 1.0);
-        self.is_enforced.then_some(Cap { key, admitted })
+        (self.is_enforced && Mechanism::Bulkhead.decides()).then_some(Cap { key, admitted })
     }
 }
 

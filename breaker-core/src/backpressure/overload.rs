@@ -2,6 +2,7 @@
 //! through those, but only adds delay in a sustained overload.
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
+use crate::rules::{Exception, Mechanism};
 
 /// The time, in seconds, that requests must keep queueing before an overload counts as sustained.
 /// If demand is less than twice the capacity, the queueing must last up to twice as long.
@@ -82,7 +83,7 @@ impl Overload {
             pending <= GROWS * self.pending && now.rate() < 2.0 * now.answered && !loses(SOME);
         let pace = if stands && self.is_sustained {
             1.0
-        } else if stands && is_steady {
+        } else if stands && is_steady && Exception::SteadyBacklog.decides() {
             // Count down slowly, because a growing backlog also pauses by chance.
             -0.25
         } else if stands && backend != Backend::Silent {
@@ -96,7 +97,9 @@ impl Overload {
         self.is_sustained = if self.is_sustained {
             self.stood > 0.0
         } else {
-            self.stood >= LASTS_AFTER && backend == Backend::Full
+            self.stood >= LASTS_AFTER
+                && backend == Backend::Full
+                && Mechanism::EarlyRejection.decides()
         };
 
         let before = std::mem::replace(&mut self.demand, *now);

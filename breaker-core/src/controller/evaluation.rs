@@ -1,30 +1,26 @@
 //! Runs one evaluation of a backend. Defines the order of the rules, and what is retried
 //! when another replica commits first.
 
+mod judgement;
+
 use std::{collections::VecDeque, time::Duration};
 
 use super::{
-    Controller, Observations, Surroundings,
-    opening::Opening,
-    outage,
+    Controller, Observations, Surroundings, outage,
     overload_cause::{OverloadCause, Statistics},
     schedule,
-    slowdown::{self, Avoidance, Slowdown},
+    slowdown::Avoidance,
     trials,
 };
 use crate::{
     breaker::{Breaker, BreakerEvent, Input, StateName, Step},
-    evidence::TripReason,
     ids::PopId,
-    moves::Interchangeable,
-    policy::{BreakerPolicy, Mode},
+    policy::BreakerPolicy,
     queue::{Limiter, LimiterInputs, QueueMonitor, QueueState},
+    rules::{Exception, Mechanism, Overruled},
     throttle::Load,
     time::Timestamp,
-    verdict::{
-        Known, Verdict, awaits_reports, judge_with,
-        streak::{Prior, judge_run},
-    },
+    verdict::{Verdict, awaits_reports},
 };
 
 /// The maximum number of attempts to commit a decision when other replicas keep committing first.
@@ -52,6 +48,8 @@ pub struct Evaluation<'a> {
     /// The share of the demand that can be admitted without overloading the backend's queue.
     share: f64,
     verdict: Option<Verdict>,
+    /// The exception that keeps the breaker closed, if there is one.
+    overruled: Overruled,
     load: Option<Load>,
     wake_at: Option<Timestamp>,
     wanted_reports: bool,
@@ -86,6 +84,8 @@ pub struct Conclusion {
     pub wanted_reports: bool,
     /// Set if agents should try other regions first, because the backend is slow.
     pub avoidance: Option<Avoidance>,
+    /// The exception that keeps the fleet-wide breaker closed although requests fail or are slow.
+    pub kept_closed_by: Option<Exception>,
 }
 
 /// The stages of one evaluation of a backend's breaker, in the order in which they run.
@@ -125,6 +125,7 @@ impl<'a> Evaluation<'a> {
             circuits: VecDeque::new(),
             share: 1.0,
             verdict: None,
+            overruled: Overruled::default(),
             load: None,
             wake_at: None,
             wanted_reports: false,
@@ -192,6 +193,7 @@ impl<'a> Evaluation<'a> {
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
         let demand = self.observed.demand.unwrap_or_default();
         Conclusion {
+            kept_closed_by: self.kept_closed_by(&verdict, breaker),
             avoidance: self.controller.slowdown.avoidance(demand),
             wake_at: self.wake_at,
             next_look: schedule::next_look(interval, self.wake_at, now),
@@ -230,6 +232,9 @@ impl<'a> Evaluation<'a> {
         self.stage = match self.stage {
             Stage::Reset => {
                 self.share = self.measure_queue(breaker, now);
+                if self.share < 1.0 && !Mechanism::ThrottleServedShare.decides() {
+                    self.share = 1.0;
+                }
                 let queue = self.queue();
                 let is_throttled = breaker.throttle.is_some() && !breaker.is_metered_for_slowness();
                 self.controller
@@ -288,8 +293,11 @@ impl<'a> Evaluation<'a> {
         match self.stage {
             Stage::Reset => {
                 let is_outdated = around.has_been_away()
-                    && outage::is_over_for_agents(breaker, self.observed.view, self.policy, now);
-                let is_replaced = around.has_new_endpoints() && !breaker.is_steady();
+                    && outage::is_over_for_agents(breaker, self.observed.view, self.policy, now)
+                    && Exception::ServedMeanwhile.decides();
+                let is_replaced = around.has_new_endpoints()
+                    && !breaker.is_steady()
+                    && Exception::NewEndpoints.decides();
                 let resets = is_outdated || is_replaced || around.is_left_by_drill(breaker, now);
                 resets.then_some(Proposal::Input(Input::Reset))
             }
@@ -322,69 +330,6 @@ impl<'a> Evaluation<'a> {
             }
             Stage::Done => None,
         }
-    }
-
-    fn judge(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Verdict {
-        let since = breaker.evidence_since();
-        let opening = Opening {
-            policy: self.policy,
-            view: self.observed.view,
-            queue: self.queue(),
-            in_flight: &self.controller.in_flight,
-            sees_fleet: self.observed.metered.is_some(),
-            errors_are_excess: self.errors_are_excess(),
-            can_leave_if_slow: !self.controller.must_stay_if_slow,
-        };
-        let known = Known {
-            open_locally: self.observed.open_locally,
-            ..Known::default()
-        };
-        let verdict = judge_with(self.observed.view, self.policy, since, now, known);
-        let prior = Prior {
-            demand: self.observed.demand.unwrap_or_default(),
-            is_on_probation: breaker.fleet.is_steady() && breaker.fleet.trips() > 0,
-            is_region_down: &|| around.is_region_down(now),
-        };
-        let is_undecided = !verdict.fleet && breaker.fleet.state() == StateName::Closed;
-        let by_run =
-            is_undecided.then(|| judge_run(self.observed.view, self.policy, &prior, since, now));
-        let mut verdict = opening.restrict(by_run.flatten().unwrap_or(verdict), now);
-        // Another region may reach a working callee, so the breaker still opens if there is one.
-        if self.observed.fails_for_callee && self.policy.is_alone {
-            verdict.fleet = false;
-            verdict.pops.clear();
-        }
-        self.move_reads(&verdict, breaker, now);
-        let silent_for = self.controller.stall.silent_for(now);
-        if verdict.evidence.rule == TripReason::SlowCallRate
-            && self.controller.keeps_writes()
-            && slowdown::serves(&self.queue(), silent_for)
-        {
-            // These calls must neither open the breaker nor cut its ramp.
-            verdict.fleet = false;
-            verdict.pops.clear();
-            verdict.recent.slow = 0;
-        }
-        verdict
-    }
-
-    /// Decides whether reads go to other regions because the backend is slow.
-    fn move_reads(&mut self, verdict: &Verdict, breaker: &Breaker, now: Timestamp) {
-        let loses_writes = self.queue().loses_writes();
-        let (controller, policy) = (&mut *self.controller, self.policy);
-        let may_move = controller
-            .interchangeable
-            .is_some_and(Interchangeable::moves_only_reads)
-            && breaker.mode(policy) == Mode::Enforce
-            && breaker.fleet.state() == StateName::Closed;
-        if may_move && (!controller.must_stay_if_slow || policy.slow_call_duration.is_some()) {
-            let would_open = verdict.fleet && verdict.evidence.rule == TripReason::SlowCallRate;
-            let view = self.observed.view;
-            controller.slowdown.update(would_open, view, policy, now);
-        } else {
-            controller.slowdown = Slowdown::default();
-        }
-        controller.slowdown.with_writes = may_move && controller.has_standby && loses_writes;
     }
 
     /// Returns whether the backend's errors are taken for the excess of an overload.
@@ -429,26 +374,36 @@ impl<'a> Evaluation<'a> {
             elsewhere: self.observed.elsewhere,
             mix: breaker.mix,
         };
-        limiter
-            .share(queue, waits, &terms, now)
-            .min(self.observed.served_share)
+        let share = limiter.share(queue, waits, &terms, now);
+        if share < self.observed.served_share && Mechanism::ThrottleQueue.decides() {
+            share
+        } else {
+            self.observed.served_share
+        }
     }
 
     /// Returns the load statistics from which the throttle is adjusted to the backend's overload
     /// responses.
     fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
         let suspects = &verdict.evidence.suspects;
-        // A backend with a queue gets a concurrency limit, whatever its errors.
-        let recounted = (self.errors_are_excess() && !self.queue().is_full)
+        let is_queued = || self.queue().is_full && Exception::ThrottleFullQueue.decides();
+        let recounted = (self.errors_are_excess() && !is_queued())
             .then(|| self.observed.view.with_failures_as_overloads());
+        if recounted.is_some() && verdict.recent.failures > 0 {
+            Mechanism::ThrottleErrors.count();
+        }
         let observed = Observations {
             view: recounted.as_ref().unwrap_or(self.observed.view),
             ..*self.observed
         };
         let load = observed.load(suspects, breaker.evidence_since(), now)?;
-        if breaker.is_metered_for_slowness() || self.observed.fails_for_callee {
+        let fails_for_callee =
+            self.observed.fails_for_callee && Exception::ThrottleFailingCallee.decides();
+        let is_metered = breaker.is_metered_for_slowness() && Exception::ThrottledForQueue.is_on();
+        Exception::ThrottledForQueue.count_if(|| is_metered && load.overloads() > 0);
+        if is_metered || fails_for_callee {
             self.controller.refusals = OverloadCause::default();
-            let confirmed = load.confirmed && !self.observed.fails_for_callee;
+            let confirmed = load.confirmed && !fails_for_callee;
             return Some(Load { confirmed, ..load });
         }
         let in_flight = &self.controller.in_flight;
@@ -472,7 +427,8 @@ impl<'a> Evaluation<'a> {
             && !verdict.fleet
             && around.can_ask()
             && awaits_reports(self.observed.view, self.policy, since, now);
-        let opens = verdict.fleet || !verdict.pops.is_empty();
+        let may_open =
+            !verdict.fleet || around.may_open(now) || !self.overruled.by(Exception::BlastRadius);
         self.load = if around.meters() {
             self.load(breaker, &verdict, now)
         } else {
@@ -485,7 +441,7 @@ impl<'a> Evaluation<'a> {
         // attempt conflicts with another replica's commit.
         self.wake_at = Some(now);
         Proposal::Tick {
-            may_open: !opens || around.may_open(now),
+            may_open,
             wants_reports,
         }
     }

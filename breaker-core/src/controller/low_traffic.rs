@@ -12,6 +12,7 @@ use crate::{
     breaker::{Breaker, StateName},
     ids::PopId,
     policy::BreakerPolicy,
+    rules::Exception,
     time::Timestamp,
     verdict::streak::QUIET,
 };
@@ -60,11 +61,13 @@ impl LowTraffic {
         policy: &BreakerPolicy,
         now: Timestamp,
     ) -> Vec<Option<PopId>> {
-        match observed.check_interval {
+        let mut circuits = match observed.check_interval {
             None => Vec::new(),
             Some(_) if observed.has_no_demand() => breaker.wants_trial(policy, now),
             Some(_) => self.for_long(breaker, policy, now),
-        }
+        };
+        circuits.retain(|_| Exception::ChecksAsTrials.decides());
+        circuits
     }
 
     /// Returns the HALF_OPEN breakers that should close without a trial request, because they have
@@ -76,10 +79,12 @@ impl LowTraffic {
         policy: &BreakerPolicy,
         now: Timestamp,
     ) -> Vec<Option<PopId>> {
-        match observed.check_interval {
+        let mut circuits = match observed.check_interval {
             None => self.for_long(breaker, policy, now),
             Some(_) => Vec::new(),
-        }
+        };
+        circuits.retain(|_| Exception::NoTraffic.decides());
+        circuits
     }
 
     fn for_long(

@@ -6,8 +6,10 @@ use std::time::Duration;
 use super::{in_flight::InFlight, stall::NOTICED};
 use crate::{
     evidence::{CONVICT_SCORE, Evidence, Rule, TripReason},
+    ids::PopId,
     policy::BreakerPolicy,
     queue::QueueState,
+    rules::{Exception, Overruled},
     time::Timestamp,
     verdict::{FleetView, PopView, Verdict},
     window::Seen,
@@ -38,21 +40,47 @@ pub(super) struct Opening<'a> {
 impl Opening<'_> {
     /// Filters `verdict`, which says which breakers should open, and keeps only the openings that
     /// would help clients. For example, opening does not help if the backend has already recovered.
-    pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
-        let (for_fleet, for_pops) = match verdict.evidence.rule {
-            TripReason::SlowCallRate => self.if_slow(&verdict, now),
-            TripReason::OverloadRate if self.throttle_is_enough() => (false, false),
-            TripReason::FailureRate if self.is_only_overloaded(&verdict) => (false, false),
-            _ if self.sees_fleet && serves_again(&verdict) => (false, false),
-            _ if self.policy.is_alone => self.if_alone(&verdict),
-            _ => (true, true),
-        };
+    pub(super) fn restrict(
+        &self,
+        verdict: &mut Verdict,
+        overruled: &mut Overruled,
+        now: Timestamp,
+    ) {
+        let mut pops = std::mem::take(&mut verdict.pops);
+        let mut helps = |pop: Option<&PopId>| !self.is_overruled(verdict, pop, overruled, now);
+        let fleet = verdict.fleet && helps(None);
+        pops.retain(|pop| helps(Some(pop)));
+        (verdict.fleet, verdict.pops) = (fleet, pops);
+    }
+
+    /// Returns whether an exception keeps the breaker of `pop` closed, or the fleet's if `pop` is `None`.
+    fn is_overruled(
+        &self,
+        verdict: &Verdict,
+        pop: Option<&PopId>,
+        overruled: &mut Overruled,
+        now: Timestamp,
+    ) -> bool {
         let evidence = &verdict.evidence;
-        verdict.fleet = verdict.fleet && for_fleet && !self.is_old_news(evidence, |_| true);
-        verdict
-            .pops
-            .retain(|name| for_pops && !self.is_old_news(evidence, |pop| pop.pop == *name));
-        verdict
+        if evidence.rule == TripReason::SlowCallRate {
+            return overruled.by_any(self.if_slow(verdict, pop.is_none(), now));
+        }
+        let is_counted = |view: &PopView| pop.is_none_or(|pop| view.pop == *pop);
+        overruled.by_any([
+            (
+                Exception::FullQueue,
+                evidence.rule == TripReason::OverloadRate && self.throttle_is_enough(),
+            ),
+            (
+                Exception::ExcessErrors,
+                evidence.rule == TripReason::FailureRate && self.is_only_overloaded(verdict),
+            ),
+            (
+                Exception::ServesAgain,
+                self.sees_fleet && serves_again(verdict),
+            ),
+        ]) || (self.policy.is_alone && overruled.by_any(self.if_alone(verdict, pop.is_none())))
+            || (self.is_old_news(evidence, is_counted) && overruled.by(Exception::OldTimeouts))
     }
 
     /// Returns whether the failures at the POPs that `is_counted` accepts are only the timeouts of a
@@ -79,8 +107,8 @@ impl Opening<'_> {
         seen.late > 0 && self.view.last_served() >= Some(onset - NOTICED) && !holds
     }
 
-    /// Returns two flags: the first says whether slow calls may open the fleet-wide breaker, and
-    /// the second whether they may open the breaker of a single point of presence (POP).
+    /// Returns the exceptions for slow calls, each with whether it holds for the fleet's breaker
+    /// (`is_fleet`) or for that of one POP.
     ///
     /// Opening does not help in a traffic spike, which would overload the next region too, or in a
     /// brief pause, which ends by itself. Throttling handles spikes and pauses better, because it
@@ -89,11 +117,8 @@ impl Opening<'_> {
     ///
     /// A single POP's breaker opens only if `slow_call_duration` is configured. Without that
     /// setting, the POP's agents avoid the slow region on their own.
-    fn if_slow(&self, verdict: &Verdict, now: Timestamp) -> (bool, bool) {
+    fn if_slow(&self, verdict: &Verdict, is_fleet: bool, now: Timestamp) -> [(Exception, bool); 6] {
         let is_learned = self.policy.slow_call_duration.is_none();
-        if is_learned && !self.can_leave_if_slow {
-            return (false, false);
-        }
         let Verdict {
             evidence, recent, ..
         } = verdict;
@@ -105,34 +130,50 @@ impl Opening<'_> {
             && (recent.slow as f64) < evidence.intolerable * recent.requests as f64;
         // Responses stay slow after a pause, until the backend has worked off its backlog.
         let catches_up = self.queue.served > 1.2 * self.queue.wanted;
-        let may_be_pause = is_learned && (lasted < PAUSE || is_ending || catches_up);
+        let may_be_pause = is_learned && is_fleet;
         // Attribute the slowness to a traffic spike only if the backend still responds. A spike
         // delays responses but does not stop them.
         let is_answering = served >= Some(evidence.overall.onset);
         let is_crowded =
             is_answering && (self.queue.is_crowded || (is_learned && self.queue.is_slow_by_demand));
-        (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
+        [
+            (
+                Exception::NoFasterRegion,
+                is_learned && !self.can_leave_if_slow,
+            ),
+            (Exception::Spike, is_crowded),
+            (Exception::Pause, may_be_pause && lasted < PAUSE),
+            (Exception::QuickAgain, may_be_pause && is_ending),
+            (Exception::CatchingUp, may_be_pause && catches_up),
+            (Exception::SlowAtOnePop, is_learned && !is_fleet),
+        ]
     }
 
-    /// Decides whether the breaker may open when no other region can serve. Returns two flags: the
-    /// first for the fleet-wide breaker, and the second for the breakers of single points of
-    /// presence. With no other region, an open breaker rejects clients, so both flags require that
-    /// the backend is down right now.
-    fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
+    /// Returns the exceptions that apply while no other region can serve, like [`Self::if_slow`]. An open
+    /// breaker then rejects clients, so the backend must be down right now.
+    fn if_alone(&self, verdict: &Verdict, is_fleet: bool) -> [(Exception, bool); 5] {
         let evidence = &verdict.evidence;
-        let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
-        if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
-            // Open the breaker of one point of presence (POP) only if the other POPs are healthy.
-            // When several POPs get errors, one of them will have many consecutive failures by
-            // chance.
-            let is_path = evidence.is_calm_without_worst_witness();
-            return (is_down && !fails_in_part(verdict), is_down && is_path);
-        }
-        // Let overload responses open only the fleet-wide breaker, never that of one point of
-        // presence or agent. The responses may be aimed at one heavy client. Opening the breaker at
-        // that client's agent would also reject the agent's other clients, which have no other
-        // region to go to.
-        (is_down && self.sees_fleet, false)
+        let are_rejections =
+            evidence.rule == TripReason::OverloadRate && self.policy.overload_throttle;
+        [
+            (Exception::AcceptsRequests, self.takes_requests(evidence)),
+            (Exception::Resuming, self.is_undecided(verdict)),
+            (
+                Exception::Bursts,
+                !are_rejections && is_fleet && fails_in_part(verdict),
+            ),
+            // If several POPs get errors, one of them will have many consecutive failures by chance.
+            (
+                Exception::OtherPopsFail,
+                !are_rejections && !is_fleet && !evidence.is_calm_without_worst_witness(),
+            ),
+            // Rejections may be aimed at one heavy client. Opening the breaker at that client's agent or
+            // POP would also reject the other clients there.
+            (
+                Exception::LocalRejections,
+                are_rejections && !(is_fleet && self.sees_fleet),
+            ),
+        ]
     }
 
     /// Returns whether to throttle the backend instead of opening its breaker. Throttling is

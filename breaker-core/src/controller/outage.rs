@@ -12,9 +12,10 @@ use crate::{
     breaker::{Breaker, Circuit},
     policy::{BreakerPolicy, Mode, Tuning},
     queue::QueueState,
+    rules::{Exception, Mechanism},
     time::Timestamp,
     verdict::FleetView,
-    window::Counts,
+    window::{Counts, FINE, SLOT, Seen},
 };
 
 /// The delay before an open breaker first tests the backend for recovery, when no other region can
@@ -56,10 +57,16 @@ impl Controller {
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
         self.interchangeable = others.interchangeable;
         self.has_standby = others.has_standby;
-        let is_alone = others.is_alone();
+        self.configured_thresholds = (
+            configured.failure_rate_threshold,
+            configured.min_request_volume,
+        );
+        let is_alone = others.is_alone() && Exception::NoStandby.is_on();
         self.stall.responded(queue.responded_at.min(now), now);
         let is_silent = self.stall.is_hung(breaker, now);
-        let is_hung_beside_standby = others.has_standby && (is_silent || is_hung(queue, breaker));
+        let is_hung_beside_standby = others.has_standby
+            && (is_silent || is_hung(queue, breaker))
+            && ((others.replace_if_slow && !is_alone) || Mechanism::HungRegion.decides());
         self.must_stay_if_slow = !others.replace_if_slow && !is_hung_beside_standby;
         if is_alone && is_hung_beside_standby {
             return Cow::Owned(configured.while_hung(tuning, breaker));
@@ -67,7 +74,7 @@ impl Controller {
         let age = self.down_since.map(|since| now.since(since));
         let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
         let is_unproven = breaker.circuits().any(|(_, circuit)| is_unproven(circuit));
-        if is_alone && is_unproven && !tuning.fixed_volume {
+        if is_alone && is_unproven && !tuning.fixed_volume && Exception::JustRecovered.is_on() {
             policy.to_mut().min_request_volume = RELAPSE_VOLUME;
         }
         if !is_alone {
@@ -76,6 +83,55 @@ impl Controller {
             policy.to_mut().keep_open_if_slow();
         }
         policy
+    }
+
+    /// Returns the exceptions that make `policy` more lenient than the configured one, each with whether
+    /// it matters for the requests after `since`.
+    pub(super) fn lenience(
+        &self,
+        view: &FleetView,
+        policy: &BreakerPolicy,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> [(Exception, bool); 2] {
+        let (usual_rate, usual_volume) = self.configured_thresholds;
+        // A backend that hangs gets few new requests, so its silence is a period of its own.
+        let silent_from = view.last_served().map_or(since, |at| at + SLOT);
+        let periods = [
+            now - FINE,
+            now - policy.window,
+            silent_from.max(now - policy.window),
+        ]
+        .map(|from| {
+            let mut seen = Seen::default();
+            for pop in &view.pops {
+                seen += pop.total.seen_since(since.max(from));
+            }
+            seen
+        });
+        let reaches = |rate: f64, count: fn(&Seen) -> (u64, u64)| {
+            periods
+                .iter()
+                .map(count)
+                .any(|(bad, all)| bad >= usual_volume.into() && bad as f64 >= rate * all as f64)
+        };
+        let fail = |rate| reaches(rate, |seen| (seen.counts.failures, seen.counts.requests));
+        let are_slow = policy.slow_call_duration.is_none()
+            && policy.slow_call_factor > 0.0
+            && reaches(policy.slow_call_rate_threshold, |seen| {
+                (seen.as_slow().slow, seen.as_slow().requests)
+            });
+        let rate = policy.failure_rate_threshold;
+        [
+            (
+                Exception::JustRecovered,
+                policy.min_request_volume > usual_volume && fail(rate),
+            ),
+            (
+                Exception::NoStandby,
+                (rate > usual_rate && fail(usual_rate) && !fail(rate)) || are_slow,
+            ),
+        ]
     }
 }
 

@@ -19,6 +19,7 @@ use crate::{
     evidence::Suspect,
     outliers::{self, NEARLY_ALL, OutlierCandidate, SMALL_PART},
     queue::QueueState,
+    rules::{Exception, Mechanism},
     throttle::{FLOOR, LONGEST, Load, MARGIN, SPACING},
     time::Timestamp,
     verdict::FleetView,
@@ -203,9 +204,10 @@ impl Statistics<'_> {
         let class = |one: &OutlierCandidate| (one.kind, one.level());
         accused.sort_by_cached_key(|one| (class(one), std::cmp::Reverse(refusals(one))));
         let mut classes = accused.chunk_by(|a, b| class(a) == class(b));
-        !classes.any(|worst| {
+        let is_of_few = classes.any(|worst| {
             (1..=worst.len().min(MAX_OUTLIERS)).any(|few| self.others_fare_better(&worst[..few]))
-        })
+        });
+        !(is_of_few && Exception::ThrottleFewSources.decides())
     }
 
     /// Returns whether the `accused` are rejected clearly more often than all other requests.
@@ -253,7 +255,8 @@ impl OverloadCause {
         self.includes_errors = (queue.keeps_throughput() || were_throttled)
             && self
                 .refuted_at
-                .is_none_or(|at| now.since(at) >= LATER_PAUSE);
+                .is_none_or(|at| now.since(at) >= LATER_PAUSE)
+            && Mechanism::ThrottleErrors.is_on();
     }
 
     /// Returns the backend's load statistics from which to adjust the throttle, or `None` to leave
@@ -262,11 +265,14 @@ impl OverloadCause {
     pub(super) fn load(&mut self, admission: f64, statistics: &Statistics<'_>) -> Option<Load> {
         let queue = &statistics.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
-        let is_too_deep = admission < DEEP && statistics.calm().is_some();
+        let is_too_deep =
+            admission < DEEP && statistics.calm().is_some() && Exception::ThrottleCalm.decides();
         // Remove the throttle, because the traffic spike or burst of rejections that caused it is
         // over. Also suspend throttling briefly, because the retries of rejected clients would look
         // like another spike.
-        if is_too_deep || (self.has_surged && !queue.is_in_demand) {
+        if is_too_deep
+            || (self.has_surged && !queue.is_in_demand && Exception::ThrottleSpikeOver.decides())
+        {
             self.state = State::paused(statistics.now + FIRST_PAUSE, &statistics.load);
             self.throttled.take_if(|_| self.has_surged);
             return Some(statistics.not_by_load());
@@ -294,7 +300,10 @@ impl OverloadCause {
         let load = statistics.overload()?;
         let after = statistics.since(ended);
         let odds = |refused: f64| refused / (1.0 - refused);
-        if !before.has_worsened(&after) || odds(after.refused()) <= RELAPSE * odds(before.refused) {
+        if !before.has_worsened(&after)
+            || odds(after.refused()) <= RELAPSE * odds(before.refused)
+            || !Mechanism::ThrottleAgain.decides()
+        {
             return None;
         }
         self.state = State::Throttled {
@@ -315,7 +324,13 @@ impl State {
                 let cut_at = cut_at.unwrap_or(now);
                 let after = statistics.since(cut_at + before.settles_in());
                 let accepted = after.per_second(after.accepted);
-                let paused = Self::paused(now + before.pause, &after);
+                let refuted = || {
+                    if Exception::ThrottleNoEffect.decides() {
+                        Self::paused(now + before.pause, &after)
+                    } else {
+                        Self::Throttled { accepted }
+                    }
+                };
                 *self = match before.helps(&after, now.since(cut_at)) {
                     None => {
                         let cut_at = Some(cut_at);
@@ -324,7 +339,7 @@ impl State {
                     }
                     Some(true) => Self::Throttled { accepted },
                     // The throttle is already at its minimum, so it cannot be tightened further.
-                    _ if admission <= MARGIN * FLOOR => paused,
+                    _ if admission <= MARGIN * FLOOR => refuted(),
                     // The rejection rate rose despite the throttle. The backend is probably
                     // spending more of its capacity on rejecting requests, so tighten the throttle
                     // further and test again.
@@ -334,13 +349,16 @@ impl State {
                     _ if accepted >= HELD * before.accepted => {
                         return self.cut(after, before.accepted);
                     }
-                    _ => paused,
+                    _ => refuted(),
                 };
                 self.load(admission, statistics)
             }
             Self::Throttled { accepted } if is_cut => {
                 let is_of_few = statistics.load.refused() >= START_SHARE && !statistics.is_of_all();
-                if accepted_now < LOST * accepted || is_of_few {
+                if is_of_few
+                    || (accepted_now < LOST * accepted
+                        && Exception::ThrottleLosesThroughput.decides())
+                {
                     return Some(not_by_load);
                 }
                 // Follow a rise in throughput slowly, because rates measured over one second are
@@ -361,7 +379,10 @@ impl State {
                 *self = Self::Throttled { accepted: 0.0 };
                 Some(statistics.load)
             }
-            _ => match statistics.overload() {
+            _ => match statistics
+                .overload()
+                .filter(|_| Mechanism::Throttle.decides())
+            {
                 Some(load) => self.start(load, statistics),
                 None => {
                     // Check whether throttling recently failed to help. If so, stay in the `Paused`

@@ -11,6 +11,7 @@ use crate::{
     breaker::{Breaker, Circuit},
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
+    rules::Exception,
     time::Timestamp,
     verdict::FleetView,
     window::Seen,
@@ -128,7 +129,7 @@ impl Stall {
         let period = opens
             .since(silence.ended.unwrap_or(silence.began))
             .max(FIRST_PAUSE);
-        if period < policy.open_duration {
+        if period < policy.open_duration && Exception::ShortStall.decides() {
             let policy = policy.to_mut();
             policy.max_open_duration = period;
             if silence.ended.is_none() {
@@ -139,7 +140,11 @@ impl Stall {
         // Use whole seconds, because each change of the ramp's duration is sent to all agents.
         let lasted = Duration::from_secs(now.since(silence.began).as_secs());
         let is_trying = silence.ended.is_some() && matches!(fleet, Circuit::HalfOpen { .. });
-        if is_trying && lasted < policy.ramp_duration && !policy.has_fixed_ramp() {
+        if is_trying
+            && lasted < policy.ramp_duration
+            && !policy.has_fixed_ramp()
+            && Exception::ShortRamp.decides()
+        {
             policy.to_mut().ramp_duration = lasted;
         }
     }

@@ -14,6 +14,7 @@ use crate::{
     ids::PopId,
     policy::BreakerPolicy,
     queue::QueueState,
+    rules::{Exception, Mechanism},
     time::Timestamp,
     trial::choose_among,
 };
@@ -52,7 +53,9 @@ impl TrialResult {
         let lease = self.lease.as_str();
         let jitter = observed.jitter;
         match self.outcome {
-            TrialOutcome::Succeeded if self.slow && !keeps_writes => {
+            TrialOutcome::Succeeded
+                if self.slow && !(keeps_writes && Exception::KeepsWrites.is_on()) =>
+            {
                 Input::SlowTrial { lease, jitter }
             }
             outcome => Input::Trial {
@@ -101,9 +104,9 @@ pub(super) fn accepted(
     };
     // Ignore a pending request that was sent before the breaker became HALF_OPEN, because it cannot
     // be the trial request.
-    let lease = leases
-        .first()
-        .filter(|_| waited < now.since(*since).as_secs_f64())?;
+    let lease = leases.first().filter(|_| {
+        waited < now.since(*since).as_secs_f64() && Exception::PendingTrial.decides()
+    })?;
     let outcome = TrialOutcome::Succeeded;
     Some(TrialResult::new(lease.id.clone(), outcome, false))
 }
@@ -123,7 +126,11 @@ pub(super) fn grant(
     let candidates = around.trial_candidates(now);
     circuits.into_iter().find_map(|pop| {
         let spares = spares_unhealthy(breaker.circuit(pop.as_ref())?, policy, now);
-        let may_try = |agent: &&TrialCandidate| !(spares && around.is_unhealthy_at(&agent.pop));
+        let may_try = |agent: &&TrialCandidate| {
+            !(spares
+                && around.is_unhealthy_at(&agent.pop)
+                && Mechanism::TrialsAwaitChecks.decides())
+        };
         let candidates: Vec<_> = candidates.iter().filter(may_try).cloned().collect();
         let chosen = if policy.tries_side_by_side() {
             beside_others(breaker, pop.as_ref(), &candidates, policy, now)?

@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use super::cost::Cost;
-use crate::shed::ShedKey;
+use crate::{
+    rules::{Exception, Mechanism},
+    shed::ShedKey,
+};
 
 /// The endpoints of a backend that may get requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,16 +34,24 @@ impl Usable {
         ejected_for: impl Fn(&T) -> Option<Duration>,
     ) -> Self {
         let all = 0..endpoints.len();
-        let mut best = Vec::from_iter(all.clone().filter(|at| is_healthy(&endpoints[*at])));
-        if best.is_empty() {
+        let is_in = |at: &usize| is_healthy(&endpoints[*at]) || !Mechanism::HealthChecks.decides();
+        let mut best = Vec::from_iter(all.clone().filter(is_in));
+        if best.is_empty() && Exception::LastEndpoints.decides() {
             best = all.collect();
         }
         let ejected = |at: &usize| ejected_for(&endpoints[*at]);
         let holds_for = best.iter().filter_map(ejected).min();
-        let is_good = |at: &usize| ejected(at).is_none() && !is_unchecked(&endpoints[*at]);
+        let is_good = |at: &usize| {
+            ejected(at).is_none()
+                && !(is_unchecked(&endpoints[*at]) && Mechanism::FirstCheck.decides())
+        };
         let good = Vec::from_iter(best.iter().copied().filter(is_good));
         Self {
-            indexes: if good.is_empty() { best } else { good },
+            indexes: if good.is_empty() && Exception::LastEndpoints.decides() {
+                best
+            } else {
+                good
+            },
             holds_for,
         }
     }

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use super::{Ending, MORE_OFTEN, peak_ewma::PeakEwma};
+use crate::rules::{Exception, Mechanism};
 
 /// A failing or new endpoint still gets at least this share of the requests that load balancing
 /// would normally give it. That is enough to notice a recovery, or to warm up a new endpoint.
@@ -121,8 +122,10 @@ impl Misses {
         };
         // Do not penalise this endpoint for requests that its clients abandoned if the endpoint
         // `other` keeps returning errors, because a slow endpoint is better than a failing one.
-        let is_only_late = || self.errors_in_a_row == 0 && other.errors_in_a_row >= 2;
-        if self.in_a_row > 0 && is_worse() && !is_only_late() {
+        let is_only_late = || {
+            self.errors_in_a_row == 0 && other.errors_in_a_row >= 2 && Exception::OnlyLate.decides()
+        };
+        if self.in_a_row > 0 && is_worse() && !is_only_late() && Mechanism::Misses.decides() {
             0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART)
         } else {
             1.0
@@ -179,7 +182,9 @@ impl Cost {
     /// `luck` is a uniform random number in [0, 1).
     #[inline]
     pub(super) fn wins(self, other: Self, luck: f64) -> bool {
-        if self.times(other) * self.load() <= other.load() {
+        let counts_load = self.in_flight != other.in_flight && Mechanism::LeastRequests.decides();
+        let load = |one: Self| if counts_load { one.load() } else { self.load() };
+        if self.times(other) * load(self) <= load(other) {
             luck < self.part_beside(other)
         } else {
             luck >= other.part_beside(self)
@@ -195,10 +200,13 @@ impl Cost {
         // Ignore latency if either endpoint is still warming up, because a cold endpoint stays slow
         // unless it gets requests. Also ignore latency if the faster endpoint is failing, because
         // its latency measurement is then out of date.
-        if self.warmth < 1.0 || other.warmth < 1.0 || quicker.misses.in_a_row > 0 {
-            1.0
-        } else {
+        let is_cold =
+            || (self.warmth < 1.0 || other.warmth < 1.0) && Exception::ColdEndpoint.decides();
+        let is_stale = || quicker.misses.in_a_row > 0 && Exception::StaleLatency.decides();
+        if times != 1.0 && !is_cold() && !is_stale() && Mechanism::Latency.decides() {
             times
+        } else {
+            1.0
         }
     }
 
@@ -215,16 +223,20 @@ impl Cost {
         // has warmed up. Until then the new endpoint takes requests freely, which relieves
         // endpoints that have a queue.
         let has_its_part = self.load() * other.warmth > other.load() * self.warmth;
-        let started = if has_its_part {
-            (self.warmth / other.warmth).min(1.0)
-        } else {
-            1.0
-        };
+        let started =
+            if has_its_part && self.warmth < other.warmth && Mechanism::SlowStart.decides() {
+                self.warmth / other.warmth
+            } else {
+                1.0
+            };
         let part = self.misses.part_beside(other.misses);
         // Let this failing endpoint keep at least half of its requests if the other endpoint is far
         // busier and cannot take over its load.
-        let relieves =
-            self.is_needed && other.load() > BUSIER * self.load() && !self.misses.serves_nothing();
-        started * if relieves { part.max(0.5) } else { part }
+        let relieves = self.is_needed
+            && other.load() > BUSIER * self.load()
+            && !self.misses.serves_nothing()
+            && part < 0.5
+            && Exception::Relief.decides();
+        started * if relieves { 0.5 } else { part }
     }
 }

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use crate::rules::{Exception, Mechanism};
+
 /// The longest ejection, as a multiple of `base_ejection_time`. The cap ensures that a recovered
 /// endpoint is used again within minutes.
 const MAX_TIMES: u32 = 10;
@@ -61,6 +63,15 @@ impl EjectionReason {
             Self::FailsMoreOften => "fails_more_than_siblings",
             Self::RefusesMoreOften => "refuses_more_than_siblings",
             Self::SlowerThanSiblings => "slower_than_siblings",
+        }
+    }
+
+    /// Returns the rule that lets responses other than failures eject an endpoint, if this is such a reason.
+    pub const fn mechanism(self) -> Option<Mechanism> {
+        match self {
+            Self::FailuresInARow | Self::FailsMoreOften => None,
+            Self::RefusesMoreOften => Some(Mechanism::EjectRejecting),
+            Self::SlowerThanSiblings => Some(Mechanism::EjectSlow),
         }
     }
 
@@ -126,7 +137,7 @@ impl Ejection {
             return Some(Room { restore: None });
         }
         let first = ejected().min_by_key(|e| record(e).since)?;
-        (record(first).since + LEAST_OUT <= now).then_some(Room {
+        (record(first).since + LEAST_OUT <= now && Mechanism::Rotation.decides()).then_some(Room {
             restore: Some(first),
         })
     }
@@ -184,6 +195,11 @@ impl EjectionRecord {
         let good = now.saturating_sub(self.until).as_millis() / base.as_millis().max(1);
         let good = u32::try_from(good).unwrap_or(u32::MAX);
         let times = self.times.saturating_sub(good).min(MAX_TIMES - 1) + 1;
+        let times = if times > 1 && Mechanism::LongerEjection.decides() {
+            times
+        } else {
+            1
+        };
         Self::new(now, now + base * times, times)
     }
 
@@ -199,7 +215,7 @@ impl EjectionRecord {
 /// ejected, but always at least one.
 pub(super) fn may_eject(ejected: usize, all: usize, share: f64) -> bool {
     let allowed = (all as f64 * share) as usize;
-    ejected < allowed.max(1)
+    ejected < allowed.max(1) || !Exception::MaxEjection.decides()
 }
 
 #[cfg(test)]

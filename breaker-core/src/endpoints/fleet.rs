@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     PopId, Timestamp,
+    rules::{Exception, Mechanism},
     traffic::{HISTORY, Subject, Table},
     trial::TrialCandidate,
 };
@@ -110,7 +111,7 @@ impl Ejected {
     /// Returns the rest of the endpoint's gradual return, if that is under way.
     pub fn returns_in(&self, now: Timestamp) -> Option<Duration> {
         let left = now.until(self.returned? + RETURN_TIME);
-        (!self.is_needed && !left.is_zero()).then_some(left)
+        (!self.is_needed && !left.is_zero() && Mechanism::GradualReturn.decides()).then_some(left)
     }
 
     fn next_times(&self, peers: &Peers<'_>) -> u32 {
@@ -128,7 +129,7 @@ impl Ejected {
     fn is_tolerated(&self, outlier: &Outlier, settings: &Ejection) -> bool {
         let until = self.outlier.at + settings.base_ejection_time * self.times;
         let is_needed = self.is_needed && self.outlier.serves_some();
-        is_needed && outlier.at < until && !outlier.serves_nothing()
+        is_needed && outlier.at < until && !outlier.serves_nothing() && Exception::Needed.decides()
     }
 }
 
@@ -190,8 +191,8 @@ impl Ejections {
         }
         let mut found = Vec::new();
         self.each_outlier(peers, Successes::Known, |is_counted, outlier| {
-            if is_one_server(outlier.key) {
-                let scope = Scope::of(peers, is_counted, &outlier);
+            if is_one_server(outlier.key) || !Exception::LoopbackAddress.decides() {
+                let scope = Scope::of(peers, is_counted, &outlier).ok();
                 let scope = scope.filter(|scope| !scope.pops.is_empty());
                 found.extend(scope.map(|scope| (outlier, scope)));
             }
@@ -262,6 +263,7 @@ impl Ejections {
         let known = self.endpoints.get(&outlier.key);
         if known.is_some_and(|one| one.is_tolerated(&outlier, peers.settings))
             || !self.has_room(peers, &outlier, &scope)
+            || !Mechanism::FleetEjection.is_on()
         {
             return None;
         }
@@ -278,6 +280,8 @@ impl Ejections {
             one.scope.pops.extend(scope.pops);
             return Some(Change::Rescoped);
         }
+        Mechanism::FleetEjection.count();
+        outlier.reason.mechanism().inspect(|one| one.count());
         let mut one = Ejected::new(outlier, scope);
         one.times = times;
         one.trials.due = peers.now + one.pause(peers.settings);

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     PopId, Timestamp,
     comparison::Share,
+    rules::{Exception, Overruled},
     traffic::{End, Fault, Table, WINDOW},
 };
 
@@ -32,6 +33,9 @@ pub(super) const LEAST_SHARE: f64 = 0.1;
 /// The lowest share of slow requests for which an endpoint is ejected. It is higher than
 /// `LEAST_SHARE`, because a slow request is still served.
 const LEAST_SLOW_SHARE: f64 = 0.5;
+
+/// The lowest share of faults for which operators are told why an endpoint is not ejected.
+const NOTABLE_SHARE: f64 = 0.03;
 
 /// An endpoint has recovered if it has been without a fault for as many requests as used to bring
 /// this many faults.
@@ -145,6 +149,18 @@ impl fmt::Display for Outlier {
     }
 }
 
+/// An endpoint that has had enough faults to be ejected, but stays in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NearMiss {
+    /// The hash of the endpoint's address.
+    pub key: u64,
+    /// The endpoint's recent faults and requests.
+    pub own: (u32, u32),
+    /// The reason why the endpoint stays in use.
+    pub exception: Exception,
+}
+
 /// Says whether the table has all successful requests. Faults always arrive first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Successes {
@@ -211,19 +227,68 @@ impl<'a> Peers<'a> {
     }
 
     fn outliers_among(&self, all: &[Seen<'a>], successes: Successes) -> Vec<Outlier> {
+        let mut overruled = match successes {
+            Successes::Known => Overruled::default(),
+            Successes::Missing => Overruled::tentative(),
+        };
         let usual = significance::usual_share(all);
-        let periods = all.iter().map(|seen| self.periods(seen, usual, successes));
+        let periods = all
+            .iter()
+            .map(|seen| self.periods(seen, usual, successes, &mut overruled));
         let mut worst = Vec::from_iter(all.iter().zip(periods).filter(|(_, p)| !p.is_empty()));
         worst.sort_by(|(_, a), (_, b)| b[0].surprise.total_cmp(&a[0].surprise));
         worst.truncate(MAX_COMPARED);
         let outliers = worst.into_iter().filter_map(|(own, periods)| {
-            // An address may exist at some POPs only, whose own faults must not count against it.
-            let siblings = all.iter().filter(|other| other.key != own.key);
-            let siblings = Vec::from_iter(siblings.filter_map(|other| other.at_pops_of(own)));
-            let compare = |period| self.compare(own, period, &siblings, successes);
-            periods.into_iter().find_map(compare)
+            self.compare_in(periods, own, all, successes, &mut overruled)
         });
         outliers.collect()
+    }
+
+    /// Returns the endpoints that have had enough faults to be ejected, but are not outliers.
+    pub(super) fn near_misses(&self) -> Vec<NearMiss> {
+        let all = self.seen(&|_| true);
+        if self.settings.consecutive_failures == 0 {
+            return Vec::new();
+        }
+        let usual = significance::usual_share(&all);
+        let mut faulty = Vec::from_iter(all.iter().map(|seen| (seen, seen.lately())));
+        faulty.sort_by(|(_, a), (_, b)| b.rate().total_cmp(&a.rate()));
+        let near_misses = faulty
+            .into_iter()
+            .take(MAX_COMPARED)
+            .filter_map(|(own, lately)| {
+                let mut overruled = Overruled::default();
+                let periods = self.periods(own, usual, Successes::Known, &mut overruled);
+                let outlier = self.compare_in(periods, own, &all, Successes::Known, &mut overruled);
+                let exception = match overruled.first.filter(|_| outlier.is_none())? {
+                    // Every busy endpoint has a few faults.
+                    Exception::RareFaults if lately.rate() < NOTABLE_SHARE => return None,
+                    Exception::MayBeChance if all.len() == 1 => Exception::LastEndpoints,
+                    exception => exception,
+                };
+                Some(NearMiss {
+                    key: own.key,
+                    own: whole(lately),
+                    exception,
+                })
+            });
+        near_misses.collect()
+    }
+
+    /// Returns the outlier of the first period in which `own` does clearly worse than the rest of `all`.
+    fn compare_in(
+        &self,
+        periods: Vec<Period>,
+        own: &Seen<'a>,
+        all: &[Seen<'a>],
+        successes: Successes,
+        overruled: &mut Overruled,
+    ) -> Option<Outlier> {
+        // An address may exist at some POPs only, whose own faults must not count against it.
+        let siblings = all.iter().filter(|other| other.key != own.key);
+        let siblings = Vec::from_iter(siblings.filter_map(|other| other.at_pops_of(own)));
+        let compare = |period| self.compare(own, period, &siblings, successes, overruled);
+        periods.into_iter().find_map(compare)
     }
 
     pub(super) fn seen(&self, is_counted: &dyn Fn(&PopId) -> bool) -> Vec<Seen<'a>> {
@@ -232,7 +297,13 @@ impl<'a> Peers<'a> {
     }
 
     /// Returns the periods in which the endpoint had enough faults to be ejected, worst first.
-    fn periods(&self, seen: &Seen<'_>, usual: f64, successes: Successes) -> Vec<Period> {
+    fn periods(
+        &self,
+        seen: &Seen<'_>,
+        usual: f64,
+        successes: Successes,
+        overruled: &mut Overruled,
+    ) -> Vec<Period> {
         let needed = self.settings.consecutive_failures as usize;
         let is_burst = successes == Successes::Missing
             && seen.faults_from(self.now - BURST).len() >= BURST_FAULTS;
@@ -241,25 +312,32 @@ impl<'a> Peers<'a> {
         } else {
             needed
         };
+        let mut are_rare = false;
         let periods = seen.onsets(needed).into_iter().filter_map(|onset| {
             let own = seen.at_best(onset);
             let least = match reason_for(seen.faults_from(onset)) {
                 EjectionReason::SlowerThanSiblings => LEAST_SLOW_SHARE,
                 _ => LEAST_SHARE,
             };
-            (own.bad >= needed as f64 && own.rate() >= least).then(|| Period {
+            let is_enough = own.bad >= needed as f64;
+            let is_rare = is_enough && own.rate() < least && Exception::RareFaults.is_on();
+            are_rare |= is_rare;
+            (is_enough && !is_rare).then(|| Period {
                 onset,
                 own,
                 surprise: significance::surprise(own, usual),
             })
         });
         let mut periods = Vec::from_iter(periods);
+        if are_rare && periods.is_empty() {
+            overruled.by(Exception::RareFaults);
+        }
         let served_since = LazyCell::new(|| seen.served_since_last_fault());
         let has_recovered = periods.iter().any(|Period { own, .. }| {
             let rate_before = own.bad / (own.all - *served_since).max(own.bad);
             *served_since * rate_before >= RECOVERED_AFTER
         });
-        if has_recovered {
+        if has_recovered && overruled.by(Exception::Recovered) {
             return Vec::new();
         }
         periods.sort_by(|a, b| b.surprise.total_cmp(&a.surprise));
@@ -273,6 +351,7 @@ impl<'a> Peers<'a> {
         Period { onset, own, .. }: Period,
         siblings: &[Seen<'_>],
         successes: Successes,
+        overruled: &mut Overruled,
     ) -> Option<Outlier> {
         let faults = seen.faults_from(onset);
         let reason = reason_for(faults);
@@ -280,7 +359,9 @@ impl<'a> Peers<'a> {
         if self.has_affinity && reason == EjectionReason::RefusesMoreOften {
             let clients = BTreeSet::from_iter(faults.iter().map(|fault| fault.client));
             let needed = self.settings.consecutive_failures as usize;
-            if clients.len() < needed.min(MAX_CLIENTS_NEEDED) {
+            if clients.len() < needed.min(MAX_CLIENTS_NEEDED)
+                && overruled.by(Exception::RateLimitedClients)
+            {
                 return None;
             }
         }
@@ -291,16 +372,32 @@ impl<'a> Peers<'a> {
         let starts = [onset, self.now - WINDOW];
         let is_failing =
             |other: &Seen<'_>| starts.iter().any(|from| fails_more(other, seen, *from));
-        let siblings = siblings.iter();
-        let siblings = siblings.filter(|other| !(is_merely_slow && is_failing(other)));
-        let rest = significance::better_siblings(seen, own, siblings, onset, successes)?;
+        let is_worse = |other: &Seen<'_>| {
+            is_merely_slow && is_failing(other) && Exception::SiblingFailsMore.is_on()
+        };
+        let compared = siblings.iter().filter(|other| !is_worse(other));
+        let rest = significance::better_siblings(seen, own, compared, onset, successes);
+        if rest.is_none() {
+            let others = counts::sum(siblings.iter().map(|other| other.at_worst(onset)));
+            let are_alike = others.all > 0.0 && !is_clearly_worse(own, others);
+            if overruled.by_any([
+                (Exception::SiblingFailsMore, siblings.iter().any(is_worse)),
+                (Exception::SiblingsAlike, are_alike),
+                (Exception::MayBeChance, !are_alike),
+            ]) {
+                return None;
+            }
+        }
+        if successes == Successes::Known && reason.mechanism().is_some_and(|one| !one.is_on()) {
+            return None;
+        }
         Some(Outlier {
             key: seen.key,
             reason,
             onset,
             at: self.now,
             own: whole(own),
-            siblings: whole(rest),
+            siblings: rest.map(whole).unwrap_or_default(),
             in_a_row: seen.in_a_row(),
             latency: seen.latency(onset),
         })

@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{End, Evidence, Failure, Outcome, Passed};
-use crate::{BreakerPolicy, Timestamp};
+use crate::{
+    BreakerPolicy, Timestamp,
+    rules::{Exception, Mechanism, Overruled},
+};
 
 /// The minimum number of other requests that must have been served during a kind's failures.
 const LEAST_OTHERS: u64 = 5;
@@ -81,6 +84,11 @@ impl Evidence {
     /// Returns the kinds that must move. A kind is returned again only after new failures.
     pub fn take_failing(&mut self, rule: &Rule<'_>) -> Vec<Failing> {
         let suspects = self.suspects(rule);
+        let mechanism = if rule.fleet.is_some() {
+            Mechanism::FleetKindMove
+        } else {
+            Mechanism::AgentKindMove
+        };
         let moves = |suspect: &&Suspect<'_>| {
             suspect.is_sure
                 && self.is_widespread(suspect, rule)
@@ -89,7 +97,9 @@ impl Evidence {
                         .failures
                         .iter()
                         .any(|one| one.outcome.end.is_confirmed())
-                    || self.others_are_well(suspect, &suspects))
+                    || self.others_are_well(suspect, &suspects)
+                    || !Exception::KindOthersFail.decides())
+                && mechanism.decides()
         };
         let moving = suspects.iter().filter(moves);
         let failing = Vec::from_iter(moving.filter_map(|suspect| suspect.failing(rule)));
@@ -175,10 +185,21 @@ impl Evidence {
         let (client, other_clients) = suspect.without_worst(|outcome| Some(outcome.client));
         let (endpoint, other_endpoints) =
             suspect.without_worst(|outcome| Some(outcome.endpoint).filter(|known| *known != 0));
-        (rule.fleet.is_none() || still_fails(other_agents))
-            && (!self.clients.has_other(client, since) || still_fails(other_clients))
-            && (!self.endpoints.has_other(endpoint, since)
-                || other_endpoints >= LEAST_WITHOUT.max(suspect.failures.len() / 4))
+        !Overruled::default().by_any([
+            (
+                Exception::KindOneAgent,
+                rule.fleet.is_some() && !still_fails(other_agents),
+            ),
+            (
+                Exception::KindOneClient,
+                self.clients.has_other(client, since) && !still_fails(other_clients),
+            ),
+            (
+                Exception::KindOneEndpoint,
+                self.endpoints.has_other(endpoint, since)
+                    && other_endpoints < LEAST_WITHOUT.max(suspect.failures.len() / 4),
+            ),
+        ])
     }
 
     /// Returns whether the requests of no suspected kind were served while `suspect` failed.

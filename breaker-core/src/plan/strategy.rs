@@ -2,7 +2,7 @@
 //! on which regions are drained.
 
 use super::{OriginPlan, bands::Bands};
-use crate::{steering::Steering, time::Timestamp};
+use crate::{rules::Mechanism, steering::Steering, time::Timestamp};
 
 /// The way an agent chooses the region for each request.
 #[derive(Debug, Clone, PartialEq)]
@@ -29,9 +29,15 @@ impl Steering {
     /// the control plane confirmed the plan recently.
     pub fn strategy(&self, regions: &[&str], fresh: bool, now: Timestamp) -> Strategy {
         let order = self.undrained(regions, now);
-        let Some(plan) = self.origin_plan(regions) else {
+        let Some(plan) = self
+            .origin_plan(regions)
+            .filter(|_| regions.len() < 2 || Mechanism::Plan.is_on())
+        else {
             return Strategy::InOrder(order.into());
         };
+        if plan.shares.first().is_some_and(|home| *home < 1.0) {
+            Mechanism::Plan.count();
+        }
         let parts = plan.shares.iter().zip(&plan.headrooms);
         let bands = Bands::new(parts.map(|(share, headroom)| (*share, *headroom)));
         match order.first() {

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     ids::RegionName,
+    rules::Mechanism,
     shed::{ByPriority, Mix},
     time::Timestamp,
 };
@@ -331,7 +332,12 @@ fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timest
     regions
         .map(|(name, reach)| {
             let calm = input.regions.get(name).is_some_and(|region| region.calm);
-            reach + if calm { part } else { 0.0 }
+            reach
+                + if calm || (reach < 1.0 && !Mechanism::CalmFailback.decides()) {
+                    part
+                } else {
+                    0.0
+                }
         })
         .collect()
 }

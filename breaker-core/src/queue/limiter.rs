@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{Elsewhere, FULL_FOR, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
 use crate::{
+    rules::{Exception, Mechanism},
     shed::{Mix, Priority},
     time::Timestamp,
     waits::Waits,
@@ -146,10 +147,19 @@ impl Limiter {
         // just as a traffic spike can.
         let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
-            _ if has_no_queue && terms.latency_target.is_none() => State::Free,
+            _ if has_no_queue
+                && terms.latency_target.is_none()
+                && Exception::ThrottleNoQueue.decides() =>
+            {
+                State::Free
+            }
             State::Free if is_late => self.limited(&queue, now),
             State::Free => State::Free,
-            State::Limited { .. } if queue.leaving > 0.5 && self.is_silent(monitor) => {
+            State::Limited { .. }
+                if queue.leaving > 0.5
+                    && self.is_silent(monitor)
+                    && Mechanism::ThrottleDraining.decides() =>
+            {
                 State::Draining {
                     abandoned: queue.waiting,
                 }
@@ -286,7 +296,12 @@ impl Limiter {
         // delay. Require recent responses, because a silent backend may simply have been sent too
         // few requests. Count abandoned requests as throughput, because the backend works on those
         // too.
-        if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
+        if is_queued
+            && queue.is_answering
+            && shows(since)
+            && queue.outflow() < 0.6 * served
+            && Exception::ThrottleStillSlow.decides()
+        {
             self.tolerated = 1.5 * queue.latency;
             return State::Free;
         }

@@ -2,7 +2,10 @@
 //! one.
 
 use super::{FailoverMode, Observed, SteeringEvent, manual::stay, step::Stepping};
-use crate::plan::{self, Bounds, Change, Plan, PlanInput, whole, work_out};
+use crate::{
+    plan::{self, Bounds, Change, Plan, PlanInput, whole, work_out},
+    rules::Mechanism,
+};
 
 impl Stepping<'_> {
     pub(super) fn plan(&mut self, seen: &Observed) {
@@ -24,9 +27,13 @@ impl Stepping<'_> {
         let mut regions = seen.regions.clone();
         for (name, region) in &mut regions {
             region.configured = region.capacity.is_some();
-            region.capacity = region
-                .capacity
-                .or_else(|| self.next.learned.get(name).copied());
+            region.capacity = region.capacity.or_else(|| {
+                self.next
+                    .learned
+                    .get(name)
+                    .copied()
+                    .filter(|_| Mechanism::LearnedCapacity.decides())
+            });
             region.drained = self.next.drains.contains_key(name);
         }
         let input = PlanInput {
@@ -55,6 +62,16 @@ impl Stepping<'_> {
             within: only.as_ref(),
         };
         let mut planned = work_out(input, bounds, self.now);
+        if planned.held_back && !Mechanism::GradualFailback.decides() {
+            planned = work_out(
+                input,
+                Bounds {
+                    back: None,
+                    ..bounds
+                },
+                self.now,
+            );
+        }
         match &only {
             Some(only) => stay(&mut planned.plan, current, only),
             None => planned.plan.give_room_to(&seen.cut_off),

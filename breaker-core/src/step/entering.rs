@@ -9,6 +9,7 @@ use crate::{
     evidence::{Evidence, TripReason},
     ids::PopId,
     policy::Mode,
+    rules::Mechanism,
     time::Timestamp,
 };
 
@@ -26,7 +27,12 @@ impl Stepping<'_> {
         // because a trial then costs nothing: the request would have been rejected anyway.
         let again = self.policy.tests_early() && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
-        let mut until = self.now + opening.duration(self.policy, trips);
+        let doublings = if trips > 0 && Mechanism::LongerOpen.decides() {
+            trips
+        } else {
+            0
+        };
+        let mut until = self.now + opening.duration(self.policy, doublings);
         if !self.policy.tries_side_by_side() {
             // Keep the breaker open until every permission to send a trial request (lease) has
             // expired, so that one round of trials does not overlap the next.
@@ -67,7 +73,7 @@ impl Stepping<'_> {
             // The recovery ramp admits the share `RAMP_FLOOR` from the start. Hold it there for as
             // long as rising from zero would have taken, so that the whole ramp still lasts
             // `duration`.
-            ramp: (!duration.is_zero()).then(|| Ramp {
+            ramp: (!duration.is_zero() && Mechanism::Ramp.decides()).then(|| Ramp {
                 from: RAMP_FLOOR,
                 from_at: self.now + duration.mul_f64(RAMP_FLOOR),
                 duration,

@@ -5,6 +5,7 @@ use super::Stepping;
 use crate::{
     breaker::{BreakerEvent, StateName},
     policy::Mode,
+    rules::Exception,
     throttle::{self, Load, Throttle},
 };
 
@@ -18,7 +19,8 @@ impl Stepping<'_> {
         if !(decides && closed && self.policy.overload_throttle) {
             self.set_throttle(None, None);
         } else if let Some(load) = load
-            && !self.next.is_metered_for_slowness()
+            && !(self.next.is_metered_for_slowness()
+                && (load.overloads() == 0 || Exception::ThrottledForQueue.is_on()))
         {
             let next = throttle::next(self.next.throttle, load, self.now);
             self.set_throttle(next, Some(load));

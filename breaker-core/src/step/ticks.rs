@@ -10,6 +10,7 @@ use crate::{
     health::FAULT_SCORE,
     ids::PopId,
     policy::{BreakerPolicy, Mode},
+    rules::{Exception, Mechanism},
     verdict::Verdict,
 };
 
@@ -38,7 +39,12 @@ impl Stepping<'_> {
         }
         let learned = self.policy.slow_call_duration.is_none();
         let shut = self.next.fleet.state() != StateName::Closed;
-        if self.next.slow && shut && self.policy.is_alone && learned {
+        if self.next.slow
+            && shut
+            && self.policy.is_alone
+            && learned
+            && Exception::SlowIsBetter.decides()
+        {
             // If the breaker opened because of slow calls and no other region can serve any more,
             // close it. A slow backend is better than no backend.
             self.close_within(None, Duration::ZERO);
@@ -58,35 +64,11 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether the breaker should stay closed because the backend appears to be serving a
-    /// maintenance page. Both of these must hold:
-    ///
-    /// - The backend rejects every request with a `Retry-After`, or did so until a moment ago.
-    /// - No other region can serve.
-    ///
-    /// The maintenance page is then more useful to clients than a rejection by the agent, and is
-    /// cheap to serve.
+    /// Returns whether the breaker stays closed for a [maintenance page](is_maintenance).
     pub(super) fn has_own_answer(&self, verdict: &Verdict, opening: Opening) -> bool {
-        let seen = &verdict.evidence;
-        let recent = verdict.recent;
-        let all = &seen.overall;
-        // A backend that keeps serving some requests is overloaded, not in maintenance. For this
-        // check, ignore a few successes that may predate the maintenance. Also ignore the last
-        // second's successes, because the maintenance may just have ended.
-        let taken = recent.requests - recent.overloads.min(recent.requests);
-        let steadily_serves = all.requests - all.bad > taken + recent.requests / 10 + 1;
-        let refuses = seen.rule == TripReason::OverloadRate
-            && all.requests >= u64::from(self.policy.min_request_volume)
-            && all.bad as f64 >= seen.intolerable * all.requests as f64
-            && recent.failures == 0
-            && !steadily_serves;
-        let served = recent.requests > 0 && recent.overloads + recent.failures == 0;
-        let closed = self.next.fleet.state() == StateName::Closed;
-        self.policy.is_alone
-            && closed
-            && opening.retry_after.is_some()
-            && (seen.rule == TripReason::OverloadRate || !verdict.fleet)
-            && (refuses || served)
+        self.next.fleet.state() == StateName::Closed
+            && is_maintenance(verdict, self.policy, opening.retry_after)
+            && Exception::Maintenance.decides()
     }
 
     fn tick_pops(&mut self, verdict: &Verdict, opening: Opening) {
@@ -119,7 +101,9 @@ impl Stepping<'_> {
         match self.next.circuit(pop) {
             None => true,
             Some(Circuit::Closed { since, trips, .. }) => {
-                *trips == 0 || self.now.since(*since) >= MIN_DWELL
+                *trips == 0
+                    || self.now.since(*since) >= MIN_DWELL
+                    || !Exception::JustClosed.decides()
             }
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) => false,
         }
@@ -172,6 +156,7 @@ impl Stepping<'_> {
                     self.close(pop);
                 }
             }
+            Some(Circuit::Open { .. }) if !Mechanism::Trials.decides() => self.close(pop),
             Some(Circuit::Open { since, trips, .. }) => {
                 let half_open = half_open(now, *trips, now.since(*since), Vec::new());
                 self.enter(pop, half_open, None, None);
@@ -210,7 +195,7 @@ impl Stepping<'_> {
         if admission >= 1.0 || is_needed {
             *ramp = None;
             self.happened(BreakerEvent::RampFinished { pop: pop.cloned() });
-        } else if cut && current.from_at <= now {
+        } else if cut && current.from_at <= now && Mechanism::RampCut.decides() {
             let from = (admission / 2.0).max(RAMP_FLOOR);
             *ramp = Some(Ramp {
                 from,
@@ -251,6 +236,39 @@ impl Stepping<'_> {
         }
         self.changed = true;
     }
+}
+
+/// Returns whether the backend appears to be serving a maintenance page, which keeps its breaker
+/// closed. Both of these must hold:
+///
+/// - The backend rejects every request with a `Retry-After`, or did so until a moment ago.
+/// - No other region can serve.
+///
+/// The maintenance page is then more useful to clients than a rejection by the agent, and is
+/// cheap to serve.
+pub(crate) fn is_maintenance(
+    verdict: &Verdict,
+    policy: &BreakerPolicy,
+    retry_after: Option<Duration>,
+) -> bool {
+    let seen = &verdict.evidence;
+    let recent = verdict.recent;
+    let all = &seen.overall;
+    // A backend that keeps serving some requests is overloaded, not in maintenance. For this
+    // check, ignore a few successes that may predate the maintenance. Also ignore the last
+    // second's successes, because the maintenance may just have ended.
+    let taken = recent.requests - recent.overloads.min(recent.requests);
+    let steadily_serves = all.requests - all.bad > taken + recent.requests / 10 + 1;
+    let refuses = seen.rule == TripReason::OverloadRate
+        && all.requests >= u64::from(policy.min_request_volume)
+        && all.bad as f64 >= seen.intolerable * all.requests as f64
+        && recent.failures == 0
+        && !steadily_serves;
+    let served = recent.requests > 0 && recent.overloads + recent.failures == 0;
+    policy.is_alone
+        && retry_after.is_some()
+        && (seen.rule == TripReason::OverloadRate || !verdict.fleet)
+        && (refuses || served)
 }
 
 /// Returns the step size in which a closed breaker records how long its requests have been

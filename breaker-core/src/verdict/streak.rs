@@ -14,6 +14,7 @@ use super::{
 use crate::{
     evidence::{Baseline, Rule, TripReason},
     policy::BreakerPolicy,
+    rules::{Exception, Mechanism, Overruled},
     time::Timestamp,
     window::{SLOT, Window, slot_start},
 };
@@ -146,9 +147,11 @@ pub(crate) fn judge_run(
         let is_relapse = is_quiet && prior.is_on_probation && run.earlier == 0 && is_unanswered();
         let is_regional =
             || has_volume && is_complete && run.nats() >= IN_A_REGION && (prior.is_region_down)();
-        let scope = if is_relapse || is_regional() {
+        let scope = if (is_relapse && Mechanism::Relapse.decides())
+            || (is_regional() && Mechanism::RegionDown.decides())
+        {
             Scope::Fleet
-        } else if is_quiet && has_volume && run.nats() >= BY_ITSELF {
+        } else if is_quiet && has_volume && run.nats() >= BY_ITSELF && Mechanism::Streak.decides() {
             let pops = Vec::from_iter(
                 view.pops
                     .iter()
@@ -167,8 +170,10 @@ pub(crate) fn judge_run(
             run.onset,
             now,
             Known::default(),
+            &mut Overruled::tentative(),
         ));
-        (verdict.evidence.coverage >= policy.min_coverage).then_some(verdict)
+        (verdict.evidence.coverage >= policy.min_coverage || !Exception::Coverage.decides())
+            .then_some(verdict)
     })
 }
 
@@ -192,10 +197,11 @@ impl<'a> Scope<'a> {
             .iter()
             .map(|witness| bad(&witness.window))
             .max()?;
-        (bad(&worst.total) >= of_one_agent + CONFIRMING).then_some(match pops {
-            [_] => Self::Fleet,
-            _ => Self::Pop(worst),
-        })
+        (bad(&worst.total) >= of_one_agent + CONFIRMING || !Exception::OneAgent.decides())
+            .then_some(match pops {
+                [_] => Self::Fleet,
+                _ => Self::Pop(worst),
+            })
     }
 
     fn convict(&self, mut verdict: Verdict) -> Verdict {

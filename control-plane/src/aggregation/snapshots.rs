@@ -11,6 +11,7 @@ use breaker_core::{
     breaker::StateName,
     queue::QueueState,
     region::{self, Sign},
+    rules::Exception,
 };
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -35,6 +36,8 @@ const SLOW_CALLS: u64 = 3;
 pub struct Snapshots {
     backends: RwLock<BTreeMap<BackendName, Arc<BackendSnapshot>>>,
     queues: RwLock<BTreeMap<BackendName, QueueState>>,
+    /// The exceptions that keep breakers closed.
+    exceptions: RwLock<BTreeMap<BackendName, Exception>>,
     /// The last evaluated state of all services.
     pub services: services::ServiceSnapshots,
 }
@@ -143,6 +146,19 @@ impl Snapshots {
         queues.insert(name.clone(), queue);
     }
 
+    /// Returns the exception that kept a backend's breaker closed in its last evaluation.
+    pub(crate) fn kept_closed_by(&self, name: &BackendName) -> Option<Exception> {
+        self.exceptions.read().get(name).copied()
+    }
+
+    pub(crate) fn show_kept_closed_by(&self, name: &BackendName, exception: Option<Exception>) {
+        let mut exceptions = self.exceptions.write();
+        match exception {
+            Some(exception) => exceptions.insert(name.clone(), exception),
+            None => exceptions.remove(name),
+        };
+    }
+
     /// Updates a backend's cached statistics. Does nothing if the backend is not in the cache.
     pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
         let mut board = self.backends.write();
@@ -157,6 +173,7 @@ impl Snapshots {
         board.retain(|name, _| keep(name));
         let mut queues = self.queues.write();
         queues.retain(|name, _| keep(name));
+        self.exceptions.write().retain(|name, _| keep(name));
     }
 
     /// Returns the backends for which `agent` reports failures that no other agent confirms.

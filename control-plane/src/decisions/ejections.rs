@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::{
     evaluate::run,
-    faulty::{Faulty, faulty, has_recovered},
+    faulty::{Faulty, faulty, has_recovered, near_misses},
     words::evidence,
 };
 use super::shared_resources::Others;

@@ -28,7 +28,7 @@ mod splits;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName, split::Outcomes};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName, rules::Mechanism, split::Outcomes};
 use parking_lot::Mutex;
 use rampmeter_api::{store::UsageRegister, v1};
 use tokio::sync::{Notify, watch};
@@ -241,7 +241,11 @@ impl SharedResources {
 
     /// Returns the rate limit derived from the load that a backend reports, if there is one.
     pub(crate) fn load_limit(&self, name: &BackendName) -> Option<LoadLimit> {
-        self.state.lock().loads.limit(name)
+        self.state
+            .lock()
+            .loads
+            .limit(name)
+            .filter(|_| Mechanism::LoadReports.decides())
     }
 
     /// Returns the number of requests and connections that remain at a drained backend, across all

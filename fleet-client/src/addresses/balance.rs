@@ -20,6 +20,7 @@ use breaker_core::{
         peak_ewma::PeakEwma,
         resets::Resets,
     },
+    rules::Exception,
     shed::ShedKey,
 };
 
@@ -183,7 +184,9 @@ impl Balance {
                 self.refused_clients.store(0, Relaxed);
             }
             let bit = 1 << ((client.place(client, 0) * f64::from(u64::BITS)) as u32 % u64::BITS);
-            if self.refused_clients.fetch_or(bit, Relaxed) & bit != 0 {
+            if self.refused_clients.fetch_or(bit, Relaxed) & bit != 0
+                && Exception::RateLimitedClients.decides()
+            {
                 return false;
             }
         }

@@ -10,7 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use breaker_core::endpoints::ejection::{EjectionReason, EjectionRecord};
+use breaker_core::{
+    endpoints::ejection::{EjectionReason, EjectionRecord},
+    rules::{Exception, Mechanism},
+};
 use fleet_config::Ejection;
 
 use super::{Addresses, TargetAddress};
@@ -157,7 +160,8 @@ impl Addresses {
         };
         settings.is_due(failures)
             && !(settings.heeds_siblings(EjectionReason::FailuresInARow)
-                && self.targets.load().iter().any(|t| shares_trouble(t)))
+                && self.targets.load().iter().any(|t| shares_trouble(t))
+                && Exception::SiblingFailed.decides())
     }
 
     /// Ejects `target` from load balancing, and returns the duration of the ejection. Returns
@@ -193,7 +197,11 @@ impl Addresses {
         own.reason.store(place.unwrap_or_default() as u8, Relaxed);
         let in_a_row = reason == EjectionReason::FailuresInARow;
         own.served_some.store(served_some && !in_a_row, Relaxed);
-        let failures = if in_a_row { settings.probation() } else { 0 };
+        let failures = if in_a_row && Mechanism::Probation.decides() {
+            settings.probation()
+        } else {
+            0
+        };
         own.failures.store(failures, Relaxed);
         own.failed_ms.store(0, Relaxed);
         let record = own.record().ejected(time, &settings);
@@ -228,7 +236,7 @@ impl Addresses {
         let own = &target.ejections;
         let is_no_news = own.vouched.load(Relaxed) || own.served_some.load(Relaxed);
         let time = self.since_start(now);
-        if own.record().ends_by_check(is_no_news, time) {
+        if own.record().ends_by_check(is_no_news, time) && Exception::CheckPassed.decides() {
             own.vouched.store(true, Relaxed);
             self.take_back(target, now);
             let endpoint = &target.endpoint;

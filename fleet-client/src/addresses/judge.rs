@@ -13,6 +13,7 @@ use breaker_core::{
         ejection::EjectionReason,
         outliers::{Member, Outlier, Peers},
     },
+    rules::{Exception, Mechanism},
     traffic::{Attempt, Table},
 };
 
@@ -209,11 +210,14 @@ fn eject(
     outlier: Outlier,
     moment: Moment,
 ) -> Option<Review> {
-    if target.is_needed(moment.since_start) && !outlier.serves_nothing() {
+    let is_needed = target.is_needed(moment.since_start) && !outlier.serves_nothing();
+    if (is_needed && Exception::Needed.decides()) || !Mechanism::AgentEjection.is_on() {
         return None;
     }
     let why = (outlier.reason, outlier.serves_some());
     let lasts = shared.addresses.eject(target, why, moment.instant)?;
+    Mechanism::AgentEjection.count();
+    outlier.reason.mechanism().inspect(|one| one.count());
     let (backend, endpoint, address) = (&shared.name, &target.endpoint, target.address);
     let (seconds, reason) = (lasts.as_secs(), outlier.reason.as_str());
     let errors = outlier.to_string();
@@ -256,9 +260,11 @@ impl SharedState {
             addresses.ejection().heeds_siblings(REASON)
                 && target.is_needed(addresses.since_start(now))
                 && !target.balance().misses().serves_nothing()
+                && Exception::Needed.decides()
         };
         if addresses.failed(target, now)
             && !is_spared()
+            && Mechanism::EjectInARow.decides()
             && let Some(lasts) = addresses.eject(target, (REASON, false), now)
         {
             let (backend, endpoint, address) = (&self.name, &target.endpoint, target.address);

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use breaker_core::{admission::RejectionReason, endpoints::Ending};
+use breaker_core::{admission::RejectionReason, endpoints::Ending, rules::Exception};
 
 use super::{Addresses, TargetAddress};
 use crate::{admit::backend::SharedState, clock};
@@ -88,7 +88,7 @@ impl Addresses {
     /// the first chance, because it can leave an address that hangs.
     pub fn wants_stand_in(&self, is_repeatable: bool) -> bool {
         let backoff = self.shortage.backoff.load(Relaxed) + u32::from(!is_repeatable);
-        self.shortage.without_room.load(Relaxed) >= 1 << backoff
+        self.shortage.without_room.load(Relaxed) >= 1 << backoff && Exception::StandIns.decides()
     }
 
     /// Records that a request is about to test the unhealthy address `target`.

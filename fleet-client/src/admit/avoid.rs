@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Timestamp, endpoints::resets};
+use breaker_core::{Timestamp, endpoints::resets, rules::Mechanism};
 
 use crate::admit::counts::diversion::DiversionReason;
 
@@ -86,7 +86,11 @@ impl Avoid {
         }
         let first = Timestamp::from_millis(self.refused_ms.load(Relaxed));
         let again = before >= REJECTIONS - 1 && now.since(first) >= REFUSED_FOR;
-        wait.is_some_and(|wait| again && self.extend(&self.retry_after_until_ms, now, wait))
+        wait.is_some_and(|wait| {
+            again
+                && Mechanism::AvoidRetryAfter.decides()
+                && self.extend(&self.retry_after_until_ms, now, wait)
+        })
     }
 
     /// Records that the backend served a request, which resets the count of consecutive rejections.
@@ -146,6 +150,7 @@ impl Avoid {
         let since = Timestamp::from_millis(self.resets_since_ms.load(Relaxed));
         let until = Timestamp::from_millis(self.resets_until_ms.load(Relaxed));
         until.since(since) >= resets::AVOIDED_FOR + RESETS_PERSIST
+            && Mechanism::LastingResets.decides()
     }
 
     /// Sets whether requests should try other regions first when connections to this backend keep
@@ -194,6 +199,7 @@ impl Avoid {
     /// Sets whether health checks find all of the backend's endpoints unhealthy, and returns
     /// whether that changed.
     pub fn set_unhealthy(&self, unhealthy: bool) -> bool {
+        let unhealthy = unhealthy && Mechanism::AvoidUnhealthy.decides();
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
     }
 

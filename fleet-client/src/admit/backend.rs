@@ -15,7 +15,7 @@ use std::{
 use arc_swap::ArcSwap;
 use breaker_core::{
     FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, moves::Interchangeable,
-    shed::ShedKey,
+    rules::Mechanism, shed::ShedKey,
 };
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
@@ -435,7 +435,7 @@ impl Shard {
             return false;
         }
         let before = self.shared.in_flight.0.fetch_add(1, SeqCst);
-        let room = before < self.shared.limit();
+        let room = before < self.shared.limit() || !Mechanism::MaxConcurrency.decides();
         if !room {
             self.shared.slots.note_short();
             self.shared.in_flight.0.fetch_sub(1, SeqCst);

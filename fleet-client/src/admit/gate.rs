@@ -19,7 +19,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{admission::retry_after, shed::ShedKey, time::Timestamp};
+use breaker_core::{admission::retry_after, rules::Mechanism, shed::ShedKey, time::Timestamp};
 
 pub(super) use self::admission::{Admission, Refused, refusal};
 use crate::{
@@ -204,6 +204,9 @@ impl CoreGate {
             return Ok(());
         };
         let taken = quota.take(info.caller, self.clock.nanos_at(started));
+        if taken.is_err() && !Mechanism::Quota.decides() {
+            return Ok(());
+        }
         taken.map_err(|wait| {
             service.shards[self.core].counts.count(Tally::OverQuota);
             Denied::OverQuota(OverQuota {

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, moves::Grounds};
+use super::gate::Admission;
+use breaker_core::{Timestamp, moves::Grounds, rules::Exception};
 
 use crate::admit::{
     backend::{Shard, SharedState},
@@ -27,7 +28,7 @@ impl SharedState {
         self.interchangeable.load().allows(grounds, info.is_read())
     }
 
-    fn grounds(&self, reason: DiversionReason) -> Grounds {
+    pub(super) fn grounds(&self, reason: DiversionReason) -> Grounds {
         use DiversionReason as Reason;
         match reason {
             Reason::Resets if self.avoid.resets_persist() => Grounds::Proof,
@@ -54,6 +55,16 @@ impl SharedState {
             | Reason::Unhealthy
             | Reason::Limit => Grounds::Proof,
         }
+    }
+}
+
+impl Admission<'_> {
+    /// Returns whether the request may leave the backend `from` on these grounds.
+    pub(super) fn may_leave(&self, from: &SharedState, grounds: Grounds) -> bool {
+        let is_kept_write =
+            || self.regions.len() > 1 && from.interchangeable.load().moves_only_reads();
+        from.may_move_on(grounds, self.info)
+            || (is_kept_write() && !Exception::WritesStay.decides())
     }
 }
 

@@ -9,7 +9,7 @@ mod plan;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use breaker_core::{BackendName, Mode, Plan, Timestamp, ids::ServiceName};
+use breaker_core::{BackendName, Mode, Plan, Timestamp, ids::ServiceName, rules::Mechanism};
 
 use super::control::Control;
 
@@ -90,7 +90,10 @@ impl Control {
                 unusable.insert(region.as_str());
             }
         }
-        let held = self.steerings.get(name.as_str()).filter(|_| is_affected)?;
+        let held = self
+            .steerings
+            .get(name.as_str())
+            .filter(|_| is_affected && Mechanism::ContingencyPlan.decides())?;
         plan::without(&unusable, service, &held.decision, now)
     }
 }

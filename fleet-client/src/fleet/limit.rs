@@ -10,6 +10,7 @@ use breaker_core::{
         LimitInputs, Phase, STEP_MS, Sample, Step,
     },
     explain,
+    rules::Mechanism,
 };
 use rampmeter_api::v1;
 
@@ -158,7 +159,7 @@ impl LocalLimit {
         let own = self
             .algorithm
             .decide(&terms, seconds)
-            .filter(|_| settings.is_on && !obeys_fleet);
+            .filter(|_| settings.is_on && !obeys_fleet && Mechanism::LocalLimit.decides());
         if !had_contingency && self.algorithm.phase() == Phase::Contingency {
             tracing::warn!(backend = %backend.name, normal_seconds = settings.contingency_base, "the backend was overrun without a control plane; applying a contingency limit");
         } else if let (None, Some(limit)) = (&self.own, &own) {

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::Timestamp;
+use breaker_core::{Timestamp, rules::Mechanism};
 use fleet_config::Endpoint;
 use futures_util::future::{join, join_all};
 use tokio::{
@@ -135,7 +135,7 @@ impl Suspect {
         let has_alternative = others
             .iter()
             .any(|other| reachable.contains(other.name.region()));
-        if has_alternative && avoid.resets(now) {
+        if has_alternative && Mechanism::AvoidUnreachable.decides() && avoid.resets(now) {
             tracing::warn!(backend = %preferred.name, "backend accepts no connections; trying other regions first");
         }
         Some(Self {

@@ -6,6 +6,8 @@
 
 use std::{rc::Rc, slice};
 
+use breaker_core::rules::Exception;
+
 use crate::{
     backend::{
         exchange::SendingPermit, failure::Failure, forward::Call, pool::Pool, retry_copy::RetryCopy,
@@ -32,7 +34,9 @@ pub(super) fn copy_to_resend(
     trip.breaks.set(breaks);
     let upstream = sending.with(|permit| trip.table.upstream(permit.backend()))?;
     let retries = upstream.retries.as_ref();
-    if breaks <= retries.map_or(RESENDS, |retries| retries.after_breaks) {
+    if breaks <= retries.map_or(RESENDS, |retries| retries.after_breaks)
+        || !Exception::BrokenTwice.decides()
+    {
         return copy;
     }
     let suspects = &upstream.state().suspects;

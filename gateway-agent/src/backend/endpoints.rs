@@ -11,6 +11,7 @@ use std::{
 
 use breaker_core::{
     endpoints::{choice, resets},
+    rules::{Exception, Mechanism},
     shed::ShedKey,
 };
 use fleet_client::{
@@ -195,7 +196,9 @@ impl Endpoints {
     pub(crate) fn pick_serving(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let is_out = |pool: &Rc<Pool>| is_among(pool, tried) || pool.keeps_refusing();
+        let is_out = |pool: &Rc<Pool>| {
+            is_among(pool, tried) || (pool.keeps_refusing() && Exception::KeepsRejecting.decides())
+        };
         if view.usable.iter().all(|at| is_out(&view.pools[*at])) {
             return None;
         }
@@ -208,7 +211,9 @@ impl Endpoints {
         self.refresh();
         let view = self.view.borrow();
         let refuses = |at: &usize| view.pools[*at].keeps_refusing();
-        !view.usable.is_empty() && view.usable.iter().all(refuses)
+        !view.usable.is_empty()
+            && view.usable.iter().all(refuses)
+            && Exception::KeepsRejecting.decides()
     }
 
     /// Records a broken connection to the endpoint of `pool`. Returns whether connections to all
@@ -222,7 +227,7 @@ impl Endpoints {
             .usable
             .iter()
             .map(|at| view.pools[*at].balance().resets());
-        resets::keep_breaking(usable, now)
+        resets::keep_breaking(usable, now) && Mechanism::AvoidResets.decides()
     }
 
     /// Returns whether a connection has recently broken at a usable endpoint that is not in `tried`.

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use breaker_core::rules::Exception;
 use fleet_config::{Repeatable, Retry};
 use http::{HeaderMap, HeaderName, StatusCode, header, request::Parts};
 
@@ -139,7 +140,8 @@ impl Budget {
     pub(crate) fn take(&mut self, now: u64, percent: f64, agent: &mut Self) -> bool {
         let (requests, retries) = self.recent(now);
         let share = (requests as f64 * percent / 100.0) as u64;
-        let left = retries < share || agent.recent(now).1 < FLOOR;
+        let left =
+            retries < share || agent.recent(now).1 < FLOOR || !Exception::RetryBudget.decides();
         if left {
             self.second(now).retries += 1;
             agent.second(now).retries += 1;

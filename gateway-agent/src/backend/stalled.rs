@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use breaker_core::rules::Mechanism;
 use tokio::time::Instant;
 
 use crate::backend::pool::Pool;
@@ -115,6 +116,9 @@ impl Search {
         let standing = pools.filter_map(|pool| pool.standing.longest(wanted, now));
         let longest = standing.min_by_key(|(since, _)| *since);
         self.in_vain.set(longest.is_none().then_some(now));
-        longest.inspect(|(_, client)| client.evict()).is_some()
+        longest
+            .filter(|_| Mechanism::EvictStalled.decides())
+            .inspect(|(_, client)| client.evict())
+            .is_some()
     }
 }

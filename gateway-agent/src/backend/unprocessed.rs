@@ -8,6 +8,7 @@
 
 use std::{rc::Rc, time::Duration};
 
+use breaker_core::rules::Mechanism;
 use fleet_client::admit::counts::recorder::Tally;
 use fleet_config::Timeouts;
 use tokio::time::Instant;
@@ -45,6 +46,7 @@ pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
         && failed.again.as_ref().is_some_and(|request| {
             protocol_of(request) == Protocol::Http2 && request.body().is_whole()
         })
+        && Mechanism::RetryUnprocessed.decides()
 }
 
 /// Resends a request that an HTTP/2 endpoint did not process, for as long as [`may_resend`] allows.

@@ -4,7 +4,10 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::Timestamp;
+use breaker_core::{
+    Timestamp,
+    rules::{Exception, Mechanism},
+};
 use fleet_client::{
     addresses::Work,
     admit::{
@@ -48,7 +51,8 @@ impl ShutWatch {
         let shared = &permit.shard.shared;
         // A region without a healthy endpoint is treated like one whose breaker is open.
         let is_dead = || shared.avoid.holds(DiversionReason::Unhealthy, now);
-        let is_shut = !permit.is_trial() && (shared.stance.load().is_shut() || is_dead());
+        let is_shut = (shared.stance.load().is_shut() || is_dead())
+            && !(permit.is_trial() && Exception::TrialStays.decides());
         match *self {
             _ if !is_shut => *self = Self::Admitting,
             Self::Admitting => *self = Self::ShutSince(now),
@@ -95,7 +99,13 @@ impl Trip<'_> {
                 .pick_accepted(Work::Requests, roll, tried, accepts)
         };
         let other = pick(&responds).or_else(|| is_out.then(|| pick(&is_in))?)?;
+        let mechanism = if is_out {
+            Mechanism::LeaveEjected
+        } else {
+            Mechanism::LeaveSilent
+        };
         let moves = self.core.gate.may_go_on(self.service(), permit)
+            && mechanism.decides()
             && upstream.retries.as_ref()?.take(self.core.second());
         moves.then_some(other)
     }
@@ -112,9 +122,9 @@ impl Trip<'_> {
             && self.info.is_read()
             && !self.is_pinned()
             && self.delivery.get() != Delivery::Retried
-            && !permit.shard.shared.has_learned_limit()
             && pool.balance().served_since(sent).is_none()
             && permit.hangs(owed) == Some(true)
+            && !(permit.shard.shared.has_learned_limit() && Exception::StaysUnderLimit.decides())
     }
 
     /// Tries to get a permit from another region for a request that is hanging in the region of
@@ -133,7 +143,7 @@ impl Trip<'_> {
                 || b.shared.stance.load().is_shut()
         });
         let out: Vec<_> = out.map(|backend| backend.index).collect();
-        if out.len() == self.service().regions.len() {
+        if out.len() == self.service().regions.len() || !Mechanism::LeaveRegion.decides() {
             return None;
         }
         *watch = ShutWatch::Stays;

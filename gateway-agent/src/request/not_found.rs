@@ -3,6 +3,7 @@
 //! Reads leave a slow or full region while the writes stay, so the standby may lack what a client has
 //! just written. Only the region that gets the writes can say that something does not exist.
 
+use breaker_core::rules::Mechanism;
 use bytes::Bytes;
 use fleet_client::{
     admit::{counts::responses::Delivery, permit::Permit},
@@ -40,7 +41,9 @@ pub(super) async fn forward(
     copy.path.clone_from(&asked.path);
     copy.caller = asked.caller.clone();
     match forward_admitted(trip, permit, asked, record).await? {
-        response if response.status() == StatusCode::NOT_FOUND => drop(response),
+        response if response.status() == StatusCode::NOT_FOUND && Mechanism::NotFound.decides() => {
+            drop(response);
+        }
         response => return Ok(response),
     }
     let mut staying = Trip::new(trip, &copy, trip.deadline);

@@ -1,9 +1,12 @@
-//! Runs the retries of a request, and chooses the time and the endpoint or region for each.
+//! Runs the retries of a request, and decides when and whether each is sent.
 //! [`retry`] decides which failures are retried.
+
+mod cause;
+mod target;
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use breaker_core::{FailureKind, Version, moves::Grounds};
+use breaker_core::{FailureKind, Version};
 use fleet_client::{
     admit::{
         backend::BackendIndex,
@@ -16,6 +19,7 @@ use fleet_client::{
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
+use self::cause::{Cause, may_still_run};
 use crate::{
     backend::{
         forward::{Again, Attempt},
@@ -36,55 +40,6 @@ use crate::{
     },
     telemetry::request_record::RequestRecord,
 };
-
-/// The number of endpoints that a request tries in one region before its retries prefer another
-/// region. If this many endpoints have failed, the whole region is probably at fault.
-const ENDPOINTS_FIRST: u32 = 2;
-
-/// Takes the place of [`ENDPOINTS_FIRST`] if the endpoints refuse connections. Such attempts cost
-/// almost nothing, and several endpoints can stop before discovery removes them.
-const REFUSING_ENDPOINTS_FIRST: u32 = 8;
-
-/// A region that has responded within this time can be reached, however many endpoints cannot.
-const REACHABLE_FOR: Duration = Duration::from_secs(1);
-
-/// The reason why an attempt to forward a request failed. It determines whether, when and where the
-/// request is retried.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cause {
-    /// No connection could be opened, so nothing was sent.
-    Unsent(AgentError),
-    /// The connection broke before a response arrived.
-    Reset,
-    /// A drill pretends that no connection to the backend can be opened.
-    DrilledDead,
-    /// The endpoint rejected the request as overloaded (503).
-    Busy,
-    /// The backend rejected the request with 429. Retrying at another of its endpoints is
-    /// pointless, because they apply the same quota.
-    OverQuota,
-    /// The attempt failed in another way, such as a response timeout or a 502.
-    Failed,
-}
-
-impl Cause {
-    fn is_refusal(self) -> bool {
-        matches!(self, Self::Busy | Self::OverQuota)
-    }
-}
-
-/// Returns whether the application may still be processing an attempt that ended with `answer`.
-/// That includes a 502 or 504, because these come from a proxy in front of the application and not
-/// from the application itself.
-fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
-    match answer {
-        Ok(response) => matches!(
-            response.status(),
-            StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT
-        ),
-        Err(error) => matches!(error, AgentError::Timeout | AgentError::Reset),
-    }
-}
 
 /// The target of a request's next attempt.
 pub(crate) enum NextTry {
@@ -356,7 +311,7 @@ impl<'a> Attempts<'a> {
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
         let upstream = self.upstream;
         let retries = upstream.retries.as_deref()?;
-        if !retries.regions && self.endpoint(cause).is_none() {
+        if !cause.mechanism().is_on() || (!retries.regions && self.endpoint(cause).is_none()) {
             return None;
         }
         let wait = self.backoff(retries, cause)?;
@@ -385,7 +340,7 @@ impl<'a> Attempts<'a> {
             }
             Some(_) => {}
         }
-        next
+        next.inspect(|_| cause.mechanism().count())
     }
 
     /// Returns the delay before the next retry. The delay is zero if the backend rejected the last
@@ -436,28 +391,6 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Returns whether so many endpoints have failed that the whole region is probably at fault.
-    fn has_tried_many(&self, error: AgentError) -> bool {
-        self.here
-            >= match error {
-                AgentError::ConnectTimeout => ENDPOINTS_FIRST,
-                _ => REFUSING_ENDPOINTS_FIRST,
-            }
-    }
-
-    /// Returns whether the request cannot reach its region, which lets a write leave it. That is the
-    /// case if no usable endpoint is left, or if many have failed and none responds to anybody.
-    fn is_unreachable(&self, cause: Cause) -> bool {
-        let Cause::Unsent(error) = cause else {
-            return cause == Cause::DrilledDead;
-        };
-        let since = self.trip.core.gate.now() - REACHABLE_FOR;
-        let is_silent = !self.upstream.state().has_responded_since(since);
-        !self.has_responded
-            && (!self.upstream.endpoints.has_other(&self.tried, true)
-                || (is_silent && self.has_tried_many(error)))
-    }
-
     /// Returns whether a region that this request has not tried yet is admitting requests.
     fn another_region_serves(&self) -> bool {
         let is_new = |index| index != self.upstream.index() && !self.left.contains(&index);
@@ -474,96 +407,6 @@ impl<'a> Attempts<'a> {
             NextTry::Here(pool) => !self.has_tried(pool),
             NextTry::Elsewhere(permit) => !self.left.contains(&permit.backend()),
         }
-    }
-
-    /// Picks an endpoint of the same backend for a retry. An endpoint that has rejected this
-    /// request is never picked.
-    ///
-    /// After a rejection, picks an untried endpoint that is not repeatedly rejecting other
-    /// requests. After a failure, picks any untried endpoint. If none is left and the service has
-    /// `retry:`, an endpoint that failed may be tried again. So may one whose connection broke, by a
-    /// write that needs to find out whether its region can still be reached.
-    fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
-        let endpoints = &self.upstream.endpoints;
-        let not = |these: &[Rc<Pool>]| {
-            let pick = || endpoints.pick_other(self.trip.core.dice.roll(), these);
-            endpoints.has_other(these, false).then(pick)?
-        };
-        match cause {
-            Cause::OverQuota => None,
-            Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
-            // The request was never sent, so retry only at an untried endpoint. If all have been
-            // tried, the request waits for a connection instead, because that reconnects to them
-            // sooner than a retry with backoff would.
-            Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
-            Cause::Unsent(_) | Cause::Reset | Cause::DrilledDead | Cause::Failed => {
-                let has_standby = self.trip.service().regions.len() > 1;
-                let checks_region =
-                    cause == Cause::Reset && has_standby && !self.trip.info.is_read();
-                let may_return = self.has_retries_left() && (self.is_configured() || checks_region);
-                let once_more = || may_return.then(|| not(&self.busy))?;
-                not(&self.tried).or_else(once_more)
-            }
-        }
-    }
-
-    /// Chooses the target of a retry. The order of preference is a second endpoint of the same
-    /// backend, another region, and then any other [endpoint](Self::endpoint). A request that was not
-    /// sent prefers its region for as long as that may be reachable.
-    fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
-        let core = &self.trip.core;
-        let service = self.trip.service();
-        let info = &self.trip.info;
-        let here = || {
-            let pool = self.endpoint(cause)?;
-            let goes_on = core.gate.may_go_on(service, owed.permit()?);
-            goes_on.then_some(NextTry::Here(pool))
-        };
-        let is_unreachable = self.is_unreachable(cause);
-        let elsewhere = || {
-            let (from, shunned) = (self.upstream.index(), self.shunned(cause));
-            let permit = if is_unreachable {
-                core.gate
-                    .readmit_on(Grounds::Proof, service, info, from, &shunned)
-            } else {
-                core.gate.readmit(service, info, from, &shunned)
-            };
-            permit.map(NextTry::Elsewhere)
-        };
-        let prefers_here = match cause {
-            Cause::Unsent(_) | Cause::DrilledDead => !is_unreachable,
-            // There may be only one resend, which must not be spent on a region that is failing.
-            Cause::Reset if self.upstream.endpoints.break_elsewhere(&self.tried) => false,
-            _ => self.here < ENDPOINTS_FIRST,
-        };
-        if prefers_here && self.upstream.endpoints.has_other(&self.tried, true) {
-            here().or_else(elsewhere)
-        } else {
-            elsewhere().or_else(here)
-        }
-    }
-
-    /// Returns the backends that this request's retry must avoid, such as those that already
-    /// rejected it. If the last attempt was rejected, backends that keep rejecting other requests
-    /// are avoided too.
-    fn shunned(&self, cause: Cause) -> Vec<BackendIndex> {
-        let keeps_refusing = |index: &BackendIndex| {
-            let upstream = self.trip.table.upstream(*index);
-            cause.is_refusal() && upstream.is_some_and(|other| other.endpoints.keep_refusing())
-        };
-        let regions = self
-            .trip
-            .service()
-            .regions
-            .iter()
-            .map(|region| region.index);
-        let full = regions.filter(keeps_refusing);
-        let tried = if self.has_retries_left() {
-            &self.refused
-        } else {
-            &self.left
-        };
-        full.chain(tried.iter().copied()).collect()
     }
 
     /// Records the final outcome of the previous attempt, and returns the admission permit and the

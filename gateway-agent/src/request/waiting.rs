@@ -9,6 +9,7 @@
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
+use breaker_core::rules::Mechanism;
 use fleet_client::{
     admit::{backend::BackendIndex, permit::Permit},
     dice::unit,
@@ -50,13 +51,14 @@ impl Trip<'_> {
     /// start of the request. Returns `None` if the request may not wait.
     pub(crate) fn may_wait(&self, error: AgentError) -> Option<Duration> {
         let destination = &self.destination;
-        match error {
+        let longest = match error {
             AgentError::ConnectTimeout if !destination.fixed_connect => {
                 Some(destination.timeouts.total)
             }
             AgentError::ConnectTimeout | AgentError::Connect => destination.wait_for_endpoint,
             _ => None,
-        }
+        };
+        longest.filter(|_| Mechanism::WaitForConnection.decides())
     }
 
     /// Keeps trying to connect to the backend's endpoints, for a request that could not be sent

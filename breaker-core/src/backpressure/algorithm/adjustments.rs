@@ -1,11 +1,14 @@
 //! Turns measurements into changes of the concurrency limit.
 
 use super::{LimitAlgorithm, NEAR, QUICK, SPARE};
-use crate::backpressure::{
-    Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
-    cohorts::{Cohort, NOISE},
-    model::{Model, SHARED, WHOLE},
-    throughput::LOSING,
+use crate::{
+    backpressure::{
+        Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+        cohorts::{Cohort, NOISE},
+        model::{Model, SHARED, WHOLE},
+        throughput::LOSING,
+    },
+    rules::Mechanism,
 };
 
 /// The ideal limit is estimated as a probability distribution. The concurrency limit is left
@@ -55,6 +58,7 @@ impl LimitAlgorithm {
             Adjustment::AtLeast(least) => limit.max(least),
             Adjustment::Adopt(leader) if leader.is_limiting => leader.places.max(f64::MIN_POSITIVE),
             Adjustment::Adopt(leader) => leader.places,
+            Adjustment::Halve if !Mechanism::Halving.decides() => limit,
             Adjustment::Halve => {
                 let least = self.baseline.in_flight().max(NO_QUEUE_IN_FLIGHT);
                 limit.min((self.last.in_flight / 2.0).max(least))
@@ -92,7 +96,7 @@ impl LimitAlgorithm {
         let factor = f64::from(terms.endpoints) / f64::from(self.endpoints);
         if !factor.is_normal() || !self.phase.has_seen_queue() {
             self.endpoints = terms.endpoints;
-        } else if factor.min(factor.recip()) <= NEAR {
+        } else if factor.min(factor.recip()) <= NEAR && Mechanism::Resizing.decides() {
             self.endpoints = terms.endpoints;
             self.scale(factor.clamp(MOST_CHANGE.recip(), MOST_CHANGE), all, terms);
             self.cohorts.skip_until(self.at);

@@ -6,7 +6,10 @@
 //! agents' rates add up to the fleet's, and so do their limits.
 
 use super::{LimitAlgorithm, adjustments::Adjustment};
-use crate::backpressure::{Demand, LimitInputs, Phase};
+use crate::{
+    backpressure::{Demand, LimitInputs, Phase},
+    rules::Mechanism,
+};
 
 /// The shortest queueing delay that the limit aims for, in seconds.
 const QUEUEING_DELAY: f64 = 0.4;
@@ -28,7 +31,10 @@ impl LimitAlgorithm {
             |base: f64| (1.5 * base + QUEUEING_DELAY).max(terms.patience.unwrap_or(0.0) / 4.0);
         let exceeds = |allowed: f64| all.in_flight > 0.0 && latency > allowed;
         if self.phase != Phase::Contingency {
-            let Some(base) = terms.contingency_base.filter(|base| exceeds(target(*base))) else {
+            let Some(base) = terms
+                .contingency_base
+                .filter(|base| exceeds(target(*base)) && Mechanism::ContingencyLimit.decides())
+            else {
                 return;
             };
             self.restart(Phase::Contingency, base);

@@ -5,10 +5,13 @@
 //! normal load for one round of requests. It stays if those requests succeed, and rises again if not.
 
 use super::{LimitAlgorithm, NEAR, adjustments::Adjustment};
-use crate::backpressure::{
-    Demand, GROWTH, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, STEP_MS, Step,
-    cohorts::NOISE,
-    throughput::{LOSING, RECENT, has_collapsed},
+use crate::{
+    backpressure::{
+        Demand, GROWTH, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, STEP_MS, Step,
+        cohorts::NOISE,
+        throughput::{LOSING, RECENT, has_collapsed},
+    },
+    rules::Mechanism,
 };
 
 /// Failures that take more seconds than this start no test. A test lasts twice as long as a failure
@@ -91,7 +94,7 @@ impl LimitAlgorithm {
                 Cause::Other
             }
             Cause::Other if lost >= LOSING * ended => cause,
-            _ if has_failed => {
+            _ if has_failed && Mechanism::SlowFailures.decides() => {
                 self.failures = SlowFailures::default();
                 self.failures.from = ((self.at + NOISE) * 1e3) as u64 / STEP_MS;
                 self.restart(Phase::Limiting, self.baseline.latency());

@@ -1,9 +1,12 @@
 //! Moves the limit algorithm from one [phase](Phase) to another as latency and demand change.
 
 use super::{LimitAlgorithm, NEAR, QUICK, adjustments::Adjustment};
-use crate::backpressure::{
-    BEYOND_PAUSE, Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
-    capacity_tests::CapacityTests, model::Estimate,
+use crate::{
+    backpressure::{
+        BEYOND_PAUSE, Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+        capacity_tests::CapacityTests, model::Estimate,
+    },
+    rules::{Exception, Mechanism},
 };
 
 /// The concurrency limit is lifted after it has not been needed for this many seconds.
@@ -40,7 +43,7 @@ impl LimitAlgorithm {
             && self.queued_at < self.at;
         if let Some(leader) = terms.leader {
             self.follow(leader, all, terms);
-        } else if are_long_polls {
+        } else if are_long_polls && Exception::SilentPolls.decides() {
             self.phase = Phase::Off;
         } else if self.is_needed(latency, all, terms) {
             self.needed_at = self.at;
@@ -78,6 +81,7 @@ impl LimitAlgorithm {
             && let Some(test) = self
                 .tests
                 .due(self.backend, &self.baseline, terms.unix, passed)
+            && Mechanism::CapacityTests.decides()
         {
             self.phase = test;
             let bearable = terms
@@ -148,7 +152,11 @@ impl LimitAlgorithm {
             || (all.in_flight > NO_QUEUE_IN_FLIGHT && is_too_late);
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
         if self.phase == Phase::Off {
-            is_late && piles_up && (is_too_late || self.may_start(latency, all))
+            is_late
+                && piles_up
+                && (is_too_late
+                    || self.may_start(latency, all)
+                    || !Exception::YoungBaseline.decides())
         } else {
             (is_late && piles_up) || is_reached
         }

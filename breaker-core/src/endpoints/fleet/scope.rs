@@ -13,6 +13,7 @@ use crate::{
             counts::{self, Seen},
         },
     },
+    rules::{Exception, Overruled},
     traffic::Fault,
 };
 
@@ -51,20 +52,24 @@ impl Scope {
     }
 
     /// Returns the scope of an outlier that was found among the POPs that `is_counted` accepts, or
-    /// `None` if one agent, client or URL explains its faults.
+    /// the exception if one agent, client or URL explains its faults.
     pub(super) fn of(
         peers: &Peers<'_>,
         is_counted: &dyn Fn(&PopId) -> bool,
         outlier: &Outlier,
-    ) -> Option<Self> {
+    ) -> Result<Self, Exception> {
         let mut all = peers.seen(is_counted);
         // Other agents' slow requests must not confirm one agent's failures.
         if outlier.reason == EjectionReason::FailsMoreOften {
             all = all.into_iter().map(Seen::without_delays).collect();
         }
-        let own = all.iter().find(|seen| seen.key == outlier.key)?;
-        has_several_sources(own, &all, outlier, peers.has_affinity)
-            .then(|| Self::find(own, outlier))
+        let Some(own) = all.iter().find(|seen| seen.key == outlier.key) else {
+            return Ok(Self::default());
+        };
+        match single_source(own, &all, outlier, peers.has_affinity) {
+            Some(exception) => Err(exception),
+            None => Ok(Self::find(own, outlier)),
+        }
     }
 
     fn find(own: &Seen<'_>, outlier: &Outlier) -> Self {
@@ -97,9 +102,14 @@ fn is_spared(own: Share, failing: Share) -> bool {
     failing.evidence(own, 0.0) >= SPARED
 }
 
-/// Returns whether the endpoint would still be bad without the agent, the client or the URL that
+/// Returns an exception if the endpoint would not be bad without the agent, the client or the URL that
 /// has the most faults.
-fn has_several_sources(own: &Seen<'_>, all: &[Seen<'_>], outlier: &Outlier, sticky: bool) -> bool {
+fn single_source(
+    own: &Seen<'_>,
+    all: &[Seen<'_>],
+    outlier: &Outlier,
+    sticky: bool,
+) -> Option<Exception> {
     let faults = own.faults_from(outlier.onset);
     let counted = own.at_best(outlier.onset);
     // Returns the source with the most faults if the others do not confirm them.
@@ -115,9 +125,18 @@ fn has_several_sources(own: &Seen<'_>, all: &[Seen<'_>], outlier: &Outlier, stic
         let count = served.iter().filter(|one| part(one) == source).count();
         count > 0 && count as f64 >= MOST_TRAFFIC * served.len() as f64
     };
-    culprit(|fault| fault.agent).is_none()
-        && culprit(|fault| fault.client).is_none_or(|one| !sticky && is_normal(|to| to.0, one))
-        && culprit(|fault| fault.url).is_none_or(|one| is_normal(|to| to.1, one))
+    let client = culprit(|fault| fault.client).filter(|one| sticky || !is_normal(|to| to.0, *one));
+    let url = culprit(|fault| fault.url).filter(|one| !is_normal(|to| to.1, *one));
+    let mut overruled = Overruled::default();
+    overruled.by_any([
+        (
+            Exception::EjectionOneAgent,
+            culprit(|fault| fault.agent).is_some(),
+        ),
+        (Exception::EjectionOneClient, client.is_some()),
+        (Exception::EjectionOneUrl, url.is_some()),
+    ]);
+    overruled.first
 }
 
 fn most_common(values: impl Iterator<Item = u64>) -> Option<(u64, usize)> {

@@ -3,9 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::{Ejections, Scope};
-use crate::endpoints::{
-    ejection::Ejection,
-    outliers::{Outlier, Peers, Successes},
+use crate::{
+    endpoints::outliers::NearMiss,
+    endpoints::{
+        ejection::Ejection,
+        outliers::{Outlier, Peers, Successes},
+    },
+    rules::Exception,
 };
 
 /// Why an outlier is not ejected for the fleet.
@@ -13,17 +17,31 @@ use crate::endpoints::{
 pub enum Spared {
     /// The service's settings turn ejection off.
     Disabled,
-    /// `max_ejection` is reached.
-    AtLimit,
-    /// The other endpoints did no better without it.
-    Needed,
-    /// One agent, client or URL explains its faults.
-    OneSource,
+    /// An exception applies.
+    By(Exception),
     /// The decision is still to come, or is left to each agent.
     Undecided,
 }
 
 impl Ejections {
+    /// Returns all endpoints that have many faults, and that an exception keeps in use at every POP.
+    pub fn near_misses(&self, peers: &Peers<'_>) -> Vec<NearMiss> {
+        let spared = self.spared(peers);
+        let outliers = spared.values().filter_map(|(outlier, why)| match *why {
+            Spared::By(exception) => Some(NearMiss {
+                key: outlier.key,
+                own: outlier.own,
+                exception,
+            }),
+            Spared::Disabled | Spared::Undecided => None,
+        });
+        let others = peers
+            .near_misses()
+            .into_iter()
+            .filter(|one| !spared.contains_key(&one.key) && self.out(one.key).is_none());
+        outliers.chain(others).collect()
+    }
+
     /// Returns the outliers that no POP avoids, by the hashes of their addresses.
     pub fn spared(&self, peers: &Peers<'_>) -> BTreeMap<u64, (Outlier, Spared)> {
         let is_disabled = peers.settings.consecutive_failures == 0;
@@ -43,11 +61,13 @@ impl Ejections {
                 _ if known.is_some_and(|one| one.is_out()) => return,
                 _ if is_disabled => Spared::Disabled,
                 _ if known.is_some_and(|one| one.is_tolerated(&outlier, peers.settings)) => {
-                    Spared::Needed
+                    Spared::By(Exception::Needed)
                 }
-                None => Spared::OneSource,
-                Some(scope) if !self.has_room(peers, &outlier, &scope) => Spared::AtLimit,
-                Some(_) => Spared::Undecided,
+                Err(exception) => Spared::By(exception),
+                Ok(scope) if !self.has_room(peers, &outlier, &scope) => {
+                    Spared::By(Exception::MaxEjection)
+                }
+                Ok(_) => Spared::Undecided,
             };
             all.entry(outlier.key).or_insert((outlier, why));
         });

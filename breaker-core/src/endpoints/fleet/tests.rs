@@ -344,11 +344,11 @@ fn an_outlier_that_stays_in_use_is_listed_with_the_reason() {
     let mut fleet = Fleet::new(10, 1);
     fleet.settings.max_ejection = 0.1;
     fleet.run(20, fails_if(|request| request.endpoint < 2));
-    assert_eq!(reasons(&fleet), [Spared::AtLimit]);
+    assert_eq!(reasons(&fleet), [Spared::By(Exception::MaxEjection)]);
 
     let mut fleet = Fleet::new(3, 1);
     fleet.run(20, fails_if(|one| one.endpoint == 0 && one.agent == 0));
-    assert_eq!(reasons(&fleet), [Spared::OneSource]);
+    assert_eq!(reasons(&fleet), [Spared::By(Exception::EjectionOneAgent)]);
 
     let mut fleet = Fleet::new(3, 1);
     fleet.settings.consecutive_failures = 0;

@@ -9,6 +9,7 @@ use crate::{
         ejection::{Ejection, EjectionReason},
         outliers::Peers,
     },
+    rules::{Exception, Mechanism},
     traffic::{Entry, Subject, WINDOW},
     trial::TrialCandidate,
 };
@@ -77,7 +78,10 @@ impl Ejected {
     /// full `base_ejection_time`.
     pub(super) fn pause(&self, settings: &Ejection) -> Duration {
         let full = settings.base_ejection_time * self.times;
-        if self.outlier.is_total() && *settings == Ejection::default() {
+        if self.outlier.is_total()
+            && *settings == Ejection::default()
+            && Exception::Restarting.decides()
+        {
             let doublings = self.trials.failed + self.times - 1;
             full.min(FIRST_PAUSE * (1 << doublings.min(8)))
         } else {
@@ -100,13 +104,15 @@ impl Ejected {
         {
             self.count(trial, has_passed, peers);
         }
-        if self.has_passed_enough() {
+        if self.has_passed_enough()
+            || (now >= self.trials.due && !Mechanism::EndpointTrials.decides())
+        {
             return Some(Return::Passed);
         }
-        if self.needs_warming(entry, peers) {
+        if self.needs_warming(entry, peers) && Exception::NeedsWarming.decides() {
             return Some(Return::Cold);
         }
-        if now >= self.trials.due + UNTESTED_AFTER {
+        if now >= self.trials.due + UNTESTED_AFTER && Exception::Untested.decides() {
             return Some(Return::Untested);
         }
         let running = self.trials.running.as_ref();

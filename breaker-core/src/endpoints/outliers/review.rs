@@ -7,6 +7,7 @@ use super::{MORE_OFTEN, Outlier, Peers, counts};
 use crate::{
     PopId,
     endpoints::ejection::EjectionReason,
+    rules::{Exception, Overruled},
     traffic::{Tally, WINDOW},
 };
 
@@ -49,7 +50,13 @@ impl Peers<'_> {
             let from = ejected.at.max(self.now - period);
             let tallies = all.iter().map(|seen| seen.tally_after(ejected, from));
             let tallies = Vec::from_iter(tallies.filter(|tally| *tally != Tally::default()));
-            !self.lose_as_many(&tallies, ejected) && !are_queued(&tallies, ejected)
+            !Overruled::default().by_any([
+                (
+                    Exception::SiblingsLose,
+                    self.lose_as_many(&tallies, ejected),
+                ),
+                (Exception::SiblingsQueue, are_queued(&tallies, ejected)),
+            ])
         })
     }
 

@@ -12,6 +12,7 @@ use super::{
 use crate::{
     Timestamp,
     comparison::{CONFIRMING, Share},
+    rules::Exception,
 };
 
 /// The evidence needed if the siblings have had no fault for minutes. Five failures in a row at one
@@ -113,7 +114,9 @@ pub(super) fn better_siblings<'a>(
     let alone = Group::of(&parts[..1]);
     let mut choices = 0.0;
     for size in 1..=parts.len() / 2 {
-        if parts[size - 1].period.rate() < LEAST_SHARE {
+        if parts[size - 1].period.rate() < LEAST_SHARE
+            && (size > 1 || Exception::RareFaults.is_on())
+        {
             break;
         }
         choices += ((parts.len() + 1 - size) as f64 / size as f64).ln();

@@ -15,6 +15,7 @@ use breaker_core::{
     },
     report_requests::pace::hot_reports,
     reporting::CALM,
+    rules::{Exception, Mechanism},
     waits::Ages,
 };
 use rampmeter_api::v1;
@@ -228,11 +229,14 @@ impl Pool {
         self.leads = followed.is_none();
         let memory = followed.and_then(|(_, register)| register.memory);
         terms.leader = memory.map(LearnedState::from).or(self.restored.take());
-        if self.is_spared {
+        if self.is_spared && Exception::LimitedCallee.decides() {
             let learned = terms.leader.get_or_insert(self.algorithm.memory());
             learned.is_limiting = false;
         }
-        self.limit = self.algorithm.decide(&terms, seconds(now));
+        self.limit = self
+            .algorithm
+            .decide(&terms, seconds(now))
+            .filter(|_| Mechanism::FleetLimit.decides());
         let mut holders = Holders::default();
         let is_current = |user: &&User| now.since(user.reported) < WITNESSED_FOR;
         for user in self.users.values().filter(is_current) {

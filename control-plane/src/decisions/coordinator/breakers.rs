@@ -115,6 +115,8 @@ impl Coordinator {
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
         ctx.snapshots().show_queue(name, memory.queue);
+        ctx.snapshots()
+            .show_kept_closed_by(name, conclusion.kept_closed_by);
         let mut evidence = conclusion.verdict.evidence;
         if !evidence.suspects.is_empty() {
             let is_down = ctx.snapshots().is_region_down(name.region(), now)

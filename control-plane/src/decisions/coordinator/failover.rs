@@ -13,6 +13,7 @@ use breaker_core::{
     capacity::LearnedCapacity,
     ids::{RegionName, ServiceName},
     plan::{OriginPlan, RegionOrder},
+    rules::{Exception, Mechanism},
     steering::{Drill, DrillState, Observed, SteeringInput, SteeringSettings, SteeringStep},
 };
 use fleet_config::model::Service;
@@ -188,7 +189,7 @@ impl Coordinator {
         let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
         held.learn(&regions);
         let now = ctx.clock().now();
-        if may_miss_agents {
+        if may_miss_agents && Mechanism::DemandFloor.decides() {
             held.floor.hold(now);
         }
         let demand =
@@ -216,7 +217,11 @@ impl Coordinator {
         regions.raise_autoscaled(ctx.peers(), &mut observed, &held.known.steering, &settings);
         let is_excess =
             regions.could_queue_excess(ctx.peers(), &observed, &held.known.steering, &settings);
-        held.bursts.apply(&mut observed.demand, is_excess, now);
+        held.bursts.apply(
+            &mut observed.demand,
+            is_excess && Exception::Burst.decides(),
+            now,
+        );
         let step = held.decide(ctx.as_ref(), &settings, &observed).await?;
         held.breakers = regions.versions();
         let demand = figures.demand().total();

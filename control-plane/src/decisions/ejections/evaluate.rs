@@ -199,9 +199,7 @@ fn decide(
     is_answered: bool,
 ) -> Vec<(u64, Change)> {
     let address = |key| peers.table.get(Subject::Endpoint(key))?.address();
-    let is_one_server = |key| {
-        address(key).is_some_and(|at| !at.ip().to_canonical().is_loopback() || is_one_machine(ctx))
-    };
+    let is_one_server = |key| address(key).is_some_and(|at| is_one_server(ctx, at));
     let mut changes = Vec::new();
     if is_answered {
         changes = decided.ejections.judge(peers, &is_one_server);
@@ -230,6 +228,11 @@ fn candidates(ctx: &dyn DecisionContext, name: &BackendName) -> Vec<TrialCandida
     let unable = BTreeSet::from_iter(unable.map(|agent| agent.agent));
     all.retain(|one| !unable.contains(&one.agent));
     all
+}
+
+/// Returns whether `address` means the same server to every agent.
+pub(super) fn is_one_server(ctx: &dyn DecisionContext, address: SocketAddr) -> bool {
+    !address.ip().to_canonical().is_loopback() || is_one_machine(ctx)
 }
 
 /// Returns whether all agents run on one machine, so that a loopback address means one server.

@@ -1,16 +1,19 @@
 //! Lists the endpoints that do worse than their siblings, whether or not the fleet has ejected them.
 
+use std::net::SocketAddr;
+
 use breaker_core::{
     BackendName, Timestamp,
     endpoints::{
         fleet::{Scope, Spared},
-        outliers::{Outlier, Peers},
+        outliers::{Member, NearMiss, Outlier, Peers},
     },
+    rules::Exception,
     traffic::{Entry, Subject, Table, WINDOW},
 };
 use fleet_config::model::Service;
 
-use super::Decided;
+use super::{Decided, evaluate::is_one_server};
 use crate::decisions::DecisionContext;
 
 /// An endpoint that does clearly worse than its siblings.
@@ -35,7 +38,7 @@ pub(crate) fn faulty(
     let decided = decided.unwrap_or_default();
     let read = |table: &Table| {
         let mut all = ejected(&decided, table);
-        all.extend(spared(&decided, table, service, now));
+        all.extend(spared(ctx, &decided, table, service, now));
         all
     };
     let found = ctx.traffic().read(name, read);
@@ -59,29 +62,77 @@ fn ejected(decided: &Decided, table: &Table) -> Vec<Faulty> {
     all.collect()
 }
 
-fn spared(decided: &Decided, table: &Table, service: &Service, now: Timestamp) -> Vec<Faulty> {
+fn spared(
+    ctx: &dyn DecisionContext,
+    decided: &Decided,
+    table: &Table,
+    service: &Service,
+    now: Timestamp,
+) -> Vec<Faulty> {
     let records = table.endpoints().flat_map(|(_, entry)| entry.pops());
     let mut latest = records.filter_map(|(_, record)| record.faults().last());
     if !latest.any(|fault| now.since(fault.at) < WINDOW) {
         return Vec::new();
     }
-    let spared = decided.ejections.spared(&Peers {
-        table,
-        members: &decided.ejections.members(table),
-        settings: &service.ejection,
-        has_affinity: service.affinity.is_some(),
-        in_flight: 0,
-        now,
-    });
+    let members = decided.ejections.members(table);
+    let spared = decided
+        .ejections
+        .spared(&peers(table, &members, service, now));
     let all = spared.into_iter().filter_map(|(key, (outlier, why))| {
+        let address = table.get(Subject::Endpoint(key))?.address()?;
+        let why = match why {
+            Spared::Undecided if !is_one_server(ctx, address) => {
+                Spared::By(Exception::LoopbackAddress)
+            }
+            why => why,
+        };
         Some(Faulty {
-            address: table.get(Subject::Endpoint(key))?.address()?.to_string(),
+            address: address.to_string(),
             outlier,
             ejection: Err(why),
             serves_others: false,
         })
     });
     all.collect()
+}
+
+const fn peers<'a>(
+    table: &'a Table,
+    members: &'a [Member],
+    service: &'a Service,
+    now: Timestamp,
+) -> Peers<'a> {
+    Peers {
+        table,
+        members,
+        settings: &service.ejection,
+        has_affinity: service.affinity.is_some(),
+        in_flight: 0,
+        now,
+    }
+}
+
+/// Returns the endpoints that have many faults but stay in use, with their addresses.
+pub(crate) fn near_misses(
+    ctx: &dyn DecisionContext,
+    name: &BackendName,
+    service: &Service,
+    now: Timestamp,
+) -> Vec<(SocketAddr, NearMiss)> {
+    let decided = ctx.ejections().state.lock().backends.get(name).cloned();
+    let ejections = decided.unwrap_or_default().ejections;
+    let found = ctx.traffic().read(name, |table| {
+        let members = ejections.members(table);
+        // Nobody expects the ejection of a backend's only endpoint.
+        let has_siblings = table.endpoints().nth(1).is_some();
+        let all = ejections
+            .near_misses(&peers(table, &members, service, now))
+            .into_iter()
+            .filter(|_| has_siblings);
+        all.filter_map(|one| Some((table.get(Subject::Endpoint(one.key))?.address()?, one)))
+            .collect()
+    });
+    found.unwrap_or_default()
 }
 
 /// Returns whether an endpoint has served a request after its last fault, and after it was last found

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, Timestamp,
     endpoints::fleet::{Scope, Spared},
+    rules::Exception,
     text::some_of,
 };
 use fleet_config::model::Service;
@@ -190,18 +191,20 @@ impl Subject<'_> {
         let (mut cause, it) = (self.cause("faulty", evidence), self.pronoun());
         let name = self.name;
         let reason = match why {
-            Spared::Disabled => ", because `ejection.consecutive_failures` is 0",
-            Spared::AtLimit => ", because `ejection.max_ejection` is reached",
-            Spared::Needed => ", because the other endpoints could not take the load",
-            Spared::OneSource => {
-                " for the fleet, because the faults come from only one agent, client or URL. Each agent decides for itself"
+            Spared::Disabled => ", because `ejection.consecutive_failures` is 0".to_owned(),
+            Spared::By(exception @ (Exception::MaxEjection | Exception::Needed)) => {
+                format!(", because {}", exception.description())
             }
-            Spared::Undecided => " for the fleet. Each agent decides for itself",
+            Spared::By(exception) => format!(
+                " for the fleet, because {}. Each agent decides for itself",
+                exception.description()
+            ),
+            Spared::Undecided => " for the fleet. Each agent decides for itself".to_owned(),
         };
         cause.mitigation = format!("Rampmeter has not ejected {it}{reason}.");
         cause.effect = Effect::Slight;
         match (why, &self.addresses[..]) {
-            (Spared::AtLimit | Spared::Needed, _) => {
+            (Spared::By(Exception::MaxEjection | Exception::Needed), _) => {
                 cause.advice = format!("Repair {it}, or add healthy instances to {name}");
             }
             (Spared::Disabled, [address]) if can_drain => {

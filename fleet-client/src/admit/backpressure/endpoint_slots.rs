@@ -20,7 +20,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use breaker_core::endpoints::choice::Usable;
+use breaker_core::{endpoints::choice::Usable, rules::Mechanism};
 use rampmeter_api::v1;
 use tokio::{sync::Notify, time::timeout};
 
@@ -167,6 +167,7 @@ impl Permit {
     #[inline]
     pub fn needs_endpoint_slot(&self) -> bool {
         self.shard.shared.endpoint_slots.each().is_some()
+            && Mechanism::EndpointConcurrency.decides()
     }
 
     /// Returns whether `target` has a free slot that the other agents leave to this agent.

@@ -21,6 +21,7 @@ use std::{
 use breaker_core::{
     Priority, Timestamp,
     backpressure::{STEP_MS, Step, speed},
+    rules::Mechanism,
 };
 use parking_lot::Mutex;
 
@@ -355,6 +356,7 @@ impl Permit {
     pub fn keep_place(&self) -> Option<KeptSlot> {
         let shared = &self.shard.shared;
         (shared.is_at_limit() || shared.cap.share_for(&self.info).is_some()).then_some(())?;
+        Mechanism::AbandonedSlots.decides().then_some(())?;
         let sent = self.slot_taken_at.take()?;
         Some(KeptSlot {
             shard: self.shard.clone(),

@@ -13,7 +13,11 @@ use std::{
     },
 };
 
-use breaker_core::{Priority, Timestamp, backpressure::Grant};
+use breaker_core::{
+    Priority, Timestamp,
+    backpressure::Grant,
+    rules::{Exception, Mechanism},
+};
 use tokio::sync::Notify;
 
 use super::weights::{SubQueueId, Weights};
@@ -132,6 +136,7 @@ impl SubQueues {
         });
         self.grant
             .filter(|_| firsts.all(|((line, _), _)| line.is_long()))
+            .filter(|_| self.asleep.is_empty() || Mechanism::Reserve.decides())
             .map_or(0.0, |grant| grant.reserve)
     }
 
@@ -162,7 +167,8 @@ impl SubQueues {
         let (key, entry) = heads
             .take_while(|((line, _), _)| line.priority == first.0.priority)
             .min_by_key(|((_, number), _)| *number)?;
-        (entry.arrived < self.starving_before && self.fits(key.0)).then_some(*key)
+        (entry.arrived < self.starving_before && self.fits(key.0) && Exception::Starving.decides())
+            .then_some(*key)
     }
 
     fn next(&self, by_lot: bool) -> Option<Key> {
@@ -170,7 +176,7 @@ impl SubQueues {
         let (&oldest @ (line, _), _) = self.asleep.iter().find(may_go)?;
         let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
         let fits = self.fits(line);
-        if fits && !self.clients_leave {
+        if fits && !(self.clients_leave && Mechanism::NewestFirst.decides()) {
             Some(oldest)
         } else if !fits && entry.has_shed_key {
             // Not all queued requests can be served. Choose by the hash of the shed key (typically

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Timestamp, admission::retry_after};
+use breaker_core::{Timestamp, admission::retry_after, rules::Mechanism};
 use http::request::Parts;
 use tokio::{
     sync::Notify,
@@ -116,7 +116,9 @@ impl CoreGate {
         };
         let service = waiter.service;
         let arrived = self.now();
-        while let Some(mut queued) = Queued::join(self, waiter, &full, arrived) {
+        while Mechanism::Queue.decides()
+            && let Some(mut queued) = Queued::join(self, waiter, &full, arrived)
+        {
             let waited = queued.wait(&full, make_room).await;
             queued.has_ended = true;
             match waited {
@@ -171,7 +173,8 @@ impl Admission<'_> {
         };
         let is_stalled = reason != RejectionReason::Override
             && shut.shared.stall.held() > 0
-            && shut.shared.queue.outlasts_opening(self.now);
+            && shut.shared.queue.outlasts_opening(self.now)
+            && Mechanism::QueueAfterOpening.decides();
         let own = || {
             self.regions
                 .iter()

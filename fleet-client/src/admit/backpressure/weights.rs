@@ -1,7 +1,7 @@
 //! Tracks which clients, kinds of request and resources demand most of a backend's time. Among queued
 //! requests of the same priority, their requests are served last.
 
-use breaker_core::{Priority, heavy_clients::is_heavy};
+use breaker_core::{Priority, heavy_clients::is_heavy, rules::Mechanism};
 
 use crate::admit::{latency::request_class::resource, service::RequestInfo};
 
@@ -156,11 +156,12 @@ impl Weights {
         let is_hot = resource
             .map(|at| self.resources[at])
             .is_some_and(|time| is_heavy(time) && time < self.kinds[kind]);
-        let weight = usize::from(is_heavy(self.clients[caller]))
+        let heaviness = usize::from(is_heavy(self.clients[caller]))
             + usize::from(is_hot)
             + usize::from(dominates(self.clients[caller]))
-            + usize::from(is_heavy_kind)
-            + LONG * usize::from(is_long);
+            + usize::from(is_heavy_kind);
+        let weight = heaviness * usize::from(heaviness > 0 && Mechanism::HeavyClients.decides())
+            + LONG * usize::from(is_long && Mechanism::LongRequests.decides());
         if is_heavy_kind
             && self
                 .heavy

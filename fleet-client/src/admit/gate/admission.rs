@@ -6,7 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use breaker_core::{breaker::Version, shed::ShedKey, steering::Fault, time::Timestamp};
+use breaker_core::{
+    breaker::Version,
+    rules::{Exception, Mechanism},
+    shed::ShedKey,
+    steering::Fault,
+    time::Timestamp,
+};
 
 use super::{CoreGate, LEFT_OVER, MakeRoom};
 use crate::admit::{
@@ -137,7 +143,9 @@ impl Admission<'_> {
         rule: &AdmissionRule,
         planned: bool,
     ) -> Result<Option<Arc<Lease>>, (RejectionReason, Option<f64>)> {
-        let treatment = if shard.shared.learned_slots.replaces_throttle.load(Relaxed) {
+        let treatment = if shard.shared.learned_slots.replaces_throttle.load(Relaxed)
+            && Exception::ReplacedByLimit.decides()
+        {
             rule.treatment_without_throttle(self.now, planned)
         } else {
             rule.treatment(self.now, planned)
@@ -268,7 +276,11 @@ impl Admission<'_> {
         let key = self.info.key;
         let hour = self.gate.hour();
         let place = key.map_or_else(next, |key| key.place(salt, hour));
-        let heavy = self.served.clients.heavy();
+        let heavy = self
+            .served
+            .clients
+            .heavy()
+            .filter(|_| Mechanism::HeavyClients.is_on());
         heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
     }
 

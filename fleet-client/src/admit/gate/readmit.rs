@@ -104,7 +104,7 @@ impl Admission<'_> {
         let is_out = |at: usize| {
             at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
         };
-        let may_move = self.regions[failed].shared.may_move_on(grounds, self.info);
+        let may_move = self.may_leave(&self.regions[failed].shared, grounds);
         let (bands, planned) = match &self.routing.course {
             Strategy::InOrder(_) if !may_move => return None,
             Strategy::InOrder(order) => {

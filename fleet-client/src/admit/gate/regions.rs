@@ -7,6 +7,7 @@ use breaker_core::{
     admission::retry_after,
     moves::Grounds,
     plan::bands::{AssignedRegion, Bands},
+    rules::Mechanism,
 };
 
 use crate::admit::{
@@ -76,7 +77,7 @@ impl Admission<'_> {
         let shard = &self.regions[at].shards[self.gate.core()];
         let stays = || shard.shared.avoid.stays_if_slow(self.gate.roll());
         let is_allowed = |reason: &DiversionReason| {
-            shard.shared.may_move(*reason, self.info)
+            self.may_leave(&shard.shared, shard.shared.grounds(*reason))
                 && !(*reason == DiversionReason::Slow && stays())
         };
         let avoided = || shard.avoided_for(self.info, self.now).find(is_allowed);
@@ -90,7 +91,14 @@ impl Admission<'_> {
     /// Returns the reason for moving a request that `from` has rejected, or `None` if that reason is
     /// too weak for this request.
     fn reason_to_leave(&self, from: &Backend, refused: Refused) -> Option<DiversionReason> {
-        Some(refused.cause(from)).filter(|reason| from.shared.may_move(*reason, self.info))
+        let reason = refused.cause(from);
+        let is_overflow = self.regions.len() > 1
+            && matches!(
+                reason,
+                DiversionReason::LearnedLimit | DiversionReason::Throttle
+            );
+        let may_leave = self.may_leave(&from.shared, from.shared.grounds(reason));
+        (may_leave && (!is_overflow || Mechanism::Overflow.decides())).then_some(reason)
     }
 
     /// Counts a request that was meant for the backend `from`, but was admitted in another region.
@@ -134,6 +142,7 @@ impl Admission<'_> {
         };
         at > 0
             && (region.shared.is_at_limit() || (self.is_loaded(region) && standbys.any(is_idler)))
+            && Mechanism::BusyStandby.decides()
     }
 
     fn is_loaded(&self, region: &Backend) -> bool {
@@ -302,6 +311,9 @@ impl Admission<'_> {
                 }
                 Err(self.denied(home, self.refused(&rule, reason, None)))
             }
+            _ if !Mechanism::PlanShedding.decides() => self
+                .ask(home, true)
+                .map_err(|refused| self.refuse(home, refused)),
             _ => Err(Denied::Shed(Shed {
                 retry_after: retry_after::without_room(shed, self.gate.roll()),
                 version: self.routing.version,
@@ -318,11 +330,13 @@ impl Admission<'_> {
         let reason = DiversionReason::AfterFailure;
         let may_move = from.shared.avoid.needs_standby.load(Relaxed)
             && !from.shared.needs_approval.load(Relaxed)
-            && from.shared.may_move_on(Grounds::Proof, self.info);
+            && from.shared.may_move_on(Grounds::Proof, self.info)
+            && Mechanism::StandbyTrial.is_on();
         may_move.then_some(())?;
         let trial = standbys
             .filter(|at| !self.regions[*at].shared.departure.is_drained())
             .find_map(|at| self.claim_trial_among(&self.regions[at..=at]))?;
+        Mechanism::StandbyTrial.count();
         Some(self.moved(from, reason, trial))
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use breaker_core::moves::ReadsFirst;
+use breaker_core::{moves::ReadsFirst, rules::Exception};
 
 use super::Admission;
 use crate::admit::{backend::Shard, rejection::RejectionReason, rule::AdmissionRule};
@@ -18,9 +18,13 @@ impl Admission<'_> {
     ) -> Option<f64> {
         let shared = &shard.shared;
         let (mut admitted, mut weight) = (share, 1.0);
-        if reason == RejectionReason::Throttle && shared.interchangeable.load().moves_only_reads() {
+        if reason == RejectionReason::Throttle
+            && shared.interchangeable.load().moves_only_reads()
+            && Exception::WritesStay.is_on()
+        {
             let reads = f64::from(f32::from_bits(shared.read_share.load(Relaxed)));
             let shares = ReadsFirst::new(share, reads, self.room_beside(shard));
+            Exception::WritesStay.count_if(|| !self.info.is_read() && shares.writes > share);
             if self.info.is_read() {
                 // Only reads compete for the other regions' room.
                 (admitted, weight) = (shares.reads, reads);

@@ -9,7 +9,11 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
-use breaker_core::{Priority, Timestamp, latency::Key};
+use breaker_core::{
+    Priority, Timestamp,
+    latency::Key,
+    rules::{Exception, Mechanism},
+};
 
 use crate::admit::{
     backend::SharedState,
@@ -143,9 +147,14 @@ impl SharedState {
             WaitHint::Asks | WaitHint::Declared => true,
         };
         match hint {
-            _ if !is_long_poll => Handling::Ordinary,
+            _ if !is_long_poll || !Exception::LongPolls.decides() => Handling::Ordinary,
             WaitHint::Declared => Handling::LongPoll,
-            _ if !self.has_learned_limit() || self.long_polls.has_room() => Handling::LongPoll,
+            _ if !self.has_learned_limit()
+                || self.long_polls.has_room()
+                || !Mechanism::ExcessPolls.decides() =>
+            {
+                Handling::LongPoll
+            }
             WaitHint::Asks => Handling::ExcessPoll,
             _ => Handling::Ordinary,
         }

@@ -6,6 +6,7 @@ use breaker_core::{
     Circuit, Mix, Mode, Timestamp,
     breaker::{BreakerEvent, StateName, TrialOutcome},
     explain,
+    rules::Mechanism,
 };
 use rampmeter_api::convert::decision::Decision;
 
@@ -125,7 +126,7 @@ impl BackendState {
             return;
         }
         match ruling {
-            Some(circuit) if fleet_holds && !self.taken_over => {
+            Some(circuit) if fleet_holds && !self.taken_over && Mechanism::Takeover.decides() => {
                 tracing::warn!(backend = %self.backend.name, "the control plane's decision is stale; the local breaker takes over");
                 self.local.take_over(circuit, now);
                 self.taken_over = true;

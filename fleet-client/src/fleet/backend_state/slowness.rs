@@ -4,7 +4,11 @@
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, breaker::StateName};
+use breaker_core::{
+    Timestamp,
+    breaker::StateName,
+    rules::{Exception, Mechanism},
+};
 use rampmeter_api::v1;
 
 use super::{BackendState, Context};
@@ -75,22 +79,35 @@ impl BackendState {
         let avoid = &self.backend.shared.avoid;
         avoid.set_loses_writes(match self.moved_reads {
             Some(moved) => moved.with_writes,
-            None => !fresh && self.queue().loses_writes(),
+            None => !fresh && self.queue().loses_writes() && Mechanism::MoveWrites.decides(),
         });
         avoid.set_staying(self.moved_reads.map_or(0.0, |moved| moved.staying));
         let mut has_begun = false;
-        if self.local.state() != StateName::Closed {
+        // An exception decides only if the backend would otherwise be avoided.
+        let is_overruled_by = |exception: Exception| {
+            exception.count_if(|| self.moved_reads.is_some() || self.local.is_slow(now));
+            exception.is_on()
+        };
+        if self.local.state() != StateName::Closed && is_overruled_by(Exception::SlowButOpen) {
             // The local breaker needs trial requests, or it could never close.
             avoid.end_slow(now);
         } else if let Some(moved) = self.moved_reads {
             has_begun = avoid.slow(now, now.until(moved.until));
-        } else if context.alone || self.queue().answers_surge() {
+        } else if (context.alone && is_overruled_by(Exception::SlowWithoutStandby))
+            || (self.queue().answers_surge() && is_overruled_by(Exception::SlowInSpike))
+        {
             // In a traffic spike, only the control plane knows whether another region has room.
             avoid.end_slow(now);
-        } else if avoid.holds(DiversionReason::Slow, now) && self.local.is_quick(now) {
+        } else if avoid.holds(DiversionReason::Slow, now)
+            && self.local.is_quick(now)
+            && Exception::RegionQuickAgain.decides()
+        {
             self.end_slowness(now);
             tracing::info!(backend = %self.backend.name, "backend is quick again; no longer trying other regions first");
-        } else if !is_throttled && self.local.is_slow(now) {
+        } else if !(is_throttled && is_overruled_by(Exception::SlowAndThrottled))
+            && self.local.is_slow(now)
+            && Mechanism::AvoidSlow.decides()
+        {
             has_begun = avoid.slow(now, self.local.configured.open_duration);
         }
         if has_begun {

@@ -15,6 +15,7 @@ use breaker_core::{
         cost::{Cost, SLOW_START},
         fleet::returning_share,
     },
+    rules::Exception,
     shed::ShedKey,
 };
 use fleet_client::{
@@ -167,7 +168,8 @@ impl Load {
             // An endpoint that responds may be right about the request, and the only endpoint has no
             // sibling to prove it wrong.
             OutcomeClass::Failure(FailureKind::Http5xx | FailureKind::Grpc)
-                if pool.shared.addresses.lacks_comparison() =>
+                if pool.shared.addresses.lacks_comparison()
+                    && Exception::OnlyEndpoint.decides() =>
             {
                 Ending::Failed
             }

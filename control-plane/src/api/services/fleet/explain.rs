@@ -1,6 +1,10 @@
 //! Implements `ExplainBackend` (`rampctl explain`), which says in one response why a backend is in
 //! its current state and what will happen next.
 
+mod exceptions;
+mod health;
+mod next_step;
+
 use std::time::Duration;
 
 use breaker_core::{
@@ -13,11 +17,12 @@ use rampmeter_api::{
 };
 use tonic::Status;
 
+use self::{health::health, next_step::next};
 use super::{decode, diversions, kept_writes, render, services};
 use crate::{
     agent_streams::adapters::weights,
     aggregation::{AggregationContext, snapshots::BackendSnapshot},
-    decisions::{DecisionContext, health_checks},
+    decisions::DecisionContext,
     grpc_errors,
     plane::Plane,
     reporting::{ReportingContext, outages},
@@ -26,7 +31,7 @@ use crate::{
         config::{self, ActiveConfig},
         endpoint_drains, events,
     },
-    store::{EventQuery, ReplicaView},
+    store::EventQuery,
 };
 
 /// The number of a backend's recent events that the response to `rampctl explain` includes.
@@ -108,6 +113,12 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
+    text.push_str(&exceptions::of_breaker(
+        plane,
+        name,
+        breaker,
+        breaker.mode(policy),
+    ));
     let limit = plane.concurrency_limits().explain(fleet, name);
     if let Some(limit) = &limit {
         let waits = explain::waits(&plane.snapshots().queue(name));
@@ -143,7 +154,11 @@ pub(super) async fn explain(
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
     text.push_str(&plane.ejections().explain(name, now));
-    text.push_str(&plane.incidents().explain(name));
+    let causes = plane.incidents().explain(name);
+    text.push_str(&causes);
+    if breaker.admission(policy, None, now) > 0.0 {
+        text.push_str(&exceptions::of_endpoints(plane, fleet, name, &causes, now));
+    }
     text.push_str(&endpoint_drains::sentences(plane, name));
     text.push_str(&weights::sentences(plane, fleet, name));
     Ok(v1::ExplainBackendResponse {
@@ -340,140 +355,6 @@ fn throttle(name: &BackendName, seen: &BackendSnapshot, now: Timestamp) -> Strin
         now.since(throttle.since).as_secs_f64(),
         load.span.as_secs_f64()
     )
-}
-
-/// A summary of a backend's health check results.
-#[derive(Default)]
-struct ProbeSummary {
-    /// The sentences to show, each with a leading space. Empty if the backend has no health checks.
-    text: String,
-    /// Whether every endpoint is unhealthy from every POP, or `None` if the backend has no health
-    /// checks.
-    hopeless: Option<bool>,
-}
-
-fn health(fleet: &ActiveConfig, name: &BackendName, figures: Option<&ReplicaView>) -> ProbeSummary {
-    let empty = ReplicaView::default();
-    let figures = figures.unwrap_or(&empty);
-    let status = health_checks::status(&fleet.file, name, figures);
-    if status.is_empty() {
-        return ProbeSummary::default();
-    }
-    let unhealthy = health_checks::unhealthy(&fleet.file, name, figures);
-    let hopeless = health_checks::is_hopeless(&fleet.file, name, &unhealthy, None);
-    let mut text = match (figures.endpoints.is_empty(), unhealthy.len()) {
-        (true, _) => {
-            " There are no recent health check results, so every endpoint counts as healthy."
-                .to_owned()
-        }
-        (false, 0) => format!(
-            " All endpoints ({}) pass their health checks.",
-            status.len()
-        ),
-        (false, out) => {
-            format!(
-                " {out} of {} endpoints fail their health checks:",
-                status.len()
-            )
-        }
-    };
-    for (endpoint, unhealthy) in &unhealthy {
-        let place = health_checks::place(unhealthy);
-        let of_endpoint = status.iter().find(|s| s.endpoint == *endpoint);
-        let error = of_endpoint.map_or("", |s| s.error.as_str());
-        text.push_str(&format!(" {endpoint} is avoided {place} ({error})."));
-    }
-    for (endpoint, error) in health_checks::partly_failing(figures) {
-        text.push_str(&format!(" For {endpoint}, {error}."));
-    }
-    if hopeless {
-        text.push_str(" Requests go to other regions if possible, and otherwise to any endpoint.");
-    }
-    ProbeSummary {
-        text,
-        hopeless: Some(hopeless),
-    }
-}
-
-fn next(
-    breaker: &Breaker,
-    policy: &BreakerPolicy,
-    hopeless: Option<bool>,
-    now: Timestamp,
-) -> (String, Option<Timestamp>) {
-    if let Some((over, _)) = forced(breaker) {
-        return ("the override expires".to_owned(), Some(over.expires));
-    }
-    match &breaker.fleet {
-        Circuit::Open { until, .. } => {
-            let left = now.until(*until).as_secs_f64();
-            let text = if policy.tries_side_by_side() {
-                format!(
-                    "HALF_OPEN in {left:.1} s, because no other region can serve all of this \
-                         backend's clients"
-                )
-            } else {
-                format!("HALF_OPEN in {left:.1} s, then one trial request at a time")
-            };
-            (text, Some(*until))
-        }
-        Circuit::HalfOpen {
-            since,
-            successes,
-            leases,
-            ..
-        } => {
-            let missing = policy.half_open_successes.saturating_sub(*successes);
-            let last_resort = *since + policy.max_open_duration;
-            let text = match (leases.first(), hopeless) {
-                (Some(lease), _) => format!(
-                    "agent {} sends a trial request; {missing} more successes close the breaker, \
-                     and one failure reopens it",
-                    lease.agent
-                ),
-                (None, Some(true)) if now < last_resort => format!(
-                    "waiting for a health check to pass, because every endpoint is failing them; \
-                     a trial request is sent anyway in {:.0} s",
-                    now.until(last_resort).as_secs_f64()
-                ),
-                (None, Some(_)) => format!(
-                    "waiting for an agent with a request to use as a trial (health checks count \
-                     as trials if there is no traffic); {missing} more successes close the \
-                     breaker"
-                ),
-                (None, None) => format!(
-                    "waiting for an agent with a request to use as a trial; {missing} more \
-                     successes close the breaker"
-                ),
-            };
-            (text, leases.iter().map(|l| l.expires).min())
-        }
-        Circuit::Closed {
-            ramp: Some(ramp), ..
-        } => (
-            "all requests are admitted when the ramp ends".to_owned(),
-            Some(ramp.ends()),
-        ),
-        Circuit::Closed { ramp: None, .. } => match (&breaker.over, &breaker.throttle) {
-            (Some(over), _) => ("the override expires".to_owned(), Some(over.expires)),
-            (None, Some(_)) if breaker.slow => (
-                "until the backend's queue is gone, the throttle admits only as many requests as \
-                 the backend serves in time; the rest go to regions with spare capacity"
-                    .to_owned(),
-                None,
-            ),
-            (None, Some(_)) => (
-                "the throttle admits 10 % more requests than the backend accepts, until the \
-                 backend accepts all requests"
-                    .to_owned(),
-                None,
-            ),
-            (None, None) => (
-                "no change is expected unless the request outcomes change".to_owned(),
-                None,
-            ),
-        },
-    }
 }
 
 #[cfg(test)]

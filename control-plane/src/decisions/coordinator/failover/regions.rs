@@ -8,6 +8,7 @@ use breaker_core::{
     health::Availability,
     ids::RegionName,
     plan::{Plan, RegionInput},
+    rules::Exception,
     steering::{Observed, SteeringSettings},
 };
 use fleet_config::model::{Backend, Service};
@@ -104,7 +105,10 @@ impl Regions {
             .iter()
             .filter(|(_, region)| region.is_autoscaled);
         let autoscaled: Vec<_> = autoscaled.map(|(name, _)| name).collect();
-        if autoscaled.is_empty() || !peers.all_enforce_learned_limits() {
+        if autoscaled.is_empty()
+            || !peers.all_enforce_learned_limits()
+            || !Exception::Autoscaled.decides()
+        {
             return;
         }
         let factor =

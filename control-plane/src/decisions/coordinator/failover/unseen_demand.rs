@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{ByPriority, Mix, ids::ServiceName, plan::RegionOrder};
+use breaker_core::{ByPriority, Mix, ids::ServiceName, plan::RegionOrder, rules::Mechanism};
 
 use crate::state::{
     StateContext,
@@ -32,7 +32,8 @@ pub(super) fn add(
     service: &ServiceName,
     measured: Demand,
 ) -> Demand {
-    let Some(isolation) = isolation::current(ctx).filter(|_| ctx.peers().has_others(ctx.name()))
+    let Some(isolation) = isolation::current(ctx)
+        .filter(|_| ctx.peers().has_others(ctx.name()) && Mechanism::UnseenDemand.decides())
     else {
         return measured;
     };

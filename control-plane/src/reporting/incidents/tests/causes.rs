@@ -7,6 +7,7 @@ use breaker_core::{
         outliers::Outlier,
     },
     incident::StatusChange,
+    rules::Exception,
     traffic::Method,
 };
 use rampmeter_api::{
@@ -61,11 +62,11 @@ fn an_endpoint_is_named_with_what_rampmeter_did_and_the_next_step() {
         (Ok(""), ["are served", "for the whole fleet", "replace it"]),
         (Ok("ams"), ["are served", "for the POP ams", "replace it"]),
         (
-            Err(Spared::AtLimit),
+            Err(Spared::By(Exception::MaxEjection)),
             ["mostly", "max_ejection", "add healthy"],
         ),
         (
-            Err(Spared::OneSource),
+            Err(Spared::By(Exception::EjectionOneAgent)),
             ["mostly", "one agent", "replace it"],
         ),
     ] {
@@ -108,7 +109,7 @@ fn an_ejected_endpoint_is_not_blamed_for_later_or_larger_faults() {
 #[test]
 fn an_outlier_that_only_agents_eject_is_reported_until_it_recovers() {
     let mut known = Endpoints::default();
-    let found = vec![faulty(7, Err(Spared::OneSource))];
+    let found = vec![faulty(7, Err(Spared::By(Exception::EjectionOneAgent)))];
     assert!(known.update(found, |_| false, at(0)).is_empty());
     assert_eq!(known.update(Vec::new(), |_| false, at(60)).len(), 1);
     assert!(known.update(Vec::new(), |_| true, at(61)).is_empty());
