@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the results in the README, and prints them as a Markdown table. It takes about seven minutes.
 
-    cargo build --profile dist -p control-plane -p gateway-agent -p worlds && bench/results.py
+    cargo build --profile dist && cargo build --profile dist -p worlds && bench/results.py
 
 It needs an otherwise idle machine with two cores, and wrk, nginx, haproxy and Envoy. Set ENVOY to the path of Envoy,
 AGENT to measure another agent, such as the one that bench/pgo.sh builds, and RAMPMETER_BIN to take Rampmeter's

@@ -104,7 +104,7 @@ fi
 
 # Cargo does not know that these tests start the programs of other packages. With --examples, dependencies get the same
 # features as in the tests, and are compiled only once.
-programs=(--workspace --examples --bin={control-plane,gateway-agent,rampctl,rampmeter-demo,fleet-sim})
+programs=(--workspace --examples --bin={control-plane,gateway-agent,rampctl,rampmeter-demo,fleet-sim,worlds})
 case "$*" in
   # Building all tests in the same command keeps every core busy.
   '' | --no-run) cargo build --profile test --locked "${programs[@]}" --tests ;;

@@ -16,9 +16,13 @@ use fleet_client::{
     },
     simulation::NETWORK,
 };
+use futures_util::FutureExt;
 use http::{Request, Response};
 use http_body_util::BodyExt;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
 use tokio::{
+    io::DuplexStream,
     sync::watch,
     task::{JoinHandle, LocalSet},
 };
@@ -134,6 +138,29 @@ impl Agent {
                 frame.map_err(|broken| io::Error::other(broken.to_string()))?;
             }
             Ok(Response::from_parts(head, ()))
+        })
+    }
+
+    /// Spawns a task that serves a client's HTTP/1.1 connection on the given core. Unlike with
+    /// [`Self::serve_on`], requests can have a body that arrives slowly.
+    pub fn serve_connection(
+        &self,
+        core: usize,
+        client: IpAddr,
+        stream: DuplexStream,
+    ) -> JoinHandle<io::Result<()>> {
+        let core = self.cores[core % self.cores.len()].clone();
+        self.tasks.spawn_local(async move {
+            let client = Rc::new(opening::client(client, "http", core.edge.host.load_full())?);
+            let service = service_fn(|request: Request<Incoming>| {
+                let (parts, body) = request.into_parts();
+                let body = ClientBody::new(body, parts.version);
+                let asked = ClientRequest::of_parts(parts, body);
+                proxy::serve(core.clone(), client.clone(), asked)
+                    .map(|response| io::Result::Ok(*response))
+            });
+            let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+            connection.await.map_err(io::Error::other)
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     cmp::Reverse,
+    io::{self, IsTerminal},
     num::NonZero,
     sync::{
         Arc,
@@ -75,10 +76,9 @@ impl Compared {
     }
 }
 
-/// Compares the gateways in every scenario, and returns the results in the same order. `done` is
-/// called with the number of finished scenarios.
-pub(crate) fn all(worlds: &[World], done: impl Fn(usize) + Sync) -> anyhow::Result<Vec<Compared>> {
-    each(worlds, Compared::run, done)
+/// Compares the gateways in every scenario, and returns the results in the same order.
+pub(crate) fn all(worlds: &[World]) -> anyhow::Result<Vec<Compared>> {
+    each_with_progress(worlds, Compared::run)
 }
 
 /// Returns one gateway's score in each scenario, in the order of `worlds`.
@@ -90,7 +90,25 @@ pub(crate) fn scores(worlds: &[World], side: Side) -> anyhow::Result<Vec<Score>>
     each(worlds, run, |_| {})
 }
 
-/// Calls `run` with every scenario, and returns the results in the order of `worlds`.
+/// Like [`each`], but shows the progress if standard error is a terminal.
+pub(crate) fn each_with_progress<T: Send>(
+    worlds: &[World],
+    run: impl Fn(&World) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
+    let is_shown = io::stderr().is_terminal();
+    let results = each(worlds, run, |done| {
+        if is_shown {
+            eprint!("\r{done} of {} runs", worlds.len());
+        }
+    });
+    if is_shown {
+        eprint!("\r\x1b[K");
+    }
+    results
+}
+
+/// Calls `run` with every scenario, and returns the results in the order of `worlds`. `done` is called
+/// with the number of finished scenarios.
 pub(crate) fn each<T: Send>(
     worlds: &[World],
     run: impl Fn(&World) -> anyhow::Result<T> + Sync,

@@ -12,6 +12,7 @@ mod upstream;
 
 use std::{io, rc::Rc, sync::Arc};
 
+use breaker_core::rules::simulation;
 use tokio::{
     runtime::{Builder, Runtime},
     task::LocalSet,
@@ -56,15 +57,22 @@ impl Side {
     /// same result.
     pub(crate) fn simulate(self, stage: &Arc<Stage>, log: Option<&Log>) -> anyhow::Result<Run> {
         fastrand::seed(stage.world.seed);
-        paused_runtime()?.block_on(async {
-            let clock = Clock::start(LEAD);
-            let _logging = log.map(|log| log.record(clock));
-            let backends = Backends::new(stage.clone(), clock);
-            LocalSet::new().run_until(self.run(backends, log)).await
-        })
+        let runtime = paused_runtime()?;
+        let (run, decisions) = simulation::watch(&stage.world.off, || {
+            runtime.block_on(async {
+                let clock = Clock::start(LEAD);
+                let _logging = log.map(|log| log.record(clock));
+                let backends = Backends::new(stage.clone(), clock);
+                LocalSet::new().run_until(self.run(backends, log)).await
+            })
+        });
+        Ok(Run { decisions, ..run? })
     }
 
     async fn run(self, backends: Rc<Backends>, log: Option<&Log>) -> anyhow::Result<Run> {
+        if let Some(log) = log.filter(|_| self == Self::Rampmeter) {
+            log.count_decisions(backends.clock.get());
+        }
         match self {
             Self::Rampmeter if backends.stage.world.kind == AgentKind::Envoy => {
                 callers::run(

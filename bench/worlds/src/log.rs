@@ -6,7 +6,9 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use breaker_core::rules::simulation::{self, Decisions};
 use parking_lot::Mutex;
+use tokio::task::spawn_local;
 use tracing::{
     Dispatch, Event, Level, Subscriber,
     field::Field,
@@ -21,6 +23,9 @@ use tracing_subscriber::{
 };
 
 use crate::model::Clock;
+
+/// The seconds that one row of a timeline covers.
+pub(crate) const STEP: f64 = 2.5;
 
 /// The name of the tracing span around all of an agent's work. The span's only field is the agent's
 /// name.
@@ -50,9 +55,13 @@ impl Line {
     }
 }
 
-/// The log lines of one run, starting at its first request.
+/// The log lines and decisions of one run, starting at its first request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Vec<Line>>>);
+pub(crate) struct Log {
+    lines: Arc<Mutex<Vec<Line>>>,
+    /// The rules' decisions in each [`STEP`].
+    decisions: Arc<Mutex<Vec<Decisions>>>,
+}
 
 impl Log {
     /// Records what this thread logs, until the guard is dropped.
@@ -66,7 +75,32 @@ impl Log {
     }
 
     pub(crate) fn lines(&self) -> Vec<Line> {
-        self.0.lock().clone()
+        self.lines.lock().clone()
+    }
+
+    /// Spawns a task that notes which rules have decided in each step.
+    pub(crate) fn count_decisions(&self, clock: Clock) {
+        let steps = self.decisions.clone();
+        spawn_local(async move {
+            clock.reach(0.0).await;
+            let mut before = simulation::decisions();
+            for step in 1_u32.. {
+                clock.reach(f64::from(step) * STEP).await;
+                let all = simulation::decisions();
+                let new = all
+                    .iter()
+                    .map(|(rule, count)| (*rule, count - before.get(rule).unwrap_or(&0)));
+                steps
+                    .lock()
+                    .push(new.filter(|(_, count)| *count > 0).collect());
+                before = all;
+            }
+        });
+    }
+
+    /// Returns the decisions of the step with this index.
+    pub(crate) fn decisions_in(&self, step: usize) -> Decisions {
+        self.decisions.lock().get(step).cloned().unwrap_or_default()
     }
 }
 
@@ -84,7 +118,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let Self(Log(lines), clock) = self;
+        let Self(Log { lines, .. }, clock) = self;
         let at = clock.now();
         if at < 0.0 {
             return;

@@ -4,11 +4,13 @@
 //! real processes, against nginx itself. docs/internals/simulator.md is the manual.
 
 mod compare;
-mod families;
+
 mod gateways;
 mod log;
 mod model;
+mod regression;
 mod report;
+mod rules;
 mod score;
 mod sizes;
 #[cfg(test)]
@@ -16,7 +18,7 @@ mod tests;
 mod world;
 
 use std::{
-    io::{self, IsTerminal, Write},
+    io::{self, Write},
     process::ExitCode,
     sync::Arc,
 };
@@ -25,13 +27,14 @@ use anyhow::ensure;
 use clap::{Args, Parser, value_parser};
 
 use crate::{
-    families::Family,
     gateways::{Side, processes},
     log::Log,
     model::Stage,
+    regression::commands::{Compare, Earnings, Record},
+    rules::Rule,
     sizes::{Harm, Size},
     world::{
-        AgentKind, World,
+        AgentKind, ORDINARY, World,
         named::{NAMED, TABLE},
     },
 };
@@ -69,11 +72,14 @@ enum Command {
         /// Skip scenarios with more than 6 agents or 40 requests/s
         #[arg(long)]
         small: bool,
+        /// Generate ordinary days, with deployments, sticky clients and the like
+        #[arg(long, conflicts_with = "kind")]
+        ordinary: bool,
         /// The kind of agent that Rampmeter controls
         #[arg(long, value_enum, default_value_t = AgentKind::Gateway)]
         kind: AgentKind,
     },
-    /// Show one scenario as a timeline, with the log lines of the control plane and the agents
+    /// Show one scenario as a timeline, with the log lines and the rules that decided
     Replay(One),
     /// Run one named scenario with many seeds
     #[command(after_help = World::KEYS)]
@@ -111,16 +117,15 @@ enum Command {
         #[arg(long, default_value_t = 9, value_parser = value_parser!(u32).range(1..=10_000))]
         seeds: u32,
     },
-    /// Run the scenario families that the tests check, and print bench/worlds/families.txt with
-    /// current scores
-    Families {
-        /// The families to run, such as crowds or 'slow databases'; all of them if none is named
-        #[arg(value_name = "FAMILY")]
-        names: Vec<String>,
-        /// The gateway to score
-        #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
-        side: Side,
-    },
+    /// List the scenarios in which clients fare better or worse than in the recorded results, or
+    /// without a rule. Fails if they differ from recorded results
+    Compare(Compare),
+    /// Record the working tree's results for `compare`
+    Record(Record),
+    /// Switch each rule off in turn, and list the scenarios that get worse and better without it
+    Earnings(Earnings),
+    /// List the rules that a scenario can switch off
+    Rules,
     /// Read one scenario per line from standard input, and print one gateway's scores separated by
     /// tabs: good %, critical %, waited s, busy %, needless %, and the scenario
     Score {
@@ -141,7 +146,7 @@ enum Command {
 #[derive(Debug, Args)]
 #[command(after_help = World::KEYS)]
 struct One {
-    /// A seed, or scenario names from `list` joined by +, followed by settings
+    /// A seed, ordinary:SEED, or scenario names from `list` joined by +, followed by settings
     #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
     world: Vec<String>,
     /// The seed for a named scenario
@@ -171,16 +176,20 @@ impl Command {
                 worst,
                 defaults,
                 small,
+                ordinary,
                 kind,
             } => {
-                let worlds = (u64::from(first)..).map(|seed| World {
-                    kind,
-                    ..World::draw(seed)
-                });
+                let draw = if ordinary {
+                    World::draw_ordinary
+                } else {
+                    World::draw
+                };
+                let worlds = (u64::from(first)..).map(|seed| World { kind, ..draw(seed) });
                 let worlds = worlds
                     .filter(|world| !(defaults && world.tell) && (!small || world.is_small()));
-                let compared = compare(&Vec::from_iter(worlds.take(count as usize)))?;
-                report::summary(out, &compared, worst, COMMAND)?;
+                let compared = compare::all(&Vec::from_iter(worlds.take(count as usize)))?;
+                let replay = format!("{COMMAND} replay {}", if ordinary { ORDINARY } else { "" });
+                report::summary(out, &compared, worst, &replay)?;
             }
             Self::Replay(one) => {
                 let stage = one.stage(out)?;
@@ -190,10 +199,10 @@ impl Command {
                     runs.push((side.name(), side.simulate(&stage, Some(&log))?));
                 }
                 let runs: Vec<_> = runs.iter().map(|(name, run)| (*name, run)).collect();
-                report::timeline(out, &stage, &runs, &log.lines())?;
+                report::timeline(out, &stage, &runs, &log)?;
             }
             Self::Repeat { world, seeds } => {
-                report::seeds(out, &compare(&with_seeds(&world, seeds)?)?)?;
+                report::seeds(out, &compare::all(&with_seeds(&world, seeds)?)?)?;
             }
             Self::Sizes {
                 world,
@@ -215,31 +224,21 @@ impl Command {
                 for row in TABLE {
                     worlds.extend(with_seeds(&Vec::from_iter(row.split(' ')), seeds)?);
                 }
-                let compared = compare(&worlds)?;
+                let compared = compare::all(&worlds)?;
                 let rows = TABLE.iter().copied().zip(compared.chunks(seeds as usize));
                 report::table(out, rows)?;
             }
-            Self::Families { names, side } => {
-                let chosen = if names.is_empty() {
-                    Family::all(families::RECORDED)?
-                } else {
-                    let named = names.iter().map(|name| Family::named(name));
-                    named.collect::<anyhow::Result<Vec<_>>>()?
-                };
-                for (nth, family) in chosen.iter().enumerate() {
-                    write!(
-                        out,
-                        "{}{}",
-                        if nth > 0 { "\n" } else { "" },
-                        family.measure(side)?
-                    )?;
+            Self::Compare(command) => command.run(out)?,
+            Self::Record(command) => command.run(out)?,
+            Self::Earnings(command) => command.run(out)?,
+            Self::Rules => {
+                for rule in Rule::all() {
+                    writeln!(out, "{rule}")?;
                 }
             }
             Self::Score { side, seed } => {
                 let text = io::read_to_string(io::stdin())?;
-                let worlds = text
-                    .lines()
-                    .map(|line| World::parse(&Vec::from_iter(line.split_whitespace()), seed));
+                let worlds = text.lines().map(|line| World::parse_line(line, seed));
                 let scores = compare::scores(&worlds.collect::<Result<Vec<_>, _>>()?, side)?;
                 for (score, line) in scores.iter().zip(text.lines()) {
                     writeln!(
@@ -254,7 +253,7 @@ impl Command {
                 program::raise_open_files();
                 let [rampmeter, nginx] = processes::run(&stage)?;
                 let runs = [("rampmeter", &rampmeter), ("nginx", &nginx)];
-                report::timeline(out, &stage, &runs, &[])?;
+                report::timeline(out, &stage, &runs, &Log::default())?;
                 let lag = rampmeter.lag.max(nginx.lag);
                 writeln!(out, "Callers were at most {:.0} ms late.", lag * 1e3)?;
                 ensure!(lag < TOO_LATE, "the machine was too busy: run it again");
@@ -285,18 +284,4 @@ fn with_seeds(words: &[impl AsRef<str>], seeds: u32) -> anyhow::Result<Vec<World
         ..world.clone()
     };
     Ok((1..=seeds).map(with).collect())
-}
-
-/// Compares the gateways in each scenario, showing progress if standard error is a terminal.
-fn compare(worlds: &[World]) -> anyhow::Result<Vec<compare::Compared>> {
-    let is_shown = io::stderr().is_terminal();
-    let compared = compare::all(worlds, |done| {
-        if is_shown {
-            eprint!("\r{done} of {} worlds", worlds.len());
-        }
-    });
-    if is_shown {
-        eprint!("\r\x1b[K");
-    }
-    compared
 }

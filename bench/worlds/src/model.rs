@@ -5,6 +5,7 @@ pub(crate) mod backends;
 pub(crate) mod callers;
 mod event_loop;
 pub(crate) mod http;
+mod process;
 
 use std::time::Duration;
 

@@ -10,15 +10,13 @@ use clap::ValueEnum;
 use crate::{
     compare::Compared,
     gateways::Side,
-    log::Line,
+    log::{Line, Log, STEP},
     model::{Stage, callers::Run},
+    rules::Rule,
     score::{Score, quantile},
     sizes::{Harm, Size},
     world::{AgentKind, World},
 };
-
-/// The seconds that one row of a timeline covers.
-const STEP: f64 = 2.5;
 
 /// The difference in percentage points beyond which Rampmeter counts as behind or ahead in a
 /// scenario. Beyond `FAR`, it counts as far behind.
@@ -29,7 +27,7 @@ const FAR: f64 = 12.0;
 /// places.
 type Column = (&'static str, fn(&Score) -> f64, usize);
 
-const COLUMNS: [Column; 14] = [
+const COLUMNS: [Column; 16] = [
     ("good %", |score| score.good, 1),
     ("waited s", |score| score.waited, 2),
     ("critical %", |score| score.by_priority[0], 1),
@@ -40,7 +38,9 @@ const COLUMNS: [Column; 14] = [
     ("late %", |score| score.late, 1),
     ("moved %", |score| score.moved, 1),
     ("writes moved %", |score| score.writes_moved, 1),
+    ("astray %", |score| score.writes_astray, 1),
     ("needless %", |score| score.needless, 1),
+    ("users moved", |score| score.users_moved, 0),
     ("p50 ms", |score| score.p50, 0),
     ("p99 ms", |score| score.p99, 0),
     ("to the dead", |score| score.reached_dead, 0),
@@ -48,14 +48,15 @@ const COLUMNS: [Column; 14] = [
 
 /// Prints a table with one row of scores for each name.
 pub(crate) fn scores(out: &mut impl Write, rows: &[(&str, Score)]) -> io::Result<()> {
+    let width = |heading: &str| heading.len().max(6) + 2;
     write!(out, "{:10}", "")?;
     for (heading, ..) in COLUMNS {
-        write!(out, "{heading:>12}")?;
+        write!(out, "{heading:>0$}", width(heading))?;
     }
     for (name, score) in rows {
         write!(out, "\n{name:10}")?;
-        for (_, figure, decimals) in COLUMNS {
-            write!(out, "{:12.decimals$}", figure(score))?;
+        for (heading, figure, decimals) in COLUMNS {
+            write!(out, "{:1$.decimals$}", figure(score), width(heading))?;
         }
     }
     writeln!(out)
@@ -93,7 +94,7 @@ fn spread(runs: &[Compared], side: usize, figure: fn(&Score) -> f64) -> [f64; 3]
 pub(crate) fn seeds(out: &mut impl Write, runs: &[Compared]) -> io::Result<()> {
     write!(
         out,
-        "median (least–most) of {} seeds\n{:12}",
+        "median (least–most) of {} seeds\n{:14}",
         runs.len(),
         ""
     )?;
@@ -101,7 +102,7 @@ pub(crate) fn seeds(out: &mut impl Write, runs: &[Compared]) -> io::Result<()> {
         write!(out, "{:>24}", side.name())?;
     }
     for (heading, figure, decimals) in COLUMNS {
-        write!(out, "\n{heading:12}")?;
+        write!(out, "\n{heading:14}")?;
         for side in 0..Side::ALL.len() {
             let [least, median, most] = spread(runs, side, figure);
             let cell = format!("{median:.decimals$} ({least:.decimals$}–{most:.decimals$})");
@@ -138,12 +139,12 @@ pub(crate) fn table<'a>(
 }
 
 /// Prints the mean scores of random scenarios, grouped by fault. Then prints the worst scenarios,
-/// each with the command that replays it.
+/// each with the command that replays it, which is `replay` followed by the seed.
 pub(crate) fn summary(
     out: &mut impl Write,
     all: &[Compared],
     worst: usize,
-    command: &str,
+    replay: &str,
 ) -> io::Result<()> {
     let mut groups = BTreeMap::<&str, Vec<&Compared>>::new();
     for compared in all {
@@ -228,7 +229,7 @@ pub(crate) fn summary(
         let troubles = Vec::from_iter(troubles(&run.world)).join("+");
         writeln!(
             out,
-            "\n{:+.1}: {rampmeter:.1} against {plain:.1}; {troubles}, agents={agents} regions={regions} rate={rate:.0}\n    {command} replay {seed}{kind}",
+            "\n{:+.1}: {rampmeter:.1} against {plain:.1}; {troubles}, agents={agents} regions={regions} rate={rate:.0}\n    {replay}{seed}{kind}",
             run.lead()
         )?;
     }
@@ -267,20 +268,23 @@ fn typical(all: &[Compared], side: usize) -> Score {
         moved: mean(|score| score.moved),
         writes_moved: mean(|score| score.writes_moved),
         needless: mean(|score| score.needless),
+        users_moved: mean(|score| score.users_moved),
+        writes_astray: mean(|score| score.writes_astray),
         p50: spread(all, side, |score| score.p50)[1],
         p99: spread(all, side, |score| score.p99)[1],
         reached_dead: mean(|score| score.reached_dead),
     }
 }
 
-/// Prints a timeline of client results with Rampmeter's log lines, followed by the overall scores.
+/// Prints a timeline of client results with Rampmeter's log lines and deciding rules, followed by the overall scores.
 /// The first entry of `runs` must be Rampmeter's.
 pub(crate) fn timeline(
     out: &mut impl Write,
     stage: &Stage,
     runs: &[(&str, &Run)],
-    log: &[Line],
+    log: &Log,
 ) -> io::Result<()> {
+    let lines = log.lines();
     write!(
         out,
         "\nsecond  calls/s  refused %  late %  moved %  good %:"
@@ -309,7 +313,22 @@ pub(crate) fn timeline(
             }
         }
         writeln!(out)?;
-        reasons(out, log.iter().filter(|line| span.contains(&line.at)))?;
+        reasons(out, lines.iter().filter(|line| span.contains(&line.at)))?;
+        let decisions = log.decisions_in(step as usize);
+        if !decisions.is_empty() {
+            let rules = decisions
+                .iter()
+                .map(|(rule, count)| format!("{rule} ×{count}"));
+            writeln!(out, "{:16}rules: {}", "", Vec::from_iter(rules).join(", "))?;
+        }
+    }
+    let decisions = &runs[0].1.decisions;
+    let counts = Rule::all().filter_map(|rule| Some((rule, *decisions.get(rule.name)?)));
+    for (nth, (rule, count)) in counts.filter(|(_, count)| *count > 0).enumerate() {
+        if nth == 0 {
+            writeln!(out, "\nDecisions in the whole run:")?;
+        }
+        writeln!(out, "{count:8}  {rule}")?;
     }
     writeln!(out, "\nAfter the warm-up:")?;
     let rows = runs

@@ -1,7 +1,10 @@
 //! Scores a run by the responses that users received.
 
-use std::ops::Range;
+mod moves;
 
+use std::{collections::BTreeSet, ops::Range};
+
+use self::moves::Moves;
 use crate::{
     model::{
         Stage,
@@ -22,9 +25,11 @@ pub(crate) struct Score {
     /// The main score: the percentage of requests that succeeded within both the client's deadline
     /// and the latency allowance, without moving needlessly.
     pub(crate) good: f64,
-    /// The percentage of requests that would be good, had they not left their first region without
-    /// a [reason](crate::world::World::reasons_to_leave).
+    /// The percentage of requests that would be good, had they not left their first region, or their
+    /// endpoint under session affinity, without a [reason](crate::world::World::reasons_to_leave).
     pub(crate) needless: f64,
+    /// The number of users who had such a request.
+    pub(crate) users_moved: f64,
     /// The percentage of good responses for each priority, highest priority first.
     pub(crate) by_priority: [f64; 4],
     /// The mean seconds that a client waited until a response, a rejection or its own timeout.
@@ -40,6 +45,8 @@ pub(crate) struct Score {
     pub(crate) moved: f64,
     /// The percentage of writes that were served by a region other than the gateway's first.
     pub(crate) writes_moved: f64,
+    /// The percentage of writes that left a region which [still served them](crate::world::World::reasons_to_move_writes).
+    pub(crate) writes_astray: f64,
     /// The median latency of successful responses, in milliseconds.
     pub(crate) p50: f64,
     pub(crate) p99: f64,
@@ -55,7 +62,6 @@ impl Score {
     }
 
     /// Returns the percentage of requests that succeeded in time, in whichever region.
-    #[cfg(test)]
     pub(crate) fn served(&self) -> f64 {
         self.good + self.needless
     }
@@ -72,16 +78,16 @@ impl Score {
             .collect();
         let answers = || calls.iter().map(|(_, outcome)| outcome.answer);
         let is_served = |(call, outcome): &(&Call, &Outcome)| {
-            let usual = stage.world.scale * stage.world.profile.usual(call.kind);
+            let usual = stage.world.scale * stage.world.profile.usual(call.kind) * call.expense;
             outcome.answer.is_good() && outcome.took <= BEARABLE + TIMES_USUAL * usual
         };
-        let reasons = [0, 1, 2].map(|region| stage.world.reasons_to_leave(region));
-        let is_needless = |(call, outcome): &(&Call, &Outcome)| {
-            let first = stage.order(call.agent)[0];
-            let ended = call.at + outcome.took + call.polls_for().unwrap_or(0.0);
-            let overlaps = |period: &Range<f64>| period.start <= ended && call.at < period.end;
-            matches!(outcome.answer, Answer::From { region, .. } if region != first)
-                && !reasons[first].iter().any(overlaps)
+        let moves = Moves::of(stage, run);
+        let has_moved = |(call, outcome): &(&Call, &Outcome)| moves.has_left_region(call, outcome);
+        let is_needless = |(call, outcome): &(&Call, &Outcome)| moves.is_needless(call, outcome);
+        let needless = || {
+            calls
+                .iter()
+                .filter(|one| is_served(one) && is_needless(one))
         };
         let is_good = |one: &(&Call, &Outcome)| is_served(one) && !is_needless(one);
         let of = |priority| {
@@ -98,10 +104,6 @@ impl Score {
         let refused = calls
             .iter()
             .filter(|(_, outcome)| outcome.answer == Answer::Refused);
-        let has_moved = |(call, outcome): &(&Call, &Outcome)| match outcome.answer {
-            Answer::From { region, .. } => region != stage.order(call.agent)[0],
-            Answer::Refused | Answer::Broken | Answer::Late | Answer::Unsent => false,
-        };
         let writes = calls.iter().filter(|(call, _)| !call.kind.method.is_safe());
         let good = calls.iter().filter(|(_, outcome)| outcome.answer.is_good());
         let mut took: Vec<_> = good.map(|(_, outcome)| outcome.took * 1e3).collect();
@@ -109,13 +111,15 @@ impl Score {
             calls: calls.len(),
             good: percent(calls.iter().map(is_good)),
             needless: percent(calls.iter().map(|one| is_served(one) && is_needless(one))),
+            users_moved: BTreeSet::from_iter(needless().map(|(call, _)| call.user)).len() as f64,
             by_priority: PRIORITIES.map(of),
             waited: mean(sent.map(|(_, outcome)| outcome.took)),
             busy: 100.0 * mean(refused.map(|(_, outcome)| outcome.busy)),
             refused: percent(answers().map(|answer| answer == Answer::Refused)),
             late: percent(answers().map(|answer| answer == Answer::Late)),
             moved: percent(calls.iter().map(has_moved)),
-            writes_moved: percent(writes.map(has_moved)),
+            writes_moved: percent(writes.clone().map(has_moved)),
+            writes_astray: percent(writes.map(|(call, outcome)| moves.is_astray(call, outcome))),
             p50: quantile(&mut took, 0.5),
             p99: quantile(&mut took, 0.99),
             reached_dead: run.reached_dead.into(),

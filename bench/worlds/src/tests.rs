@@ -2,11 +2,14 @@
 
 mod detection;
 mod distance;
-mod families;
+
+mod explanations;
 mod healthy;
 mod kinds;
+mod ordinary;
 mod overload;
 mod quiet;
+mod regression;
 mod rules;
 mod sharing;
 mod site;
@@ -52,10 +55,22 @@ fn score_with(world: &str, yaml: &str) -> Score {
 }
 
 fn output(words: &str) -> String {
+    let (text, result) = run(&Vec::from_iter(words.split(' ')));
+    result.unwrap();
+    text
+}
+
+/// Runs a command, and returns its output and its error message.
+fn run(arguments: &[&str]) -> (String, Result<(), String>) {
     let mut out = Vec::new();
-    let command = Command::try_parse_from(["worlds"].into_iter().chain(words.split(' ')));
-    command.unwrap().run(&mut out).unwrap();
-    String::from_utf8(out).unwrap()
+    let command = Command::try_parse_from(["worlds"].iter().chain(arguments));
+    let result = command
+        .map_err(anyhow::Error::from)
+        .and_then(|command| command.run(&mut out));
+    (
+        String::from_utf8(out).unwrap(),
+        result.map_err(|error| format!("{error:#}")),
+    )
 }
 
 #[track_caller]
@@ -77,8 +92,18 @@ fn a_healthy_service_serves_everybody_behind_every_gateway() {
 
 #[test]
 fn a_run_repeats_with_every_outcome_and_every_line_of_its_log() {
-    let world = "errors+flash+away agents=70 pops=5 regions=2 layout=globe active=1 status=503 \
-                 lasts=8 warm=3 end=16 retries=1";
+    assert_repeats(
+        "errors+flash+away agents=70 pops=5 regions=2 layout=globe active=1 status=503 \
+                    lasts=8 warm=3 end=16 retries=1",
+    );
+}
+
+#[test]
+fn a_run_repeats_although_the_fleet_file_changes_and_processes_crash() {
+    assert_repeats("deploy+poison+errors checks=1 step=2 agents=8 warm=2 end=12");
+}
+
+fn assert_repeats(world: &str) {
     let run = || {
         let log = Log::default();
         let run = Rampmeter.simulate(&stage(world), Some(&log)).unwrap();
@@ -198,9 +223,11 @@ fn every_named_world_and_every_row_of_the_table_is_valid() {
         .filter(|name| *name != "trace");
     for words in names.chain(TABLE.iter().copied()) {
         let world = parse(words).unwrap();
-        let is_calm = ["healthy", "heavy", "polls"]
-            .iter()
-            .any(|name| words.starts_with(name));
+        let is_calm = [
+            "healthy", "heavy", "polls", "unequal", "uploads", "queries", "stateful",
+        ]
+        .iter()
+        .any(|name| words.starts_with(name));
         assert_eq!(world.troubles.is_empty(), is_calm, "{words}");
     }
 }
@@ -235,6 +262,11 @@ fn a_mistake_is_named() {
         ("pod agents=1", "pops=2 needs as many agents, not 1"),
         ("pod rate=0", "no user calls after the warm-up: set a rate"),
         ("trace", "trace needs rates=FILE"),
+        (
+            "pod off=breaker.pause,pause",
+            "off=breaker.pause,pause: no rule is named \"pause\": `worlds rules` has the names",
+        ),
+        ("scaledown endpoints=4", "to=4 needs more than 4 endpoints"),
     ] {
         assert_eq!(format!("{:#}", parse(words).unwrap_err()), error);
     }
@@ -252,6 +284,19 @@ fn a_replay_shows_the_timeline_and_why_the_fleet_acted() {
         "{text}"
     );
     assert!(text.contains("explain: shop/east is OPEN"), "{text}");
+    let deciding = Vec::from_iter(text.lines().filter(|line| line.contains("rules: ")));
+    assert_eq!(
+        deciding
+            .iter()
+            .filter(|line| line.contains("breaker.fleet ×1,"))
+            .count(),
+        1,
+        "{text}"
+    );
+    assert!(
+        text.contains(" 1  breaker.fleet, which opens a breaker for the whole fleet"),
+        "{text}"
+    );
 }
 
 #[test]

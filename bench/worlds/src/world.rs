@@ -4,10 +4,13 @@
 
 pub(crate) mod calls;
 pub(crate) mod deployment;
+mod dice;
 mod draw;
+pub(crate) mod lifetimes;
 pub(crate) mod map;
 pub(crate) mod named;
 mod needless;
+mod ordinary;
 pub(crate) mod partial;
 mod paths;
 mod polls;
@@ -18,6 +21,7 @@ use std::fmt::Write;
 
 use anyhow::Context;
 
+pub(crate) use self::ordinary::PREFIX as ORDINARY;
 use self::{
     calls::Profile,
     deployment::Phase,
@@ -76,6 +80,28 @@ pub(crate) struct World {
     pub(crate) unequal: f64,
     /// Whether an endpoint sends its response headers before it queues a request.
     pub(crate) streams: bool,
+    /// The factor by which an endpoint is slower when it has just started.
+    pub(crate) cold: f64,
+    /// The number of requests after which a new endpoint has its full speed.
+    pub(crate) warms: u32,
+    /// An endpoint crashes if it holds more requests than this. 0 means no limit.
+    pub(crate) holds: usize,
+    /// The mean seconds that an endpoint takes to return after it has crashed.
+    pub(crate) restart: f64,
+    /// Whether the service has a health check.
+    pub(crate) checks: bool,
+    /// The share of reads that ask for the user's last write, which only one region has.
+    pub(crate) own_state: f64,
+    /// Whether the service keeps each user at one endpoint.
+    pub(crate) sticky: bool,
+    /// The number of IP addresses from which each client sends.
+    pub(crate) addresses: u32,
+    /// The share of writes whose body takes about `upload` seconds to arrive.
+    pub(crate) uploads: f64,
+    pub(crate) upload: f64,
+    /// The share of requests that need `expense` times the work, although their path is the same.
+    pub(crate) expensive: f64,
+    pub(crate) expense: f64,
     pub(crate) profile: Profile,
     /// The number of fixed paths, or 0 if each kind of request has its own path.
     pub(crate) paths: usize,
@@ -95,6 +121,8 @@ pub(crate) struct World {
     pub(crate) end: f64,
     pub(crate) tell: bool,
     pub(crate) yaml: String,
+    /// The names of the rules that are switched off.
+    pub(crate) off: Vec<&'static str>,
     pub(crate) troubles: Vec<Trouble>,
 }
 
@@ -135,6 +163,18 @@ impl Default for World {
             bypass: 0.0,
             unequal: 1.0,
             streams: false,
+            cold: 1.0,
+            warms: 60,
+            holds: 0,
+            restart: 10.0,
+            checks: false,
+            own_state: 0.0,
+            sticky: false,
+            addresses: 1,
+            uploads: 0.0,
+            upload: 5.0,
+            expensive: 0.0,
+            expense: 30.0,
             profile: Profile::Web,
             paths: 0,
             names: 0.0,
@@ -151,22 +191,28 @@ impl Default for World {
             end: 60.0,
             tell: false,
             yaml: String::new(),
+            off: Vec::new(),
             troubles: Vec::new(),
         }
     }
 }
 
 impl World {
-    /// Parses a scenario from command-line words. The first word is either a seed, which generates
-    /// a random scenario, or scenario names joined by `+`. The remaining words are `key=value`
-    /// settings. `seed` applies only to named scenarios.
+    /// Parses a scenario from command-line words. The first word is a seed, which generates a random
+    /// scenario, `ordinary:` with a seed, which generates an ordinary day, or scenario names joined by
+    /// `+`. The remaining words are `key=value` settings. `seed` applies only to named scenarios.
     pub(crate) fn parse(words: &[impl AsRef<str>], seed: u64) -> anyhow::Result<Self> {
         let (name, settings) = words.split_first().context("no world is named")?;
-        let mut world = match name.as_ref().parse() {
-            Ok(seed) => Self::draw(seed),
-            Err(_) => Self {
+        let name = name.as_ref();
+        let mut world = match (name.parse(), name.strip_prefix(ORDINARY)) {
+            (Ok(seed), _) => Self::draw(seed),
+            (_, Some(seed)) => Self::draw_ordinary(
+                seed.parse()
+                    .with_context(|| format!("{name:?} needs a number after the colon"))?,
+            ),
+            _ => Self {
                 seed,
-                ..named::world(name.as_ref())?
+                ..named::world(name)?
             },
         };
         for setting in settings {
@@ -174,6 +220,13 @@ impl World {
         }
         world.check()?;
         Ok(world)
+    }
+
+    /// Parses a scenario from a line of words. The value of `yaml=` extends to the end of the line.
+    pub(crate) fn parse_line(line: &str, seed: u64) -> anyhow::Result<Self> {
+        let (words, yaml) = line.split_at(line.find(" yaml=").unwrap_or(line.len()));
+        let yaml = Some(yaml.trim()).filter(|yaml| !yaml.is_empty());
+        Self::parse(&Vec::from_iter(words.split_whitespace().chain(yaml)), seed)
     }
 
     /// Returns the faults that are active at `now`, each with the seconds since it began.
@@ -191,7 +244,7 @@ impl World {
         now: f64,
     ) -> impl Iterator<Item = (&Trouble, f64)> {
         let troubles = self.troubles_at(now);
-        troubles.filter(move |(trouble, _)| region == 0 || trouble.everywhere)
+        troubles.filter(move |(trouble, _)| trouble.reaches(region))
     }
 
     pub(crate) fn start_of(&self, trouble: &Trouble) -> f64 {
@@ -218,7 +271,7 @@ impl World {
 
     /// Returns the mean seconds of work per request when there are no faults.
     pub(crate) fn mean_work(&self) -> f64 {
-        self.scale * self.profile.mean()
+        self.scale * self.profile.mean() * (1.0 + self.expensive * (self.expense - 1.0))
     }
 
     pub(crate) fn pop_of(&self, agent: usize) -> usize {
@@ -237,6 +290,11 @@ impl World {
             .iter()
             .filter_map(|trouble| match trouble.fault {
                 Fault::ScaleOut { from } if now < self.start_of(trouble) => Some(from),
+                Fault::ScaleDown { to, lag }
+                    if (lag..trouble.lasts).contains(&(now - self.start_of(trouble))) =>
+                {
+                    Some(to)
+                }
                 _ => None,
             });
         fewer.fold(self.endpoints, usize::min)
@@ -252,10 +310,15 @@ impl World {
         phase.unwrap_or(Phase::Serving)
     }
 
-    /// Returns whether the scenario has rolling deployments.
+    /// Returns whether deployments or scale-downs change the fleet file.
     pub(crate) fn deploys(&self) -> bool {
         let mut faults = self.troubles.iter().map(|trouble| &trouble.fault);
-        faults.any(|fault| matches!(fault, Fault::Deployments { .. }))
+        faults.any(|fault| {
+            matches!(
+                fault,
+                Fault::Deployments { .. } | Fault::Replacement { .. } | Fault::ScaleDown { .. }
+            )
+        })
     }
 
     /// Returns the endpoints of all regions, in the order of [`index`](Self::index).
@@ -301,6 +364,12 @@ impl World {
         let backends = text[start..].to_owned();
         if self.priorities {
             text.push_str("    priority: {header: x-priority}\n");
+        }
+        if self.sticky {
+            text.push_str("    affinity: header:x-user-id\n");
+        }
+        if self.checks {
+            text.push_str("    health_check: {path: /health, interval: 1s}\n");
         }
         let _ = writeln!(text, "    {}", self.yaml);
         for nth in 0..self.neighbours {

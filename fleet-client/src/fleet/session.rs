@@ -392,6 +392,10 @@ impl<'a> Session<'a> {
     /// delay reports or heartbeats. Parsing also needs many times the file's size in memory, which
     /// can be reused once the thread has exited.
     async fn read(&mut self, revision: u64, yaml: String) -> FleetText {
+        // In a simulation, threads would finish in a different order in each run.
+        if crate::simulation::network().is_some() {
+            return FleetText::read(revision, yaml);
+        }
         let read = move || std::thread::spawn(move || FleetText::read(revision, yaml)).join();
         let mut reading = tokio::task::spawn_blocking(read);
         loop {

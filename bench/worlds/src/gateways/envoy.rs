@@ -132,7 +132,8 @@ impl Envoy {
 
     /// Picks a region according to its health, and then the less busy of two random hosts in that
     /// region.
-    pub(super) fn pick(&self, gateway: usize, order: &[usize]) -> Place {
+    pub(super) fn pick(&self, call: &Call, order: &[usize]) -> Place {
+        let gateway = call.agent;
         let backends = &self.upstream.backends;
         let sweep = &self.sweeps[gateway];
         while sweep.get() <= backends.now() {
@@ -163,6 +164,13 @@ impl Envoy {
         } else {
             healthy(region).collect()
         };
+        if world.sticky {
+            let own = call.user as usize % endpoints;
+            return *usable
+                .iter()
+                .find(|place| place.endpoint >= own)
+                .unwrap_or(&usable[0]);
+        }
         let [one, other] = [(); 2].map(|()| usable[fastrand::usize(..usable.len())]);
         std::cmp::min_by_key(one, other, |place| host(place).in_flight.get())
     }
@@ -182,6 +190,6 @@ impl Envoy {
 impl Gateways for Envoy {
     async fn ask(&self, call: &Call) -> Answer {
         let order = self.upstream.backends.stage.order(call.agent);
-        self.send(call, self.pick(call.agent, order)).await
+        self.send(call, self.pick(call, order)).await
     }
 }

@@ -37,7 +37,8 @@ impl Plain {
         }
     }
 
-    fn next(&self, gateway: usize, order: &[usize], tried: &[Place]) -> Option<Place> {
+    fn next(&self, call: &Call, order: &[usize], tried: &[Place]) -> Option<Place> {
+        let gateway = call.agent;
         let stage = &self.upstream.backends.stage;
         let now = self.upstream.backends.now();
         let (first, backups) = order.split_at(1);
@@ -51,8 +52,12 @@ impl Plain {
         let mut groups = [first, backups].into_iter().zip(&self.turns[gateway]);
         let place = groups.find_map(|(regions, turn)| {
             let all = regions.len() * endpoints;
+            if stage.world.sticky && all > 0 {
+                turn.set(call.user as usize % all);
+            }
             let places = (0..all).map(|_| {
-                let at = turn.replace((turn.get() + 1) % all);
+                let at = turn.get() % all;
+                turn.set((at + 1) % all);
                 Place {
                     region: regions[at / endpoints],
                     endpoint: at % endpoints,
@@ -76,7 +81,7 @@ impl Plain {
         last: &Cell<Option<Place>>,
     ) -> Answer {
         let mut tried = Vec::new();
-        while let Some(place) = self.next(call.agent, order, &tried) {
+        while let Some(place) = self.next(call, order, &tried) {
             last.set(Some(place));
             let left_out = self.left_out.get(call.agent, place);
             let is_retrial = left_out.get().is_some();

@@ -66,8 +66,11 @@ pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
         "{rate:.0} requests a second: at most {MOST_RATE} run in real time"
     );
     ensure!(
-        !world.streams && world.endpoints_at(0.0) == world.endpoints && !world.deploys(),
-        "streams=1, scaleout and deployments run only in virtual time"
+        !world.streams
+            && world.endpoints_at(0.0) == world.endpoints
+            && !world.deploys()
+            && !world.has_downtimes(),
+        "streams=1, and endpoints that start or stop, run only in virtual time"
     );
     let folder = tempfile::tempdir()?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -131,6 +134,8 @@ impl Running {
 }
 
 impl Gateways for Running {
+    const BUFFERS_UPLOADS: bool = false;
+
     async fn ask(&self, call: &Call) -> Answer {
         self.exchange(call).await.unwrap_or(Answer::Broken)
     }

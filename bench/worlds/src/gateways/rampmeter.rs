@@ -1,10 +1,10 @@
 //! Runs the real code of the control plane and the agents in the simulation, from request routing
 //! to the store. Client connections, TLS and the gRPC transport are left out.
 
-use std::{cell::RefCell, io, num::NonZeroUsize, rc::Rc, sync::Arc};
+use std::{cell::RefCell, future::poll_fn, io, num::NonZeroUsize, rc::Rc, sync::Arc};
 
 use anyhow::{Context, anyhow};
-use breaker_core::{AgentId, PopId, Timestamp};
+use breaker_core::{AgentId, PopId, Timestamp, rules::simulation};
 use control_plane::simulation::Replica;
 use fleet_config::Endpoint;
 use futures_util::{FutureExt, future::LocalBoxFuture, stream::BoxStream};
@@ -37,7 +37,7 @@ use crate::{
 /// The simulated wall-clock time of the first request, in Unix milliseconds.
 const UNIX_ZERO: f64 = 1.7e12;
 
-/// The port of the first endpoint. The other endpoints use the ports that follow.
+/// The port of the first endpoint. The other endpoints use the ports that follow, and then their replacements.
 const FIRST_PORT: usize = 9000;
 
 /// The buffer size for each direction of a simulated connection, in bytes. Any request or response
@@ -64,7 +64,11 @@ pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Re
 
 fn fleet_file(backends: &Backends) -> String {
     let stage = &backends.stage;
-    let address = |place| format!("127.0.0.1:{}", FIRST_PORT + stage.world.index(place));
+    let world = &stage.world;
+    let address = |place| {
+        let replaced = world.generation(place, backends.now()) * world.all_places().count();
+        format!("127.0.0.1:{}", FIRST_PORT + replaced + world.index(place))
+    };
     stage.world.fleet_file(&stage.map, backends.now(), address)
 }
 
@@ -98,7 +102,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Updates the fleet file whenever a deployment has removed or added endpoints.
+    /// Updates the fleet file whenever a deployment or a scale-down has removed or added endpoints.
     pub(super) async fn deploy(&self, backends: &Backends) -> anyhow::Result<()> {
         let world = &backends.stage.world;
         if !world.deploys() {
@@ -169,7 +173,12 @@ impl Fleet {
                 for region in &REGIONS[..world.regions] {
                     let name = format!("{SERVICE}/{region}");
                     let request = tonic::Request::new(v1::ExplainBackendRequest { name });
-                    if let Ok(explained) = links.replica().reader().explain_backend(request).await {
+                    let reader = links.replica().reader();
+                    // An explanation consults some rules, which must not count as their decisions.
+                    let mut explaining = reader.explain_backend(request);
+                    let uncounted =
+                        poll_fn(|cx| simulation::watch(&world.off, || explaining.poll_unpin(cx)).0);
+                    if let Ok(explained) = uncounted.await {
                         tracing::info!("{EXPLAIN}{}", explained.get_ref().summary);
                     }
                 }
@@ -180,12 +189,21 @@ impl Fleet {
 }
 
 impl Gateways for Fleet {
+    const BUFFERS_UPLOADS: bool = false;
+
     async fn ask(&self, call: &Call) -> Answer {
         let Ok(request) = http::request(call) else {
             return Answer::Broken;
         };
         // Requests go to random agents, so their numbers select random cores.
         let agent = self.agents.borrow()[call.agent].clone();
+        if call.upload > 0.0 {
+            let (mut ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
+            let served = agent.serve_connection(call.number, call.address().into(), theirs);
+            let _connection = Connection(served.abort_handle());
+            let exchanged = http::exchange(&mut ours, call).await;
+            return exchanged.map_or(Answer::Broken, |(answer, _)| answer);
+        }
         let served = agent.serve_on(call.number, call.address().into(), request);
         let _connection = Connection(served.abort_handle());
         let Ok(Ok(response)) = served.await else {
@@ -215,10 +233,14 @@ struct Uplink {
 impl Network for Uplink {
     fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
         let index = usize::from(endpoint.port).wrapping_sub(FIRST_PORT);
-        let place = self.backends.stage.world.all_places().nth(index);
+        let world = &self.backends.stage.world;
+        let place = world.all_places().nth(index % world.all_places().count());
         let connect = async move {
             let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
             self.backends.connect(self.agent, place.region).await;
+            if self.backends.is_down(place) {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
             let (ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
             spawn_local(http::serve(self.backends.clone(), place, theirs));
             Ok(ours)

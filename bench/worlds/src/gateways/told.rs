@@ -69,6 +69,7 @@ impl Told {
         let backends = &self.upstream.backends;
         let world = &backends.stage.world;
         let region = backends.stage.order(call.agent)[0];
+        let endpoints = world.endpoints_at(backends.now());
         let load = |place: &Place| {
             (
                 self.in_flight.get(call.agent, *place).get(),
@@ -77,7 +78,8 @@ impl Told {
         };
         let place = world
             .places(region)
-            .take(world.endpoints_at(backends.now()))
+            .take(endpoints)
+            .filter(|place| !world.sticky || place.endpoint == call.user as usize % endpoints)
             .min_by_key(load)?;
         let maxconn =
             (backends.workers(place, backends.now()).0 / self.gateways[region]).floor() + 1.0;

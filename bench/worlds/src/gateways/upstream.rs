@@ -13,7 +13,7 @@ use crate::{
 /// The reason why a request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// Connecting timed out, so the request was not sent.
+    /// Connecting was refused or timed out, so the request was not sent.
     Connect,
     /// The request was sent, but the connection was reset or the response timed out.
     Sent,
@@ -44,7 +44,8 @@ impl<T: Default> ByEndpoint<T> {
 
 pub(super) struct Upstream {
     pub(super) backends: Rc<Backends>,
-    idle: ByEndpoint<Cell<u32>>,
+    /// The number of idle connections, and how often the endpoint had stopped when they were counted.
+    idle: ByEndpoint<(Cell<u32>, Cell<u32>)>,
     connect_timeout: Duration,
     answer_timeout: Duration,
 }
@@ -61,15 +62,26 @@ impl Upstream {
 
     /// Makes one attempt at a request, and returns the response's status.
     pub(super) async fn send(&self, call: &Call, place: Place) -> Result<u16, Failure> {
-        let idle = self.idle.get(call.agent, place);
+        let (idle, stops) = self.idle.get(call.agent, place);
+        let [stopped, crashed] = self.backends.watch(place);
+        if stops.replace(stopped.earlier) != stopped.earlier || self.backends.is_down(place) {
+            idle.set(0);
+        }
         if idle.get() == 0 {
             let connect = self.backends.connect(call.agent, place.region);
             let connected = timeout(self.connect_timeout, connect).await;
-            connected.map_err(|_| Failure::Connect)?;
+            if connected.is_err() || self.backends.is_down(place) {
+                return Err(Failure::Connect);
+            }
         } else {
             idle.update(|count| count - 1);
         }
-        match timeout(self.answer_timeout, self.backends.ask(call, place)).await {
+        let reply = tokio::select! {
+            biased;
+            () = crashed.happened() => return Err(Failure::Sent),
+            reply = timeout(self.answer_timeout, self.backends.ask(call, place)) => reply,
+        };
+        match reply {
             Ok(Ok(Reply::Status(status, _))) => {
                 idle.update(|count| count + 1);
                 Ok(status)

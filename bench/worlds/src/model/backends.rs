@@ -1,6 +1,9 @@
 //! Models backend endpoints, each with workers and a queue, and the network that leads to them. The
 //! model tracks exact times, so a late timer delays a response but does not reduce capacity.
 
+mod faults;
+mod lifetime;
+
 use std::{
     cell::{Cell, RefCell, RefMut},
     collections::{BTreeMap, VecDeque},
@@ -8,10 +11,9 @@ use std::{
     sync::Arc,
 };
 
-use fastrand::Rng;
 use tokio::{sync::oneshot, task::spawn_local};
 
-use super::{Clock, Stage, event_loop::EventLoop};
+use super::{Clock, Stage, event_loop::EventLoop, process::Process};
 use crate::{
     score::mean,
     world::{
@@ -19,7 +21,7 @@ use crate::{
         calls::{CACHE_HITS, Call, Caller, Profile},
         deployment::{COLD_TIMES, Phase},
         partial::{SLOW_BY, Symptom},
-        trouble::{Fault, PAUSES_EVERY, Who},
+        trouble::Fault,
     },
 };
 
@@ -28,9 +30,6 @@ const ERROR_TAKES: f64 = 0.003;
 
 /// The work for a cache hit, as a fraction of the work for a miss.
 const HIT_TAKES: f64 = 0.025;
-
-/// The requests per second that a region's own rate limiter allows each abusive client.
-const ALLOWED: u32 = 2;
 
 /// The window in seconds over which a region's load is measured to model congestion.
 /// `MOST_CONGESTED` is the largest resulting slowdown factor.
@@ -82,6 +81,10 @@ struct State {
     limiter: BTreeMap<(usize, u32), (u32, u32)>,
     /// The number of attempts of each request that have reached an endpoint.
     arrivals: Vec<u8>,
+    /// The endpoint that got each request's latest attempt.
+    reached: Vec<Option<Place>>,
+    /// The region that has each user's last write.
+    last_writes: BTreeMap<u32, usize>,
 }
 
 #[derive(Default)]
@@ -92,6 +95,7 @@ struct Endpoint {
     /// starts.
     owed: f64,
     event_loop: EventLoop<Job>,
+    process: Process,
 }
 
 impl Endpoint {
@@ -106,6 +110,8 @@ impl Endpoint {
 struct Job {
     call: usize,
     came: f64,
+    /// The number of times that the endpoint had crashed when the request was sent.
+    crashes: u32,
     reply: oneshot::Sender<Reply>,
 }
 
@@ -118,6 +124,7 @@ impl Backends {
                 .map(|_| Endpoint::default())
                 .collect(),
             arrivals: vec![0; stage.calls.len()],
+            reached: vec![None; stage.calls.len()],
             ..State::default()
         };
         Rc::new(Self {
@@ -149,9 +156,18 @@ impl Backends {
         self.reached_dead.update(|count| count + u32::from(is_dead));
         let this = self.clone();
         let call = call.number;
+        let crashes = self.endpoint(place).process.crashes();
         spawn_local(async move {
             this.clock.get().reach(came).await;
-            this.receive(place, Job { call, came, reply });
+            this.receive(
+                place,
+                Job {
+                    call,
+                    came,
+                    crashes,
+                    reply,
+                },
+            );
         });
         replied
     }
@@ -159,14 +175,21 @@ impl Backends {
     /// Returns whether an endpoint is completely down, and so fails health checks.
     pub(crate) fn is_dead(&self, place: Place, now: f64) -> bool {
         let mut troubles = self.stage.world.troubles_in(place.region, now);
-        troubles.any(|(trouble, _)| match trouble.fault {
-            Fault::Errors { share, .. } => share >= 1.0,
-            Fault::BadEndpoint { share, .. } => share >= 1.0 && place.endpoint == 0,
-            Fault::Crash => place.endpoint == 0,
-            Fault::Partial(partial) => partial.kills(place.endpoint),
-            Fault::Hang | Fault::BlackHole => true,
-            _ => false,
-        })
+        self.is_down(place)
+            || troubles.any(|(trouble, _)| match trouble.fault {
+                Fault::Errors { share, .. } => share >= 1.0,
+                Fault::Unready { .. } => place.endpoint == 0,
+                Fault::BadEndpoint { share, .. } => share >= 1.0 && place.endpoint == 0,
+                Fault::Crash => place.endpoint == 0,
+                Fault::Partial(partial) => partial.kills(place.endpoint),
+                Fault::Hang | Fault::BlackHole => true,
+                _ => false,
+            })
+    }
+
+    /// Returns the endpoint that got a request's latest attempt.
+    pub(crate) fn reached(&self, call: &Call) -> Option<Place> {
+        self.state.borrow().reached[call.number]
     }
 
     /// Returns the share of a region's workers that are busy.
@@ -192,8 +215,14 @@ impl Backends {
         let now = job.came;
         let world = &self.stage.world;
         let call = &self.stage.calls[job.call];
+        self.state.borrow_mut().reached[job.call] = Some(place);
+        if self.is_lost(place, &job) {
+            return;
+        }
         let hit = (call.coldness < world.bypass).then_some(Reply::Status(200, 0));
-        let failure = self.failure(call, place, now);
+        let failure = self
+            .failure(call, place, now)
+            .or_else(|| self.missing_write(call, place));
         if let Some(wait) = call.polls_for().filter(|_| failure.is_none()) {
             let (this, end) = (self.clone(), now + wait + self.pause(place, now + wait));
             spawn_local(async move { this.reply(place, job, Reply::Status(200, 0), end).await });
@@ -216,6 +245,7 @@ impl Backends {
                     self.endpoint(place).waiting.push_back(job);
                 }
                 self.start_workers(place, now);
+                self.crash_if_too_full(place);
             }
         }
     }
@@ -241,37 +271,6 @@ impl Backends {
         self.clock.get().reach(arrival).await;
         // Ignore send errors, because the gateway may have closed the connection.
         let _ = job.reply.send(reply);
-    }
-
-    /// Returns the error response for a request, if an active fault makes the request fail.
-    fn failure(&self, call: &Call, place: Place, now: f64) -> Option<Reply> {
-        let world = &self.stage.world;
-        let state = &mut *self.state.borrow_mut();
-        let nth = &mut state.arrivals[call.number];
-        *nth = nth.wrapping_add(1);
-        // Seed by request and attempt, so that the same attempt has the same random outcome behind
-        // every gateway.
-        let attempt = (call.number as u64) << 8 | u64::from(*nth);
-        let mut luck = Rng::with_seed(world.seed.rotate_left(40) ^ attempt).fork();
-        let mut troubles = world.troubles_in(place.region, now);
-        troubles.find_map(|(trouble, _)| match trouble.fault {
-            Fault::Errors { share, status } if luck.f64() < share => Some(Reply::failure(status)),
-            Fault::BadEndpoint { share, status } if place.endpoint == 0 && luck.f64() < share => {
-                Some(Reply::failure(status))
-            }
-            Fault::Crash if place.endpoint == 0 => Some(Reply::Reset),
-            Fault::BadUrl { status } if call.kind.is_search() => Some(Reply::failure(status)),
-            Fault::Mistakes { status, .. } if call.caller == Caller::Mistaken => {
-                Some(Reply::failure(status))
-            }
-            Fault::Abuse { retry_after, .. } if call.caller == Caller::Abuser => {
-                let (second, count) = state.limiter.entry((place.region, call.user)).or_default();
-                *count = if *second == now as u32 { *count + 1 } else { 1 };
-                *second = now as u32;
-                (*count > ALLOWED).then_some(Reply::Status(429, retry_after))
-            }
-            _ => None,
-        })
     }
 
     /// Returns a 503 response if the endpoint's queue is full.
@@ -300,6 +299,7 @@ impl Backends {
             let start = now.max(job.came);
             let congestion = self.congestion(place, &mut state.started[place.region], start);
             let work = self.work(&self.stage.calls[job.call], place, start) * congestion;
+            let work = work * endpoint.process.coldness(world, place, start);
             let thrashing = 1.0 + world.thrash * endpoint.waiting.len() as f64 / workers;
             let work =
                 (work * thrashing.min(MOST_THRASHING) + std::mem::take(&mut endpoint.owed)) * pace;
@@ -311,12 +311,13 @@ impl Backends {
     }
 
     async fn finish(self: Rc<Self>, place: Place, job: Job, mut end: f64) {
+        if self.stage.calls[job.call].caller == Caller::Poison {
+            return self.run_poison(place, job).await;
+        }
         end += self.pause(place, end);
         let world = &self.stage.world;
         let crashes = world.troubles.iter().filter(|trouble| {
-            trouble.fault == Fault::Crash
-                && place.endpoint == 0
-                && (place.region == 0 || trouble.everywhere)
+            trouble.fault == Fault::Crash && place.endpoint == 0 && trouble.reaches(place.region)
         });
         let crash = crashes
             .map(|trouble| world.start_of(trouble))
@@ -329,7 +330,13 @@ impl Backends {
         };
         let (end, reply) = crash.map_or((end, reply), |at| (at, Reply::Reset));
         self.clock.get().reach(end).await;
+        if self.is_lost(place, &job) {
+            return;
+        }
         self.endpoint(place).busy -= 1.0;
+        if reply == Reply::Status(200, 0) {
+            self.store(&self.stage.calls[job.call], place);
+        }
         if self.stage.world.event_loop && !job.reply.is_closed() {
             self.endpoint(place).event_loop.keep_alive(end);
         }
@@ -339,22 +346,6 @@ impl Backends {
             return connection.closed().await;
         }
         self.reply(place, job, reply, end).await;
-    }
-
-    /// Returns what a partial fault does to a request that reaches an endpoint at `now`.
-    fn symptom(&self, call: &Call, place: Place, now: f64) -> Option<Symptom> {
-        let world = &self.stage.world;
-        let attempt = (call.number as u64) << 8 | world.index(place) as u64;
-        let luck = Rng::with_seed(world.seed.rotate_left(48) ^ attempt)
-            .fork()
-            .f64();
-        let mut troubles = world.troubles_in(place.region, now);
-        troubles.find_map(|(trouble, _)| match trouble.fault {
-            Fault::Partial(partial) if partial.affects(place.endpoint, call, luck) => {
-                Some(partial.symptom)
-            }
-            _ => None,
-        })
     }
 
     /// Returns an endpoint's number of workers, and a factor on each request's work that
@@ -419,23 +410,5 @@ impl Backends {
         while started.pop_front_if(|at| *at < now - LOAD_SPAN).is_some() {}
         let load = started.len() as f64 / LOAD_SPAN / (world.knee * world.sizes[place.region]);
         (2.0 * (load - 1.0)).exp().clamp(1.0, MOST_CONGESTED)
-    }
-
-    /// Returns the seconds for which an endpoint will remain hung or paused.
-    fn pause(&self, place: Place, now: f64) -> f64 {
-        let world = &self.stage.world;
-        let left = world
-            .troubles_in(place.region, now)
-            .map(|(trouble, age)| match trouble.fault {
-                Fault::Hang => trouble.lasts - age,
-                Fault::Pauses { who: Who::One, .. } if place.endpoint > 0 => 0.0,
-                Fault::Pauses { pause, who } => {
-                    let turn = if who == Who::Turn { place.endpoint } else { 0 };
-                    let offset = PAUSES_EVERY * turn as f64 / world.endpoints as f64;
-                    pause - (age - offset).rem_euclid(PAUSES_EVERY)
-                }
-                _ => 0.0,
-            });
-        left.fold(0.0, f64::max)
     }
 }

@@ -3,6 +3,7 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
+use breaker_core::rules::simulation::Decisions;
 use fastrand::Rng;
 use tokio::{
     task::spawn_local,
@@ -10,10 +11,13 @@ use tokio::{
 };
 
 use super::backends::Backends;
-use crate::world::calls::Call;
+use crate::world::{Place, calls::Call};
 
 /// All gateways of one kind.
 pub(crate) trait Gateways: 'static {
+    /// Whether the gateways read a whole request before they forward it, as nginx does.
+    const BUFFERS_UPLOADS: bool = true;
+
     /// Sends a request to the gateway named in `call`. Dropping the future closes the connection.
     async fn ask(&self, call: &Call) -> Answer;
 }
@@ -45,11 +49,13 @@ impl Answer {
 pub(crate) struct Outcome {
     /// The result of the last attempt.
     pub(crate) answer: Answer,
-    /// The total duration of all attempts in seconds, without the time that a long poll is meant to
-    /// wait.
+    /// The total duration of all attempts in seconds, without the time that a long poll or an upload is
+    /// meant to take.
     pub(crate) took: f64,
     /// The share of workers in the gateway's first region that were busy when the request finished.
     pub(crate) busy: f64,
+    /// The endpoint that got the last attempt.
+    pub(crate) place: Option<Place>,
 }
 
 /// The results of running one scenario through one kind of gateway.
@@ -61,6 +67,8 @@ pub(crate) struct Run {
     pub(crate) reached_dead: u32,
     /// The longest delay between a request's scheduled time and its actual start, in seconds.
     pub(crate) lag: f64,
+    /// How often each of Rampmeter's rules decided, if the run was simulated.
+    pub(crate) decisions: Decisions,
 }
 
 /// Sends all of the scenario's requests, and waits for them to finish.
@@ -72,6 +80,7 @@ pub(crate) async fn run(
     let clock = backends.clock.get();
     let mut calls = Vec::with_capacity(stage.calls.len());
     let mut lag = 0.0_f64;
+    backends.schedule_downtimes();
     let idle = Rc::new(Cell::new(match stage.world.loops {
         0 => usize::MAX,
         callers => callers,
@@ -95,8 +104,9 @@ pub(crate) async fn run(
             let busy = backends.busy(backends.stage.order(call.agent)[0]);
             Outcome {
                 answer,
-                took: (clock.now() - began - call.polls_for().unwrap_or(0.0)).max(0.0),
+                took: (clock.now() - began - call.intended_wait()).max(0.0),
                 busy,
+                place: backends.reached(&call),
             }
         }));
     }
@@ -108,17 +118,24 @@ pub(crate) async fn run(
         outcomes,
         reached_dead: backends.reached_dead.get(),
         lag,
+        decisions: Decisions::new(),
     })
 }
 
 /// Sends a request, and retries after any failure with exponential backoff and full jitter.
 /// Retry-After is ignored.
-async fn attempts(gateways: &impl Gateways, call: &Call, retries: u32) -> Answer {
+async fn attempts<G: Gateways>(gateways: &G, call: &Call, retries: u32) -> Answer {
     let mut rng = Rng::with_seed(call.number as u64);
     let deadline = Duration::from_secs_f64(call.deadline);
     let mut retried = 0;
     loop {
-        let answer = timeout(deadline, gateways.ask(call)).await;
+        let attempt = async {
+            if G::BUFFERS_UPLOADS && call.upload > 0.0 {
+                sleep(Duration::from_secs_f64(call.upload)).await;
+            }
+            gateways.ask(call).await
+        };
+        let answer = timeout(deadline, attempt).await;
         let answer = answer.unwrap_or(Answer::Late);
         if answer.is_good() || retried == retries {
             return answer;

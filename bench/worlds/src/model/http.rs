@@ -1,15 +1,19 @@
 //! Lets the modelled clients and endpoints speak HTTP/1.1, for gateways that run real code.
-//! Requests have no body. A request header identifies the simulated request, and a response header
+//! Only uploads have a body. A request header identifies the simulated request, and a response header
 //! identifies the region.
 
-use std::{io, rc::Rc};
+use std::{io, rc::Rc, time::Duration};
 
 use http::{Request, StatusCode};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::sleep,
+};
 
 use super::{
     backends::{Backends, Reply},
     callers::Answer,
+    process::Watch,
 };
 use crate::world::{Place, SERVICE, calls::Call};
 
@@ -18,6 +22,10 @@ const REGION: &str = "x-region";
 
 /// The maximum number of headers to parse. No gateway sends this many.
 const FIELDS: usize = 32;
+
+/// An upload's body consists of `PIECES` copies of `PIECE`, which the client sends at even intervals.
+const PIECE: [u8; 4096] = [b'x'; 4096];
+const PIECES: u32 = 20;
 
 /// Builds the HTTP request for `call`.
 pub(crate) fn request(call: &Call) -> http::Result<Request<()>> {
@@ -50,8 +58,22 @@ pub(crate) async fn exchange(
     for (name, value) in request.headers() {
         text.extend([name.as_str(), ": ", value.to_str()?, "\r\n"]);
     }
+    let pieces = if call.upload > 0.0 { PIECES } else { 0 };
+    if pieces > 0 {
+        text.push_str(&format!(
+            "content-length: {}\r\n",
+            PIECE.len() * pieces as usize
+        ));
+    }
     text.push_str("\r\n");
     stream.write_all(text.as_bytes()).await?;
+    for _ in 0..pieces {
+        sleep(Duration::from_secs_f64(call.upload) / pieces).await;
+        // A gateway that has rejected the request may close the connection, after its response.
+        if stream.write_all(&PIECE).await.is_err() {
+            break;
+        }
+    }
     let mut read = Vec::with_capacity(1024);
     loop {
         read_more(stream, &mut read).await?;
@@ -73,10 +95,31 @@ pub(crate) async fn exchange(
 pub(crate) async fn serve(
     backends: Rc<Backends>,
     place: Place,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let [stopped, crashed] = backends.watch(place);
+    tokio::select! {
+        biased;
+        () = crashed.happened() => Ok(()),
+        served = serve_requests(&backends, place, stream, stopped) => served,
+    }
+}
+
+/// Does the work of [`serve`]. Once the endpoint has `stopped`, the connection closes after the current request.
+async fn serve_requests(
+    backends: &Rc<Backends>,
+    place: Place,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stopped: Watch,
 ) -> io::Result<()> {
     let mut read = Vec::with_capacity(512);
     loop {
+        read.clear();
+        tokio::select! {
+            biased;
+            begun = read_more(&mut stream, &mut read) => begun?,
+            () = stopped.happened() => return Ok(()),
+        }
         let call = read_request(&mut stream, &mut read).await?;
         let region = place.region;
         let is_stream = backends.stage.world.streams && call.is_some();
@@ -128,19 +171,22 @@ pub(crate) async fn serve(
     }
 }
 
-/// Reads a request, and returns the call number from its `x-call` header, if there is one.
+/// Reads the rest of the request that begins in `read`, and returns the call number from its `x-call`
+/// header, if there is one.
 async fn read_request(
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,
 ) -> io::Result<Option<usize>> {
-    read.clear();
     loop {
-        read_more(stream, read).await?;
         let mut fields = [httparse::EMPTY_HEADER; FIELDS];
         let mut request = httparse::Request::new(&mut fields);
-        if request.parse(read).map_err(io::Error::other)?.is_complete() {
-            return Ok(find(request.headers, CALL).and_then(number));
+        if let httparse::Status::Complete(head) = request.parse(read).map_err(io::Error::other)? {
+            let field = |name| find(request.headers, name).and_then(number);
+            if read.len() >= head + field("content-length").unwrap_or(0) {
+                return Ok(field(CALL));
+            }
         }
+        read_more(stream, read).await?;
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
 };
 
 fn compare_served(worlds: impl Iterator<Item = World>) -> Vec<Compared> {
-    let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+    let compared = compare::all(&Vec::from_iter(worlds)).unwrap();
     compared.into_iter().map(Compared::ignoring_moves).collect()
 }
 

@@ -1,5 +1,5 @@
-//! Tests individual breaker, ejection and failover rules whose effect is too small to show in the
-//! mean score of a scenario family.
+//! Tests individual breaker, ejection and failover rules whose effect is too small to show in
+//! `worlds compare`.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::{compare, gateways::Side::Rampmeter, log::Log, model::Stage, score::S
 /// Returns Rampmeter's mean lead over the plain proxy across `seeds` seeds, in percentage points.
 fn mean_lead(world: &str, seeds: u32) -> f64 {
     let worlds = with_seeds(&Vec::from_iter(world.split(' ')), seeds).unwrap();
-    let compared = compare::all(&worlds, |_| {}).unwrap();
+    let compared = compare::all(&worlds).unwrap();
     compared.iter().map(|run| run.lead()).sum::<f64>() / f64::from(seeds)
 }
 
@@ -34,7 +34,7 @@ fn callers_that_leave_an_older_queue_end_no_ejection() {
 #[test]
 fn a_backend_that_still_serves_a_quarter_is_not_opened_again_and_again() {
     let worlds = with_seeds(&["errors", "share=0.75", "lasts=30"], 2).unwrap();
-    for run in compare::all(&worlds, |_| {}).unwrap() {
+    for run in compare::all(&worlds).unwrap() {
         assert!(run.lead() > -3.0, "{:.1}", run.lead());
     }
 }

@@ -84,6 +84,8 @@ static REPORTS: [Kind; 2] = [
 static CHAT: [Kind; 1] = [kind(1.0, Method::POST, ("/chat?n=", ""), 5.5)];
 static COMPLETIONS: [Kind; 1] = [kind(1.0, Method::POST, ("/complete?n=", ""), 0.7)];
 
+static EXPORT: Kind = kind(0.0, Method::GET, ("/export?id=", ""), 0.0);
+
 /// A long poll, whose `work` is the time until its task arrives. It needs no worker.
 pub(super) static POLL: Kind = kind(0.0, Method::POST, ("/tasks/poll?n=", ""), 0.0);
 
@@ -172,6 +174,8 @@ pub(crate) enum Caller {
     Abuser,
     Mistaken,
     Batch,
+    /// A client whose requests crash the endpoint that runs them.
+    Poison,
     /// A user of the additional service with this number.
     Neighbour(u32),
 }
@@ -195,6 +199,14 @@ pub(crate) struct Call {
     pub(crate) priority: &'static str,
     /// The client's timeout for each attempt, in seconds.
     pub(crate) deadline: f64,
+    /// The seconds that the client takes to send the request's body, or 0 if there is none.
+    pub(crate) upload: f64,
+    /// The factor by which this request needs more work than others of its kind.
+    pub(crate) expense: f64,
+    /// Whether the request reads what its user wrote last.
+    pub(crate) reads_back: bool,
+    /// Which of its user's addresses the request comes from.
+    pub(super) source: u32,
 }
 
 impl Call {
@@ -204,7 +216,9 @@ impl Call {
         let path = self.path.text(self.number).unwrap_or_else(of_kind);
         match self.caller {
             Caller::Neighbour(nth) => format!("/neighbour{nth}{path}"),
-            Caller::User | Caller::Abuser | Caller::Mistaken | Caller::Batch => path,
+            Caller::User | Caller::Abuser | Caller::Mistaken | Caller::Batch | Caller::Poison => {
+                path
+            }
         }
     }
 
@@ -213,9 +227,14 @@ impl Call {
         std::ptr::eq(self.kind, &raw const POLL).then_some(self.work)
     }
 
+    /// Returns the seconds that the request takes by design, which are not latency.
+    pub(crate) fn intended_wait(&self) -> f64 {
+        self.polls_for().unwrap_or(0.0) + self.upload
+    }
+
     /// Returns the client's IP address, which is on the loopback network.
     pub(crate) fn address(&self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(Ipv4Addr::new(127, 0, 1, 1).to_bits() + self.user)
+        Ipv4Addr::from_bits(Ipv4Addr::new(127, 0, 1, 1).to_bits() + self.user + (self.source << 16))
     }
 }
 
@@ -248,12 +267,57 @@ pub(crate) fn of(world: &World) -> Vec<Call> {
             });
         }
     }
+    calls.extend(poison(world, &mut rng));
     calls.sort_by(|a, b| a.at.total_cmp(&b.at));
     for (number, call) in calls.iter_mut().enumerate() {
         call.number = number;
     }
     paths::assign(world, &mut calls);
+    vary(world, &mut calls);
     calls
+}
+
+/// Returns the requests that crash endpoints.
+fn poison(world: &World, rng: &mut Rng) -> Vec<Call> {
+    let mut calls = Vec::new();
+    for trouble in &world.troubles {
+        if let Fault::Poison { every } = trouble.fault {
+            let start = world.start_of(trouble);
+            let times = (0..).map(|nth| start + f64::from(nth) * every);
+            for at in times.take_while(|at| *at < world.end.min(start + trouble.lasts)) {
+                calls.push(Call {
+                    caller: Caller::Poison,
+                    user: USERS,
+                    kind: &EXPORT,
+                    ..user(world, at, rng)
+                });
+            }
+        }
+    }
+    calls
+}
+
+/// Chooses the slow uploads, the expensive requests, the reads of earlier writes and the addresses.
+fn vary(world: &World, calls: &mut [Call]) {
+    // A separate generator leaves the other properties of the requests as they are without these.
+    let mut rng = Rng::with_seed(world.seed ^ u64::from_be_bytes(*b"  varied"));
+    for call in calls.iter_mut().filter(|call| call.polls_for().is_none()) {
+        let [special, expensive, length, source] = [(); 4].map(|()| rng.f64());
+        call.source = (source * f64::from(world.addresses)) as u32;
+        if call.caller != Caller::User {
+            continue;
+        }
+        if call.kind.method.is_safe() {
+            call.reads_back = special < world.own_state;
+        } else if special < world.uploads {
+            call.upload = world.upload * (0.5 + length);
+            call.deadline += call.upload;
+        }
+        if expensive < world.expensive {
+            call.expense = world.expense;
+            call.work *= world.expense;
+        }
+    }
 }
 
 fn user(world: &World, at: f64, rng: &mut Rng) -> Call {
@@ -279,6 +343,10 @@ fn user(world: &World, at: f64, rng: &mut Rng) -> Call {
             _ => "low",
         },
         deadline: world.deadline * if is_impatient { IMPATIENCE } else { 1.0 },
+        upload: 0.0,
+        expense: 1.0,
+        reads_back: false,
+        source: 0,
     }
 }
 

@@ -1,13 +1,12 @@
 //! Generates a random scenario from a seed. Without its faults, every scenario is healthy: the
 //! backends have enough capacity for the demand, and respond to most requests in time.
 
-use std::ops::Range;
-
 use fastrand::Rng;
 
 use super::{
     World,
     calls::Profile,
+    dice::Dice,
     map::{Layout, Map},
     trouble::{Fault, Trouble, Who},
 };
@@ -27,36 +26,6 @@ const AGENTS: [f64; 3] = [1.0, 24.0, 1000.0];
 /// `RATE_PER_AGENT` requests per second.
 const IN_FLIGHT_PER_AGENT: f64 = 50.0;
 const RATE_PER_AGENT: f64 = 500.0;
-
-struct Dice(Rng);
-
-impl Dice {
-    fn chance(&mut self, share: f64) -> bool {
-        self.0.f64() < share
-    }
-
-    fn between(&mut self, range: Range<f64>) -> f64 {
-        range.start + (range.end - range.start) * self.0.f64()
-    }
-
-    /// Draws a log-uniform value from `range`, so that each doubling is equally likely.
-    fn magnitude(&mut self, range: Range<f64>) -> f64 {
-        self.between(range.start.ln()..range.end.ln()).exp()
-    }
-
-    /// Returns a random value from `range` with probability `share`, and 0 otherwise.
-    fn sometimes(&mut self, share: f64, range: Range<f64>) -> f64 {
-        if self.chance(share) {
-            self.between(range)
-        } else {
-            0.0
-        }
-    }
-
-    fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
-        values[self.0.usize(..values.len())]
-    }
-}
 
 impl World {
     /// Generates the scenario for `seed`. One in five scenarios has a sustained overload, one in
@@ -162,7 +131,7 @@ impl World {
 
     /// Limits the backends' workers so that the busiest region is 30 to 80 % utilised when there
     /// are no faults.
-    fn limit_capacity(&mut self, dice: &mut Dice) {
+    pub(super) fn limit_capacity(&mut self, dice: &mut Dice) {
         if self.capacity > 0.0 {
             return;
         }
@@ -196,7 +165,7 @@ impl World {
 
     /// Raises the client timeout so that a healthy backend responds in time, and lengthens
     /// scenarios whose requests are slow.
-    fn allow_for_work(&mut self, dice: &mut Dice) {
+    pub(super) fn allow_for_work(&mut self, dice: &mut Dice) {
         let mut answer = self.mean_work();
         if self.capacity > 0.0 {
             answer = answer.max(self.endpoints as f64 / self.capacity);
@@ -209,7 +178,7 @@ impl World {
         }
     }
 
-    fn draw_trouble(&mut self, after: f64, dice: &mut Dice) {
+    pub(super) fn draw_trouble(&mut self, after: f64, dice: &mut Dice) {
         let status = dice.one_of(&[500, 500, 503, 503, 0]);
         let errors = |share| Fault::Errors { share, status };
         let span = dice.between(5.0..40.0);

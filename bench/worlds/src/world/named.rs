@@ -12,7 +12,7 @@ const FOR_GOOD: f64 = f64::INFINITY;
 
 /// The named scenarios: each has a name, a description, and the settings that differ from the
 /// defaults.
-pub(crate) const NAMED: [(&str, &str, &str); 38] = [
+pub(crate) const NAMED: &[(&str, &str, &str)] = &[
     ("healthy", "nothing happens", ""),
     (
         "heavy",
@@ -161,11 +161,70 @@ pub(crate) const NAMED: [(&str, &str, &str); 38] = [
         "agents=12 cores=16 pops=4 regions=2 endpoints=50 requests=site paths=3000 names=0.3 \
          rate=50 deadline=10 warm=0 end=600",
     ),
+    (
+        "deploy",
+        "eight endpoints at 55 % load are replaced two at a time, and start four times slower",
+        "requests=even scale=2 endpoints=8 cap=80 rate=44 cold=4 warm=20 end=80",
+    ),
+    (
+        "scaledown",
+        "half of the endpoints stop, and discovery shows that 3 s later",
+        "requests=even scale=2 endpoints=8 cap=80 rate=25 end=40",
+    ),
+    (
+        "unequal",
+        "healthy, and one endpoint has a fifth of the workers of each other one",
+        "requests=even scale=4 endpoints=4 unequal=0.2 cap=40 rate=28 end=45",
+    ),
+    (
+        "failback",
+        "east is down for 15 s, and returns six times slower",
+        "requests=even scale=2 regions=2 endpoints=4 cap=80 rate=40 cold=6 warms=100 checks=1 end=100",
+    ),
+    (
+        "tenant",
+        "users are sticky, and all requests of one further user fail at every endpoint",
+        "requests=fixed paths=4 sticky=1 endpoints=4 rate=40 warm=6 end=30",
+    ),
+    (
+        "uploads",
+        "healthy, and a third of the writes take 8 s to upload",
+        "requests=site rate=10 uploads=0.3 upload=8 end=50",
+    ),
+    (
+        "queries",
+        "healthy, and one request in ten needs 40 times the work of others on its path",
+        "requests=site expensive=0.1 expense=40 rate=10 cap=25 deadline=20 end=50",
+    ),
+    (
+        "stateful",
+        "healthy, and the standby lacks what users write to east",
+        "requests=site regions=2 own_state=0.3 rate=20 end=45",
+    ),
+    (
+        "crashloop",
+        "all six endpoints crash, and crash again whenever they hold more than 16 requests",
+        "requests=even scale=2.5 endpoints=6 cap=48 rate=32 holds=16 checks=1 deadline=5 end=75",
+    ),
+    (
+        "poison",
+        "every 20 s, a request crashes its endpoint for 10 s",
+        "requests=even scale=2 endpoints=6 cap=60 rate=30 checks=1 end=60",
+    ),
+    (
+        "unready",
+        "one endpoint lacks its data, fails its health checks and responds with 404",
+        "requests=even scale=1.5 endpoints=4 cap=53 rate=20 checks=1 deadline=10 warm=5 end=45",
+    ),
 ];
 
 fn troubles(name: &str) -> Vec<Trouble> {
     let errors = |share| Fault::Errors { share, status: 500 };
     let crowd = |peak| Fault::Crowd { peak };
+    let down = |spread| Fault::Down {
+        scope: Scope::Region,
+        spread,
+    };
     match name {
         "lull" => vec![Fault::Lull.lasting(15.0).after(15.0)],
         "workers" => vec![Fault::Pollers { more: 24 }.lasting(FOR_GOOD).after(15.0)],
@@ -274,6 +333,30 @@ fn troubles(name: &str) -> Vec<Trouble> {
                 .after(30.0)
                 .everywhere(),
         ],
+        "deploy" => vec![
+            Fault::Replacement {
+                at_once: 2,
+                step: 10.0,
+            }
+            .lasting(0.0),
+        ],
+        "scaledown" => vec![
+            Fault::ScaleDown { to: 4, lag: 3.0 }
+                .lasting(FOR_GOOD)
+                .everywhere(),
+        ],
+        "failback" => vec![down(0.0).lasting(15.0)],
+        "tenant" => vec![
+            Fault::Mistakes {
+                rate: 2.0,
+                status: 500,
+            }
+            .lasting(FOR_GOOD)
+            .everywhere(),
+        ],
+        "crashloop" => vec![down(0.6).lasting(14.0)],
+        "poison" => vec![Fault::Poison { every: 20.0 }.lasting(FOR_GOOD)],
+        "unready" => vec![Fault::Unready { share: 0.8 }.lasting(FOR_GOOD)],
         _ => Vec::new(),
     }
 }

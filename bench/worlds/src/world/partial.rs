@@ -53,31 +53,38 @@ impl Partial {
         let has_path =
             self.urls == 0 || matches!(call.path, Path::Ranked(rank) if rank < self.urls);
         let has_method = !self.writes || !call.kind.method.is_safe();
-        self.covers(endpoint) && has_path && has_method && luck < self.share
+        self.scope.covers(endpoint) && has_path && has_method && luck < self.share
     }
 
     /// Returns whether the fault keeps this endpoint from serving any request.
     pub(crate) fn kills(&self, endpoint: usize) -> bool {
         let affects_all = self.share >= 1.0 && self.urls == 0 && !self.writes;
-        self.covers(endpoint) && affects_all && self.symptom != Symptom::Slow
+        self.scope.covers(endpoint) && affects_all && self.symptom != Symptom::Slow
+    }
+}
+
+impl Scope {
+    pub(crate) const fn covers(self, endpoint: usize) -> bool {
+        match self {
+            Self::Pod => endpoint == 0,
+            Self::Zone => endpoint.is_multiple_of(ZONES),
+            Self::Region => true,
+        }
     }
 
-    fn covers(&self, endpoint: usize) -> bool {
-        match self.scope {
-            Scope::Pod => endpoint == 0,
-            Scope::Zone => endpoint.is_multiple_of(ZONES),
-            Scope::Region => true,
+    /// Returns the subject of a sentence about the affected endpoints.
+    pub(crate) const fn subject(self) -> &'static str {
+        match self {
+            Self::Pod => "one endpoint",
+            Self::Zone => "every third endpoint",
+            Self::Region => "every endpoint",
         }
     }
 }
 
 impl fmt::Display for Partial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let who = match self.scope {
-            Scope::Pod => "one endpoint",
-            Scope::Zone => "every third endpoint",
-            Scope::Region => "every endpoint",
-        };
+        let who = self.scope.subject();
         let does = match self.symptom {
             Symptom::Errors => "responds with 500 to",
             Symptom::Hang => "never responds to",

@@ -59,6 +59,10 @@ pub(super) fn of(world: &World, calls: &[Call]) -> Vec<Call> {
             coldness: 1.0,
             priority: "normal",
             deadline: DEADLINE,
+            upload: 0.0,
+            expense: 1.0,
+            reads_back: false,
+            source: 0,
         });
     }
 }

@@ -9,6 +9,7 @@ use super::{
     AgentKind, World, deployment,
     trouble::{Fault, Trouble},
 };
+use crate::rules::Rule;
 
 /// The maximum number of requests in one scenario, because all of them are kept in memory.
 const MOST_CALLS: f64 = 5e6;
@@ -27,7 +28,8 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
   fleet     agents, cores (per agent), pops, regions: how many of each; plane=0: no control plane;
             tell=1: put the regions' capacities in the fleet file;
             yaml: an extra line for the service, such as 'yaml=breaker: {mode: SHADOW}';
-            kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls
+            kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls;
+            off: rules to switch off, such as off=breaker.pause,ejection.slow (see `worlds rules`)
   map       layout (home, continents, globe); far: the longest round-trip time; active=1: POPs prefer the
             nearest region instead of the first; control: extra round-trip time to the control plane
   backends  endpoints: how many each region has; cap: the request rate that east can serve, or 0 for
@@ -40,20 +42,28 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             newest_first=1: serve the newest queued request first; pool_timeout: the wait in the queue
             after which a request fails with 500; bypass: the share of requests that need no worker;
             unequal: the size of the first endpoint relative to each of the others;
-            streams=1: send the headers of a 200 at once and queue afterwards, like a model server
+            streams=1: send the headers of a 200 at once and queue afterwards, like a model server;
+            cold: how many times slower an endpoint is when it starts; warms: the requests until it is warm;
+            holds: an endpoint crashes if it holds more requests; restart: the mean time until it is back;
+            checks=1: use health checks; own_state: the share of reads that ask for the user's last
+            write, and get 404 in a region that lacks it
   callers   rate: the clients' request rate; requests (web, tail, even, cached, fixed, site, reports,
             chat, completions): the request mix; scale: a factor on the work per request; paths: the number
             of fixed paths; names: the share of requests whose path contains a name; deadline: the client
             timeout; retries; priorities=1: use request priorities; heavy: the share of requests from a
             single user; impatient: the share of users whose timeout is a tenth of the deadline;
             loops: the number of clients in a closed loop, or 0 for an open loop;
-            pollers: the number of workers whose long polls wait for the users' writes
+            pollers: the number of workers whose long polls wait for the users' writes;
+            sticky=1: use session affinity; addresses: the IP addresses of each client; uploads: the share
+            of writes whose body takes `upload` seconds; expensive: the share of requests that need
+            `expense` times the work
   time      warm: the length of the warm-up, after which faults begin and requests are scored; end
   troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
             every region. Some faults also have: share, status (0 means a connection reset), pause,
             who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' rate),
             retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers), every,
-            more (additional pollers).
+            more (additional pollers), at_once and step (a deployment's batches), to and lag (a scale-down
+            and its delay in discovery), spread (how unevenly endpoints return).
             The fault of `site` has: on (pod, zone, region), how (errors, hang, slow, stall), share,
             urls (only so many of the most popular paths), writes=1 (only writes).
             Prefix a key with a number to set only that fault, as in 2.lasts=5";
@@ -75,6 +85,11 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "plane" => self.plane = switch(value)?,
             "tell" => self.tell = switch(value)?,
             "yaml" => value.clone_into(&mut self.yaml),
+            "off" => {
+                for name in value.split(',') {
+                    self.off.push(Rule::named(name)?.name);
+                }
+            }
             "layout" => self.layout = word(value)?,
             "far" => self.far = within(value, 0.0..=10.0)?,
             "active" => self.active = switch(value)?,
@@ -93,6 +108,18 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "newest_first" => self.newest_first = switch(value)?,
             "pool_timeout" => self.pool_timeout = within(value, SECONDS)?,
             "streams" => self.streams = switch(value)?,
+            "cold" => self.cold = within(value, 1.0..=1000.0)?,
+            "warms" => self.warms = within(value, 1..=1_000_000)?,
+            "holds" => self.holds = within(value, 0..=1_000_000)?,
+            "restart" => self.restart = within(value, 0.1..=3600.0)?,
+            "checks" => self.checks = switch(value)?,
+            "own_state" => self.own_state = within(value, SHARE)?,
+            "sticky" => self.sticky = switch(value)?,
+            "addresses" => self.addresses = within(value, 1..=100)?,
+            "uploads" => self.uploads = within(value, SHARE)?,
+            "upload" => self.upload = within(value, SECONDS)?,
+            "expensive" => self.expensive = within(value, SHARE)?,
+            "expense" => self.expense = within(value, FACTOR)?,
             "bypass" => self.bypass = within(value, SHARE)?,
             "unequal" => self.unequal = within(value, FACTOR)?,
             "loops" => self.loops = within(value, 0..=1_000_000)?,
@@ -140,6 +167,14 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
                 Fault::ScaleOut { .. } if !self.plane || self.kind != AgentKind::Gateway => {
                     bail!("scaleout needs plane=1 and kind=gateway")
                 }
+                Fault::Replacement { .. } | Fault::ScaleDown { .. }
+                    if !self.plane || self.kind != AgentKind::Gateway =>
+                {
+                    bail!("deploy and scaledown need plane=1 and kind=gateway")
+                }
+                Fault::ScaleDown { to, .. } if *to >= self.endpoints => {
+                    bail!("to={to} needs more than {} endpoints", self.endpoints)
+                }
                 Fault::Deployments { .. } if self.endpoints < 2 => {
                     bail!("deployments need at least 2 endpoints")
                 }
@@ -172,7 +207,7 @@ impl Trouble {
             ("after", _) => self.after = within(value, SECONDS)?,
             ("lasts", _) => self.lasts = within(value, 0.0..=f64::INFINITY)?,
             ("both", _) => self.everywhere = switch(value)?,
-            ("share", Errors { share, .. } | BadEndpoint { share, .. }) => {
+            ("share", Errors { share, .. } | BadEndpoint { share, .. } | Unready { share }) => {
                 *share = within(value, SHARE)?;
             }
             (
@@ -195,6 +230,13 @@ impl Trouble {
             ("every", Deployments { every }) => {
                 *every = within(value, deployment::TAKES..=*END.end())?;
             }
+            ("at_once", Replacement { at_once, .. }) => *at_once = within(value, 1..=64)?,
+            ("step", Replacement { step, .. }) => *step = within(value, 1.0..=3600.0)?,
+            ("to", ScaleDown { to, .. }) => *to = within(value, 1..=64)?,
+            ("lag", ScaleDown { lag, .. }) => *lag = within(value, SECONDS)?,
+            ("on", Down { scope, .. }) => *scope = word(value)?,
+            ("spread", Down { spread, .. }) => *spread = within(value, 0.0..=0.99)?,
+            ("every", Poison { every }) => *every = within(value, 0.1..=3600.0)?,
             ("pause", Pauses { pause, .. }) => *pause = within(value, 0.0..=15.0)?,
             ("who", Pauses { who, .. }) => *who = word(value)?,
             ("times", Slow { times } | Trace { times, .. }) => *times = within(value, FACTOR)?,
@@ -300,6 +342,19 @@ impl fmt::Display for World {
             on(self.streams)
         )?;
         let Self {
+            cold,
+            warms,
+            holds,
+            restart,
+            own_state,
+            ..
+        } = self;
+        writeln!(
+            f,
+            "          cold={cold:.1} warms={warms} holds={holds} restart={restart:.1} checks={} own_state={own_state:.2}",
+            on(self.checks)
+        )?;
+        let Self {
             rate,
             paths,
             names,
@@ -319,7 +374,23 @@ impl fmt::Display for World {
             "callers   rate={rate:.2} requests={requests} paths={paths} names={names:.2} scale={scale:.2} deadline={deadline:.1} \
              retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops} pollers={pollers}"
         )?;
+        let Self {
+            addresses,
+            uploads,
+            upload,
+            expensive,
+            expense,
+            ..
+        } = self;
+        writeln!(
+            f,
+            "          sticky={} addresses={addresses} uploads={uploads:.2} upload={upload:.1} expensive={expensive:.2} expense={expense:.1}",
+            on(self.sticky)
+        )?;
         writeln!(f, "time      warm={:.0} end={:.0}", self.warm, self.end)?;
+        if !self.off.is_empty() {
+            writeln!(f, "rules     off={}", self.off.join(","))?;
+        }
         for trouble in &self.troubles {
             writeln!(f, "trouble   at {:.1} s {trouble}", self.start_of(trouble))?;
         }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::partial::Partial;
+use super::partial::{Partial, Scope};
 
 /// The seconds from the start of one traffic spike to the start of the next.
 pub(crate) const SPIKES_EVERY: f64 = 10.0;
@@ -80,6 +80,16 @@ pub(crate) enum Fault {
     NewAgents,
     /// Rolling deployments of the endpoints begin at intervals of `every` seconds.
     Deployments { every: f64 },
+    /// A rolling deployment replaces `at_once` endpoints with new ones every `step` seconds.
+    Replacement { at_once: usize, step: f64 },
+    /// All but the first `to` endpoints stop, and leave the fleet file `lag` seconds later.
+    ScaleDown { to: usize, lag: f64 },
+    /// Endpoints crash. Each returns up to the share `spread` of the fault's duration before its end.
+    Down { scope: Scope, spread: f64 },
+    /// Another client sends a request every `every` seconds, which crashes the endpoint that runs it.
+    Poison { every: f64 },
+    /// The first endpoint lacks its data: it fails health checks, and responds to `share` of the requests with 404.
+    Unready { share: f64 },
 }
 
 /// Which endpoints pause.
@@ -114,7 +124,11 @@ impl Fault {
             Self::Crash => "crash",
             Self::BadUrl { .. } => "url",
             Self::Partial(_) => "partial",
-            Self::Deployments { .. } => "deploy",
+            Self::Deployments { .. } | Self::Replacement { .. } => "deploy",
+            Self::ScaleDown { .. } => "scaledown",
+            Self::Down { .. } => "down",
+            Self::Poison { .. } => "poison",
+            Self::Unready { .. } => "unready",
             Self::Hang => "hang",
             Self::Pauses { .. } => "gc",
             Self::Slow { .. } => "cold",
@@ -139,6 +153,11 @@ impl Fault {
 impl Trouble {
     pub(crate) fn after(self, after: f64) -> Self {
         Self { after, ..self }
+    }
+
+    /// Returns whether the fault affects `region`.
+    pub(crate) const fn reaches(&self, region: usize) -> bool {
+        region == 0 || self.everywhere
     }
 
     pub(crate) fn everywhere(self) -> Self {
@@ -175,6 +194,20 @@ impl fmt::Display for Trouble {
             Fault::Crash => format!("one endpoint of {at} dies with its requests"),
             Fault::Partial(partial) => format!("in {at} {partial}"),
             Fault::Deployments { every } => format!("{at} is deployed every {every} s"),
+            Fault::Replacement { at_once, step } => {
+                return write!(
+                    f,
+                    "a deployment replaces {at_once} of the endpoints of {at} every {step:.0} s"
+                );
+            }
+            Fault::ScaleDown { to, lag } => {
+                format!("{at} shrinks to {to} endpoints, which discovery shows {lag:.0} s later")
+            }
+            Fault::Down { scope, .. } => format!("{} of {at} is down", scope.subject()),
+            Fault::Poison { every } => format!("a request crashes its endpoint every {every:.0} s"),
+            Fault::Unready { .. } => {
+                format!("one endpoint of {at} lacks its data, and fails its health checks")
+            }
             Fault::Hang => format!("{at} stands still"),
             Fault::Pauses { pause, who } => {
                 let who = match who {

@@ -145,7 +145,7 @@ impl Gateways for Envoys {
             cluster.dropped.update(|count| count + 1);
             return Answer::Refused;
         }
-        let place = self.model.pick(call.agent, &starting_with(order, at));
+        let place = self.model.pick(call, &starting_with(order, at));
         let locality = &cluster.localities[place.region];
         locality.issued.update(|count| count + 1);
         locality.in_progress.update(|count| count + 1);
