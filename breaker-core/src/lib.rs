@@ -9,58 +9,29 @@
 
 #![warn(missing_docs)]
 
-pub mod admission;
-pub mod alternatives;
-pub mod backpressure;
-mod baseline;
-pub mod blast_radius;
-pub mod breaker;
-pub mod capacity;
-mod comparison;
-pub mod controller;
-pub mod endpoints;
+mod actions;
+mod diagnosis;
 pub mod evidence;
 pub mod explain;
-pub mod health;
-pub mod heavy_clients;
-pub mod histogram;
 pub mod ids;
-pub mod incident;
-pub mod kinds;
-pub mod latency;
-pub mod load;
-pub mod local;
-pub mod moves;
-mod normal_load;
-pub mod outcome;
-pub mod outliers;
-pub mod plan;
 pub mod policy;
-pub mod probing;
-pub mod queue;
-pub mod quota;
-pub mod region;
 mod released;
-pub mod report_requests;
-pub mod reporting;
-pub mod rollout;
 pub mod rules;
 pub mod session;
-pub mod shed;
-pub mod slots;
-pub mod split;
-pub mod standby;
-pub mod steering;
-pub mod step;
 pub mod text;
-pub mod throttle;
 pub mod time;
-pub mod traffic;
-pub mod trial;
-pub mod verdict;
-pub mod waits;
-pub mod weights;
-pub mod window;
+
+pub use actions::{
+    admission, backpressure, blast_radius, breaker, controller, endpoints, kinds, local, moves,
+    plan, quota, rollout, shed, slots, split, steering, step, throttle, trial, weights,
+};
+pub use diagnosis::{
+    alternatives, capacity, health, heavy_clients, incident, outliers, queue, region, standby,
+    verdict,
+};
+pub use evidence::{
+    histogram, latency, load, outcome, probing, report_requests, reporting, traffic, waits, window,
+};
 
 pub use breaker::{Breaker, Circuit, Ramp, TrialLease, Version};
 pub use evidence::{Baseline, Evidence, TripReason};

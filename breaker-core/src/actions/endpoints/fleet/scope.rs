@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     PopId,
-    comparison::Share,
+    diagnosis::comparison::Share,
     endpoints::{
         ejection::EjectionReason,
         outliers::{

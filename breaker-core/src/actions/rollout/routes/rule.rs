@@ -13,7 +13,7 @@ use super::{
     case::{Case, Loss, WHOLE, minus, note},
 };
 use crate::{
-    comparison::{CERTAIN, MORE_FAILED, Share},
+    diagnosis::comparison::{CERTAIN, MORE_FAILED, Share},
     rollout::{
         Counts, Effect, Evidence, Finding,
         evaluator::{COMPARABLE, CONVINCING, NEARLY_ALL, SUGGESTIVE},
@@ -36,7 +36,7 @@ const ESTABLISHED: f64 = 2.0;
 
 /// Evaluates one service's routes throughout a rollout.
 #[derive(Debug, Clone, Default)]
-pub(in crate::rollout) struct RouteEvaluator {
+pub(in crate::actions::rollout) struct RouteEvaluator {
     /// The outcomes in the earlier stages, without their baselines.
     earlier: RouteEvidence,
     /// The latest evidence of the current stage.
@@ -45,20 +45,20 @@ pub(in crate::rollout) struct RouteEvaluator {
     first: BTreeMap<(RequestGroup, Loss), Share>,
     /// The largest share of the service's requests that an outage has hit. Its errors stay in the counts.
     outage: f64,
-    pub(in crate::rollout) finding: Finding,
+    pub(in crate::actions::rollout) finding: Finding,
     /// Whether each route and method has been checked. `None` if no agent reports its routes.
-    pub(in crate::rollout) checked: Option<BTreeMap<(u64, Method), bool>>,
+    pub(in crate::actions::rollout) checked: Option<BTreeMap<(u64, Method), bool>>,
     /// Whether a group that gets requests at other agents has had none with the new file.
-    pub(in crate::rollout) awaits_requests: bool,
+    pub(in crate::actions::rollout) awaits_requests: bool,
 }
 
 impl RouteEvaluator {
-    pub(in crate::rollout) fn begin_stage(&mut self) {
+    pub(in crate::actions::rollout) fn begin_stage(&mut self) {
         self.earlier.extend(&std::mem::take(&mut self.latest));
     }
 
     /// Returns a service's `counts` with the new file, without the errors that the author confirmed.
-    pub(in crate::rollout) fn without_confirmed(
+    pub(in crate::actions::rollout) fn without_confirmed(
         &self,
         counts: Counts,
         service: &str,
@@ -90,7 +90,7 @@ impl RouteEvaluator {
 
     /// Evaluates the routes of `service`. If the change harms some, returns the number of harmed
     /// requests and a description. `outage` is the share of its requests that an outage hits.
-    pub(in crate::rollout) fn evaluate(
+    pub(in crate::actions::rollout) fn evaluate(
         &mut self,
         service: &str,
         evidence: &Evidence,

@@ -9,7 +9,7 @@
 use std::{array, ops::AddAssign};
 
 use super::evidence::MIN_REQUESTS;
-use crate::comparison::{CERTAIN, CONFIRMING, Share};
+use crate::diagnosis::comparison::{CERTAIN, CONFIRMING, Share};
 
 /// The number of groups into which a service's clients are divided.
 pub const CLIENT_GROUPS: usize = 16;

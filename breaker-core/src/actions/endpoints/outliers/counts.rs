@@ -9,7 +9,7 @@ use std::{cmp::Reverse, iter, time::Duration};
 use super::{Member, Outlier};
 use crate::{
     PopId, Timestamp,
-    comparison::Share,
+    diagnosis::comparison::Share,
     traffic::{End, FAULTS_PER_ROW, Fault, Record, Subject, Table, Tally, WINDOW},
 };
 
@@ -20,8 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const WHOLE_SECONDS: [u32; 4] = [0, 1, 4, 16];
 
 /// One endpoint as some POPs see it.
-pub(in crate::endpoints) struct Seen<'a> {
-    pub(in crate::endpoints) key: u64,
+pub(in crate::actions::endpoints) struct Seen<'a> {
+    pub(in crate::actions::endpoints) key: u64,
     since: Timestamp,
     now: Timestamp,
     records: Vec<(&'a PopId, &'a Record)>,
@@ -34,7 +34,7 @@ pub(in crate::endpoints) struct Seen<'a> {
 
 impl<'a> Seen<'a> {
     /// Returns `None` if no accepted POP has tried the endpoint.
-    pub(in crate::endpoints) fn of(
+    pub(in crate::actions::endpoints) fn of(
         table: &'a Table,
         member: Member,
         is_counted: &dyn Fn(&PopId) -> bool,
@@ -72,7 +72,7 @@ impl<'a> Seen<'a> {
     }
 
     /// Counts overdue and slow requests as served, so that the only faults are errors.
-    pub(in crate::endpoints) fn without_delays(mut self) -> Self {
+    pub(in crate::actions::endpoints) fn without_delays(mut self) -> Self {
         let latest = self.faults.iter().find(|fault| is_delay(fault));
         self.last_served = self.last_served.max(latest.map(|fault| fault.began));
         self.faults.retain(|fault| !is_delay(fault));
@@ -81,7 +81,10 @@ impl<'a> Seen<'a> {
     }
 
     /// Returns this endpoint as seen by those POPs that `is_counted` accepts.
-    pub(in crate::endpoints) fn at(&self, is_counted: impl Fn(&PopId) -> bool) -> Option<Self> {
+    pub(in crate::actions::endpoints) fn at(
+        &self,
+        is_counted: impl Fn(&PopId) -> bool,
+    ) -> Option<Self> {
         let records = self.records.iter().filter(|(pop, _)| is_counted(pop));
         let member = Member {
             key: self.key,
@@ -99,17 +102,17 @@ impl<'a> Seen<'a> {
         self.at(|pop| other.pops().any(|tried| tried == pop))
     }
 
-    pub(in crate::endpoints) fn pops(&self) -> impl Iterator<Item = &'a PopId> {
+    pub(in crate::actions::endpoints) fn pops(&self) -> impl Iterator<Item = &'a PopId> {
         self.records.iter().map(|(pop, _)| *pop)
     }
 
     /// Returns the listed faults of the requests that began at `onset` or later, latest first.
-    pub(in crate::endpoints) fn faults_from(&self, onset: Timestamp) -> &[Fault] {
+    pub(in crate::actions::endpoints) fn faults_from(&self, onset: Timestamp) -> &[Fault] {
         &self.faults[..self.faults.partition_point(|fault| fault.began >= onset)]
     }
 
     /// Returns the client and URL of the latest request that each POP had served.
-    pub(in crate::endpoints) fn served_to(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(in crate::actions::endpoints) fn served_to(&self) -> impl Iterator<Item = (u64, u64)> {
         self.records
             .iter()
             .filter_map(|(_, record)| record.served_to())
@@ -134,7 +137,7 @@ impl<'a> Seen<'a> {
     }
 
     /// Returns the fewest faults and the most other requests that the endpoint can have had.
-    pub(in crate::endpoints) fn at_best(&self, onset: Timestamp) -> Share {
+    pub(in crate::actions::endpoints) fn at_best(&self, onset: Timestamp) -> Share {
         let within = self.tally(second_from(onset));
         let bad = f64::from(within.faults()).max(self.faults_from(onset).len() as f64);
         let good = if self.last_served >= Some(onset) {
@@ -147,7 +150,7 @@ impl<'a> Seen<'a> {
 
     /// Returns the most faults and the fewest other requests that the endpoint can have had.
     /// Requests that clients abandoned count as faults.
-    pub(in crate::endpoints) fn at_worst(&self, onset: Timestamp) -> Share {
+    pub(in crate::actions::endpoints) fn at_worst(&self, onset: Timestamp) -> Share {
         let within = self.tally(second_from(onset));
         let listed = self.faults_from(onset).len();
         // A report lists only some of its faults, so a long or filtered list may have gaps.
@@ -179,7 +182,7 @@ impl<'a> Seen<'a> {
 
     /// Returns whether the endpoint had a request since `onset` or within the window. The table
     /// remembers an endpoint for a while after its removal.
-    pub(in crate::endpoints) fn is_active(&self, onset: Timestamp) -> bool {
+    pub(in crate::actions::endpoints) fn is_active(&self, onset: Timestamp) -> bool {
         let from = onset.min(self.now - WINDOW);
         self.last_served >= Some(from)
             || !self.faults_from(from).is_empty()
@@ -208,7 +211,7 @@ impl<'a> Seen<'a> {
     }
 
     /// Adds up the requests from the start of the second that contains `from`.
-    pub(in crate::endpoints) fn tally(&self, from: Timestamp) -> Tally {
+    pub(in crate::actions::endpoints) fn tally(&self, from: Timestamp) -> Tally {
         let mut sum = Tally::default();
         for (_, record) in &self.records {
             sum += record.since(from);
@@ -281,7 +284,7 @@ pub(super) fn share(bad: f64, good: f64) -> Share {
     }
 }
 
-pub(in crate::endpoints) fn sum(shares: impl IntoIterator<Item = Share>) -> Share {
+pub(in crate::actions::endpoints) fn sum(shares: impl IntoIterator<Item = Share>) -> Share {
     shares.into_iter().fold(share(0.0, 0.0), |sum, one| Share {
         bad: sum.bad + one.bad,
         all: sum.all + one.all,

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub use self::statuses::{ACCEPTED_AFTER, StatusChange, StatusMix};
 use crate::{
     Timestamp,
-    comparison::{CERTAIN, Share},
+    diagnosis::comparison::{CERTAIN, Share},
 };
 
 /// The time for which a problem must last before it is reported, and over which rates are averaged.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{GroupEvidence, Outcome, Outcomes, RequestGroup, RouteChange, RouteEvidence};
 use crate::{
-    comparison::Share,
+    diagnosis::comparison::Share,
     rollout::{
         Criteria, Effect, Evidence, Finding, Reference,
         evaluator::{COMPARABLE, CONVINCING},

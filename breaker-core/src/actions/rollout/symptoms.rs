@@ -1,7 +1,7 @@
 //! Defines the kinds of harm that a rollout looks for.
 
 use super::Counts;
-use crate::comparison::{MORE_FAILED, MORE_SLOW, Share};
+use crate::diagnosis::comparison::{MORE_FAILED, MORE_SLOW, Share};
 
 /// The share of 4xx responses, or of requests that needed failover, must rise by this much to count
 /// as harm. The value is large because clients cause 4xx responses themselves, and because a

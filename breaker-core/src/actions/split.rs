@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use crate::{
     AgentId, Timestamp,
-    comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
+    diagnosis::comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
 };
 
 #[doc(hidden)]

@@ -16,7 +16,7 @@ use std::{
 };
 
 use super::{Responses, SHARP, SPAN};
-use crate::{Timestamp, comparison::CERTAIN, traffic::HISTORY};
+use crate::{Timestamp, diagnosis::comparison::CERTAIN, traffic::HISTORY};
 
 /// A change that lasts this long is taken to be intended, and becomes the new baseline.
 pub const ACCEPTED_AFTER: Duration = Duration::from_hours(1);

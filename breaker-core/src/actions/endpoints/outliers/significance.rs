@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Timestamp,
-    comparison::{CONFIRMING, Share},
+    diagnosis::comparison::{CONFIRMING, Share},
     rules::Exception,
 };
 

@@ -9,7 +9,7 @@ use super::{
     mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
 };
 use crate::{
-    normal_load::{NormalLoad, kept_after},
+    evidence::normal_load::{NormalLoad, kept_after},
     time::Timestamp,
     waits::{Ages, BUCKETS, Waits, middle},
 };

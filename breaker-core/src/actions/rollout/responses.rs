@@ -6,7 +6,7 @@ use std::{array, ops::AddAssign, time::Duration};
 use super::{CLIENT_GROUPS, ClientGroups, ClientTotals, GroupOutcomes};
 use crate::{
     Timestamp,
-    comparison::{sane, slow_from},
+    diagnosis::comparison::{sane, slow_from},
 };
 
 /// The number of buckets in the latency histogram that is used to evaluate rollouts. There are two

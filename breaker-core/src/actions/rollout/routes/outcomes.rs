@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::case::Loss;
 use crate::{
-    comparison::Share,
+    diagnosis::comparison::Share,
     rollout::{CLIENT_GROUPS, Effect, evidence::MIN_REQUESTS},
 };
 
@@ -59,7 +59,7 @@ impl Outcome {
         )
     }
 
-    pub(in crate::rollout) fn is_error(self) -> bool {
+    pub(in crate::actions::rollout) fn is_error(self) -> bool {
         !matches!(self, Self::Served | Self::ServedEarlier) && !self.is_diversion()
     }
 }

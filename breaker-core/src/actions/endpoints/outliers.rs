@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     PopId, Timestamp,
-    comparison::Share,
+    diagnosis::comparison::Share,
     rules::{Exception, Overruled},
     traffic::{End, Fault, Table, WINDOW},
 };

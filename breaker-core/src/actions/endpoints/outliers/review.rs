@@ -39,7 +39,7 @@ impl Peers<'_> {
         self.is_helped_at(&|_| true, ejected)
     }
 
-    pub(in crate::endpoints) fn is_helped_at(
+    pub(in crate::actions::endpoints) fn is_helped_at(
         &self,
         is_counted: &dyn Fn(&PopId) -> bool,
         ejected: &Outlier,

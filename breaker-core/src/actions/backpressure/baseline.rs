@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 
 use super::{blend, cohorts::Cohort, model::LEAST_BASE};
-use crate::normal_load::{NormalLoad, kept_after};
+use crate::evidence::normal_load::{NormalLoad, kept_after};
 
 /// The number of latency measurements in steady state that are needed before the backend's learned
 /// normal behaviour is trusted.

@@ -7,7 +7,7 @@ use super::{
     ClientGroups, Counts, Criteria, Predicted, RouteChange, RouteEvidence, Windows,
     clients::DOMINANT_SHARE, symptoms::Symptom,
 };
-use crate::comparison::CONFIRMING;
+use crate::diagnosis::comparison::CONFIRMING;
 
 /// The name under which the services that a change cannot affect are counted together. Their
 /// problems never cause a rollback, but can reveal an outage. No real service can have this name.

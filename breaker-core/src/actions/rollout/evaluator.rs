@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Timestamp,
-    comparison::{CERTAIN, CONFIRMING, Share},
+    diagnosis::comparison::{CERTAIN, CONFIRMING, Share},
     traffic::Method,
 };
 

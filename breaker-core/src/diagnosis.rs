@@ -1,0 +1,14 @@
+//! What the [evidence](crate::evidence) means: which condition a backend is in, where a fault lies, and
+//! whether an intervention has helped.
+
+pub mod alternatives;
+pub mod capacity;
+pub(crate) mod comparison;
+pub mod health;
+pub mod heavy_clients;
+pub mod incident;
+pub mod outliers;
+pub mod queue;
+pub mod region;
+pub mod standby;
+pub mod verdict;
