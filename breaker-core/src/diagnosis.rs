@@ -4,11 +4,15 @@
 pub mod alternatives;
 pub mod capacity;
 pub(crate) mod comparison;
+pub(crate) mod condition;
+pub mod effect;
 pub mod health;
 pub mod heavy_clients;
 pub mod incident;
+pub(crate) mod locate;
 pub mod outliers;
 pub mod queue;
 pub mod region;
 pub mod standby;
 pub mod verdict;
+pub(crate) mod warmup;

@@ -26,8 +26,8 @@ pub use actions::{
     plan, quota, rollout, shed, slots, split, steering, step, throttle, trial, weights,
 };
 pub use diagnosis::{
-    alternatives, capacity, health, heavy_clients, incident, outliers, queue, region, standby,
-    verdict,
+    alternatives, capacity, effect, health, heavy_clients, incident, outliers, queue, region,
+    standby, verdict,
 };
 pub use evidence::{
     histogram, latency, load, outcome, probing, report_requests, reporting, traffic, waits, window,

@@ -31,6 +31,7 @@ use discovered::Lists;
 use ejections::Ejections;
 use fleet::FleetEjections;
 pub use fleet::Trial;
+use hangs::Hangs;
 use newcomers::Newcomer;
 use stand_ins::{Shortage, StandIn};
 use unconfirmed::Evidence;
@@ -40,6 +41,7 @@ mod balance;
 mod discovered;
 mod ejections;
 pub(crate) mod fleet;
+mod hangs;
 mod health;
 pub(crate) mod judge;
 mod newcomers;
@@ -87,6 +89,7 @@ pub struct Addresses {
     /// Whether the backend's service has a health check configured.
     has_health_check: AtomicBool,
     shortage: Shortage,
+    hangs: Hangs,
     start: Instant,
 }
 
@@ -111,6 +114,8 @@ pub struct TargetAddress {
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
     refused: AtomicBool,
+    /// Whether the last connection to this address failed.
+    is_down: AtomicBool,
     /// Whether a connection to this address has failed after its DNS name was last looked up. If
     /// so, the name should be looked up again early, because it may now point elsewhere.
     look_up: AtomicBool,
@@ -138,6 +143,7 @@ impl TargetAddress {
             newcomer,
             stand_in: StandIn::default(),
             look_up: AtomicBool::new(false),
+            is_down: AtomicBool::new(false),
             refused: AtomicBool::new(false),
             absent: AtomicBool::new(false),
             failing: AtomicBool::new(false),
@@ -206,6 +212,7 @@ impl Default for Addresses {
             ejecting: Mutex::new(()),
             has_health_check: AtomicBool::new(false),
             shortage: Shortage::default(),
+            hangs: Hangs::default(),
             start: clock::instant(),
         }
     }
@@ -251,6 +258,13 @@ impl Addresses {
     pub(crate) fn set_drained(&self, drained: BTreeSet<String>) -> bool {
         let differs = **self.drained.load() != drained;
         if differs {
+            // An endpoint is usually drained for a deployment.
+            let now = self.since_start(clock::instant());
+            let targets = self.targets.load();
+            targets
+                .iter()
+                .filter(|one| self.is_drained(one))
+                .for_each(|one| one.note_restart(now));
             self.drained.store(Arc::new(drained));
             self.changed();
         }
@@ -407,6 +421,7 @@ impl Addresses {
     pub fn refused(&self, target: &TargetAddress) {
         target.refused.store(true, Relaxed);
         target.look_up.store(true, Relaxed);
+        target.is_down.store(true, Relaxed);
         target.evidence.lock().connection_failed(clock::instant());
     }
 

@@ -1,8 +1,8 @@
 //! Tests that the models behave as documented, and that Rampmeter runs in them.
 
 mod detection;
+mod diagnosis;
 mod distance;
-
 mod explanations;
 mod healthy;
 mod kinds;
@@ -39,6 +39,22 @@ fn parse(words: &str) -> anyhow::Result<World> {
 
 fn stage(words: &str) -> Arc<Stage> {
     Arc::new(Stage::new(parse(words).unwrap()))
+}
+
+/// Returns the median of Rampmeter's shares of good responses within `span`, over three seeds.
+fn median_good(words: &str, span: std::ops::Range<f64>) -> f64 {
+    let mut all = [1, 2, 3].map(|seed| {
+        let world = World::parse(&Vec::from_iter(words.split(' ')), seed).unwrap();
+        let stage = Arc::new(Stage::new(world));
+        Score::during(
+            &stage,
+            &Rampmeter.simulate(&stage, None).unwrap(),
+            span.clone(),
+        )
+        .good
+    });
+    all.sort_by(f64::total_cmp);
+    all[1]
 }
 
 fn score(side: Side, words: &str) -> Score {
@@ -263,8 +279,8 @@ fn a_mistake_is_named() {
         ("pod rate=0", "no user calls after the warm-up: set a rate"),
         ("trace", "trace needs rates=FILE"),
         (
-            "pod off=breaker.pause,pause",
-            "off=breaker.pause,pause: no rule is named \"pause\": `worlds rules` has the names",
+            "pod off=slow.pause,pause",
+            "off=slow.pause,pause: no rule is named \"pause\": `worlds rules` has the names",
         ),
         ("scaledown endpoints=4", "to=4 needs more than 4 endpoints"),
     ] {

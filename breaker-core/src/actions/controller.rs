@@ -33,7 +33,7 @@ mod slowdown;
 mod stall;
 mod trials;
 
-pub(crate) use self::slowdown::is_quick;
+pub(crate) use self::opening::Opening;
 pub use self::{
     evaluation::{ATTEMPTS, Conclusion, Decision, Evaluation},
     observations::{CANDIDATES_TOLD, Observations, Surroundings},
@@ -43,6 +43,7 @@ pub use self::{
 };
 use crate::{
     breaker::Breaker,
+    diagnosis::warmup::Warmup,
     evidence::{Baseline, Evidence},
     moves::Interchangeable,
     policy::BreakerPolicy,
@@ -82,14 +83,15 @@ pub struct Controller {
     /// Whether a breaker that opened for slow calls would close again at once, because no faster
     /// region can take the traffic.
     must_stay_if_slow: bool,
-    /// The failure rate and the number of requests that open the breaker while another region can serve.
-    configured_thresholds: (f64, u32),
+    /// The failure rate that opens the breaker while another region can serve.
+    configured_failure_rate: f64,
     /// The service's `failover.interchangeable`, or `None` if it has only one region.
     interchangeable: Option<Interchangeable>,
     /// Whether another region responds and may take some of the requests.
     has_standby: bool,
     slowdown: slowdown::Slowdown,
     stall: stall::Stall,
+    pub(super) warmup: Warmup,
     unwanted: low_traffic::LowTraffic,
     /// The results of trial requests that have ended but are not committed yet.
     trials: Vec<TrialResult>,

@@ -13,15 +13,16 @@ use crate::{
     breaker::{
         Breaker, BreakerEvent, Circuit, StateName, TrialCandidate, TrialLease, TrialOutcome,
     },
-    controller::{Controller, Observations, Surroundings, TrialResult, is_quick},
+    controller::{Controller, Observations, Opening, Surroundings, TrialResult},
+    diagnosis::condition::{Signs, is_quick},
     evidence::{Baseline, Rule, TripReason},
     health::FAULT_SCORE,
     ids::{AgentId, PopId},
     moves::Interchangeable,
-    outliers::OutlierCandidate,
+    outliers::{OutlierCandidate, blame},
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
-    rules::Exception,
+    rules::{Exception, Overruled},
     time::Timestamp,
     verdict::{FleetView, PopView},
     window::{Seen, Window, reach},
@@ -31,9 +32,7 @@ use crate::{
 /// The control plane has more evidence and normally decides sooner.
 const SLOW_FOR: Duration = Duration::from_secs(4);
 
-/// The minimum number of requests needed to open an agent's local breaker while the control plane
-/// should decide first. This applies when no other region can serve and the control plane is
-/// reachable. The value is higher than normal because the control plane has more evidence.
+/// The number of requests that opens a local breaker while the control plane should decide first.
 const VOLUME_BESIDE_FLEET: u32 = 16;
 
 /// The context that an agent supplies to its local breaker, in addition to request outcomes.
@@ -160,20 +159,17 @@ impl LocalBreaker {
         &self.breaker.fleet
     }
 
-    /// Returns the permission (lease) to send the next trial request, if there is one. Any older
-    /// leases belong to trials that are still in flight.
+    /// Returns the lease for the next trial. Older leases belong to trials in flight.
     pub fn lease(&self) -> Option<&TrialLease> {
         self.circuit().leases().last()
     }
 
-    /// Returns whether the local breaker still has an outstanding lease with the ID `lease`. A
-    /// lease is a permission to send one trial request.
+    /// Returns whether the lease with the ID `lease` is outstanding.
     pub fn holds(&self, lease: &str) -> bool {
         self.circuit().leases().iter().any(|held| held.id == lease)
     }
 
-    /// Returns whether the breaker needs no evaluation, because it has no new outcomes, no
-    /// deadlines and no outstanding trial requests.
+    /// Returns whether the breaker has no new outcomes, deadlines or trials to evaluate.
     pub fn is_quiet(&self) -> bool {
         !self.dirty && self.wake_at.is_none() && self.lease().is_none()
     }
@@ -206,8 +202,7 @@ impl LocalBreaker {
         }
     }
 
-    /// Closes the agent's local breaker and discards its recorded request outcomes. Call this when
-    /// the control plane's decision takes precedence.
+    /// Closes the breaker and discards its outcomes, because the fleet's decision applies.
     pub fn reset(&mut self, now: Timestamp) {
         let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
         if !untouched {
@@ -216,29 +211,25 @@ impl LocalBreaker {
                 ..Self::new(self.configured.clone(), now)
             };
         }
+        self.controller.warmup.restart(now);
     }
 
-    /// Records that the control plane is reachable again. The network problem that made it
-    /// unreachable may also have caused this backend's failures. An open local breaker therefore
-    /// sends a trial request soon, and restores traffic quickly.
+    /// Records that the control plane is reachable again. An open breaker then sends a trial soon,
+    /// because the same network fault may have opened it.
     pub fn rejoined(&mut self) {
         self.outdated = self.circuit().state() != StateName::Closed;
         self.dirty |= self.outdated;
     }
 
-    /// Resets the local breaker when an operator drains the other regions and leaves this backend
-    /// as the only one that can serve. The breaker opened under the stricter rules that apply while
-    /// clients have an alternative. If the breaker stayed open, a partly working backend could keep
-    /// failing trial requests, and all clients would be rejected for minutes.
+    /// Resets the breaker after an operator has drained the other regions. It opened under the rules for
+    /// a backend with an alternative, and could reject all clients of a partly working one for minutes.
     pub fn left_alone_by_drain(&mut self, now: Timestamp) {
         if !self.was_alone && !self.circuit().is_steady() {
             self.reset(now);
         }
     }
 
-    /// Opens the local breaker if the fleet-wide breaker was OPEN or HALF_OPEN when the agent lost
-    /// contact with the control plane. The local breaker then continues to handle the backend's
-    /// outage by itself.
+    /// Continues the outage of the `fleet`'s breaker after the agent has lost the control plane.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.reset(now);
         let (until, trips) = match fleet {
@@ -255,8 +246,7 @@ impl LocalBreaker {
         self.dirty = true;
     }
 
-    /// Updates the local breaker's state, and returns the resulting events. The update considers
-    /// the recorded request outcomes, any deadlines, and the result of a finished `trial` request.
+    /// Applies the outcomes, the deadlines and a finished `trial`, and returns the resulting events.
     pub fn evaluate(
         &mut self,
         situation: &Situation<'_>,
@@ -277,18 +267,18 @@ impl LocalBreaker {
         observed.retry_after = [situation.retry_after, None];
         observed.queue = Some(situation.queue);
         let (slow_call_duration, slow_call_factor) = self.slow_calls(situation);
-        let judged_by = BreakerPolicy {
-            // Disable the overload throttle while the control plane is unreachable, because only
-            // the control plane can throttle.
+        let mut judged_by = BreakerPolicy {
+            // Only the control plane can throttle.
             overload_throttle: self.policy.overload_throttle && situation.metered,
             slow_call_duration,
             slow_call_factor,
-            min_request_volume: self.volume(situation),
-            failure_rate_threshold: self.threshold(situation),
+
             ..(*self.policy).clone()
         };
-        Exception::FleetDecides
-            .count_if(|| self.fails_by(&self.policy) && !self.fails_by(&judged_by));
+        if situation.alone && situation.metered && Exception::FleetDecides.is_on() {
+            Exception::FleetDecides.count_if(|| self.is_failing(now));
+            self.defer_to_fleet(&mut judged_by, situation);
+        }
         let mut happenings = Vec::new();
         let mut look = self.controller.look(&observed, &judged_by);
         while let Some(decision) = look.next(&self.breaker, situation, now) {
@@ -311,32 +301,61 @@ impl LocalBreaker {
     /// Returns whether the backend's responses have been much slower than normal for several
     /// seconds, so that the agent should prefer other regions.
     pub fn is_slow(&self, now: Timestamp) -> bool {
-        // Judge slowness only by recent requests, within the policy's `window` duration. Agents
-        // stop sending requests to a slow region, so its old slow responses would otherwise count
-        // forever.
-        let since = self
-            .breaker
-            .evidence_since()
-            .max(self.slow_calls_since)
-            .max(now - self.configured.window);
+        self.slow_since(now).is_some() && !is_quick(&self.window, now)
+    }
+
+    /// Returns whether the agent should start (`true`) or stop (`false`) trying other regions before this
+    /// slow one, or `None` if nothing changes. The exceptions are those of the fleet's breaker.
+    pub fn avoids(
+        &self,
+        is_avoided: bool,
+        queue: QueueState,
+        accused: &[OutlierCandidate],
+        now: Timestamp,
+    ) -> Option<bool> {
+        let onset = self.slow_since(now);
+        let symptom = self.slow_rule().filter(|_| is_avoided || onset.is_some())?;
+        let signs = Signs {
+            symptom: &symptom,
+            onset: onset.unwrap_or_default(),
+            outcomes: &self.window,
+            queue,
+            has_fixed_threshold: false,
+            fails_excess: false,
+            silent_for: Duration::ZERO,
+            is_starting: self.controller.warmup.is_starting(),
+            now,
+        };
+        let opening = Opening::for_slowness(signs.condition(), !self.was_alone);
+        if opening.is_overruled(&mut Overruled::default()) {
+            return is_avoided.then_some(false);
+        }
+        let from = now - self.configured.window;
+        let blamed = blame(&symptom, &self.window, accused, from.max(onset?), from);
+        (!blamed.is_some_and(|one| one.exception().decides())).then_some(true)
+    }
+
+    /// Returns the rule for slow calls, unless they open the breaker instead.
+    fn slow_rule(&self) -> Option<Rule> {
+        let keeps_writes = self
+            .interchangeable
+            .is_some_and(Interchangeable::keeps_writes);
         let rule = Rule::new(
             TripReason::SlowCallRate,
             &self.configured,
             Baseline::default(),
         );
-        let keeps_writes = self
-            .interchangeable
-            .is_some_and(Interchangeable::keeps_writes);
-        let opens_instead = self.configured.slow_call_duration.is_some() && !keeps_writes;
-        let score = rule.filter(|_| !opens_instead);
-        let score = score.map(|rule| rule.score(&self.window, since));
-        score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
-            && !self.is_quick(now)
+        rule.filter(|_| self.configured.slow_call_duration.is_none() || keeps_writes)
     }
 
-    /// Returns whether most of the latest requests were served in their normal time.
-    pub fn is_quick(&self, now: Timestamp) -> bool {
-        is_quick(&self.window, now)
+    /// Returns when the slow calls began, if they have lasted. Only the policy's `window` counts, because
+    /// a region that is avoided gets no requests that could outweigh them.
+    fn slow_since(&self, now: Timestamp) -> Option<Timestamp> {
+        let since = self.breaker.evidence_since().max(self.slow_calls_since);
+        let score = self
+            .slow_rule()?
+            .score(&self.window, since.max(now - self.configured.window));
+        (score.failing && now.since(score.onset) >= SLOW_FOR).then_some(score.onset)
     }
 
     /// Makes [`is_slow`](Self::is_slow) ignore the calls so far, because newer knowledge replaces them.
@@ -372,43 +391,15 @@ impl LocalBreaker {
         rule.is_some_and(|rule| rule.score(&self.window, since).nats >= FAULT_SCORE)
     }
 
-    /// Returns the minimum number of requests needed to open the local breaker. The number is
-    /// raised when no other region can serve and the control plane is reachable, so that the
-    /// control plane decides first. The control plane has more evidence, whereas a single agent can
-    /// see consecutive failures by chance.
-    fn volume(&self, situation: &Situation<'_>) -> u32 {
-        let volume = self.policy.min_request_volume;
-        if situation.alone
-            && situation.metered
-            && !situation.tuning.fixed_volume
-            && Exception::FleetDecides.is_on()
-        {
-            volume.max(VOLUME_BESIDE_FLEET)
-        } else {
-            volume
+    /// Makes the control plane decide first if no other region can serve, because one agent can see
+    /// consecutive failures by chance. Thresholds from the fleet file stay as they are.
+    fn defer_to_fleet(&self, policy: &mut BreakerPolicy, situation: &Situation<'_>) {
+        if !situation.tuning.fixed_volume {
+            policy.min_request_volume = policy.min_request_volume.max(VOLUME_BESIDE_FLEET);
         }
-    }
-
-    /// Returns the failure rate at which the local breaker opens. The default threshold is raised
-    /// to 100 % when no other region can serve and the control plane is reachable. A threshold set
-    /// in the fleet file is never changed.
-    fn threshold(&self, situation: &Situation<'_>) -> f64 {
-        let threshold = self.policy.failure_rate_threshold;
-        let is_default = threshold > self.configured.failure_rate_threshold;
-        if situation.alone && situation.metered && is_default && Exception::FleetDecides.is_on() {
-            1.0
-        } else {
-            threshold
+        if policy.failure_rate_threshold > self.configured.failure_rate_threshold {
+            policy.failure_rate_threshold = 1.0;
         }
-    }
-
-    /// Returns whether the failures so far reach the thresholds of `policy`.
-    fn fails_by(&self, policy: &BreakerPolicy) -> bool {
-        let rule = Rule::new(TripReason::FailureRate, policy, Baseline::default());
-        rule.is_some_and(|rule| {
-            rule.score(&self.window, self.breaker.evidence_since())
-                .failing
-        })
     }
 
     fn choose_policy(&mut self, situation: &Situation<'_>, now: Timestamp) {
@@ -430,8 +421,7 @@ impl LocalBreaker {
         }
     }
 
-    /// Presents this agent's request outcomes as those of a fleet with one agent. This lets the
-    /// local breaker reuse the fleet-wide breaker logic.
+    /// Presents this agent's outcomes as those of a fleet with one agent.
     fn view(&self, situation: &Situation<'_>) -> FleetView {
         let baseline = Baseline::default();
         let since = self.breaker.evidence_since();

@@ -36,6 +36,13 @@ pub(crate) struct Share {
 }
 
 impl Share {
+    pub(crate) const fn of(bad: u64, all: u64) -> Self {
+        Self {
+            bad: bad as f64,
+            all: all as f64,
+        }
+    }
+
     pub(crate) fn rate(self) -> f64 {
         self.bad / self.all.max(f64::MIN_POSITIVE)
     }

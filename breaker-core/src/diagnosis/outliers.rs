@@ -1,9 +1,5 @@
-//! Detects when a single URL, path prefix, client or endpoint causes a backend's failures.
-//!
-//! One broken URL, one client that repeats a bad request, or one dead instance says nothing about
-//! the backend's other traffic. The breaker therefore stays closed unless the failures are also
-//! evident in the remaining requests. The same principle protects against a single agent with a
-//! broken network path.
+//! Cuts a breaker's evidence by URL, path prefix, client and endpoint, to [locate](super::locate) its
+//! fault. One broken URL or one dead instance says nothing about a backend's other traffic.
 
 mod endpoint;
 #[doc(hidden)]
@@ -11,9 +7,14 @@ pub mod group;
 
 use std::time::Duration;
 
-pub(crate) use self::endpoint::blame_endpoint;
+use self::endpoint::blame_endpoint;
 use crate::{
-    evidence::Rule,
+    diagnosis::{
+        comparison::Share,
+        condition::PAUSE,
+        locate::{Action, Axis, NEARLY_ALL, Slice, from_rate, locate},
+    },
+    evidence::{Rule, TripReason},
     rules::{Exception, Mechanism},
     time::Timestamp,
     window::{Window, slot_start},
@@ -28,32 +29,24 @@ pub enum OutlierKind {
     Caller,
 }
 
-/// A URL or client with failed requests, tracked to check whether it alone causes a backend's
-/// failures.
+/// A URL or client whose requests have failed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OutlierCandidate {
     /// Whether this entry tracks a URL or a client.
     pub kind: OutlierKind,
     /// The hash that identifies the URL or client. Every agent computes the same value.
     pub hash: u64,
-    /// The outcomes of this URL's or client's requests, counted from its first failure. They are
-    /// subtracted from the backend's totals to check whether the remaining traffic is healthy.
+    /// The outcomes of its requests, from its first failure on.
     pub window: Window,
     /// The share of the service's served requests that belonged to this URL or client before its
     /// first failure, from 0 to 1. Its retries and its moves to another region do not raise it.
     pub share: f64,
-    /// The size of the sample behind `share` (this URL's or client's share of the traffic), in
-    /// requests summed over all agents.
+    /// The number of requests over which `share` was measured, at all agents together.
     pub share_of: u64,
 }
 
 /// The maximum number of failing URLs and clients tracked for one backend, across all agents.
 pub const ACCUSED_KEPT: usize = 16;
-
-/// The share of a backend's traffic from which one failing URL or client makes the whole backend
-/// count as failing. At this share or more, too little other traffic remains to show that the
-/// backend is healthy.
-pub(crate) const NEARLY_ALL: f64 = 0.8;
 
 /// The share of the served traffic up to which failing requests are a small part of a service.
 pub(crate) const SMALL_PART: f64 = 0.2;
@@ -66,8 +59,11 @@ const LEAST_OTHERS: u64 = 3;
 const AWAITS_UP_TO: f64 = 0.95;
 const AWAITED_FOR: u64 = 30;
 
-/// A backend that responds to nobody for this long is at fault itself, whatever it was asked.
-const SILENT_FOR: Duration = Duration::from_secs(5);
+/// A backend or endpoint that responds to nobody for this long is at fault itself, whatever it was asked.
+pub(crate) const SILENT_FOR: Duration = Duration::from_secs(5);
+
+/// A shorter silence suffices if so many other requests would normally have been served in it.
+const MISSED_RESPONSES: u64 = 8;
 
 /// The minimum number of requests needed to measure a URL's or client's share of the traffic.
 /// Smaller samples mislead: an agent's first request is always 100 % of its traffic.
@@ -78,8 +74,7 @@ pub const LEAST_SHARED: u64 = 20;
 pub struct Outlier {
     /// Whether a URL or a client causes the failures.
     pub kind: OutlierKind,
-    /// The number of requests that the blamed URL or client has had, counted from its first
-    /// failure.
+    /// The number of its requests, from its first failure on.
     pub requests: u64,
     /// The number of the blamed URL's or client's requests that failed or were slow.
     pub bad: u64,
@@ -120,8 +115,14 @@ pub fn merge(all: &mut Vec<OutlierCandidate>, others: &[OutlierCandidate]) {
 }
 
 impl OutlierCandidate {
-    /// Returns how many of this URL's or client's requests failed, got an overload response or were
-    /// slow.
+    pub(crate) const fn axis(&self) -> Axis {
+        match self.kind {
+            OutlierKind::Url => Axis::Url,
+            OutlierKind::Caller => Axis::Client,
+        }
+    }
+
+    /// Returns how many of its requests failed, were rejected or were slow.
     fn bad(&self) -> u64 {
         let all = self.window.total_since(Timestamp::default());
         all.failures + all.overloads + all.slow
@@ -139,8 +140,7 @@ impl OutlierCandidate {
         (self.share_of >= LEAST_SHARED || is_small).then_some(self.share)
     }
 
-    /// Merges the traffic share that `other` measured for the same URL or client into this entry.
-    /// The two shares are averaged, each weighted by the number of requests it was measured over.
+    /// Averages the two shares of the traffic, weighted by their samples.
     fn add_share(&mut self, other: &Self) {
         let of = self.share_of.saturating_add(other.share_of);
         if of > 0 {
@@ -151,11 +151,8 @@ impl OutlierCandidate {
     }
 }
 
-/// Returns the one URL or client that explains the backend's failures, if there is one. Such
-/// failures should not open the breaker, because the other requests are healthy.
-///
-/// `seen` holds all of the backend's request outcomes, and only failures after the time `since`
-/// count. `lately` is the start of the recent period whose length is the policy's `window` setting.
+/// Returns the endpoint, URL or client to which the faults in `seen` after `since` are confined, if any.
+/// `lately` is the start of the policy's `window`.
 pub(crate) fn blame(
     rule: &Rule,
     seen: &Window,
@@ -163,6 +160,14 @@ pub(crate) fn blame(
     since: Timestamp,
     lately: Timestamp,
 ) -> Option<Outlier> {
+    let all = rule.bad_of(rule.total(seen, since));
+    let is_slow = rule.reason == TripReason::SlowCallRate;
+    if accused.is_empty()
+        || all == 0
+        || (is_slow && has_fallen_silent(seen) && Mechanism::SilentBackend.decides())
+    {
+        return None;
+    }
     let served = |window: &Window, from| {
         let counts = rule.total(window, from);
         counts.requests - rule.bad_of(counts)
@@ -194,26 +199,47 @@ pub(crate) fn blame(
                     || served(&others, began.max(lately)) >= LEAST_OTHERS
             }
         };
-        let is_alone = bad > 0
-            && leaves_others
-            && rule.score(&others, began).nats < rule.lean()
-            && !(is_silent(seen, began) && Mechanism::SilentBackend.decides());
-        is_alone.then_some(Outlier {
+        let rest = rule.total(&others, began);
+        let slice = Slice {
+            axis: one.axis(),
+            faults: Share::of(bad, all),
+            rest: Share::of(rule.bad_of(rest), rest.requests),
+            stands_for_all: !leaves_others
+                || (is_silent(seen, began) && Mechanism::SilentBackend.decides()),
+        };
+        // A failure elsewhere is rare, whereas every service has a few slow calls.
+        let is_faulty = |rest| {
+            if is_slow {
+                from_rate(0.5)(rest)
+            } else {
+                rule.score(&others, began).nats >= rule.lean()
+            }
+        };
+        locate(Action::OpenBreaker, slice, is_faulty).map(|_| Outlier {
             kind: one.kind,
             requests: own.requests,
             bad,
         })
     };
-    let all = rule.bad_of(rule.total(seen, since));
-    // Blame a URL or client only if it accounts for at least half of the failures. If most failures
-    // are elsewhere, the backend itself is the cause.
-    let worst = accused
-        .iter()
-        .filter(|one| !one.is_endpoint() && (one.level().is_none() || one.is_small_prefix()))
-        .filter_map(alone);
-    worst
-        .filter(|one| 2 * one.bad >= all)
-        .max_by_key(|one| one.bad)
+    blame_endpoint(rule, seen, accused, since).or_else(|| {
+        let sources = accused
+            .iter()
+            .filter(|one| !one.is_endpoint() && (one.level().is_none() || one.is_small_prefix()));
+        sources.filter_map(alone).max_by_key(|one| one.bad)
+    })
+}
+
+/// Returns whether a backend's other traffic has stopped since some of its requests began to hang.
+fn has_fallen_silent(seen: &Window) -> bool {
+    let (Some(served), Some((newest, _))) = (seen.last_served(), seen.seen().next_back()) else {
+        return false;
+    };
+    let lasted = slot_start(newest).since(served);
+    let hanging = seen.seen_since(served);
+    let before = seen
+        .total_since(served - lasted)
+        .saturating_sub(hanging.counts);
+    lasted >= PAUSE && before.requests >= hanging.overdue.saturating_add(MISSED_RESPONSES)
 }
 
 /// Returns whether the backend has let requests wait since `from`, and has responded to none. Its

@@ -122,10 +122,6 @@ pub struct QueueState {
     /// The share of requests that ended without a response. Unlike `leaving`, this covers more
     /// requests and includes clients that gave up early.
     lost: f64,
-    /// The share of recently abandoned requests that were overtaken, meaning that a later request
-    /// got its response first. A high share suggests that the abandoned requests were inherently
-    /// slow, and not stuck in a queue.
-    overtaken: f64,
     /// Whether a traffic spike slowed the backend before clients began to give up. If so, the extra
     /// demand is real and not just retries by those clients.
     began_with_spike: bool,
@@ -246,15 +242,6 @@ impl QueueState {
             baseline_rate: self.baseline_rate * factor,
             ..self
         }
-    }
-
-    /// Returns whether clients are giving up on requests that are inherently slow, and not stuck in
-    /// a queue. The evidence is that later requests complete first, which a queue would prevent.
-    ///
-    /// Returns false during a traffic spike, because a request can then overtake others by reaching
-    /// an endpoint with a shorter queue.
-    fn is_slow_without_queue(&self) -> bool {
-        self.overtaken > 0.5 && !self.began_with_spike
     }
 
     /// Returns the requests per second that leave the backend's queue, whether served or abandoned.

@@ -11,20 +11,18 @@ pub(crate) mod streak;
 mod unreported;
 mod view;
 
-use std::time::Duration;
-
 pub use view::{AgentView, FleetView, PopView};
 
 use self::pop::PopVerdict;
 use crate::{
-    evidence::{Evidence, PopEvidence, Rule, Score, Suspect, THROTTLED_VOLUME, TripReason},
+    evidence::{Evidence, PopEvidence, Rule, Score, Suspect, THROTTLED_VOLUME},
     ids::PopId,
     outcome::FailureCounts,
-    outliers::{self, Outlier},
+    outliers::{self},
     policy::BreakerPolicy,
     rules::{Exception, Mechanism, Overruled},
     time::Timestamp,
-    window::{Counts, FINE, Window, reach, slot_start},
+    window::{Counts, FINE, Window, reach},
 };
 
 /// The sample of agents that must report before the control plane can tell whether a backend still
@@ -36,11 +34,6 @@ pub(crate) const HEARD_SHARE: usize = 4;
 /// `MORE_POPS_SHARE` of all POPs with traffic, but at least `MIN_MORE_POPS`.
 const MORE_POPS_SHARE: f64 = 0.1;
 const MIN_MORE_POPS: usize = 2;
-
-/// A backend has fallen silent once it has served nothing for `SILENT_FOR`, and in that time would
-/// normally have served `MISSED_RESPONSES` requests besides those that hang.
-const SILENT_FOR: Duration = Duration::from_secs(2);
-const MISSED_RESPONSES: u64 = 8;
 
 /// The conclusion drawn from a backend's recent outcomes: whether it is failing, and for whom.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,12 +69,10 @@ pub fn judge(
     judge_with(view, policy, since, now, Known::default()).0
 }
 
-/// Additional facts about the agents that are used, together with their reported request outcomes,
-/// to decide whether a backend is failing.
+/// What is known about the agents, besides their outcomes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Known {
-    /// If set, every agent is assumed to have reported its outcomes up to this time, even if its
-    /// last actual report is older.
+    /// If set, every agent is assumed to have reported up to this time.
     pub(crate) heard: Option<Timestamp>,
     /// The number of agents whose local breakers are open.
     pub(crate) open_locally: u32,
@@ -98,9 +89,7 @@ pub(crate) fn judge_with(
 ) -> (Verdict, Overruled) {
     let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
-    // Skip each rule for opening the breaker (failures, overload, slow calls) that no request has
-    // matched, because such a rule cannot trigger. Always keep the first rule, so that there is a
-    // verdict to return.
+    // A rule that no request has matched cannot trigger. The first stays, so that there is a verdict.
     let has_bad = |rule: &Rule| {
         view.pops
             .iter()
@@ -108,8 +97,7 @@ pub(crate) fn judge_with(
     };
     let mut is_first = true;
     rules.retain(|rule| std::mem::take(&mut is_first) || has_bad(rule));
-    // Evaluate each rule for opening the breaker (failures, overload, slow calls), and return the
-    // most severe verdict. The first rule wins ties.
+    // The most severe verdict wins, and the first rule wins ties.
     let judge = |rule| {
         // Assuming that all agents have reported makes the verdict a guess.
         let mut overruled = if known.heard.is_some() {
@@ -248,7 +236,7 @@ fn judge_by(
         && is_open_everywhere(view, known.open_locally)
         && (convicted || Mechanism::OpenEverywhere.decides());
     convicted |= all_open;
-    let blamed = blame(rule, &overall, &active, since, now - policy.window);
+    let blamed = outliers::blame(rule, &overall, &view.accused(), since, now - policy.window);
     let mut overall = rule.score(&overall, since);
     if let Some(blamed) = blamed {
         if convicted || overall.failing {
@@ -282,8 +270,7 @@ fn judge_by(
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
-    // Clear the list of agents with unconfirmed failures if the backend is failing fleet-wide.
-    // Those agents were simply the first to see the fault.
+    // If the backend fails for everyone, the suspects were only the first to see it.
     suspects.retain(|_| !convicted);
     let lone_witnesses = active.iter().filter(|pop| pop.has_single_reporter());
     if !convicted && blamed.is_none() {
@@ -295,18 +282,15 @@ fn judge_by(
             .iter()
             .any(|p| p.pop == *pop && p.has_single_reporter())
     };
-    // When requests fail at every POP, one POP may briefly look worst by chance. While the failures
-    // are that new, do not open the breaker for a single POP.
+    // If a quorum of POPs sees failures, one of them may look worst by chance.
     let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
-    let is_early =
-        |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
     let failing = pops
         .iter()
         .filter(|p| p.failing && !fleet && blamed.is_none())
         .filter(|p| {
             !overruled.by_any([
                 (Exception::OneAgent, lone(&p.pop)),
-                (Exception::NewFault, is_early(p)),
+                (Exception::OtherPopsFail, fails_everywhere),
             ])
         });
     let failing = failing.map(|p| p.pop.clone()).collect();
@@ -390,49 +374,6 @@ fn count_single_reporters(
     for (pop, leans) in judged.iter_mut().zip(leaning) {
         pop.evidence.votes_failing |= leans;
     }
-}
-
-/// Returns the single URL, client or endpoint that accounts for a backend's failures across all
-/// POPs, if there is one. The breaker does not open in that case. `lately` is the start of the
-/// policy's `window`.
-fn blame(
-    rule: &Rule,
-    seen: &Window,
-    pops: &[&PopView],
-    since: Timestamp,
-    lately: Timestamp,
-) -> Option<Outlier> {
-    let mut accused = Vec::new();
-    for pop in pops {
-        outliers::merge(&mut accused, &pop.accused);
-    }
-    if accused.is_empty() || rule.bad_of(rule.total(seen, since)) == 0 {
-        return None;
-    }
-    if rule.reason == TripReason::SlowCallRate
-        && has_fallen_silent(seen)
-        && Mechanism::SilentBackend.decides()
-    {
-        return None;
-    }
-    let is_on = |blamed: &Outlier| blamed.exception().is_on();
-    outliers::blame_endpoint(rule, seen, &accused, since)
-        .filter(is_on)
-        .or_else(|| outliers::blame(rule, seen, &accused, since, lately).filter(is_on))
-}
-
-/// Returns whether a backend's other traffic has stopped since some of its requests began to hang.
-/// If every client begins with the same call, only that URL hangs although the whole backend does.
-fn has_fallen_silent(seen: &Window) -> bool {
-    let (Some(served), Some((newest, _))) = (seen.last_served(), seen.seen().next_back()) else {
-        return false;
-    };
-    let lasted = slot_start(newest).since(served);
-    let hanging = seen.seen_since(served);
-    let before = seen
-        .total_since(served - lasted)
-        .saturating_sub(hanging.counts);
-    lasted >= SILENT_FOR && before.requests >= hanging.overdue.saturating_add(MISSED_RESPONSES)
 }
 
 /// Checks a POP in which only one agent has traffic. If that agent's outcomes alone would open the

@@ -401,6 +401,12 @@ impl Window {
         self.slots.iter().any(|slot| bad(slot) > 0)
     }
 
+    /// Returns the latest time at which a request turned out to be slow.
+    pub(crate) fn last_slow(&self) -> Option<Timestamp> {
+        let (index, _) = self.seen().rfind(|(_, seen)| seen.as_slow().slow > 0)?;
+        Some(slot_start(index))
+    }
+
     /// Returns the time of the latest request that neither failed nor got an overload response.
     pub fn last_served(&self) -> Option<Timestamp> {
         let has_served =

@@ -16,12 +16,9 @@ rules! {
     Unreported = "breaker.unreported", "agents may not have reported their successful requests yet";
     MissingPops = "breaker.missing-pops",
         "the traffic has only just begun, and some POPs have not reported yet";
-    NewFault = "breaker.new-fault", "the fault is too new to tell whether one POP or all are affected";
-    StillServes = "breaker.still-serves", "the backend rejects requests, but may still serve some";
-    FullQueue = "breaker.full-queue", "the rejections come from a full queue, so the backend is overloaded and not down";
+    StillServes = "breaker.still-serves", "the backend may still serve some requests";
     ExcessErrors = "breaker.excess-errors",
         "the errors come with a traffic spike, and the backend still serves as many requests as before";
-    ServesAgain = "breaker.serves-again", "the latest requests have succeeded";
     OldTimeouts = "breaker.old-timeouts", "the timeouts are left over from a fault that has ended";
     NoStandby = "breaker.no-standby",
         "no other region could take all of its traffic, so it opens only if nearly all requests fail";
@@ -29,25 +26,15 @@ rules! {
         "no other region would be faster and have room for the traffic";
     Spike = "breaker.spike",
         "the slowness comes with a traffic spike, which would overload the next region too";
-    Pause = "breaker.pause", "the slowness has lasted no longer than a pause, such as a garbage collection";
+    Pause = "slow.pause", "the slowness has lasted no longer than a pause, such as a garbage collection";
     QuickAgain = "breaker.quick-again", "the latest responses were quick again";
-    CatchingUp = "breaker.catching-up", "the backend is working off a backlog";
-    SlowAtOnePop = "breaker.slow-at-one-pop",
-        "only some POPs find the backend slow, and their agents avoid it by themselves";
+    Starting = "slow.starting", "the slowness follows a start or a return, and only traffic cures it";
     KeepsWrites = "breaker.keeps-writes",
         "the backend may only be slow, and opening would send its writes to another region (failover.interchangeable)";
-    AcceptsRequests = "breaker.accepts-requests",
-        "no other region could take all of its traffic, and the backend is still working on many requests";
-    Resuming = "breaker.resuming",
-        "no other region could take all of its traffic, and the backend seems to be resuming after a stall";
-    Bursts = "breaker.bursts",
-        "no other region could take all of its traffic, and the backend serves between its failures";
     OtherPopsFail = "breaker.other-pops-fail",
-        "no other region could take all of its traffic, and other POPs see failures too";
+        "other POPs see failures too, so the fault is not that of one POP";
     LocalRejections = "breaker.local-rejections",
         "the rejections at one POP or agent may be aimed at a single client";
-    JustRecovered = "breaker.just-recovered",
-        "no other region could take all of its traffic, and the backend has only just recovered";
     FleetDecides = "breaker.fleet-decides",
         "no other region could take all of its traffic, and the control plane has more evidence than one agent";
     FailingCallee = "breaker.failing-callee",
@@ -74,23 +61,15 @@ rules! {
 
     ThrottleOneAgent = "throttle.one-agent", "only one agent or POP sees the rejections";
     ThrottleFewSources = "throttle.few-sources", "only a few URLs or clients are rejected";
-    ThrottleNoEffect = "throttle.no-effect", "less traffic has not reduced the rejections";
-    ThrottleLosesThroughput = "throttle.loses-throughput", "the backend serves much less under the throttle";
-    ThrottleCalm = "throttle.calm", "the backend has stopped rejecting requests under a very low throttle";
+    ThrottleNoEffect = "throttle.no-effect", "the backend serves fewer requests under the throttle";
     ThrottleSpikeOver = "throttle.spike-over", "the traffic spike is over";
     ThrottleFailingCallee = "throttle.failing-callee",
         "the errors come from a service that the backend calls";
-    ThrottleFullQueue = "throttle.full-queue",
-        "the backend has errors and a queue, for which it gets a limit instead";
     ThrottledForQueue = "throttle.for-queue", "the backend is already throttled for its queue";
-    ThrottleNoQueue = "throttle.no-queue", "later requests overtake the slow ones, so there is no queue";
-    ThrottleStillSlow = "throttle.still-slow", "the throttle has lowered the throughput but not the latency";
     ReplacedByLimit = "throttle.replaced-by-limit", "a concurrency limit already does the throttle's job";
     ProxyKeepsSending = "throttle.proxy-keeps-sending",
         "the backend is not known to be down, so Envoy and HAProxy reject nothing";
 
-    YoungBaseline = "limit.young-baseline",
-        "the backend's normal latency has been known for only a few seconds";
     LongPolls = "limit.long-polls", "the request is a long poll";
     SilentPolls = "limit.silent-polls",
         "clients keep waiting for a silent backend, so their requests may be long polls";
@@ -105,11 +84,6 @@ rules! {
     FullStandby = "move.full-standby", "the other region is full, throttled or no better";
     Burst = "move.burst", "the excess demand is a burst that can wait in a queue";
     Autoscaled = "move.autoscaled", "the region can grow beyond its present capacity";
-    SlowWithoutStandby = "move.no-standby", "no other region could take the slow region's traffic";
-    SlowButOpen = "move.local-breaker", "the slow region's local breaker is open, and needs trial requests";
-    SlowInSpike = "move.spike", "the region is slow because of a traffic spike";
-    SlowAndThrottled = "move.throttled", "a throttle already moves the slow region's excess";
-    RegionQuickAgain = "move.quick-again", "the region that was slow is quick again";
     KindOneAgent = "kind.one-agent", "the URL or method fails at only one agent";
     KindOneClient = "kind.one-client", "the URL or method fails for only one client";
     KindOneEndpoint = "kind.one-endpoint", "the URL or method fails at only one endpoint";
@@ -121,32 +95,23 @@ rules! {
     OnlyEndpoint = "ejection.only-endpoint",
         "the only endpoint responds, and no other shows that its errors are its own fault";
     SiblingFailed = "ejection.sibling-failed", "another endpoint has failed recently too";
-    SiblingFailsMore = "ejection.sibling-fails-more",
-        "a slow response is better than the errors of the other endpoints";
     RareFaults = "ejection.rare-faults",
         "too small a share of the requests is affected to give up an endpoint's capacity";
-    Recovered = "ejection.recovered", "the latest requests have succeeded";
-    RateLimitedClients = "ejection.rate-limited-clients",
-        "only a few clients with session affinity are rejected, which may be their own rate limit";
     EjectionOneAgent = "ejection.one-agent", "most faults were seen by one agent, and too few by the others";
-    EjectionOneClient = "ejection.one-client", "most faults belong to one client, and too few to the others";
-    EjectionOneUrl = "ejection.one-url", "most faults belong to one URL, and too few to the others";
+    EjectionOneClient = "ejection.one-client", "most faults belong to a few clients with session affinity, who would take them along";
+
     LoopbackAddress = "ejection.loopback", "a loopback address is a different server on each machine";
     MaxEjection = "ejection.max-ejection", "`ejection.max_ejection` is reached";
     Needed = "ejection.needed", "the other endpoints could not take the load";
 
     // These end an ejection sooner.
-    SiblingsLose = "ejection.siblings-lose", "the other endpoints now lose nearly as many requests";
-    SiblingsQueue = "ejection.siblings-queue", "the other endpoints have become slow under the extra load";
+    EjectionNoEffect = "ejection.no-effect", "clients are worse off without the endpoint";
     Restarting = "ejection.restarting",
         "the endpoint served nothing and may only be restarting, so trials begin early";
     CheckPassed = "ejection.check-passed", "the endpoint has passed a health check";
-    NeedsWarming = "ejection.needs-warming", "the endpoint may be slow only because it gets no traffic";
     Untested = "ejection.untested", "no agent has been able to test the endpoint";
 
     ColdEndpoint = "balance.cold", "a new endpoint is slow only until it has had some traffic";
-    StaleLatency = "balance.stale-latency", "the faster endpoint is failing, so its latency is out of date";
-    OnlyLate = "balance.only-late", "an endpoint that responds late is better than one that fails";
     Relief = "balance.relief", "the other endpoint is far busier, and cannot take the load";
     StandIns = "balance.stand-ins", "the healthy endpoints are full, and an unhealthy one may serve";
     LastEndpoints = "balance.last-endpoints", "no other endpoint is left";
@@ -156,5 +121,4 @@ rules! {
     KeepsRejecting = "retry.keeps-rejecting", "the other endpoint or region keeps rejecting requests";
     StaysUnderLimit = "retry.under-limit",
         "the backend has a limit, so the hanging request is probably queued";
-    TrialStays = "retry.trial-stays", "the hanging request is a trial of its region";
 }

@@ -43,6 +43,7 @@ rules! {
     Halving = "limit.halving", "halves the limit if almost all clients give up";
     CapacityTests = "limit.capacity-tests", "varies the limit to measure the backend's workers";
     Resizing = "limit.resizing", "scales the limit with the number of endpoints";
+    FewEndpoints = "limit.few-endpoints", "limits a backend after an outage to the share of the endpoints that have returned";
     EarlyRejection = "limit.early-rejection",
         "rejects requests without queueing them in a sustained overload";
     ExcessPolls = "limit.excess-polls", "applies the limit to long polls beyond their usual number";
@@ -54,11 +55,8 @@ rules! {
     EvictStalled = "limit.evict-stalled", "disconnects a stalled client to free its slot";
 
     Queue = "queue.wait", "lets requests wait for a free slot";
-    QueueAfterOpening = "queue.after-opening",
-        "keeps requests waiting for a stalled backend whose breaker has opened";
     HeavyClients = "queue.heavy-last", "serves the requests of heavy clients and URLs last";
     LongRequests = "queue.long-last", "serves long requests last";
-    Reserve = "queue.reserve", "keeps long requests out of the last free slots";
     NewestFirst = "queue.newest-first", "serves the newest requests first once clients give up";
 
     Plan = "move.plan", "divides traffic among regions by the failover plan";
@@ -118,5 +116,6 @@ rules! {
         "lets a request wait until an endpoint accepts a connection";
     LeaveEjected = "retry.leave-ejected", "resends a request that hangs at an ejected or unhealthy endpoint";
     LeaveSilent = "retry.leave-silent", "resends a request that hangs while other endpoints respond";
+    Probe = "retry.probe", "sends a read to an endpoint at which another hangs, to see whether it responds";
     LeaveRegion = "retry.leave-region", "resends a request that hangs in a region whose breaker has opened";
 }

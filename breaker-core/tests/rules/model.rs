@@ -230,7 +230,8 @@ mod naive {
         let confirmed = weakest(left).is_some_and(|(failing, _)| failing);
         let needed = 2.max(pops.len().div_ceil(2));
         let fleet = votes >= needed && confirmed && score(&trusted, CONVICT_SCORE, 5).0;
-        (fleet, if fleet { vec![] } else { failing })
+        // A POP may look worst by chance if a quorum of POPs sees failures.
+        (fleet, if votes >= needed { vec![] } else { failing })
     }
 }
 

@@ -31,6 +31,9 @@ use crate::store::ReplicaView;
 const SLOW_SPAN: Duration = Duration::from_secs(5);
 const SLOW_CALLS: u64 = 3;
 
+/// The share of clients that must give up for a backend without slow calls to be shown as slow.
+const FELT_LEAVING: f64 = 0.1;
+
 /// The last evaluated state of all backends and services.
 #[derive(Debug, Default)]
 pub struct Snapshots {
@@ -136,9 +139,12 @@ impl Snapshots {
     ) -> bool {
         let counts = seen.figures.seen_since(now - SLOW_SPAN).as_slow();
         let queue = self.queue(name);
-        queue.is_slow()
-            || queue.held >= 1.0
-            || (counts.slow >= SLOW_CALLS && 2 * counts.slow > counts.requests)
+        let are_most_slow = counts.slow >= SLOW_CALLS && 2 * counts.slow > counts.requests;
+        // A silence or a high latency may come from requests that are slow by their nature.
+        let is_felt = counts.slow > 0 || queue.leaving > FELT_LEAVING;
+        queue.held >= 1.0
+            || ((are_most_slow || (queue.is_slow() && is_felt))
+                && !seen.figures.fleet.is_slow_for_one_client(now - SLOW_SPAN))
     }
 
     pub(crate) fn show_queue(&self, name: &BackendName, queue: QueueState) {

@@ -121,6 +121,10 @@ impl FleetTraffic {
             table.add(origin.pop, &row, origin.at);
         }
         let Some(name) = backend else { return true };
+        if let Some(table) = state.tables.get_mut(&name) {
+            let keys = report.new_endpoints.iter().take(MAX_SUBJECTS);
+            keys.for_each(|key| table.mark_new(*key, origin.at));
+        }
         traced::add(&mut state.traced, &name, origin.agent, report);
         if report.urgent {
             state.urgent_until = state.urgent_until.max(origin.at + URGENT_FOR);

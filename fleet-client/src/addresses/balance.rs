@@ -13,15 +13,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
-    endpoints::{
-        Ending,
-        cost::{Cost, Misses},
-        peak_ewma::PeakEwma,
-        resets::Resets,
-    },
-    rules::Exception,
-    shed::ShedKey,
+use breaker_core::endpoints::{
+    Ending,
+    cost::{Cost, Misses},
+    peak_ewma::PeakEwma,
+    resets::Resets,
 };
 
 use super::TargetAddress;
@@ -29,9 +25,6 @@ use super::TargetAddress;
 /// How long an address stays marked as overloaded after it has repeatedly rejected requests. The
 /// mark must expire, because a standby receives only retries, and the mark keeps retries away.
 const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
-
-/// How long an address remembers the clients with session affinity that it has rejected.
-const CLIENTS_REMEMBERED: Duration = Duration::from_secs(30);
 
 /// What a load balancer tries to spread evenly. An idle tunnel costs an endpoint far less than a
 /// running request, so each is compared only with its own kind.
@@ -61,23 +54,24 @@ pub struct Balance {
     served_sent: Time,
     served_after: Time,
     tunnels: AtomicU32,
-    // The remaining fields are written only after errors.
+    // The remaining fields are written only after errors and hangs.
     resets: AtomicU64,
     refused_at: Time,
-    /// One bit for each rejected client with session affinity, chosen by the client's hash.
-    refused_clients: AtomicU64,
-    refused_clients_since: Time,
+    /// When the first and the last of the requests that now hang were sent.
+    first_hang: Time,
+    last_hang: Time,
+    pub(super) probed_at: Time,
 }
 
 #[derive(Debug, Default)]
-struct Time(AtomicU64);
+pub(super) struct Time(AtomicU64);
 
 impl Time {
-    fn get(&self) -> Duration {
+    pub(super) fn get(&self) -> Duration {
         Duration::from_nanos(self.0.load(Relaxed))
     }
 
-    fn set(&self, time: Duration) {
+    pub(super) fn set(&self, time: Duration) {
         self.0.store(time.as_nanos() as u64, Relaxed);
     }
 }
@@ -174,24 +168,29 @@ impl Balance {
         (self.served_sent.get() > time).then(|| self.served_after.get())
     }
 
-    /// Records that the address rejected a request as overloaded, and returns whether that counts
-    /// against it. A `client` with session affinity counts only once, because it may simply exceed
-    /// its own rate limit, and all its requests go to this one address.
-    pub fn count_refusal(&self, client: Option<ShedKey>, now: Duration) -> bool {
-        if let Some(client) = client {
-            if now >= self.refused_clients_since.get() + CLIENTS_REMEMBERED {
-                self.refused_clients_since.set(now);
-                self.refused_clients.store(0, Relaxed);
-            }
-            let bit = 1 << ((client.place(client, 0) * f64::from(u64::BITS)) as u32 % u64::BITS);
-            if self.refused_clients.fetch_or(bit, Relaxed) & bit != 0
-                && Exception::RateLimitedClients.decides()
-            {
-                return false;
-            }
+    /// Returns when the newest request that was served got its response.
+    pub(super) fn served_at(&self) -> Duration {
+        self.served_sent.get() + self.served_after.get()
+    }
+
+    /// Records that the request that was `sent` at the given time hangs. Each request may call this once.
+    pub fn note_hang(&self, sent: Duration) {
+        if self.first_hang.get() <= self.served_sent.get() {
+            self.first_hang.set(sent);
         }
+        self.last_hang.set(sent.max(self.last_hang.get()));
+    }
+
+    /// Returns whether two requests hang that were sent at least `apart`, and no newer one than the
+    /// first has been served.
+    pub fn hangs_twice(&self, apart: Duration) -> bool {
+        let first = self.first_hang.get();
+        first > self.served_sent.get() && self.last_hang.get() >= first + apart
+    }
+
+    /// Records that the address rejected a request as overloaded.
+    pub fn note_refusal(&self, now: Duration) {
         self.refused_at.set(now);
-        true
     }
 
     /// Returns whether the address has just rejected its last two requests as overloaded.

@@ -1,6 +1,5 @@
-//! Counts each address's consecutive failures, and tracks which addresses are ejected (temporarily
-//! taken out of load balancing). An address is ejected while either the agent or the control plane
-//! says so.
+//! Counts each address's consecutive failures, and tracks its ejections. An address is ejected while
+//! either the agent or the control plane says so.
 
 use std::{
     sync::{
@@ -26,24 +25,20 @@ const REASONS: [EjectionReason; 4] = [
     EjectionReason::SlowerThanSiblings,
 ];
 
-/// Tracks one address's failures, and whether the address is ejected (temporarily taken out of load
-/// balancing). Times are in milliseconds after [`Addresses::start`].
+/// One address's failures and ejections. Times are in milliseconds after [`Addresses::start`].
 #[derive(Debug, Default)]
 pub(super) struct Ejections {
     /// The number of consecutive failures.
     failures: AtomicU32,
-    /// The time of the last failure, or 0 if the address has not failed since its last ejection
-    /// began.
+    /// The time of the last failure, or 0 if there was none since the last ejection began.
     failed_ms: AtomicU64,
-    /// The time at which the address was last ejected from load balancing. This field and the next
-    /// two together store an [`EjectionRecord`].
+    /// This field and the next two store an [`EjectionRecord`].
     since_ms: AtomicU64,
     until_ms: AtomicU64,
     times: AtomicU32,
     /// The time at which the control plane's last ejection of the address ends or ended.
     fleet_until_ms: AtomicU64,
-    /// The time until which this address is considered indispensable, because the backend's other
-    /// addresses could not take over its traffic.
+    /// The time until which the address stays in use, because its siblings could not replace it.
     needed_until_ms: AtomicU64,
     /// The reason for the last ejection, as an index into `REASONS`.
     reason: AtomicU8,
@@ -76,28 +71,22 @@ impl TargetAddress {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
     }
 
-    /// Records that this address failed a health check. The failure shows that health checks detect
-    /// the address's fault, so if the address is ejected, it may return as soon as a later check
-    /// passes.
+    /// Records a failed health check. Checks then detect the fault, so a passing one ends an ejection.
     pub fn check_failed(&self) {
         self.ejections.served_some.store(false, Relaxed);
     }
 
-    /// Marks this address as indispensable, because the backend's other addresses could not take
-    /// over its traffic. The mark expires at `until`, measured from the backend's creation.
+    /// Keeps the address in use `until` the given time, because its siblings could not replace it.
     pub fn set_needed(&self, until: Duration) {
         self.ejections.needed_until_ms.store(millis(until), Relaxed);
     }
 
-    /// Returns whether this address is still marked as indispensable.
-    /// [`set_needed`](Self::set_needed) sets that mark when the backend's other addresses cannot
-    /// take over the traffic.
+    /// Returns whether the mark of [`set_needed`](Self::set_needed) still holds.
     pub fn is_needed(&self, now: Duration) -> bool {
         millis(now) < self.ejections.needed_until_ms.load(Relaxed)
     }
 
-    /// Returns when this address was last ejected from load balancing, until when, and how many
-    /// times it has been ejected.
+    /// Returns the agent's own ejections of this address.
     pub fn ejection_record(&self) -> EjectionRecord {
         self.ejections.record()
     }
@@ -114,8 +103,7 @@ impl TargetAddress {
 }
 
 impl Addresses {
-    /// Returns the backend's settings for ejection, which temporarily takes failing addresses out
-    /// of load balancing.
+    /// Returns the service's `ejection` settings.
     pub fn ejection(&self) -> Ejection {
         **self.ejection.load()
     }
@@ -136,6 +124,7 @@ impl Addresses {
             own.failures.store(0, Relaxed);
             own.vouched.store(false, Relaxed);
         }
+        self.note_running(target);
         if !target.served.load(Relaxed) {
             target.served.store(true, Relaxed);
         }

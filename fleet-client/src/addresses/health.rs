@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::{Addresses, TargetAddress};
+use crate::clock;
 
 impl TargetAddress {
     /// Returns whether this address fails its own health checks. Only addresses whose DNS name has
@@ -30,9 +31,33 @@ impl Addresses {
     /// Returns how many addresses share the backend's requests, apart from brief ejections.
     pub(crate) fn in_use(&self) -> usize {
         let all = self.undrained();
-        match all.iter().filter(|target| self.is_healthy(target)).count() {
-            0 => all.len(),
-            healthy => healthy,
+        let healthy = all.iter().filter(|target| self.is_healthy(target));
+        match (self.down(), healthy.count()) {
+            (0, 0) => all.len(),
+            (0, healthy) => healthy,
+            (down, _) => all.len().saturating_sub(down).max(1),
+        }
+    }
+
+    /// Returns how many addresses are not running. Unhealthy and ejected ones get no connections that
+    /// could fail, so they count if a connection to any address has.
+    pub(crate) fn down(&self) -> usize {
+        let (all, now) = (self.undrained(), clock::instant());
+        let is_down = |target: &TargetAddress| target.is_down.load(Relaxed);
+        if !all.iter().any(|target| is_down(target)) {
+            return 0;
+        }
+        let is_out =
+            |target: &TargetAddress| !self.is_healthy(target) || self.is_ejected(target, now);
+        all.iter()
+            .filter(|target| is_down(target) || is_out(target))
+            .count()
+    }
+
+    /// Records that `target` has responded.
+    pub(super) fn note_running(&self, target: &TargetAddress) {
+        if super::take(&target.is_down) {
+            target.note_restart(self.since_start(clock::instant()));
         }
     }
 
@@ -71,6 +96,7 @@ impl Addresses {
     /// Records that `target` passed a health check. A new address then starts to get traffic, and
     /// an ejected address may return to load balancing early.
     pub fn address_passed(&self, target: &TargetAddress, now: Instant) {
+        self.note_running(target);
         self.admit(target, now);
         self.vouch_for(target, now);
     }

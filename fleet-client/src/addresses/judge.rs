@@ -14,7 +14,7 @@ use breaker_core::{
         outliers::{Member, Outlier, Peers},
     },
     rules::{Exception, Mechanism},
-    traffic::{Attempt, Table},
+    traffic::{Attempt, End, Table},
 };
 
 use super::TargetAddress;
@@ -37,9 +37,8 @@ static HERE: LazyLock<PopId> = LazyLock::new(|| PopId::new("here").expect("a val
 #[derive(Debug, Default)]
 pub(crate) struct Judge {
     table: Table,
-    /// The start of the latest current ejection, and the attempts that began since. Only those show
-    /// whether an ejection helps, because earlier ones may have waited in an older queue.
-    since_ejection: Option<(Duration, Table)>,
+    /// Whether the service has session affinity.
+    pub(crate) has_affinity: bool,
     expired_at: Timestamp,
     last_fault: Option<Timestamp>,
     checked_at: Timestamp,
@@ -70,6 +69,13 @@ impl Moment {
 }
 
 impl Judge {
+    pub(crate) fn new(has_affinity: bool) -> Self {
+        Self {
+            has_affinity,
+            ..Self::default()
+        }
+    }
+
     /// Adds the backend's new `attempts`, ejects the addresses that stand out, and ends the
     /// ejections that do not help. `in_flight` counts the requests that wait for a response.
     pub(crate) fn learn<'a>(
@@ -90,7 +96,8 @@ impl Judge {
             instant,
             since_start: addresses.since_start(instant),
         };
-        let has_fault = self.record(attempts, &targets, moment);
+        let has_fault = self.record(shared, attempts, moment);
+        addresses.review_stand_ins(&self.table, now, instant);
         let suspects = (self.last_fault).is_some_and(|at| now.since(at) < SUSPICION_LASTS);
         let is_due = has_fault || now.since(self.checked_at) >= RECHECK_EVERY;
         if !is_due || (!suspects && self.reviews.is_empty()) {
@@ -102,15 +109,15 @@ impl Judge {
             table: &self.table,
             members: &members,
             settings: &addresses.ejection(),
-            // The repeated rejections of one client have been left out already.
-            has_affinity: false,
+            has_affinity: self.has_affinity,
             in_flight,
+            admission: shared.stance.load().throttle().unwrap_or(1.0),
             now,
         };
         follow_ejections(&mut self.reviews, &peers, &targets, moment);
-        self.reviews.retain(|review| {
-            let helps = (self.since_ejection.as_ref())
-                .is_none_or(|(_, table)| Peers { table, ..peers }.is_helped_by(&review.outlier));
+        self.reviews.retain_mut(|review| {
+            peers.measure_again(&|_| true, &mut review.outlier);
+            let helps = peers.is_helped_by(&|_| true, &review.outlier);
             if !helps {
                 review.end(shared, instant);
             }
@@ -123,27 +130,21 @@ impl Judge {
         }
     }
 
-    /// Adds `attempts` to the tables, and returns whether any had a fault.
+    /// Adds `attempts` to the table, and returns whether any had a fault.
     fn record<'a>(
         &mut self,
+        shared: &SharedState,
         attempts: impl Iterator<Item = &'a Attempt>,
-        targets: &[Arc<TargetAddress>],
         moment: Moment,
     ) -> bool {
         let now = moment.now;
-        let records = targets.iter().map(|target| target.ejection_record());
-        let current = records.filter(|record| record.is_ejected(moment.since_start));
-        let latest = current.map(|record| record.since).max();
-        if latest != self.since_ejection.as_ref().map(|(since, _)| *since) {
-            self.since_ejection = latest.map(|since| (since, Table::default()));
-        }
         let mut has_fault = false;
         for attempt in attempts {
             self.table.record(&HERE, attempt);
-            if let Some((since, table)) = &mut self.since_ejection
-                && attempt.began >= moment.timestamp_of(*since)
-            {
-                table.record(&HERE, attempt);
+            if attempt.was_overdue && attempt.end == End::Served {
+                shared
+                    .addresses
+                    .note_late_response(attempt.at.since(attempt.began), moment.since_start);
             }
             has_fault |= attempt.is_fault();
         }
@@ -153,9 +154,6 @@ impl Judge {
         if now.since(self.expired_at) >= EXPIRE_EVERY {
             self.expired_at = now;
             self.table.expire(now);
-            if let Some((_, table)) = &mut self.since_ejection {
-                table.expire(now);
-            }
         }
         has_fault
     }
@@ -199,6 +197,7 @@ fn members(shared: &SharedState, targets: &[Arc<TargetAddress>], moment: Moment)
     });
     let member = |target: &Arc<TargetAddress>| Member {
         key: target.salt().bits(),
+        is_new: target.is_new(moment.since_start),
         since: (target.returned_at()).map_or_else(Timestamp::default, |at| moment.timestamp_of(at)),
     };
     in_use.map(member).collect()

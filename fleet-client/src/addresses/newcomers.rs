@@ -16,9 +16,10 @@ use crate::clock;
 pub(super) struct Newcomer {
     /// Whether the address has yet to pass its first health check.
     unchecked: AtomicBool,
-    /// The time at which the address's slow start (the gradual ramp-up of its traffic) ends, in
-    /// milliseconds after [`Addresses::start`].
+    /// The end of the slow start, in milliseconds after [`Addresses::start`].
     warm_ms: AtomicU64,
+    /// The time until which the address counts as restarted, on the same clock.
+    restarted_until_ms: AtomicU64,
 }
 
 impl Newcomer {
@@ -26,6 +27,7 @@ impl Newcomer {
         Self {
             unchecked: unchecked.into(),
             warm_ms: warm_ms.into(),
+            restarted_until_ms: 0.into(),
         }
     }
 
@@ -52,10 +54,22 @@ impl TargetAddress {
         self.newcomer.unchecked.load(Relaxed)
     }
 
-    /// Withholds traffic from this address until it passes a health check, as if the address were
-    /// new.
+    /// Withholds traffic from this address until it passes a health check.
     pub fn await_check(&self) {
         self.newcomer.unchecked.store(true, Relaxed);
+    }
+
+    /// Returns whether the address has only just been added or restarted, and may therefore be cold.
+    pub(crate) fn is_new(&self, now: Duration) -> bool {
+        let restarted_until = Duration::from_millis(self.newcomer.restarted_until_ms.load(Relaxed));
+        now < restarted_until || !self.slow_start_left(now).is_zero()
+    }
+
+    /// Records that the process at this address may have been replaced.
+    pub(super) fn note_restart(&self, now: Duration) {
+        self.newcomer
+            .restarted_until_ms
+            .store(warm_ms(now), Relaxed);
     }
 
     /// Returns the remaining slow-start time, or zero if slow start is over. `now` must come from
@@ -66,9 +80,7 @@ impl TargetAddress {
 }
 
 impl Addresses {
-    /// Sets whether the service has a health check, which newly added endpoints must pass before
-    /// they get traffic. If it has none, endpoints that are waiting for a check start getting
-    /// traffic.
+    /// Sets whether new endpoints must pass a health check. If not, those that wait for one get traffic.
     pub(crate) fn set_health_check(&self, has_one: bool) {
         self.has_health_check.store(has_one, Relaxed);
         if !has_one {
@@ -96,8 +108,7 @@ impl Addresses {
         }
     }
 
-    /// Lets an address that was waiting for its first health check receive traffic, starting with a
-    /// gradual ramp (slow start).
+    /// Begins the slow start of an address that was waiting for its first health check.
     pub(super) fn admit(&self, target: &TargetAddress, now: Instant) {
         if take(&target.newcomer.unchecked) {
             let warm_ms = warm_ms(self.since_start(now));
@@ -110,8 +121,7 @@ impl Addresses {
     }
 }
 
-/// Returns the time, in milliseconds, at which a new address gets its full share of traffic if its
-/// gradual ramp-up (slow start) begins at `now`.
+/// Returns the end of a slow start that begins at `now`, in milliseconds.
 fn warm_ms(now: Duration) -> u64 {
     (now + SLOW_START).as_millis() as u64
 }

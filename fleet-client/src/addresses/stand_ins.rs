@@ -6,11 +6,21 @@
 //! of requests that the next one takes, so addresses that are really broken cost few requests.
 
 use std::{
-    sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
-use breaker_core::{admission::RejectionReason, endpoints::Ending, rules::Exception};
+use breaker_core::{
+    Timestamp,
+    admission::RejectionReason,
+    effect::Goodput,
+    endpoints::Ending,
+    rules::Exception,
+    traffic::{Subject, Table, Tally, WINDOW},
+};
 
 use super::{Addresses, TargetAddress};
 use crate::{admit::backend::SharedState, clock};
@@ -22,6 +32,9 @@ const BACKOFF: [u32; 2] = [2, 10];
 /// How long a backend must have had room before a quarter of its stand-ins are removed. They hide
 /// the shortage, so only removing some shows whether it is over.
 const KEPT_FOR: Duration = Duration::from_secs(30);
+
+/// The share of a stand-in's requests that may get a client error beyond the usual ones, by chance.
+const TOLERANCE: f64 = 0.1;
 
 /// A backend's lack of healthy addresses.
 #[derive(Debug, Default)]
@@ -99,6 +112,33 @@ impl Addresses {
         shortage.backoff.store(backoff, Relaxed);
         if target.stand_in.is(Standing::Out) {
             target.stand_in.set(Standing::OnTrial);
+        }
+    }
+
+    /// Removes the stand-ins whose clients get errors such as 404 more often than other clients do. An
+    /// address may fail its checks because it lacks its data, and a wrong response is worse than a wait.
+    pub(super) fn review_stand_ins(&self, table: &Table, now: Timestamp, instant: Instant) {
+        if self.has_had_room(instant) {
+            return;
+        }
+        let goodput = |targets: &mut dyn Iterator<Item = &Arc<TargetAddress>>| {
+            let entries = targets.filter_map(|one| table.get(Subject::Endpoint(one.salt().bits())));
+            let mut sum = Tally::default();
+            entries.for_each(|entry| sum += entry.since(now - WINDOW));
+            Goodput::new(
+                f64::from(sum.served) + f64::from(sum.client_errors),
+                sum.served.into(),
+            )
+        };
+        let targets = self.targets.load();
+        let usual = goodput(&mut targets.iter().filter(|one| self.passes_checks(one)));
+        for target in targets.iter().filter(|one| !one.stand_in.is(Standing::Out)) {
+            if goodput(&mut [target].into_iter()).is_worse_than(usual, TOLERANCE) {
+                target.stand_in.set(Standing::Out);
+                self.shortage.backoff.store(BACKOFF[1], Relaxed);
+                self.changed();
+                tracing::info!(endpoint = %target.endpoint, "an unhealthy endpoint responds with client errors more often than the others, and gets no more requests");
+            }
         }
     }
 

@@ -43,7 +43,7 @@ use crate::{
             baseline::Baselines, long_polls::LongPolls, round_trip::RoundTrip, stall::Stall,
             streams::Streams,
         },
-        outliers::{endpoints::FailedEndpoints, samples::Moved, suspects::Suspects},
+        outliers::{samples::Moved, suspects::Suspects},
         permit::Permit,
         rule::AdmissionRule,
         samples::Samples,
@@ -123,7 +123,7 @@ impl Backend {
             failing: AtomicBool::new(false),
             moved: Moved::default(),
             suspects: Suspects::default(),
-            failed_endpoints: FailedEndpoints::default(),
+
             shuts: AtomicU32::new(0),
             wake,
         });
@@ -276,7 +276,6 @@ pub struct SharedState {
     /// The requests that may crash endpoints.
     #[doc(hidden)]
     pub suspects: Suspects,
-    pub(crate) failed_endpoints: FailedEndpoints,
     /// The number of times that the backend's breaker has opened at this agent.
     pub(crate) shuts: AtomicU32,
     /// Wakes the task that sends reports to the control plane.

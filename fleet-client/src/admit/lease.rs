@@ -2,14 +2,19 @@
 //! with a HALF_OPEN breaker has recovered. The first request to claim a lease becomes the trial.
 
 use std::{
-    sync::atomic::{
-        AtomicU8,
-        Ordering::{AcqRel, Acquire, Relaxed, Release},
+    sync::{
+        Arc,
+        atomic::{
+            AtomicU8,
+            Ordering::{AcqRel, Acquire, Relaxed, Release},
+        },
     },
     time::Duration,
 };
 
 use breaker_core::{OutcomeClass, Timestamp, breaker::TrialOutcome};
+
+use crate::admit::backend::SharedState;
 
 /// Permission to send one trial request, which tests whether a backend with a HALF_OPEN breaker has
 /// recovered.
@@ -131,6 +136,39 @@ impl Lease {
     /// Returns whether a trial request is in flight under this lease.
     pub fn is_claimed(&self) -> bool {
         self.state.load(Acquire) == CLAIMED
+    }
+}
+
+/// A trial that is overdue, and whose client has been sent elsewhere. It fails if it is dropped without
+/// a response.
+#[derive(Debug)]
+pub struct LateTrial {
+    lease: Arc<Lease>,
+    shared: Arc<SharedState>,
+    class: OutcomeClass,
+}
+
+impl LateTrial {
+    pub(crate) const fn new(lease: Arc<Lease>, shared: Arc<SharedState>) -> Self {
+        Self {
+            lease,
+            shared,
+            class: OutcomeClass::ClientGone,
+        }
+    }
+
+    /// Ends the trial with the status of its response.
+    pub fn responded(mut self, status: u16) {
+        if !self.shared.failure_statuses.load().contains(&status) {
+            self.class = OutcomeClass::of_http_status(status);
+        }
+    }
+}
+
+impl Drop for LateTrial {
+    fn drop(&mut self) {
+        self.lease.finish(self.class, true);
+        self.shared.wake.notify_one();
     }
 }
 

@@ -31,7 +31,7 @@ use crate::admit::{
         long_polls::{Handling, WaitingPoll},
         overdue::Waited,
     },
-    lease::Lease,
+    lease::{LateTrial, Lease},
     outliers::endpoints::FailedAt,
     rejection::RejectionReason,
     service::{RequestInfo, ServiceShard},
@@ -54,7 +54,7 @@ pub struct Permit(pub(crate) Box<Admitted>);
 #[derive(Debug)]
 pub struct Admitted {
     /// Whether the request is waiting for response headers, and is no long poll.
-    pub(crate) waits: bool,
+    pub(crate) waits: cell::Cell<bool>,
     pub(crate) handling: Handling,
     pub(crate) waiting_poll: Option<WaitingPoll>,
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
@@ -177,7 +177,7 @@ impl Permit {
     /// Counts the request as waiting for the backend again, because a failed attempt is being
     /// retried. The request's age is still measured from its admission.
     pub(super) fn resume_wait(&mut self) {
-        if !self.is_long_poll() && !std::mem::replace(&mut self.waits, true) {
+        if !self.is_long_poll() && !self.waits.replace(true) {
             self.shard.start_wait(self.admitted);
             let now = self.admitted + clock::elapsed(self.started);
             self.shard.take_learned_slot(self.info.priority, now);
@@ -190,10 +190,25 @@ impl Permit {
         if let Some(poll) = self.waiting_poll.take() {
             self.shard.shared.long_polls.end(poll);
         }
-        if std::mem::take(&mut self.waits) {
+        self.stop_waiting();
+    }
+
+    /// Stops counting the request as one that waits for the backend, as when it waits for its client.
+    #[doc(hidden)]
+    pub fn stop_waiting(&self) {
+        if self.waits.take() {
             self.shard.recorder.count(Tally::Waited);
             self.shard.waits.end(self.admitted);
         }
+    }
+
+    /// Takes over the trial that this request is, so that the request can leave without ending it.
+    #[doc(hidden)]
+    pub fn detach_trial(&mut self) -> Option<LateTrial> {
+        Some(LateTrial::new(
+            self.trial.take()?,
+            self.shard.shared.clone(),
+        ))
     }
 
     /// Marks the latency as unknown, because the agent's process was suspended during the request.
@@ -367,9 +382,6 @@ impl Permit {
     fn count(&self, class: OutcomeClass) -> bool {
         let recorder = &self.shard.recorder;
         let overdue = self.waited.get() == Waited::TooLong;
-        if let (OutcomeClass::Failure(_), FailedAt::Endpoint(endpoint)) = (class, self.failed_at) {
-            self.shard.shared.failed_endpoints.add(endpoint);
-        }
         recorder.count(Tally::of_outcome(class));
         if class == OutcomeClass::Overload {
             self.shard.shared.learned_slots.count_refusal(self.admitted);

@@ -16,7 +16,9 @@ use breaker_core::{
 use parking_lot::Mutex;
 
 use crate::admit::{
-    counts::dirty_set::Mark, latency::request_class::RequestClass, outliers::prefixes::Prefixes,
+    counts::dirty_set::Mark,
+    latency::request_class::RequestClass,
+    outliers::{endpoints::FailedAt, prefixes::Prefixes},
 };
 
 /// The maximum number of samples that a core buffers for one backend. One core cannot serve more
@@ -37,6 +39,7 @@ pub(crate) struct Sample {
     /// What the breaker counted. Zero for an attempt that may be retried, for a request from before
     /// the breaker opened, and for a client that left.
     pub(crate) seen: Seen,
+    pub(crate) failed_at: FailedAt,
     /// The latency, if it may be learned as normal: the request was served and timed, and no drill
     /// affected it.
     pub(crate) took: Option<Duration>,

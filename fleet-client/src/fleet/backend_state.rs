@@ -145,7 +145,7 @@ impl BackendState {
             kinds: Default::default(),
             unreported: Unreported::default(),
             buffers: samples::Buffers::default(),
-            judge: Judge::default(),
+            judge: Judge::new(service.affinity.is_some()),
             leases: Vec::new(),
             state: StateName::Closed,
             changes: VecDeque::new(),
@@ -174,6 +174,7 @@ impl BackendState {
     /// Applies the service's breaker policy and timeout from a new configuration.
     pub fn set_policy(&mut self, service: &Service) {
         self.total = service.timeouts.total;
+        self.judge.has_affinity = service.affinity.is_some();
         if *self.local.configured != service.breaker {
             self.local.set_policy(&service.breaker);
         }

@@ -144,6 +144,8 @@ impl LocalLimit {
         terms.is_partial = true;
         terms.contingency_base = settings.contingency_base;
         terms.endpoints = endpoints(backend);
+        terms.endpoints_down = endpoints_down(backend);
+        terms.is_down = backend.is_shut();
         terms.fleet_share = settings
             .fleet_share
             .filter(|share| !obeys_fleet && *share > 0.0)
@@ -281,6 +283,7 @@ impl LocalLimit {
         report.now = step_of(self.sampled) + 1;
         report.is_hot = is_hot;
         report.endpoints = endpoints(backend);
+        (report.endpoints_down, report.endpoints_listed) = endpoints_down(backend);
         for (at, step) in std::mem::take(&mut self.steps) {
             let mut wire = v1::FlowStep::from(step);
             wire.age = u32::try_from(report.now.saturating_sub(at)).unwrap_or(u32::MAX);
@@ -297,6 +300,15 @@ impl LocalLimit {
             report.capped = backend.capped_request();
         }
         report
+    }
+}
+
+/// Returns the number of endpoints that are not running and the number of all, or zeros if all run.
+fn endpoints_down(backend: &Backend) -> (u32, u32) {
+    let addresses = &backend.shared.addresses;
+    match addresses.down() {
+        0 => (0, 0),
+        down => (down as u32, addresses.undrained().len() as u32),
     }
 }
 

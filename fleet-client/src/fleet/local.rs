@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 
 use breaker_core::{
     AgentId, BreakerPolicy, Circuit, OutlierCandidate, PopId, Seen, Timestamp, TrialLease, Tuning,
-    alternatives::Alternatives,
     breaker::{BreakerEvent, StateName},
     controller::TrialResult,
     ids::NameError,
@@ -86,9 +85,8 @@ pub struct EvaluationInputs<'a> {
 /// The local breaker of one backend.
 #[derive(Debug)]
 pub struct Local {
-    breaker: LocalBreaker,
-    /// The leases that the local breaker has granted, newest last. A request claims a lease to
-    /// become the trial that tests whether the backend has recovered.
+    pub(super) breaker: LocalBreaker,
+    /// The leases for trial requests, newest last.
     leases: Vec<Arc<Lease>>,
     pub(super) configured: Arc<BreakerPolicy>,
 }
@@ -114,14 +112,12 @@ impl Local {
         self.circuit().state()
     }
 
-    /// Returns the local breaker's most recent permission (lease) to send a trial request, which
-    /// tests whether the backend has recovered.
+    /// Returns the newest lease for a trial request.
     pub fn lease(&self) -> Option<&Arc<Lease>> {
         self.leases.last()
     }
 
-    /// Returns whether the local breaker is idle, so that the background task can skip evaluating
-    /// it until new requests arrive.
+    /// Returns whether the breaker needs no evaluation until new requests arrive.
     pub fn is_quiet(&self) -> bool {
         self.breaker.is_quiet()
     }
@@ -132,53 +128,40 @@ impl Local {
         self.breaker.set_policy(self.configured.clone());
     }
 
-    /// Adds request outcomes to the statistics from which the local breaker decides whether to
-    /// open.
+    /// Records request outcomes.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         self.breaker.record(now, seen);
     }
 
-    /// Closes the local breaker and discards its recorded outcomes. This is called when the control
-    /// plane's decision applies instead.
+    /// See [`LocalBreaker::reset`].
     pub fn reset(&mut self, now: Timestamp) {
         self.breaker.reset(now);
         self.withdraw_ended_leases();
     }
 
-    /// Notifies the breaker that the control plane is reachable again. See
-    /// [`LocalBreaker::rejoined`].
+    /// See [`LocalBreaker::rejoined`].
     pub fn rejoined(&mut self) {
         self.breaker.rejoined();
     }
 
-    /// See [`LocalBreaker::set_alternatives`].
-    pub(super) const fn set_alternatives(&mut self, others: &Alternatives) {
-        self.breaker.set_alternatives(others);
-    }
-
-    /// Notifies the local breaker that this backend no longer has an alternative region, because an
-    /// operator has drained that region. See [`LocalBreaker::left_alone_by_drain`].
+    /// See [`LocalBreaker::left_alone_by_drain`].
     pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {
         self.breaker.left_alone_by_drain(now);
         self.withdraw_ended_leases();
     }
 
-    /// Puts the local breaker into the OPEN or HALF_OPEN state of the fleet's breaker, so that the
-    /// backend stays protected after the agent loses the control plane.
+    /// See [`LocalBreaker::take_over`].
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.breaker.take_over(fleet, now);
         self.withdraw_ended_leases();
     }
 
-    /// Advances the local breaker, based on recent request outcomes, expired timers and finished
-    /// trial requests. Returns the resulting events, such as state changes.
+    /// See [`LocalBreaker::evaluate`].
     pub fn evaluate(&mut self, moment: &EvaluationInputs<'_>) -> Vec<BreakerEvent> {
         self.evaluate_with(moment, Tuning::default(), QueueState::default(), false)
     }
 
-    /// Advances the local breaker and returns the resulting events, such as state changes. Unlike
-    /// `evaluate`, it also considers the service's `tuning`, the backend's `queue`, and whether the
-    /// control plane finds the backend slow.
+    /// Like `evaluate`, with the service's `tuning`, the backend's `queue` and the fleet's view of it.
     pub(super) fn evaluate_with(
         &mut self,
         moment: &EvaluationInputs<'_>,
@@ -210,36 +193,12 @@ impl Local {
         happenings
     }
 
-    /// Returns how far back the local breaker looks at request outcomes. With little traffic, this
-    /// can be longer than the configured window. See [`LocalBreaker::reach`].
-    pub(super) fn reach(&self, now: Timestamp) -> Duration {
-        self.breaker.reach(now)
-    }
-
-    /// Returns whether the local breaker's recent request outcomes show that the backend is
-    /// failing. See [`LocalBreaker::is_failing`].
-    pub(super) fn is_failing(&self, now: Timestamp) -> bool {
-        self.breaker.is_failing(now)
-    }
-
-    /// Returns whether the backend's responses have been much slower than its baseline latency for
-    /// a while.
+    /// See [`LocalBreaker::is_slow`].
     pub fn is_slow(&self, now: Timestamp) -> bool {
         self.breaker.is_slow(now)
     }
 
-    /// See [`LocalBreaker::is_quick`].
-    pub(super) fn is_quick(&self, now: Timestamp) -> bool {
-        self.breaker.is_quick(now)
-    }
-
-    /// See [`LocalBreaker::forget_slow_calls`].
-    pub(super) const fn forget_slow_calls(&mut self, now: Timestamp) {
-        self.breaker.forget_slow_calls(now);
-    }
-
-    /// Returns the result of a finished trial request, if there is one. A trial that no request
-    /// started before its deadline is reported as returned unused.
+    /// Returns the result of a finished trial, or of a lease that no request claimed in time.
     fn ended_trial(&self, now: Timestamp) -> Option<TrialResult> {
         self.leases.iter().find_map(|lease| {
             if now >= lease.claim_until {
@@ -254,8 +213,7 @@ impl Local {
         })
     }
 
-    /// Withdraws the permissions for trial requests (leases) that the local breaker has dropped, so
-    /// that no request can still use them.
+    /// Withdraws the leases that the breaker has dropped, so that no request claims them.
     fn withdraw_ended_leases(&mut self) {
         for ended in self
             .leases

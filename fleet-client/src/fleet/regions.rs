@@ -52,7 +52,7 @@ impl Control {
                 let is_planned = plan.is_some_and(|(_, is_fresh)| is_fresh);
                 let availability = Availability::admitting(rule.share(now, is_planned))
                     .unhealthy(!backend.serves(now))
-                    .failing(state.is_some_and(|state| state.local.is_failing(now)))
+                    .failing(state.is_some_and(|state| state.local.breaker.is_failing(now)))
                     .drained(steering.is_some_and(|s| s.is_drained(region.as_str(), now)));
                 let mut standby = Standby::new(availability, queue);
                 standby.is_metered = rule.throttle().is_some();

@@ -1,9 +1,12 @@
-//! Keeps a backend request open after its client has disconnected.
+//! Keeps a backend request open after its client has disconnected or been sent elsewhere.
 //!
 //! Most backends keep working on a request after the connection has closed, so cancelling the
 //! request would hide load that is still there. While the backend has a learned (adaptive)
 //! concurrency limit, an abandoned request therefore stays open and still counts towards that
 //! limit.
+//!
+//! A trial request that hangs is resent to another region. The original stays open too, because only its
+//! response can tell a cold region from a dead one.
 
 use std::{
     pin::Pin,
@@ -15,6 +18,7 @@ use std::{
 use tokio::{task::spawn_local, time::timeout};
 
 use crate::backend::{
+    exchange::SendingPermit,
     header_timeout::{Alarm, HeaderWithin},
     pool::Pool,
     send::Sent,
@@ -26,6 +30,9 @@ const KEPT_FOR: Duration = Duration::from_secs(10);
 /// How much longer it stays open if its client or route is capped. The cap must count such requests for
 /// as long as they occupy a worker, and it also bounds their number.
 const CAPPED_KEPT_FOR: Duration = Duration::from_secs(50);
+
+/// How long a trial request stays open after it has been resent.
+const TRIAL_KEPT_FOR: Duration = Duration::from_secs(3);
 
 /// A future that waits for a backend's response headers. Dropping it before it completes means that
 /// the client has disconnected. The backend request may then be kept open in the background, so
@@ -47,8 +54,25 @@ impl<F: Future<Output = Sent>> Future for KeptOpen<'_, F> {
                 .as_mut()
                 .map_or(Poll::Pending, |header| Pin::new(header).poll(cx))
         );
-        self.pool = None;
+        if self.pool.take().is_some() && ended.0.is_none() {
+            self.keep_trial();
+        }
         Poll::Ready(ended)
+    }
+}
+
+impl<F: Future<Output = Sent>> KeptOpen<'_, F> {
+    fn keep_trial(&mut self) {
+        if let Some((sent, wait)) = self.header.take().map(HeaderWithin::into_parts)
+            && wait.lookout.is_some_and(|lookout| lookout.has_moved())
+            && let Some(trial) = wait.sending.and_then(SendingPermit::detach_trial)
+        {
+            spawn_local(async move {
+                if let Ok(Ok(response)) = timeout(TRIAL_KEPT_FOR, sent).await {
+                    trial.responded(response.status().as_u16());
+                }
+            });
+        }
     }
 }
 

@@ -91,6 +91,16 @@ impl Endpoints {
             .take_trial(&self.shared.addresses, is_repeatable, accepts)
     }
 
+    /// Returns the usable endpoint that is waiting for a probe, if `accepts` agrees.
+    pub(crate) fn pick_probe(&self, accepts: impl Fn(&Pool) -> bool) -> Option<Rc<Pool>> {
+        let key = self.shared.addresses.take_probe()?;
+        let view = self.view.borrow();
+        let mut usable = view.usable.iter().map(|at| &view.pools[*at]);
+        usable
+            .find(|pool| pool.target().salt().bits() == key && accepts(pool))
+            .cloned()
+    }
+
     /// Picks two usable endpoints at random and returns the one with the lower cost for `work`.
     pub(crate) fn pick(&self, work: Work, roll: u64) -> Option<Rc<Pool>> {
         self.refresh();

@@ -12,6 +12,8 @@ use breaker_core::FailureKind;
 use fleet_client::{
     admit::{
         backend::SharedState,
+        latency::overdue::NOTICED,
+        lease::LateTrial,
         permit::{PendingOutcome, Permit},
     },
     classify::Verdict,
@@ -213,13 +215,20 @@ impl SendingPermit {
         self.with(|permit| permit.owed_for(owed))
     }
 
-    /// Stops counting the request towards the backend's learned concurrency limit. Used while the
-    /// client is still sending its body.
-    pub(crate) fn give_back_place(&self) {
-        self.permit()
-            .borrow()
-            .iter()
-            .for_each(Permit::give_back_place);
+    /// Records that the client has been sending its body for `lasted`. The request then no longer counts
+    /// as waiting for the backend, and soon no longer towards the learned concurrency limit.
+    pub(crate) fn still_uploads(&self, lasted: Duration) {
+        if let Some(permit) = &*self.permit().borrow() {
+            permit.stop_waiting();
+            if lasted >= NOTICED {
+                permit.give_back_place();
+            }
+        }
+    }
+
+    /// See [`Permit::detach_trial`].
+    pub(crate) fn detach_trial(&self) -> Option<LateTrial> {
+        self.permit().borrow_mut().as_mut()?.detach_trial()
     }
 
     /// Calls `ask` with the request's admission permit. Returns `None` if the permit is gone

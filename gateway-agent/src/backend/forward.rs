@@ -104,6 +104,9 @@ pub(crate) fn forward(
         let load = pool.enter();
         let started = Instant::now();
         call.trip.sending(&mut permit, &pool, started.into_std());
+        if let Some(client) = load.client {
+            permit.sent_for(client);
+        }
         let progress = request.body().progress().clone();
         // Allow the request to be aborted if its upload stalls, unless the upload is already
         // complete or the request is a gRPC call. gRPC streams are exempt because they pause by

@@ -14,7 +14,11 @@ use fleet_config::Timeouts;
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress};
+use crate::backend::{
+    exchange::SendingPermit,
+    lookout::{LOOK_EVERY, Lookout},
+    upload::Progress,
+};
 
 /// The threshold for treating a timer as late. A timer that fires at least this long after its due
 /// time indicates that the process was suspended or the core was busy.
@@ -130,7 +134,11 @@ impl<'a> Wait<'a> {
     /// timeout. The future's output includes the timer, so that the connection can reuse the timer
     /// for its next request.
     pub(crate) fn header<F: Future>(self, sent: F) -> HeaderWithin<'a, F> {
-        let first = self.lookout.as_ref().map_or(NOTICED, Lookout::first);
+        let first = if self.progress.ended() {
+            self.lookout.as_ref().map_or(NOTICED, Lookout::first)
+        } else {
+            LOOK_EVERY
+        };
         let until = self.since + self.limit.min(first);
         HeaderWithin {
             sent,
@@ -159,7 +167,7 @@ impl<'a> Wait<'a> {
             return Ok(());
         }
         if let Some(sending) = self.sending.filter(|_| !self.progress.ended()) {
-            sending.give_back_place();
+            sending.still_uploads(now.saturating_duration_since(self.since));
         }
         if overdue.is_some_and(|overdue| owed >= overdue) {
             *overdue = self.sending.and_then(|sending| sending.owed_for(owed));

@@ -21,7 +21,7 @@ use crate::{
 
 /// The minimum interval between checks on a request that is waiting for response headers. The
 /// interval grows to an eighth of the time waited, so that checking on long polls costs little.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
 /// connection has stopped receiving data, the connection is flagged for replacement. If the breaker
@@ -35,6 +35,8 @@ pub(crate) struct Lookout<'a> {
     /// A copy of the request to send elsewhere, or `None` if the request may not be moved.
     spare: Option<&'a RetryCopy>,
     shut: ShutWatch,
+    /// Whether the endpoint's statistics know that this request hangs.
+    is_noted: bool,
 }
 
 impl<'a> Lookout<'a> {
@@ -52,6 +54,7 @@ impl<'a> Lookout<'a> {
             call,
             spare: spare.filter(|_| call.may_move && call.trip.is_repeatable),
             shut: ShutWatch::default(),
+            is_noted: false,
         }
     }
 
@@ -59,9 +62,14 @@ impl<'a> Lookout<'a> {
     /// dead connection or an open breaker.
     pub(crate) fn first(&self) -> Duration {
         match self.spare {
-            Some(_) if self.call.trip.service().regions.len() > 1 => LOOK_EVERY,
-            _ => NOTICED,
+            Some(_) => LOOK_EVERY,
+            None => NOTICED,
         }
+    }
+
+    /// Returns whether the request has been given somewhere else to go.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.call.trip.has_moved()
     }
 
     /// Checks on a request that has waited for response headers for the duration `owed`. Returns
@@ -75,7 +83,12 @@ impl<'a> Lookout<'a> {
         let hangs = self.sending.with(|permit| permit.hangs(owed));
         if hangs == Some(true) {
             self.connection.note_overdue();
-            self.pool.balance().waited_at_least(owed, self.pool.now());
+            let (balance, now) = (self.pool.balance(), self.pool.now());
+            balance.waited_at_least(owed, now);
+            // This happens one check before any request can leave, so that all that hang are known by then.
+            if owed + LOOK_EVERY >= NOTICED && !std::mem::replace(&mut self.is_noted, true) {
+                balance.note_hang(now.saturating_sub(owed));
+            }
         }
         if let Some(spare) = self.spare {
             let Call { trip, refused, .. } = *self.call;

@@ -204,13 +204,13 @@ type Picked = (Rc<Pool>, Option<Box<NewPins>>);
 /// Picks the endpoint for a request, in this order of preference:
 /// 1. An endpoint with a connection that is reserved for this client (NTLM or Negotiate).
 /// 2. The endpoint that session affinity selects.
-/// 3. An ejected endpoint that this agent is to test.
+/// 3. An endpoint that this agent is to test.
 /// 4. The less loaded of two random endpoints.
 #[inline]
 fn pick_endpoint(trip: &Trip<'_>, upstream: &Upstream, request: &Parts) -> Option<Picked> {
     pinned_endpoint(trip, upstream, request).or_else(|| {
         let endpoints = &upstream.endpoints;
-        let trial = endpoints.pick_trial(trip.may_leave_trial(), |_| true);
+        let trial = trip.pick_test(endpoints, |_| true);
         Some((
             trial.or_else(|| endpoints.pick(trip.work, trip.core.dice.roll()))?,
             None,

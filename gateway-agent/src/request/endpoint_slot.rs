@@ -36,7 +36,7 @@ impl Trip<'_> {
                 let roll = self.core.dice.roll();
                 let endpoints = &upstream.endpoints;
                 let is_trial = |pool: &Pool| tried.is_empty() && takes(pool);
-                (endpoints.pick_trial(self.may_leave_trial(), is_trial))
+                self.pick_test(endpoints, is_trial)
                     .or_else(|| endpoints.pick_accepted(self.work, roll, tried, takes_own))
                     .or_else(|| endpoints.pick_accepted(self.work, roll, tried, takes))
             }

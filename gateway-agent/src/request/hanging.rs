@@ -19,7 +19,10 @@ use fleet_client::{
     clock,
 };
 
-use crate::{backend::pool::Pool, request::trip::Trip};
+use crate::{
+    backend::{endpoints::Endpoints, lookout::LOOK_EVERY, pool::Pool},
+    request::trip::Trip,
+};
 
 /// How long a region's breaker must have been open before requests that hang there are moved to
 /// another region. The delay avoids pointless moves: if the other regions lack capacity, the fleet
@@ -45,14 +48,12 @@ pub(crate) enum ShutWatch {
 
 impl ShutWatch {
     /// Returns whether the breaker of the region that issued `permit` has been open long enough for
-    /// the request to move to another region. Always false for a trial request, which was sent on
-    /// purpose to test whether that region has recovered.
+    /// the request to move to another region.
     pub(crate) fn has_lasted(&mut self, permit: &Permit, now: Timestamp) -> bool {
         let shared = &permit.shard.shared;
         // A region without a healthy endpoint is treated like one whose breaker is open.
         let is_dead = || shared.avoid.holds(DiversionReason::Unhealthy, now);
-        let is_shut = (shared.stance.load().is_shut() || is_dead())
-            && !(permit.is_trial() && Exception::TrialStays.decides());
+        let is_shut = shared.stance.load().is_shut() || is_dead();
         match *self {
             _ if !is_shut => *self = Self::Admitting,
             Self::Admitting => *self = Self::ShutSince(now),
@@ -64,11 +65,20 @@ impl ShutWatch {
 }
 
 impl Trip<'_> {
-    /// Returns whether the request could go elsewhere if it were sent as the trial of an ejected
-    /// endpoint, and hung there.
-    #[inline]
-    pub(crate) fn may_leave_trial(&self) -> bool {
-        self.is_repeatable && self.work == Work::Requests
+    /// Returns an endpoint that this request should test, if `accepts` agrees. Requests that could leave
+    /// such an endpoint again are preferred.
+    pub(crate) fn pick_test(
+        &self,
+        endpoints: &Endpoints,
+        accepts: impl Fn(&Pool) -> bool,
+    ) -> Option<Rc<Pool>> {
+        let may_leave = self.is_repeatable && self.work == Work::Requests;
+        let probe = || {
+            self.info
+                .is_read()
+                .then(|| endpoints.pick_probe(&accepts))?
+        };
+        endpoints.pick_trial(may_leave, &accepts).or_else(probe)
     }
 
     /// Picks another endpoint of the same backend for a request that has waited for `owed` at
@@ -83,7 +93,7 @@ impl Trip<'_> {
         let is_ejected = |pool: &Pool| addresses.is_ejected(pool.target(), clock::instant());
         let sent = pool.now().saturating_sub(owed);
         let is_out = !addresses.is_healthy(pool.target()) || (owed >= NOTICED && is_ejected(pool));
-        if !is_out && !self.is_let_down(permit, pool, sent, owed) {
+        if !is_out && !self.may_be_let_down(permit, pool, sent, owed) {
             return None;
         }
         let upstream = self.table.upstream(permit.backend())?;
@@ -99,6 +109,13 @@ impl Trip<'_> {
                 .pick_accepted(Work::Requests, roll, tried, accepts)
         };
         let other = pick(&responds).or_else(|| is_out.then(|| pick(&is_in))?)?;
+        if !is_out && !pool.balance().hangs_twice(LOOK_EVERY) {
+            addresses.ask_for_probe(pool.target(), sent, pool.now());
+            return None;
+        }
+        if !is_out && (owed < NOTICED || addresses.may_serve_after(owed, pool.now())) {
+            return None;
+        }
         let mechanism = if is_out {
             Mechanism::LeaveEjected
         } else {
@@ -110,16 +127,21 @@ impl Trip<'_> {
         moves.then_some(other)
     }
 
-    /// Returns whether a request that was `sent` to `pool` should leave it for a sibling that
+    /// Returns whether a request that was `sent` to `pool` may have to leave it for a sibling that
     /// responds, although the endpoint is still in use.
     ///
     /// A move repeats the request's work, so this is strict. Requests of this kind must be known to
     /// be quick, and the endpoint must have served no newer request. A request may still be slow by
     /// its nature, so only its first attempt moves. A write never does, because its original may
     /// still take effect.
-    fn is_let_down(&self, permit: &Permit, pool: &Pool, sent: Duration, owed: Duration) -> bool {
-        owed >= NOTICED
-            && self.info.is_read()
+    fn may_be_let_down(
+        &self,
+        permit: &Permit,
+        pool: &Pool,
+        sent: Duration,
+        owed: Duration,
+    ) -> bool {
+        self.info.is_read()
             && !self.is_pinned()
             && self.delivery.get() != Delivery::Retried
             && pool.balance().served_since(sent).is_none()

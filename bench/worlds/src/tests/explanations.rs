@@ -62,7 +62,7 @@ fn an_endpoint_in_use_is_explained_by_the_deciding_exception() {
         ),
         (
             "tenant abuse=4 off=ejection.agent,ejection.in-a-row",
-            "it, because most faults belong to one client",
+            "it, because most faults belong to a few clients",
         ),
     ] {
         let text = explanation(world);

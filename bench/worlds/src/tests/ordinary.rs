@@ -117,7 +117,7 @@ fn only_writes_that_leave_a_serving_region_are_astray() {
         assert!(score.writes_moved > 20.0, "{fault}: {score:?}");
         score.writes_astray
     };
-    assert!(astray("cold times=40") > 20.0);
+    assert!(astray("cold times=100") > 20.0);
     assert_eq!(astray("dead"), 0.0);
 }
 

@@ -1,8 +1,8 @@
 //! Tests the fleet file's settings for the learned concurrency limit, and how overload is explained
 //! to operators.
 
-use super::{output, score, score_with, stage};
-use crate::{gateways::Side::Rampmeter, score::Score};
+use super::{median_good, output, score, score_with};
+use crate::gateways::Side::Rampmeter;
 
 const OVER: &str = "over agents=2 warm=5 end=30";
 
@@ -128,10 +128,8 @@ fn one_clients_slow_requests_leave_workers_for_the_others() {
         "agents=2 plane=0",
         "agents=2 takes=25",
     ] {
-        let stage = stage(&format!("{SLOW_CLIENT} cap=213 {fleet}"));
-        let run = Rampmeter.simulate(&stage, None).unwrap();
-        let score = Score::during(&stage, &run, 45.0..60.0);
-        assert!(score.good > 90.0, "{fleet}: {score:?}");
+        let good = median_good(&format!("{SLOW_CLIENT} cap=213 {fleet}"), 45.0..60.0);
+        assert!(good > 90.0, "{fleet}: {good}");
     }
 }
 

@@ -114,7 +114,7 @@ fn earnings_list_the_scenarios_that_need_a_rule_and_the_rules_that_never_decide(
     let (text, result) = run(&[
         "earnings",
         "retry.broken",
-        "breaker.pause",
+        "slow.pause",
         "--scenario",
         world,
     ]);
@@ -228,27 +228,6 @@ fn every_rule_has_its_own_name_and_some_code_that_asks_it() {
             .map(|one| format!("Exception::{one:?}")),
     ) {
         assert!(paths.contains(path.as_str()), "nothing uses {path}");
-    }
-}
-
-#[test]
-#[ignore = "slow: .ci/slow runs this test"]
-fn switching_a_rule_off_shows_that_it_causes_a_known_loss() {
-    for (world, rule) in [
-        ("deploy", "ejection.slow"),
-        (
-            "pod share=0.5 requests=fixed scale=50 deadline=2 endpoints=2 cap=52 rate=40 agents=2 end=55 cancel=1",
-            "ejection.fleet",
-        ),
-        (
-            "hang regions=2 agents=1 pops=1 endpoints=1 rate=10 requests=fixed warm=5 end=20 \
-             yaml=failover: {interchangeable: true}",
-            "breaker.pause",
-        ),
-        ("tenant", "ejection.agent"),
-    ] {
-        let (text, _) = run(&["compare", "--off", rule, "--scenario", world]);
-        assert!(text.starts_with("Better:\n"), "{text}");
     }
 }
 

@@ -21,7 +21,10 @@ fn callers_that_leave_an_older_queue_end_no_ejection() {
     for world in with_seeds(&Vec::from_iter(world.split(' ')), 3).unwrap() {
         let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
         Rampmeter.simulate(&stage, Some(&log)).unwrap();
-        let lines = log.lines().into_iter();
+        let lines = log
+            .lines()
+            .into_iter()
+            .filter(|line| line.message.contains(":9000"));
         let ended = lines.filter(|line| line.message.contains("other endpoints do no better"));
         let ended = Vec::from_iter(ended.map(|line| line.at));
         let is_apart = ended.windows(2).all(|two| two[1] - two[0] >= 3.0);

@@ -29,7 +29,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             tell=1: put the regions' capacities in the fleet file;
             yaml: an extra line for the service, such as 'yaml=breaker: {mode: SHADOW}';
             kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls;
-            off: rules to switch off, such as off=breaker.pause,ejection.slow (see `worlds rules`)
+            off: rules to switch off, such as off=slow.pause,ejection.slow (see `worlds rules`)
   map       layout (home, continents, globe); far: the longest round-trip time; active=1: POPs prefer the
             nearest region instead of the first; control: extra round-trip time to the control plane
   backends  endpoints: how many each region has; cap: the request rate that east can serve, or 0 for

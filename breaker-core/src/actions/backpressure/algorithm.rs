@@ -66,8 +66,7 @@ pub struct LimitAlgorithm {
     fleet_share: Option<f64>,
     /// The last time, in seconds, at which the backend needed a concurrency limit.
     needed_at: f64,
-    /// The time of the baseline's first measurement. An adopted baseline counts as old.
-    measured_since: Option<f64>,
+
     /// The last time at which requests were seen queueing inside the backend.
     queued_at: f64,
     /// The time since which the backend has had pending requests without sending any response.
@@ -143,7 +142,6 @@ impl LimitAlgorithm {
                 cohort.ignore_overtaken(self.backend.base + QUICK * self.allowed(terms));
             }
             cohort.latency = cohort.latency.min(confirmed);
-            self.measured_since.get_or_insert(now);
             self.measure(cohort, &all, terms);
         }
         if self.throughput.refutes_queue(&all, self.concurrency) && Exception::LongRunning.decides()
@@ -159,8 +157,11 @@ impl LimitAlgorithm {
             .latency
             .max(overdue)
             .max(self.throughput.hidden_latency().min(confirmed));
-        self.follow_contingency(latency, &all, terms);
-        if self.phase != Phase::Contingency {
+        let is_held = self.follow_outage(&all, terms);
+        if !is_held {
+            self.follow_contingency(latency, &all, terms);
+        }
+        if !is_held && self.phase != Phase::Contingency {
             self.follow_failures(passed, &all, terms);
             self.start_or_lift(latency, silent, &all, terms);
         }

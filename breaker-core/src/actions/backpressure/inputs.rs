@@ -60,6 +60,10 @@ pub struct LimitInputs {
     pub leader: Option<LearnedState>,
     /// The number of the backend's endpoints, or 0 if it is unknown.
     pub endpoints: u32,
+    /// The number of endpoints that are not running, and the number of all endpoints.
+    pub endpoints_down: (u32, u32),
+    /// Whether the backend's breaker is open.
+    pub is_down: bool,
     /// The share of the backend's traffic that an agent without a control plane expects to send, above 0
     /// and up to 1. The agent then assumes that the other agents' traffic resembles its own, and learns
     /// the limit of the whole fleet. `others` is ignored, and `leader` must not be set.

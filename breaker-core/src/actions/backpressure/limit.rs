@@ -43,7 +43,7 @@ pub struct Limit {
 pub struct Grant {
     /// The mean number of requests that the agent may have in flight.
     pub places: f64,
-    /// The share of the agent's concurrency slots reserved for fast requests.
+    /// The share of their concurrency slots that older agents reserve for fast requests.
     pub reserve: f64,
     /// For each priority, the probability that a request may be sent. It applies only if the
     /// agent's share of the concurrency limit is less than one slot. Such an agent sends only one

@@ -294,19 +294,31 @@ fn a_stall_is_probed_and_is_no_lasting_overload() {
 }
 
 #[test]
-fn a_pause_starts_no_limit_from_a_young_baseline_but_a_flood_does() {
-    let young = || {
-        let mut rig = Rig::default();
-        rig.run(2.5, 30.0, 10, 0.1);
-        rig
-    };
-    for (mut rig, is_limited) in [(young(), false), (Rig::warm(), true)] {
-        rig.run(2.0, 30.0, 0, 0.1);
-        assert_eq!(rig.limit.is_some(), is_limited, "{:?}", rig.limit);
-    }
-    let mut rig = young();
+fn a_flood_starts_a_limit_even_from_a_young_baseline() {
+    let mut rig = Rig::default();
+    rig.run(2.5, 30.0, 10, 0.1);
     rig.run(2.0, 300.0, 10, 0.1);
     assert!(rig.limit.is_some());
+}
+
+#[test]
+fn an_open_breaker_discards_the_limit_that_a_hang_has_caused() {
+    let mut rig = Rig::warm();
+    rig.run(4.0, 30.0, 0, 0.1);
+    assert!(rig.limit.is_some());
+    rig.terms.is_down = true;
+    rig.run(0.2, 0.0, 0, 0.1);
+    assert_eq!(rig.limit, None);
+}
+
+#[test]
+fn endpoints_that_agents_cannot_reach_start_a_limit_only_if_responses_stop() {
+    for (rate, is_limited) in [(15.0, false), (0.0, true)] {
+        let mut rig = Rig::warm();
+        rig.terms.endpoints_down = (6, 6);
+        rig.run(5.0, rate, 10, 0.1);
+        assert_eq!(rig.limit.is_some(), is_limited, "{:?}", rig.limit);
+    }
 }
 
 #[test]

@@ -27,23 +27,19 @@ use crate::{
 /// Giving up is safe, because each conflict means that another replica has updated the breaker.
 pub const ATTEMPTS: usize = 4;
 
-/// A throttle update is skipped if it would change the admitted share by less than 1/`SHARE_PARTS`
-/// of its current value (5 %).
+/// A throttle changes by at least its share divided by this number.
 const SHARE_PARTS: f64 = 20.0;
 
-/// An evaluation of one backend that is in progress. See the [module](super) for the loop that
-/// drives it.
+/// An evaluation in progress. The [module](super) shows the loop that drives it.
 #[derive(Debug)]
 pub struct Evaluation<'a> {
     controller: &'a mut Controller,
     observed: &'a Observations<'a>,
     policy: &'a BreakerPolicy,
     stage: Stage,
-    /// The number of breaker changes that may still be proposed before the evaluation moves on to
-    /// its next stage. Retries after a conflict with another replica count too.
+    /// The changes that this stage may still propose, including retries after a conflict.
     attempts_left: usize,
-    /// The breakers that the current step of the evaluation has yet to process, once each. An entry
-    /// names a point of presence (POP), or is `None` for the fleet-wide breaker.
+    /// The POPs whose breakers this stage has yet to visit. `None` stands for the fleet.
     circuits: VecDeque<Option<PopId>>,
     /// The share of the demand that can be admitted without overloading the backend's queue.
     share: f64,
@@ -101,8 +97,7 @@ enum Stage {
     Done,
 }
 
-/// A proposed change to a backend's breaker. It is later turned into an `Input` for the breaker's
-/// state machine, by adding references to data that the running evaluation owns.
+/// A [`Decision`] without its references to the evaluation's data.
 enum Proposal {
     Input(Input<'static>),
     EndTrial,
@@ -243,6 +238,10 @@ impl<'a> Evaluation<'a> {
                 self.controller
                     .stall
                     .observe(observed, &queue, breaker, now);
+                match breaker.fleet.state() {
+                    StateName::Closed => self.controller.warmup.observe(&queue, now),
+                    _ => self.controller.warmup.restart(now),
+                }
                 let accepted = trials::accepted(breaker, &queue, policy, now);
                 let unused = trials::unused_leases(breaker, around, policy);
                 for ended in unused.into_iter().chain(accepted) {
@@ -274,16 +273,14 @@ impl<'a> Evaluation<'a> {
         };
     }
 
-    /// Sets the breakers (fleet-wide or per point of presence) that the current step of the
-    /// evaluation will process, with one commit attempt each. If another replica commits first, the
-    /// change waits for the next evaluation.
+    /// Sets the breakers that this stage visits. After a conflict, a change waits for the next
+    /// evaluation.
     fn visit(&mut self, circuits: Vec<Option<PopId>>) {
         self.attempts_left = circuits.len();
         self.circuits = circuits.into();
     }
 
-    /// Returns the next change that the current step of the evaluation proposes for the breaker, or
-    /// `None` if that step has nothing more to propose.
+    /// Returns the next change that this stage proposes, if any.
     fn propose(
         &mut self,
         breaker: &Breaker,
@@ -306,9 +303,7 @@ impl<'a> Evaluation<'a> {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
-                // Correct the demand figure in the throttle event that operators see. Demand
-                // counted from request outcomes omits requests that are still queued, so use the
-                // demand from the queue measurements if that is higher.
+                // Operators see this demand, and the outcomes lack the requests that are still queued.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
@@ -341,8 +336,7 @@ impl<'a> Evaluation<'a> {
         self.observed.queue.unwrap_or(self.controller.queue())
     }
 
-    /// Updates the queue measurements, and returns the share of the demand that the backend has
-    /// capacity for.
+    /// Updates the queue measurements, and returns the share of the demand that fits.
     fn measure_queue(&mut self, breaker: &Breaker, now: Timestamp) -> f64 {
         let Controller {
             queue,
@@ -382,13 +376,11 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// Returns the load statistics from which the throttle is adjusted to the backend's overload
-    /// responses.
+    /// Returns the load to which the throttle for overload responses is adjusted.
     fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
         let suspects = &verdict.evidence.suspects;
-        let is_queued = || self.queue().is_full && Exception::ThrottleFullQueue.decides();
-        let recounted = (self.errors_are_excess() && !is_queued())
-            .then(|| self.observed.view.with_failures_as_overloads());
+        let recounted =
+            (self.errors_are_excess()).then(|| self.observed.view.with_failures_as_overloads());
         if recounted.is_some() && verdict.recent.failures > 0 {
             Mechanism::ThrottleErrors.count();
         }
@@ -436,9 +428,7 @@ impl<'a> Evaluation<'a> {
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
-        // Schedule an immediate re-evaluation of the backend in case this change cannot be
-        // committed. A successful commit overwrites `wake_at`, so this only takes effect if every
-        // attempt conflicts with another replica's commit.
+        // A commit overwrites this, so it takes effect only if every attempt conflicts.
         self.wake_at = Some(now);
         Proposal::Tick {
             may_open,
@@ -474,8 +464,7 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Returns `share`, the new share of requests to admit, if it differs enough from the current
-/// throttle to justify an update to every agent. A share of 1 removes the throttle.
+/// Returns `share` if it differs enough from the throttle to be sent to every agent.
 fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
     let held = breaker.throttle.map_or(1.0, |held| held.admission);
     let differs = (share - held).abs() >= held / SHARE_PARTS;

@@ -10,12 +10,13 @@ use super::Controller;
 use crate::{
     alternatives::Alternatives,
     breaker::{Breaker, Circuit},
+    evidence::Rule,
     policy::{BreakerPolicy, Mode, Tuning},
     queue::QueueState,
     rules::{Exception, Mechanism},
     time::Timestamp,
     verdict::FleetView,
-    window::{Counts, FINE, SLOT, Seen},
+    window::Counts,
 };
 
 /// The delay before an open breaker first tests the backend for recovery, when no other region can
@@ -25,13 +26,7 @@ pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// Sets how quickly recovery tests (trial requests) become less frequent when no other region can
 /// serve. The delay between tests grows by the outage's duration divided by this number. For
 /// example, the delay is 2 s longer after 100 s.
-const AGE_PARTS: u32 = 50;
-
-/// The minimum number of requests needed to reopen a breaker that has just closed, when no other
-/// region can serve. The value is high so that a partly working backend stays in use. For example,
-/// one that fails 60 % of requests has eight consecutive failures every few seconds, but still
-/// serves the other 40 %.
-const RELAPSE_VOLUME: u32 = 32;
+pub(super) const AGE_PARTS: u32 = 50;
 
 /// An outage counts as over once the backend has handled at least `SERVED_REQUESTS` requests within
 /// `SERVED_WITHIN`. At most one in `SERVED_REQUESTS` (10 %) of them may have failed or been slow.
@@ -57,10 +52,7 @@ impl Controller {
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
         self.interchangeable = others.interchangeable;
         self.has_standby = others.has_standby;
-        self.configured_thresholds = (
-            configured.failure_rate_threshold,
-            configured.min_request_volume,
-        );
+        self.configured_failure_rate = configured.failure_rate_threshold;
         let is_alone = others.is_alone() && Exception::NoStandby.is_on();
         self.stall.responded(queue.responded_at.min(now), now);
         let is_silent = self.stall.is_hung(breaker, now);
@@ -73,10 +65,6 @@ impl Controller {
         }
         let age = self.down_since.map(|since| now.since(since));
         let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
-        let is_unproven = breaker.circuits().any(|(_, circuit)| is_unproven(circuit));
-        if is_alone && is_unproven && !tuning.fixed_volume && Exception::JustRecovered.is_on() {
-            policy.to_mut().min_request_volume = RELAPSE_VOLUME;
-        }
         if !is_alone {
             self.stall.shorten(&mut policy, tuning, &breaker.fleet, now);
         } else if is_silent && breaker.is_shut_for_slowness() {
@@ -85,53 +73,28 @@ impl Controller {
         policy
     }
 
-    /// Returns the exceptions that make `policy` more lenient than the configured one, each with whether
-    /// it matters for the requests after `since`.
-    pub(super) fn lenience(
+    /// Returns whether the requests after `since` would have opened the breaker, if another region could
+    /// serve.
+    pub(super) fn is_lenient(
         &self,
         view: &FleetView,
         policy: &BreakerPolicy,
         since: Timestamp,
         now: Timestamp,
-    ) -> [(Exception, bool); 2] {
-        let (usual_rate, usual_volume) = self.configured_thresholds;
-        // A backend that hangs gets few new requests, so its silence is a period of its own.
-        let silent_from = view.last_served().map_or(since, |at| at + SLOT);
-        let periods = [
-            now - FINE,
-            now - policy.window,
-            silent_from.max(now - policy.window),
-        ]
-        .map(|from| {
-            let mut seen = Seen::default();
-            for pop in &view.pops {
-                seen += pop.total.seen_since(since.max(from));
-            }
-            seen
-        });
-        let reaches = |rate: f64, count: fn(&Seen) -> (u64, u64)| {
-            periods
-                .iter()
-                .map(count)
-                .any(|(bad, all)| bad >= usual_volume.into() && bad as f64 >= rate * all as f64)
+    ) -> bool {
+        let usual = BreakerPolicy {
+            failure_rate_threshold: self.configured_failure_rate,
+            is_alone: false,
+            ..policy.clone()
         };
-        let fail = |rate| reaches(rate, |seen| (seen.counts.failures, seen.counts.requests));
-        let are_slow = policy.slow_call_duration.is_none()
-            && policy.slow_call_factor > 0.0
-            && reaches(policy.slow_call_rate_threshold, |seen| {
-                (seen.as_slow().slow, seen.as_slow().requests)
-            });
-        let rate = policy.failure_rate_threshold;
-        [
-            (
-                Exception::JustRecovered,
-                policy.min_request_volume > usual_volume && fail(rate),
-            ),
-            (
-                Exception::NoStandby,
-                (rate > usual_rate && fail(usual_rate) && !fail(rate)) || are_slow,
-            ),
-        ]
+        let fails = |policy| {
+            let outcomes = view.outcomes();
+            let from = since.max(now - usual.window);
+            Rule::all(policy, view.baseline)
+                .iter()
+                .any(|rule| rule.score(&outcomes, from).failing)
+        };
+        fails(&usual) && !fails(policy)
     }
 }
 
@@ -168,12 +131,6 @@ pub(super) fn is_over_for_agents(
         && agents >= view.agents_known.min(2)
         && seen.requests >= SERVED_REQUESTS
         && bad <= seen.requests / SERVED_REQUESTS
-}
-
-/// Returns whether the breaker has closed after an outage, but no period of successful traffic has
-/// confirmed the recovery yet.
-fn is_unproven(circuit: &Circuit) -> bool {
-    matches!(circuit, Circuit::Closed { trips: 1.., served, .. } if served.is_zero())
 }
 
 impl BreakerPolicy {

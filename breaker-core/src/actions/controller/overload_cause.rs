@@ -3,7 +3,7 @@
 //!
 //! Load is not the cause if only a few URLs, clients, methods or path prefixes get these responses.
 //! Otherwise the controller tests it by sending less traffic. Throttling continues only if the
-//! backend then rejects a smaller share of requests, or still serves as many as before.
+//! backend then rejects a smaller share of requests, or its clients are [no worse off](crate::effect).
 //!
 //! The controller also watches the effect of removing the throttle, and restores it if rejections
 //! rise sharply.
@@ -16,8 +16,13 @@ use std::time::Duration;
 
 use super::in_flight::InFlight;
 use crate::{
+    diagnosis::{
+        comparison::Share,
+        locate::{Action, NEARLY_ALL, Slice, locate},
+    },
+    effect::Goodput,
     evidence::Suspect,
-    outliers::{self, NEARLY_ALL, OutlierCandidate, SMALL_PART},
+    outliers::{OutlierCandidate, SMALL_PART},
     queue::QueueState,
     rules::{Exception, Mechanism},
     throttle::{FLOOR, LONGEST, Load, MARGIN, SPACING},
@@ -33,8 +38,7 @@ const START_SHARE: f64 = 0.2;
 const START_REJECTIONS: u64 = 20;
 const START_WITHIN: Duration = Duration::from_millis(2400);
 
-/// If a backend's overload responses are concentrated on at most this many URLs or clients, those
-/// URLs or clients are taken as the cause, and the backend does not count as overloaded.
+/// The most URLs or clients to which rejections can be confined.
 const MAX_OUTLIERS: usize = 6;
 
 /// The factor by which the overall rejection rate must exceed that without the accused. Groups need
@@ -42,40 +46,25 @@ const MAX_OUTLIERS: usize = 6;
 const MORE_OFTEN: f64 = 2.0;
 const GROUP_MORE_OFTEN: f64 = 4.0;
 
-/// The time that a change of the throttle takes to become visible in agents' reports. The change's
-/// effect is measured over multiples of this duration.
+/// The time that a change of the throttle takes to show in agents' reports.
 const LAG: Duration = Duration::from_millis(400);
 
-/// The strength of evidence needed to decide whether sending less traffic reduced a backend's
-/// rejections, as a log-likelihood ratio in nats.
+/// The log-likelihood ratio that decides whether less traffic has reduced the rejections.
 const DECIDES: f64 = 3.0;
 
-/// The maximum duration of a test of whether a tighter throttle reduces a backend's overload
-/// responses. It is counted from when the throttle takes effect. After this time, the test is
-/// decided even if there were very few requests.
+/// The time after which a test is decided, however few requests it has had.
 const LONGEST_TEST: Duration = Duration::from_millis(1500);
 
-/// Tightening the throttle counts as unhelpful if the backend's throughput then drops below this
-/// share of what it was before.
-const HELD: f64 = 0.85;
+/// The share of its throughput that a backend may lose in a test of the throttle, and under a throttle
+/// that has passed its test.
+const LOST_IN_TEST: f64 = 0.15;
+const LOST_LATER: f64 = 0.4;
 
-/// The throttle is removed if the backend's throughput drops below this share of its earlier level,
-/// even if throttling helped at first.
-const LOST: f64 = 0.6;
-
-/// A throttle that was just removed is restored if the backend's ratio of rejected to accepted
-/// requests then grows by more than this factor.
+/// A removed throttle is restored if the odds of a rejection grow by this factor.
 const RELAPSE: f64 = 3.0;
 
-/// The admitted share below which a throttle is removed in one step once the backend stops
-/// rejecting requests. Relaxing the throttle gradually from so low a share would take seconds.
-const DEEP: f64 = 0.2;
-
-/// How long to suspend throttling after a test shows that it does not help: `FIRST_PAUSE` the first
-/// time, and `LATER_PAUSE` after that. A large rise in demand ends the pause early.
-///
-/// The first pause is short because the first test is unreliable. It compares against the start of
-/// the fault, when the backend briefly served more than it can sustain.
+/// How long throttling is suspended after it has not helped. The first pause is short, because the first
+/// test compares against the start of the fault, when a backend serves more than it can sustain.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LATER_PAUSE: Duration = Duration::from_secs(30);
 
@@ -83,11 +72,9 @@ const LATER_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct OverloadCause {
     state: State,
-    /// Whether a traffic spike has been seen while the current throttle has been active. If so, the
-    /// throttle is removed once the spike is over.
+    /// Whether the throttle has met a traffic spike, with which it then ends.
     has_surged: bool,
-    /// The last time at which the backend was throttled, with its rejection rate and throughput at
-    /// that time. Used to detect whether removing the throttle made things worse.
+    /// When the backend was last throttled, and how it did then.
     throttled: Option<(Timestamp, Before)>,
     /// Whether errors count as rejections.
     pub(super) includes_errors: bool,
@@ -102,23 +89,18 @@ enum State {
     /// The backend is not throttled.
     #[default]
     Free,
-    /// A test is running to see whether a tighter throttle reduces the backend's rejections. The
-    /// throttle has been or is about to be tightened, and then stays unchanged until the effect is
-    /// known.
+    /// The throttle has been tightened, and stays unchanged until the effect is known.
     Testing {
         cut_at: Option<Timestamp>,
         before: Before,
     },
-    /// The backend is throttled, because load was confirmed as the cause of its rejections.
-    /// `accepted` is its throughput under the throttle, in requests per second.
+    /// Load is the confirmed cause. The backend serves `accepted` requests per second.
     Throttled { accepted: f64 },
-    /// Throttling is suspended until `until`, because it did not reduce the backend's rejections.
-    /// `wanted` is the demand at which throttling failed to help, in requests per second.
+    /// Throttling did not help at a demand of `wanted` requests per second.
     Paused { until: Timestamp, wanted: f64 },
 }
 
-/// A backend's rejection rate and throughput from before the throttle was tightened or removed.
-/// They are compared with later values to judge the effect of that change.
+/// How a backend did before its throttle was tightened or removed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Before {
     /// The share of requests that the backend rejected.
@@ -129,14 +111,12 @@ struct Before {
     pause: Duration,
 }
 
-/// The current statistics from which the controller judges whether throttling reduces a backend's
-/// overload responses.
+/// The statistics from which a throttle's effect is judged.
 pub(super) struct Statistics<'a> {
     pub(super) view: &'a FleetView,
     pub(super) metered: &'a Window,
     pub(super) suspects: &'a [Suspect],
-    /// The backend's recent demand and accepted requests, measured over the period that the
-    /// throttle normally uses.
+    /// The load over the throttle's normal period.
     pub(super) load: Load,
     pub(super) in_flight: &'a InFlight,
     pub(super) queue: QueueState,
@@ -154,9 +134,7 @@ impl Statistics<'_> {
         self.in_flight.as_sent(ended, self.now)
     }
 
-    /// Returns load statistics that will cause the throttle to be removed. They are the current
-    /// statistics, marked to say that overload is not confirmed as the cause of the backend's
-    /// rejections.
+    /// Returns the current load, marked so that the throttle is removed.
     fn not_by_load(&self) -> Load {
         Load {
             confirmed: false,
@@ -164,8 +142,7 @@ impl Statistics<'_> {
         }
     }
 
-    /// Looks back over longer and longer periods that end now, and returns the backend's load
-    /// statistics for the first period that satisfies `is_enough`.
+    /// Returns the load of the shortest recent period that `is_enough`.
     fn latest(&self, is_enough: impl Fn(&Load) -> bool) -> Option<Load> {
         let spans = (1..).map(|steps| LAG * steps);
         let spans = spans.take_while(|span| *span < self.load.span + LAG);
@@ -174,15 +151,13 @@ impl Statistics<'_> {
             .find(is_enough)
     }
 
-    /// Returns the backend's load statistics for the latest period without any overload response,
-    /// or `None` if there was such a response very recently.
+    /// Returns the load since the last rejection, unless that was very recent.
     fn calm(&self) -> Option<Load> {
         let spans = (3..=8).map(|steps| self.since(self.now - SPACING * steps));
         spans.take_while(|load| load.overloads() == 0).last()
     }
 
-    /// Returns the recent load if the backend is rejecting many requests across many URLs and
-    /// clients.
+    /// Returns the recent load if many URLs and clients are being rejected.
     fn overload(&self) -> Option<Load> {
         if !self.load.confirmed || self.load.overloads() < START_REJECTIONS {
             return None;
@@ -193,10 +168,7 @@ impl Statistics<'_> {
     }
 
     fn is_of_all(&self) -> bool {
-        let mut accused = Vec::new();
-        for pop in &self.view.pops {
-            outliers::merge(&mut accused, &pop.accused);
-        }
+        let mut accused = self.view.accused();
         let refusals =
             |one: &OutlierCandidate| one.window.total_since(Timestamp::default()).overloads;
         accused.retain(|one| refusals(one) > 1);
@@ -204,16 +176,15 @@ impl Statistics<'_> {
         let class = |one: &OutlierCandidate| (one.kind, one.level());
         accused.sort_by_cached_key(|one| (class(one), std::cmp::Reverse(refusals(one))));
         let mut classes = accused.chunk_by(|a, b| class(a) == class(b));
-        let is_of_few = classes.any(|worst| {
-            (1..=worst.len().min(MAX_OUTLIERS)).any(|few| self.others_fare_better(&worst[..few]))
+        let exception = classes.find_map(|worst| {
+            (1..=worst.len().min(MAX_OUTLIERS)).find_map(|few| self.confined_to(&worst[..few]))
         });
-        !(is_of_few && Exception::ThrottleFewSources.decides())
+        !exception.is_some_and(Exception::decides)
     }
 
-    /// Returns whether the `accused` are rejected clearly more often than all other requests.
-    fn others_fare_better(&self, accused: &[OutlierCandidate]) -> bool {
-        // Compare these URLs or clients with the remaining traffic only from their first rejection
-        // onwards, because their requests were not tracked before then.
+    /// Returns an exception if the `accused` are rejected clearly more often than all other requests.
+    fn confined_to(&self, accused: &[OutlierCandidate]) -> Option<Exception> {
+        // The accused are tracked only from their first rejection on.
         let first = accused.iter().filter_map(|one| one.window.slots().next());
         let first = first.map(|(slot, _)| slot_start(slot)).min();
         let from = first.unwrap_or_default().max(self.now - self.load.span);
@@ -221,24 +192,33 @@ impl Statistics<'_> {
         for pop in &self.view.pops {
             all += pop.total.total_since(from);
         }
-        // Count pending requests as accepted by the backend, however late their responses arrive.
-        // Rejections return immediately, so a request that is still pending was not rejected.
+        // Rejections return at once, so a pending request has been accepted.
         all.requests += self.in_flight.grown_since(from).max(0).unsigned_abs();
         let theirs = accused.iter().map(|one| one.window.total_since(from));
         let others = theirs.fold(all, Counts::saturating_sub);
         let refused = |counts: Counts| counts.overloads as f64 / counts.requests as f64;
-        // Require a large enough sample of requests from other URLs or clients. A small sample
-        // could contain no rejections by chance, even at an overloaded backend.
+        // A small sample of other requests may have no rejections by chance.
         let nats = -(others.requests as f64) * (1.0 - refused(all)).ln();
         // Any sample will do if the accused are new or small, and nobody else is rejected.
         let share: Option<f64> = accused.iter().map(OutlierCandidate::known_share).sum();
         let is_theirs = share.is_some_and(|share| share <= SMALL_PART) && others.overloads == 0;
-        let more_often = match accused[0].level() {
-            None => MORE_OFTEN,
-            Some(_) if share.is_some_and(|share| share < NEARLY_ALL) => GROUP_MORE_OFTEN,
-            Some(_) => return false,
+        let is_group = accused[0].level().is_some();
+        let slice = Slice {
+            axis: accused[0].axis(),
+            faults: Share::of(all.overloads - others.overloads, all.overloads),
+            rest: Share::of(others.overloads, others.requests),
+            stands_for_all: others.requests == 0
+                || !(nats >= DECIDES || is_theirs)
+                || (is_group && share.is_none_or(|share| share >= NEARLY_ALL)),
         };
-        (nats >= DECIDES || is_theirs) && more_often * refused(others) < refused(all)
+        let more_often = if is_group {
+            GROUP_MORE_OFTEN
+        } else {
+            MORE_OFTEN
+        };
+        locate(Action::Throttle, slice, |rest| {
+            more_often * rest.rate() >= refused(all)
+        })
     }
 }
 
@@ -259,22 +239,15 @@ impl OverloadCause {
             && Mechanism::ThrottleErrors.is_on();
     }
 
-    /// Returns the backend's load statistics from which to adjust the throttle, or `None` to leave
-    /// the throttle unchanged. `admission` is the share of requests that the throttle currently
-    /// admits.
+    /// Returns the load to which the throttle is adjusted, or `None` to leave it at `admission`.
     pub(super) fn load(&mut self, admission: f64, statistics: &Statistics<'_>) -> Option<Load> {
         let queue = &statistics.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
-        let is_too_deep =
-            admission < DEEP && statistics.calm().is_some() && Exception::ThrottleCalm.decides();
-        // Remove the throttle, because the traffic spike or burst of rejections that caused it is
-        // over. Also suspend throttling briefly, because the retries of rejected clients would look
-        // like another spike.
-        if is_too_deep
-            || (self.has_surged && !queue.is_in_demand && Exception::ThrottleSpikeOver.decides())
-        {
+        // Throttling is also suspended briefly, because the retries of rejected clients would look like
+        // another spike.
+        if self.has_surged && !queue.is_in_demand && Exception::ThrottleSpikeOver.decides() {
             self.state = State::paused(statistics.now + FIRST_PAUSE, &statistics.load);
-            self.throttled.take_if(|_| self.has_surged);
+            self.throttled = None;
             return Some(statistics.not_by_load());
         }
         if admission >= 1.0 {
@@ -291,9 +264,7 @@ impl OverloadCause {
         load
     }
 
-    /// Checks whether a throttle that was just removed must be restored, because the backend
-    /// rejects far more requests without it. If so, returns the load statistics from which to set
-    /// it.
+    /// Restores a throttle that was just removed, if the backend rejects far more without it.
     fn resume(&mut self, statistics: &Statistics<'_>) -> Option<Load> {
         let is_recent = |(at, _): &(Timestamp, Before)| statistics.now.since(*at) < FIRST_PAUSE;
         let (ended, before) = self.throttled.filter(is_recent)?;
@@ -340,13 +311,11 @@ impl State {
                     Some(true) => Self::Throttled { accepted },
                     // The throttle is already at its minimum, so it cannot be tightened further.
                     _ if admission <= MARGIN * FLOOR => refuted(),
-                    // The rejection rate rose despite the throttle. The backend is probably
-                    // spending more of its capacity on rejecting requests, so tighten the throttle
-                    // further and test again.
+                    // The backend probably spends its capacity on rejections, so try less traffic.
                     _ if before.has_worsened(&after) => {
                         return self.cut(after, accepted);
                     }
-                    _ if accepted >= HELD * before.accepted => {
+                    _ if !after.is_worse_than(before.accepted, LOST_IN_TEST) => {
                         return self.cut(after, before.accepted);
                     }
                     _ => refuted(),
@@ -356,13 +325,12 @@ impl State {
             Self::Throttled { accepted } if is_cut => {
                 let is_of_few = statistics.load.refused() >= START_SHARE && !statistics.is_of_all();
                 if is_of_few
-                    || (accepted_now < LOST * accepted
-                        && Exception::ThrottleLosesThroughput.decides())
+                    || (statistics.load.is_worse_than(accepted, LOST_LATER)
+                        && Exception::ThrottleNoEffect.decides())
                 {
                     return Some(not_by_load);
                 }
-                // Follow a rise in throughput slowly, because rates measured over one second are
-                // noisy.
+                // Rates over one second are noisy, so a rise is followed slowly.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
                 *self = Self::Throttled { accepted };
                 Some(statistics.calm().unwrap_or(statistics.load))
@@ -373,8 +341,7 @@ impl State {
             {
                 Some(not_by_load)
             }
-            // A throttle is active that this replica did not set, so another replica set it. Keep
-            // the throttle without first testing whether it helps.
+            // Another replica has set and tested this throttle.
             Self::Free | Self::Paused { .. } if is_cut => {
                 *self = Self::Throttled { accepted: 0.0 };
                 Some(statistics.load)
@@ -385,9 +352,7 @@ impl State {
             {
                 Some(load) => self.start(load, statistics),
                 None => {
-                    // Check whether throttling recently failed to help. If so, stay in the `Paused`
-                    // state while the backend still rejects any requests, so that a brief dip in
-                    // the rejection rate does not erase the record of that failure.
+                    // A brief dip in the rejections must not erase a failed test.
                     let has_failed =
                         matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
                     if !has_failed || statistics.load.overloads() == 0 {
@@ -399,10 +364,8 @@ impl State {
         }
     }
 
-    /// Starts throttling, as a test of whether less traffic reduces the backend's rejections.
-    /// During or just after a traffic spike, the throttle admits at least the normal request rate.
-    /// A limit based on the measured throughput would be too low at that time, because the backend
-    /// is still clearing the spike's backlog.
+    /// Starts the first test. After a spike, the throttle admits at least the normal request rate,
+    /// because a backend that clears its backlog seems to have too little throughput.
     fn start(&mut self, load: Load, statistics: &Statistics<'_>) -> Option<Load> {
         let usual = statistics
             .queue
@@ -414,9 +377,8 @@ impl State {
     }
 
     fn paused(until: Timestamp, load: &Load) -> Self {
-        // Record the current demand, because a large rise above this level ends the pause in
-        // throttling. Use at least the demand that the failover plan sends to this backend. A short
-        // sample may be low by chance, and normal traffic would then look like a rise.
+        // A large rise in demand ends the pause. The plan's figure is a floor, because a short sample
+        // may be low by chance.
         let wanted = load.per_second(load.wanted).max(load.directed.total());
         Self::Paused { until, wanted }
     }
@@ -439,6 +401,15 @@ impl State {
     }
 }
 
+impl Load {
+    /// Returns whether clients are worse off than when the backend served `accepted` requests per second.
+    /// A throttle cannot serve more than that, so only that much of the demand counts.
+    fn is_worse_than(&self, accepted: f64, tolerance: f64) -> bool {
+        let wanted = (accepted * self.span.as_secs_f64()).min(self.wanted as f64);
+        Goodput::new(wanted, self.accepted as f64).is_worse_than(Goodput::new(1.0, 1.0), tolerance)
+    }
+}
+
 impl Before {
     fn of(load: &Load) -> Self {
         Self {
@@ -448,15 +419,13 @@ impl Before {
         }
     }
 
-    /// Returns how long to wait after tightening the throttle before measuring the effect. The wait
-    /// grows with the backend's rejection rate, because it may still have a backlog of requests to
-    /// reject. Waiting then costs little, since few requests were being served.
+    /// Returns the wait before a test is measured. A backend that rejects much has a backlog to reject
+    /// first.
     fn settles_in(&self) -> Duration {
         LAG.div_f64((1.0 - self.refused).max(0.25))
     }
 
-    /// Returns whether tightening the throttle has reduced the backend's rejection rate, or `None`
-    /// if it is too early to tell. `age` is how long ago the throttle was tightened.
+    /// Returns whether a test that began `age` ago has reduced the rejections, if that is known yet.
     fn helps(&self, after: &Load, age: Duration) -> Option<bool> {
         let fallen = (self.refused / 2.0).min(2.0 * (MARGIN - 1.0));
         let nats = self.nats_for(fallen, after);
@@ -464,17 +433,14 @@ impl Before {
         (is_known || age > self.settles_in() + LONGEST_TEST).then_some(nats >= 0.0)
     }
 
-    /// Returns whether the backend's rejection rate in `after` exceeds the earlier rate in `self`
-    /// by more than chance can explain.
+    /// Returns whether the rejections have risen by more than chance can explain.
     fn has_worsened(&self, after: &Load) -> bool {
         after.overloads() >= START_REJECTIONS
-            && HELD * after.refused() > self.refused
+            && (1.0 - LOST_IN_TEST) * after.refused() > self.refused
             && self.nats_for(after.refused(), after) >= DECIDES
     }
 
-    /// Returns how strongly the observed `load` suggests that the backend's rejection rate has
-    /// changed to `refused`. The result is a log-likelihood ratio in nats. A positive value favours
-    /// the rate `refused`, and a negative value favours the earlier rate stored in `self`.
+    /// Returns the log-likelihood ratio by which `load` favours the rate `refused` over the earlier one.
     fn nats_for(&self, refused: f64, load: &Load) -> f64 {
         let now = refused.clamp(0.01, 0.99);
         let before = self.refused.clamp(0.01, 0.95);

@@ -1,24 +1,23 @@
 //! Follows the periods in which a backend accepts requests but responds to nobody.
 //!
-//! Such a silence may be a leader election or a database failover that is over in seconds, or it
-//! may be a dead region. Nobody can tell at first, so the breaker waits for its next trial, and
-//! later ramps up, only for about as long as the silence has lasted.
+//! Such a silence may be a database failover that is over in seconds, or a dead region. The breaker
+//! therefore waits for its next trial, and later ramps up, only for as long as the silence has lasted.
+//! Trials that can be resent cost their clients little, so they stay frequent.
 
 use std::{borrow::Cow, time::Duration};
 
-use super::{Observations, outage::FIRST_PAUSE};
+use super::{
+    Observations,
+    outage::{AGE_PARTS, FIRST_PAUSE},
+};
 use crate::{
     breaker::{Breaker, Circuit},
+    diagnosis::condition::NOTICED,
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
     rules::Exception,
     time::Timestamp,
-    verdict::FleetView,
-    window::Seen,
 };
-
-/// The shortest wait after which agents report a request as overdue.
-pub(super) const NOTICED: Duration = Duration::from_secs(1);
 
 /// A breaker that opens within this time after a silence is taken to have opened because of it.
 const AFTERMATH: Duration = Duration::from_secs(5);
@@ -32,6 +31,8 @@ pub(super) struct Stall {
     responded_at: Timestamp,
     /// The silence during which the fleet-wide breaker opened, or might soon open.
     silence: Option<Silence>,
+    /// Whether a trial that hangs can be resent to another region.
+    has_repeatable_trials: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -61,6 +62,7 @@ impl Stall {
         breaker: &Breaker,
         now: Timestamp,
     ) {
+        self.has_repeatable_trials = observed.wanting.iter().any(|one| one.idempotent > 0.0);
         // The clock may have jumped back.
         self.responded_at = self.responded_at.min(now);
         let served = observed.view.last_served().unwrap_or_default();
@@ -78,9 +80,16 @@ impl Stall {
         };
         let known = self.silence.filter(|silence| silence.began >= since);
         let from = self.responded_at.max(since);
-        self.silence = if queue.loses_callers_in_silence() || is_silent(observed.view, from, now) {
+        let ongoing = known.filter(|silence| silence.ended.is_none());
+        // A silence lasts for as long as the backend is wanted, even if its requests go elsewhere.
+        let is_avoided = ongoing.is_some() && observed.demand > Some(0.0);
+        let seen = observed.view.outcomes().seen_since(from);
+        let errors = seen.counts.failures.saturating_add(seen.counts.overloads);
+        let fails_quickly = errors.saturating_sub(seen.late) > seen.overdue;
+        let is_silent =
+            now.since(from) >= NOTICED && (seen.overdue > 0 || is_avoided) && !fails_quickly;
+        self.silence = if queue.loses_callers_in_silence() || is_silent {
             let is_recent = now.since(since) < BreakerPolicy::default().open_duration;
-            let ongoing = known.filter(|silence| silence.ended.is_none());
             ongoing.or(Some(Silence {
                 began: from.max(now - NOTICED),
                 ended: None,
@@ -129,9 +138,13 @@ impl Stall {
         let period = opens
             .since(silence.ended.unwrap_or(silence.began))
             .max(FIRST_PAUSE);
-        if period < policy.open_duration && Exception::ShortStall.decides() {
+        let frequent = self
+            .has_repeatable_trials
+            .then(|| AFTERMATH + period / AGE_PARTS);
+        let pause = period.min(frequent.unwrap_or(period));
+        if pause < policy.max_open_duration && Exception::ShortStall.decides() {
             let policy = policy.to_mut();
-            policy.max_open_duration = period;
+            policy.max_open_duration = pause;
             if silence.ended.is_none() {
                 // The backend may lose an early trial, which must not hold up the next for long.
                 policy.trial_timeout = policy.trial_timeout.min(2 * period);
@@ -148,15 +161,4 @@ impl Stall {
             policy.to_mut().ramp_duration = lasted;
         }
     }
-}
-
-/// Returns whether requests have become overdue since the backend's last response at `from`, and
-/// none has failed quickly.
-fn is_silent(view: &FleetView, from: Timestamp, now: Timestamp) -> bool {
-    let mut seen = Seen::default();
-    for pop in &view.pops {
-        seen += pop.total.seen_since(from);
-    }
-    let errors = seen.counts.failures.saturating_add(seen.counts.overloads);
-    now.since(from) >= NOTICED && seen.overdue > 0 && errors <= seen.late
 }

@@ -73,9 +73,7 @@ pub enum Return {
     Passed,
     /// No trial had a result.
     Untested,
-    /// The endpoint is slow, and may need traffic to become faster.
-    Cold,
-    /// The other endpoints do no better, or are overloaded.
+    /// Clients are worse off without the endpoint.
     Needed,
 }
 
@@ -121,7 +119,7 @@ impl Ejected {
     }
 
     fn is_helping(&self, peers: &Peers<'_>) -> bool {
-        peers.is_helped_at(&|pop| self.scope.includes(pop), &self.outlier)
+        peers.is_helped_by(&|pop| self.scope.includes(pop), &self.outlier)
     }
 
     /// Returns whether the endpoint stays in use despite `outlier`, because its siblings could not
@@ -135,14 +133,15 @@ impl Ejected {
 
 impl Ejections {
     /// Returns the table's endpoints, without those that the whole fleet avoids.
-    pub fn members(&self, table: &Table) -> Vec<Member> {
-        let members = table.endpoints().filter_map(|(key, _)| {
+    pub fn members(&self, table: &Table, now: Timestamp) -> Vec<Member> {
+        let members = table.endpoints().filter_map(|(key, entry)| {
             let known = self.endpoints.get(&key);
             let is_avoided = known.is_some_and(|one| one.is_out() && one.scope.is_everywhere);
             let since = known.map(|one| one.returned.unwrap_or(one.outlier.onset));
             (!is_avoided).then(|| Member {
                 key,
                 since: since.unwrap_or_default(),
+                is_new: entry.is_new(now),
             })
         });
         members.collect()
@@ -181,6 +180,12 @@ impl Ejections {
     ) -> Vec<(u64, Change)> {
         let mut changes = Vec::new();
         for (key, one) in &mut self.endpoints {
+            if one.is_out()
+                && one.trials.running.is_none()
+                && one.trials.passed + one.trials.failed == 0
+            {
+                peers.measure_again(&|pop| one.scope.pops.contains(pop), &mut one.outlier);
+            }
             if one.is_out() && !one.is_helping(peers) {
                 (one.returned, one.is_needed) = (Some(peers.now), true);
                 changes.push((*key, Change::Returned(Return::Needed)));
@@ -297,7 +302,7 @@ impl Ejections {
             .filter(|(key, one)| **key != outlier.key && one.is_out() && one.scope.overlaps(scope));
         let out = BTreeSet::from_iter(out.map(|(key, _)| *key));
         let mut used = peers.seen(&|pop| scope.includes(pop));
-        used.retain(|seen| seen.is_active(outlier.onset) && !out.contains(&seen.key));
+        used.retain(|seen| seen.is_active(outlier.onset) && !out.contains(&seen.member.key));
         may_eject(
             out.len(),
             out.len() + used.len(),

@@ -6,13 +6,13 @@
 //! faults suffice at any request rate.
 //!
 //! A late response is better than an error. Slow siblings therefore do not excuse an endpoint's
-//! failures, and a failing sibling is no reason to eject an endpoint that is merely slow.
+//! failures, and failing endpoints are ejected before slow ones.
 
 pub(super) mod counts;
 mod review;
 mod significance;
 
-use std::{cell::LazyCell, cmp::Reverse, collections::BTreeSet, fmt, time::Duration};
+use std::{cmp::Reverse, fmt, time::Duration};
 
 use self::counts::Seen;
 use super::{
@@ -21,7 +21,12 @@ use super::{
 };
 use crate::{
     PopId, Timestamp,
-    diagnosis::comparison::Share,
+    controller::Opening,
+    diagnosis::{
+        comparison::Share,
+        locate::{Action, Axis, Slice, from_rate, locate},
+    },
+    outliers::SILENT_FOR,
     rules::{Exception, Overruled},
     traffic::{End, Fault, Table, WINDOW},
 };
@@ -37,10 +42,6 @@ const LEAST_SLOW_SHARE: f64 = 0.5;
 /// The lowest share of faults for which operators are told why an endpoint is not ejected.
 const NOTABLE_SHARE: f64 = 0.03;
 
-/// An endpoint has recovered if it has been without a fault for as many requests as used to bring
-/// this many faults.
-const RECOVERED_AFTER: f64 = 5.0;
-
 /// The number of faults in a row after which an endpoint counts as serving nothing.
 const NOTHING_AFTER: u32 = 16;
 
@@ -49,9 +50,8 @@ const NOTHING_AFTER: u32 = 16;
 const MAX_COMPARED: usize = 8;
 const MAX_PERIODS: usize = 3;
 
-/// The number of clients that shows that rejections are not the rate limits of a few clients, unless
-/// `consecutive_failures` is lower. More would not fit among an endpoint's remembered faults.
-const MAX_CLIENTS_NEEDED: usize = 8;
+/// With session affinity, the faults of this many clients may be their own, such as a rate limit.
+const FEW_CLIENTS: usize = 4;
 
 /// This many faults within `BURST` raise a suspicion, although they cannot eject the endpoint yet.
 /// At such a rate, the faults that can will arrive before the agents have answered.
@@ -65,6 +65,8 @@ pub struct Member {
     pub key: u64,
     /// The end of the endpoint's last ejection. Earlier faults are ignored.
     pub since: Timestamp,
+    /// Whether the endpoint has only just been added or restarted.
+    pub is_new: bool,
 }
 
 /// A backend's endpoints, and what is known about their requests.
@@ -80,6 +82,8 @@ pub struct Peers<'a> {
     pub has_affinity: bool,
     /// The backend's requests in flight, or 0 if they are unknown.
     pub in_flight: u64,
+    /// The share of the demand that the backend's throttle or concurrency limit admits.
+    pub admission: f64,
     /// The current time.
     pub now: Timestamp,
 }
@@ -188,7 +192,12 @@ impl<'a> Peers<'a> {
     pub fn measure(&self, key: u64) -> Outlier {
         let dead = Outlier::dead(key, self.now);
         let since = self.now - WINDOW;
-        let seen = Seen::of(self.table, Member { key, since }, &|_| true, self.now);
+        let member = Member {
+            key,
+            since,
+            is_new: false,
+        };
+        let seen = Seen::of(self.table, member, &|_| true, self.now);
         let measured = seen.and_then(|seen| {
             let onset = seen.first_fault()?;
             let own = seen.at_best(onset);
@@ -223,6 +232,7 @@ impl<'a> Peers<'a> {
             });
             outliers.extend(failing);
         }
+        outliers.sort_by_key(|one| one.reason == EjectionReason::SlowerThanSiblings);
         outliers
     }
 
@@ -267,7 +277,7 @@ impl<'a> Peers<'a> {
                     exception => exception,
                 };
                 Some(NearMiss {
-                    key: own.key,
+                    key: own.member.key,
                     own: whole(lately),
                     exception,
                 })
@@ -285,7 +295,9 @@ impl<'a> Peers<'a> {
         overruled: &mut Overruled,
     ) -> Option<Outlier> {
         // An address may exist at some POPs only, whose own faults must not count against it.
-        let siblings = all.iter().filter(|other| other.key != own.key);
+        let siblings = all
+            .iter()
+            .filter(|other| other.member.key != own.member.key);
         let siblings = Vec::from_iter(siblings.filter_map(|other| other.at_pops_of(own)));
         let compare = |period| self.compare(own, period, &siblings, successes, overruled);
         periods.into_iter().find_map(compare)
@@ -332,14 +344,6 @@ impl<'a> Peers<'a> {
         if are_rare && periods.is_empty() {
             overruled.by(Exception::RareFaults);
         }
-        let served_since = LazyCell::new(|| seen.served_since_last_fault());
-        let has_recovered = periods.iter().any(|Period { own, .. }| {
-            let rate_before = own.bad / (own.all - *served_since).max(own.bad);
-            *served_since * rate_before >= RECOVERED_AFTER
-        });
-        if has_recovered && overruled.by(Exception::Recovered) {
-            return Vec::new();
-        }
         periods.sort_by(|a, b| b.surprise.total_cmp(&a.surprise));
         periods.truncate(MAX_PERIODS);
         periods
@@ -355,44 +359,33 @@ impl<'a> Peers<'a> {
     ) -> Option<Outlier> {
         let faults = seen.faults_from(onset);
         let reason = reason_for(faults);
-        // All requests of a client over its rate limit go to one endpoint if there is affinity.
-        if self.has_affinity && reason == EjectionReason::RefusesMoreOften {
-            let clients = BTreeSet::from_iter(faults.iter().map(|fault| fault.client));
-            let needed = self.settings.consecutive_failures as usize;
-            if clients.len() < needed.min(MAX_CLIENTS_NEEDED)
-                && overruled.by(Exception::RateLimitedClients)
-            {
-                return None;
-            }
-        }
-        let is_merely_slow = reason == EjectionReason::SlowerThanSiblings
-            && successes == Successes::Known
-            && seen.tally(onset).served > 0;
-        // A flaky sibling may have had no error in a short period.
-        let starts = [onset, self.now - WINDOW];
-        let is_failing =
-            |other: &Seen<'_>| starts.iter().any(|from| fails_more(other, seen, *from));
-        let is_worse = |other: &Seen<'_>| {
-            is_merely_slow && is_failing(other) && Exception::SiblingFailsMore.is_on()
+        let is_known = successes == Successes::Known;
+        let is_spared = |overruled: &mut Overruled| {
+            let is_slow = reason == EjectionReason::SlowerThanSiblings;
+            (is_slow && Opening::for_slowness(seen.condition(onset), true).is_overruled(overruled))
+                || self
+                    .of_few_clients(seen, faults, own)
+                    .is_some_and(|rule| overruled.by(rule))
         };
-        let compared = siblings.iter().filter(|other| !is_worse(other));
-        let rest = significance::better_siblings(seen, own, compared, onset, successes);
+        if is_known && is_spared(overruled) {
+            return None;
+        }
+        let rest = significance::better_siblings(seen, own, siblings.iter(), onset, successes);
         if rest.is_none() {
             let others = counts::sum(siblings.iter().map(|other| other.at_worst(onset)));
             let are_alike = others.all > 0.0 && !is_clearly_worse(own, others);
             if overruled.by_any([
-                (Exception::SiblingFailsMore, siblings.iter().any(is_worse)),
                 (Exception::SiblingsAlike, are_alike),
                 (Exception::MayBeChance, !are_alike),
             ]) {
                 return None;
             }
         }
-        if successes == Successes::Known && reason.mechanism().is_some_and(|one| !one.is_on()) {
+        if is_known && reason.mechanism().is_some_and(|one| !one.is_on()) {
             return None;
         }
         Some(Outlier {
-            key: seen.key,
+            key: seen.member.key,
             reason,
             onset,
             at: self.now,
@@ -402,21 +395,24 @@ impl<'a> Peers<'a> {
             latency: seen.latency(onset),
         })
     }
+
+    /// Returns an exception if the `faults` belong to a few clients that affinity keeps at the endpoint.
+    /// Without affinity, a client's own faults are spread over all endpoints.
+    fn of_few_clients(&self, seen: &Seen<'_>, faults: &[Fault], own: Share) -> Option<Exception> {
+        let few = FEW_CLIENTS.min(self.settings.consecutive_failures as usize - 1);
+        let clients = self
+            .has_affinity
+            .then(|| faults.iter().map(|fault| fault.client))?;
+        let (mut slice, _) = Slice::of_worst(Axis::Client, clients, few, own);
+        slice.stands_for_all =
+            seen.in_a_row() >= NOTHING_AFTER && !seen.has_served_since(self.now - SILENT_FOR);
+        locate(Action::Eject, slice, from_rate(LEAST_SHARE))
+    }
 }
 
 /// Returns whether `own` has clearly more faults than `others`, which serve requests.
 fn is_clearly_worse(own: Share, others: Share) -> bool {
     others.all > others.bad && own.rate() > MORE_OFTEN * others.rate()
-}
-
-/// Returns whether `one` has had many errors since `from`, and clearly more than `other`.
-fn fails_more(one: &Seen<'_>, other: &Seen<'_>, from: Timestamp) -> bool {
-    let rate = |seen: &Seen<'_>| {
-        let tally = seen.tally(from);
-        f64::from(tally.errors()) / f64::from(tally.requests().max(1))
-    };
-    let own = rate(one);
-    own >= LEAST_SHARE && own > MORE_OFTEN * rate(other)
 }
 
 const fn whole(share: Share) -> (u32, u32) {

@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{End, Evidence, Failure, Outcome, Passed};
 use crate::{
     BreakerPolicy, Timestamp,
-    rules::{Exception, Mechanism, Overruled},
+    diagnosis::{
+        comparison::Share,
+        locate::{Action, Axis, CONFIRMED_BY, OF_ALL_FAULTS, Slice, from_rate, locate},
+    },
+    rules::{Exception, Mechanism},
 };
 
 /// The minimum number of other requests that must have been served during a kind's failures.
@@ -31,9 +35,6 @@ const LEAST_URLS: usize = 3;
 /// The number of failures after which a kind that has left another region leaves this one too. It is
 /// small, so that the kind returns before it opens the breaker of a standby.
 const AGAIN_AFTER: usize = 3;
-
-/// The number of failures that must remain without the worst agent, client or endpoint.
-const LEAST_WITHOUT: usize = 2;
 
 /// What the rule needs to know besides the evidence.
 #[derive(Debug, Clone, Copy)]
@@ -178,28 +179,28 @@ impl Evidence {
     /// an endpoint is left out only if the backend has others.
     fn is_widespread(&self, suspect: &Suspect<'_>, rule: &Rule<'_>) -> bool {
         let since = suspect.failures[0].all.served;
-        let least = rule.fleet.map_or(0, |_| LEAST_WITHOUT);
-        let rate = rule.policy.failure_rate_threshold;
-        let still_fails = |rest| rest >= least && reaches(rest, suspect.passed, rate);
-        let (_, other_agents) = suspect.without_worst(|outcome| Some(outcome.agent));
-        let (client, other_clients) = suspect.without_worst(|outcome| Some(outcome.client));
-        let (endpoint, other_endpoints) =
-            suspect.without_worst(|outcome| Some(outcome.endpoint).filter(|known| *known != 0));
-        !Overruled::default().by_any([
-            (
-                Exception::KindOneAgent,
-                rule.fleet.is_some() && !still_fails(other_agents),
-            ),
-            (
-                Exception::KindOneClient,
-                self.clients.has_other(client, since) && !still_fails(other_clients),
-            ),
-            (
-                Exception::KindOneEndpoint,
-                self.endpoints.has_other(endpoint, since)
-                    && other_endpoints < LEAST_WITHOUT.max(suspect.failures.len() / 4),
-            ),
-        ])
+        let failures = suspect.failures.len() as u64;
+        let passed = suspect.passed.served + suspect.passed.troubled;
+        let worst = |axis, source: fn(&Outcome) -> u64, requests| {
+            let sources = suspect.failures.iter().map(|one| source(&one.outcome));
+            Slice::of_worst(axis, sources, 1, Share::of(failures, requests))
+        };
+        let (mut agent, _) = worst(Axis::Agent, |one| one.agent, failures + passed);
+        agent.stands_for_all = rule.fleet.is_none();
+        let (mut client, key) = worst(Axis::Client, |one| one.client, failures + passed);
+        client.stands_for_all = !self.clients.has_other(key, since);
+        let (mut endpoint, key) = worst(Axis::Endpoint, |one| one.endpoint, failures);
+        endpoint.stands_for_all = key == 0 || !self.endpoints.has_other(key, since);
+        endpoint.rest.all = failures as f64;
+        // An agent moves only its own requests, so it needs no second client to confirm a failure.
+        let least = rule.fleet.map_or(0.0, |_| CONFIRMED_BY);
+        let still_fails = |rest: Share| {
+            rest.bad >= least && rest.bad >= rule.policy.failure_rate_threshold * rest.all
+        };
+        let exception = locate(Action::MoveKind, agent, still_fails)
+            .or_else(|| locate(Action::MoveKind, client, still_fails))
+            .or_else(|| locate(Action::MoveKind, endpoint, from_rate(OF_ALL_FAULTS)));
+        !exception.is_some_and(Exception::decides)
     }
 
     /// Returns whether the requests of no suspected kind were served while `suspect` failed.
@@ -232,17 +233,6 @@ impl Rule<'_> {
 }
 
 impl Suspect<'_> {
-    /// Returns the source with the most failures, and the number of all other failures.
-    fn without_worst(&self, source: impl Fn(&Outcome) -> Option<u64>) -> (u64, usize) {
-        let mut counts = BTreeMap::<u64, usize>::new();
-        for source in self.failures.iter().filter_map(|one| source(&one.outcome)) {
-            *counts.entry(source).or_default() += 1;
-        }
-        let worst = counts.into_iter().max_by_key(|(_, count)| *count);
-        let (worst, count) = worst.unwrap_or_default();
-        (worst, self.failures.len() - count)
-    }
-
     fn failing(&self, rule: &Rule<'_>) -> Option<Failing> {
         let (end, count) = if self.is_group {
             (End::MovedGroup, 2 * rule.volume())

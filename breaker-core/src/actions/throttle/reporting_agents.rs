@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use super::LONGEST;
 use crate::{
+    diagnosis::{
+        comparison::Share,
+        locate::{Action, Axis, Slice, locate},
+    },
     evidence::Suspect,
     time::Timestamp,
     verdict::{FleetView, PopView},
     window::{Counts, Window},
 };
 
-/// A backend is throttled only if at least this share of its requests gets overload responses. The
-/// agent or POP with the most overload responses is not counted, so that one broken network path
-/// cannot throttle all other agents.
+/// The share of rejections that a throttle needs without the worst agent or POP.
 const CONFIRMED: f64 = 0.02;
 
 /// The period within which other agents must also see overload responses for an overload to count
@@ -21,8 +23,7 @@ const CONFIRMED: f64 = 0.02;
 /// miss their reports.
 const CONFIRMED_WITHIN: Duration = Duration::from_millis(2500);
 
-/// Returns a POP's request outcomes since `from`, without those of the `suspects`: agents whose
-/// failures no other agent confirms.
+/// Returns a POP's outcomes since `from`, without those of the `suspects`.
 pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> Counts {
     let mut counts = pop.total.total_since(from);
     for witness in &pop.worst {
@@ -34,9 +35,8 @@ pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> C
     counts
 }
 
-/// Returns whether more than one agent or POP sees that a backend is overloaded. The check ignores
-/// the worst agent or POP, and looks for overload responses among the others. No such confirmation
-/// is needed if one agent has been the backend's only user for a while.
+/// Returns whether the rejections are not confined to one agent or POP. An agent that has been the
+/// backend's only user for a while needs no confirmation.
 pub(super) fn confirmed(
     view: &FleetView,
     metered: &Window,
@@ -55,11 +55,16 @@ pub(super) fn confirmed(
     let limited = metered.total_since(from).overloads;
     let overloads = rest.overloads.saturating_add(limited);
     let tried = rest.requests.saturating_add(limited);
-    overloads > 0 && overloads as f64 >= CONFIRMED * tried as f64
+    let all = pops.iter().map(|pop| pop.total.total_since(from).overloads);
+    let all = all.fold(limited, u64::saturating_add);
+    let slice = Slice {
+        rest: Share::of(overloads, tried),
+        ..Slice::without_successes(Axis::Agent, all.saturating_sub(overloads), all)
+    };
+    all > 0 && locate(Action::Throttle, slice, |rest| rest.rate() >= CONFIRMED).is_none()
 }
 
-/// Sums the request outcomes since `from`, leaving out the POP with the most overload responses. If
-/// there is only one POP, leaves out its agent with the most overload responses instead.
+/// Sums the outcomes since `from` without the worst POP, or without the only POP's worst agent.
 fn without_worst(pops: &[&PopView], from: Timestamp) -> Counts {
     let seen: Vec<Counts> = pops.iter().map(|p| p.total.total_since(from)).collect();
     let agents = |pop: &&PopView| -> Vec<Counts> {

@@ -6,26 +6,18 @@
 
 use super::{LEAST_SHARED, Outlier, OutlierCandidate, OutlierKind};
 use crate::{
+    diagnosis::locate::{Action, Axis, OF_ALL_FAULTS, Slice, from_rate, locate},
     evidence::Rule,
     shed::ShedKey,
     time::Timestamp,
     window::{SLOT, Window},
 };
 
-/// The marker that distinguishes a failing endpoint from a failing client, because agents report
-/// both in the same format. It is stored in the upper 32 bits of the endpoint's hash.
+/// The upper 32 bits of an endpoint's hash, which distinguish it from a client.
 const MARK: u64 = u32::from_be_bytes(*b"endp") as u64;
 
-/// Thresholds for deciding that a whole backend is failing, and not just one of its endpoints. The
-/// remaining endpoints together must have at least `SIBLINGS_FAIL` failures. They must also have
-/// one failure for every `OWN_FOR_ONE` failures of the worst endpoint: for example, 5 if the worst
-/// endpoint has 20.
-const SIBLINGS_FAIL: u64 = 2;
-const OWN_FOR_ONE: u64 = 4;
-
 impl OutlierCandidate {
-    /// Creates an entry that tracks one endpoint's `failures`, to check whether that endpoint alone
-    /// causes the backend's failures. `key` identifies the endpoint and is the same at every agent.
+    /// Creates the entry for an endpoint's `failures`. `key` is the same at every agent.
     pub fn endpoint(key: ShedKey, failures: Window) -> Self {
         Self {
             kind: OutlierKind::Caller,
@@ -36,23 +28,20 @@ impl OutlierCandidate {
         }
     }
 
-    pub(super) const fn is_endpoint(&self) -> bool {
+    pub(crate) const fn is_endpoint(&self) -> bool {
         self.hash >> 32 == MARK
     }
 }
 
 impl Outlier {
-    /// Returns whether a backend's failures are blamed on one endpoint, as opposed to a URL or
-    /// client. `requests` is 0 for an endpoint, because only an endpoint's failures are counted,
-    /// not its requests.
+    /// Returns whether this is an endpoint, of which only the failures are counted.
     pub(crate) const fn is_endpoint(&self) -> bool {
         self.requests == 0
     }
 }
 
-/// Returns the endpoint that accounts for nearly all failed requests since the failures began, if
-/// there is one. `seen` holds all of the backend's outcomes.
-pub(crate) fn blame_endpoint(
+/// Returns the endpoint to which the failures in `seen` are confined, if any.
+pub(super) fn blame_endpoint(
     rule: &Rule,
     seen: &Window,
     accused: &[OutlierCandidate],
@@ -65,8 +54,8 @@ pub(crate) fn blame_endpoint(
         .map(|one| rule.bad_of(one.window.total_since(score.onset - SLOT)))
         .max()?
         .min(score.bad);
-    let of_siblings = score.bad - bad;
-    (bad > of_siblings && of_siblings < SIBLINGS_FAIL.max(bad / OWN_FOR_ONE)).then_some(Outlier {
+    let slice = Slice::without_successes(Axis::Endpoint, bad, score.bad);
+    locate(Action::OpenBreaker, slice, from_rate(OF_ALL_FAULTS)).map(|_| Outlier {
         kind: OutlierKind::Caller,
         requests: 0,
         bad,

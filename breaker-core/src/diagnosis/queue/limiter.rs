@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{Elsewhere, FULL_FOR, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
 use crate::{
+    effect::Goodput,
     rules::{Exception, Mechanism},
     shed::{Mix, Priority},
     time::Timestamp,
@@ -37,6 +38,9 @@ const WORTH_MOVING: f64 = 1.0;
 /// A backend with a long queue counts as overloaded only if it still serves at least this share of
 /// its baseline rate. With lower throughput, it has probably slowed down or stalled instead.
 const WORKING: f64 = 0.5;
+
+/// The share of its throughput that a backend may lose under the limit.
+const LOST: f64 = 0.4;
 
 /// The period, in seconds, over which a backend's response rate is averaged to estimate its
 /// capacity.
@@ -142,17 +146,7 @@ impl Limiter {
         if is_late && answers_queued {
             self.overloaded_at = Some(now);
         }
-        // Decide whether the backend is slow without having a queue. Never conclude this while it
-        // may be receiving another region's failover traffic, because such traffic can hide a queue
-        // just as a traffic spike can.
-        let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
-            _ if has_no_queue
-                && terms.latency_target.is_none()
-                && Exception::ThrottleNoQueue.decides() =>
-            {
-                State::Free
-            }
             State::Free if is_late => self.limited(&queue, now),
             State::Free => State::Free,
             State::Limited { .. }
@@ -292,6 +286,8 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
+        let lasted = now.since(since).as_secs_f64();
+        let after = Goodput::new(served * lasted, queue.outflow() * lasted);
         // Lift the rate limit if it has lowered the backend's throughput without removing the
         // delay. Require recent responses, because a silent backend may simply have been sent too
         // few requests. Count abandoned requests as throughput, because the backend works on those
@@ -299,8 +295,8 @@ impl Limiter {
         if is_queued
             && queue.is_answering
             && shows(since)
-            && queue.outflow() < 0.6 * served
-            && Exception::ThrottleStillSlow.decides()
+            && after.is_worse_than(Goodput::new(1.0, 1.0), LOST)
+            && Exception::ThrottleNoEffect.decides()
         {
             self.tolerated = 1.5 * queue.latency;
             return State::Free;

@@ -42,11 +42,6 @@ const LOADED_LEAVING_SHARE: f64 = 0.1;
 /// A queue is attributed to a traffic spike if it appears within this time after the spike.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
-/// The age ratio for deciding that a served request has overtaken one that is still waiting. The
-/// served request's age must be below this share of the waiting request's age. The share is below 1
-/// to allow for imprecise timing.
-const YOUNGER: f64 = 0.9;
-
 /// A rise in demand counts as a real traffic spike only while less than this share of clients gives
 /// up. Above that share, the rise could be those clients' retries.
 const FEW_LEAVE: f64 = 0.2;
@@ -66,10 +61,6 @@ pub struct QueueMonitor {
     leaving: Mean,
     writes_leaving: Mean,
     lost: Mean,
-    overtaken: Mean,
-    /// The time at which the newest answered request was sent. Older requests that are still
-    /// waiting have been overtaken, and so are probably not in a queue.
-    newest_answered: Timestamp,
     /// A decaying histogram of the latencies of recent responses.
     latest: [f32; BUCKETS],
     /// The weight that one artificial response still has in the `latest` latency histogram.
@@ -109,8 +100,7 @@ impl QueueMonitor {
             leaving: Mean::default(),
             writes_leaving: Mean::default(),
             lost: Mean::default(),
-            overtaken: Mean::default(),
-            newest_answered: Timestamp::default(),
+
             latest: [0.0; BUCKETS],
             assumed_response: 0.0,
             patience: ClientTimeout::default(),
@@ -203,8 +193,7 @@ impl QueueMonitor {
         let counted = answered + writes_left;
         self.writes_leaving
             .add(writes_left, counted, (-counted / latest).exp());
-        let overtaken = self.count_overtaken(&gave_up, waits);
-        self.overtaken.add(overtaken, left, (-ended / latest).exp());
+
         let lost = waits.left.total() as f64;
         let all = answered + lost;
         self.lost.add(lost, all, (-all / LOSES_SAMPLE).exp());
@@ -227,17 +216,6 @@ impl QueueMonitor {
         self.measure(waits, now);
         self.learn(&waits.answered, passed);
         self.state
-    }
-
-    /// Counts the requests in `gave_up` that were abandoned although a request sent later got a
-    /// response. Such requests were probably not stuck in a queue.
-    fn count_overtaken(&mut self, gave_up: &Ages, waits: &Waits) -> f64 {
-        if let Some(wait) = waits.answered.shortest() {
-            let sent = waits.answered_at.unwrap_or(self.at) - Duration::from_secs_f64(wait);
-            self.newest_answered = self.newest_answered.max(sent);
-        }
-        let age = self.at.since(self.newest_answered).as_secs_f64();
-        gave_up.longer_than(age / YOUNGER).total() as f64
     }
 
     /// Returns whether the backend has stalled, meaning that it has sent no response for a long
@@ -291,7 +269,7 @@ impl QueueMonitor {
             // Compute the share of requests that got no response. Leave out the first two such
             // requests, because so few prove nothing.
             lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
-            overtaken: self.overtaken.sum / (self.overtaken.weight + 1.0),
+
             latency: response_time.max(silent),
             usual,
             delay: quick.unwrap_or_default().max(silent),

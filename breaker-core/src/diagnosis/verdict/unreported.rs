@@ -89,12 +89,6 @@ fn served(
     (expected - reported.requests as f64) * without_failure
 }
 
-/// Returns whether a fault's start time (`onset`) is so recent that some agents may not have
-/// reported any outcomes since then.
-pub(super) fn is_recent(onset: Timestamp, pops: &[&PopView], now: Timestamp) -> bool {
-    now.since(onset) < REPORTED_WITHIN && pops.iter().any(|pop| pop.heard < now)
-}
-
 /// Returns whether the backend's traffic began so recently that some POPs may not have reported
 /// yet, for example just after a failover. POPs that see only successes report later than those
 /// with failures, and could still change the verdict.

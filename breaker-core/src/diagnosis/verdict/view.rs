@@ -3,18 +3,16 @@
 
 use super::HEARD_SHARE;
 use crate::{
-    evidence::{Baseline, Rule},
+    evidence::{Baseline, Rule, TripReason},
     ids::{AgentId, PopId},
     outcome::FailureCounts,
-    outliers::{self, OutlierCandidate},
+    outliers::{self, OutlierCandidate, OutlierKind},
     policy::BreakerPolicy,
     time::Timestamp,
-    window::{Window, slot_start},
+    window::Window,
 };
 
-/// The maximum number of agents per POP that are examined when searching for the POP's worst agent.
-/// Each examination evaluates the whole POP again without that agent, so only the agents with the
-/// worst results are examined.
+/// The agents per POP that are examined to find its worst one. Each needs the POP to be scored again.
 const COMPARED: usize = 16;
 
 /// One agent's outcomes, kept separately so that they can be subtracted from a POP's total.
@@ -43,12 +41,10 @@ pub struct PopView {
     /// `total`. Each replica adds at most one agent per rule (failures, overload, slow calls). An
     /// agent that moved between replicas has a single merged entry.
     pub worst: Vec<AgentView>,
-    /// The time up to which four fifths of the POP's agents have reported their outcomes. Later
-    /// counts may be incomplete. Set by [`PopView::heard`].
+    /// The time up to which four fifths of the agents have reported. See [`PopView::heard`].
     pub heard: Timestamp,
-    /// The time up to which at least a quarter of the POP's failure-free agents have reported their
-    /// outcomes. That many reports are enough to show whether the backend still serves requests.
-    /// Set by [`PopView::partly_heard`].
+    /// The time up to which a quarter of the failure-free agents have reported. See
+    /// [`PopView::partly_heard`].
     pub partly_heard: Timestamp,
     /// The number of connected agents, with or without traffic, or 0 if unknown.
     pub connected: u32,
@@ -108,9 +104,7 @@ impl PopView {
             .collect();
         accused.sort_by_key(|(agent, _)| *agent);
         accused.dedup_by_key(|(agent, _)| *agent);
-        // Record a POP's only agent by name even if it has no failures. If the agent reconnects to
-        // another replica, the name lets its outcomes from both replicas be merged, instead of
-        // looking like those of two different agents.
+        // An only agent is always named, or it would look like two after moving to another replica.
         if let (1, &[alone]) = (count, agents) {
             accused = vec![alone];
         }
@@ -164,15 +158,13 @@ impl PopView {
         self.failures += other.failures;
     }
 
-    /// Returns whether the POP has several connected agents, but only one of them sends requests to
-    /// the backend.
+    /// Returns whether only one of the POP's several agents sends requests to the backend.
     pub(super) const fn has_single_reporter(&self) -> bool {
         self.agents == 1 && self.connected > 1
     }
 }
 
-/// Returns the timestamp that would be at index `earlier` if `times` were sorted in ascending
-/// order.
+/// Returns the time that has `earlier` of the `times` before it.
 fn nth(times: &mut [Timestamp], earlier: usize) -> Option<Timestamp> {
     (earlier < times.len()).then(|| *times.select_nth_unstable(earlier).1)
 }
@@ -249,15 +241,34 @@ impl FleetView {
             .max()
     }
 
-    /// Returns the latest time at which a request turned out to be slow.
-    pub(crate) fn last_slow(&self) -> Option<Timestamp> {
-        let last = |pop: &PopView| pop.total.seen().rfind(|(_, seen)| seen.as_slow().slow > 0);
-        let slots = self.pops.iter().filter_map(last);
-        slots.map(|(index, _)| slot_start(index)).max()
+    /// Returns whether the slow calls since `from` are those of one client.
+    pub fn is_slow_for_one_client(&self, from: Timestamp) -> bool {
+        let mut clients = self.accused();
+        clients.retain(|one| one.kind == OutlierKind::Caller && !one.is_endpoint());
+        let rule = Rule::new(
+            TripReason::SlowCallRate,
+            &BreakerPolicy::default(),
+            self.baseline,
+        );
+        rule.and_then(|rule| outliers::blame(&rule, &self.outcomes(), &clients, from, from))
+            .is_some()
     }
 
-    /// Adds the outcomes and agent counts that another control-plane replica has collected for the
-    /// same backend.
+    /// Returns the outcomes of all POPs together.
+    pub(crate) fn outcomes(&self) -> Window {
+        Window::sum(self.pops.iter().map(|pop| &pop.total))
+    }
+
+    /// Returns the URLs, clients and endpoints whose requests are failing at any POP.
+    pub(crate) fn accused(&self) -> Vec<OutlierCandidate> {
+        let mut accused = Vec::new();
+        self.pops
+            .iter()
+            .for_each(|pop| outliers::merge(&mut accused, &pop.accused));
+        accused
+    }
+
+    /// Adds another replica's view of the same backend.
     pub fn merge(&mut self, other: &Self) {
         for view in &other.pops {
             match self.pops.iter_mut().find(|p| p.pop == view.pop) {

@@ -39,8 +39,7 @@ impl Table {
         let entry = self.entry(subject, attempt.is_fault(), attempt.at);
         if let Some(record) = entry.and_then(|entry| entry.record(pop)) {
             record.count(second(attempt.at), Tally::of(attempt, 1));
-            let to = Some((attempt.client, attempt.url));
-            record.note(attempt.served_at(), to, attempt.fault().as_slice());
+            record.note(attempt.served_at(), attempt.fault().as_slice());
         }
     }
 
@@ -60,7 +59,7 @@ impl Table {
         let matters = has_faults || now.since(row.last) < WINDOW || entry.pop(pop).is_some();
         if matters && let Some(record) = entry.record(pop) {
             record.spread(row, second(now - WINDOW));
-            record.note(row.last_served, row.served_to, &row.faults);
+            record.note(row.last_served, &row.faults);
         }
     }
 
@@ -86,6 +85,13 @@ impl Table {
                 .retain(|(at, _)| *at >= slot_of(now - HISTORY));
             now.since(entry.used) < HISTORY
         });
+    }
+
+    /// Records that an agent counts the endpoint with this `key` as new.
+    pub fn mark_new(&mut self, key: u64, now: Timestamp) {
+        if let Some(entry) = self.0.get_mut(&Subject::Endpoint(key)) {
+            entry.new_at = Some(now);
+        }
     }
 
     /// Drops everything that is known about a subject.
@@ -160,9 +166,17 @@ pub struct Entry {
     first: Option<Timestamp>,
     /// The age of the oldest attempt in the latest row, when that row arrived.
     delay: Duration,
+    /// When an agent last said that the endpoint is new.
+    new_at: Option<Timestamp>,
 }
 
 impl Entry {
+    /// Returns whether the endpoint has only just been added or restarted, according to a recent report.
+    pub fn is_new(&self, now: Timestamp) -> bool {
+        self.new_at
+            .is_some_and(|at| now.since(at) < SHORTEST_PERIOD)
+    }
+
     /// Returns the endpoint's address, if an agent has reported it.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
@@ -218,7 +232,6 @@ pub struct Record {
     seconds: Vec<(u64, Tally)>,
     faults: Vec<Fault>,
     last_served: Option<Timestamp>,
-    served_to: Option<(u64, u64)>,
 }
 
 impl Record {
@@ -240,22 +253,13 @@ impl Record {
         self.last_served
     }
 
-    /// Returns the client and URL of the latest attempt that was served in time, among those for
-    /// which they are known. Agents send them only in urgent rows.
-    pub fn served_to(&self) -> Option<(u64, u64)> {
-        self.served_to
-    }
-
     fn count(&mut self, second: u64, tally: Tally) {
         if tally != Tally::default() {
             *slot(&mut self.seconds, second, WINDOW.as_secs() as usize + 1) += tally;
         }
     }
 
-    fn note(&mut self, served: Option<Timestamp>, to: Option<(u64, u64)>, faults: &[Fault]) {
-        if served.is_some() && (served >= self.last_served || self.served_to.is_none()) {
-            self.served_to = to.or(self.served_to);
-        }
+    fn note(&mut self, served: Option<Timestamp>, faults: &[Fault]) {
         self.last_served = self.last_served.max(served);
         for fault in faults {
             let at = self.faults.partition_point(|known| known.at <= fault.at);

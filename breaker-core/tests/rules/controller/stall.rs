@@ -139,16 +139,32 @@ fn a_short_stall_costs_a_short_failover_unless_it_soon_returns() {
 }
 
 #[test]
-fn the_wait_for_a_trial_grows_with_the_silence_and_ends_with_a_response() {
+fn the_wait_for_a_trial_grows_with_the_silence_unless_trials_can_be_resent() {
+    for (reads, expected) in [(0.0, [2, 5, 11, 23]), (100.0, [2, 5, 5, 5])] {
+        let mut backend = Stalling::new();
+        for candidate in &mut backend.scene.around.candidates {
+            candidate.idempotent = reads;
+        }
+        backend.until(StateName::Open, 10);
+        let waits = [(); 4].map(|()| {
+            let wait = backend.until(StateName::HalfOpen, 10);
+            backend.scene.end_trial(TrialOutcome::Failed, true);
+            backend.tick(10);
+            wait.as_secs()
+        });
+        assert_eq!(waits, expected);
+    }
+}
+
+#[test]
+fn a_late_response_brings_the_next_trial_forward() {
     let mut backend = Stalling::new();
     backend.until(StateName::Open, 10);
-    let waits = [(); 5].map(|()| {
-        let wait = backend.until(StateName::HalfOpen, 10);
+    for _ in 0..8 {
+        backend.until(StateName::HalfOpen, 10);
         backend.scene.end_trial(TrialOutcome::Failed, true);
         backend.tick(10);
-        wait.as_secs()
-    });
-    assert_eq!(waits, [2, 5, 11, 23, 60]);
+    }
     backend.scene.tick(SERVED);
     assert!(backend.until(StateName::HalfOpen, 0) <= secs(1));
     assert_eq!(backend.recover(), Some(secs(30)));

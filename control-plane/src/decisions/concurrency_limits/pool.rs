@@ -13,6 +13,7 @@ use breaker_core::{
         Bulkhead, Cap, Demand, DemandTracker, Grant, Holders, LearnedState, Limit, LimitAlgorithm,
         LimitInputs, STEP_MS,
     },
+    breaker::StateName,
     report_requests::pace::hot_reports,
     reporting::CALM,
     rules::{Exception, Mechanism},
@@ -96,6 +97,8 @@ struct User {
     reported: Timestamp,
     is_hot: bool,
     endpoints: u32,
+    /// The number of endpoints that the agent finds not running, and the number of all endpoints.
+    endpoints_down: (u32, u32),
     /// The longest response time among the agent's recently completed requests. `longest_at` is
     /// when the agent reported that response time.
     longest: Duration,
@@ -151,6 +154,7 @@ impl Pool {
         user.reported = now;
         user.is_hot = flow.is_hot;
         user.endpoints = flow.endpoints;
+        user.endpoints_down = (flow.endpoints_down, flow.endpoints_listed);
         user.holders = flow.holders();
         self.bulkhead.count_arrivals(flow.capped_arrivals.into());
         let mut capped = [self.capped, flow.capped].into_iter().flatten();
@@ -218,6 +222,8 @@ impl Pool {
             .map(|target| target.as_secs_f64());
         terms.patience = ctx.snapshots().queue(name).patience;
         terms.unix = seconds(now);
+        let seen = ctx.snapshots().get(name);
+        terms.is_down = seen.is_some_and(|seen| seen.breaker.fleet.state() != StateName::Closed);
         if self.limit.is_some() {
             terms.endpoints = self.endpoints();
         }
@@ -289,6 +295,7 @@ impl Pool {
     fn sum_users(&mut self, hot: Duration, now: Timestamp) -> LimitInputs {
         let mut terms = LimitInputs::default();
         let mut longest = [None; 2];
+        let mut down = [None; 2];
         self.users
             .retain(|_, user| now.since(user.reported) < USES_FOR);
         for user in self.users.values_mut() {
@@ -307,8 +314,10 @@ impl Pool {
             // Ignore the wait times of an agent without recent requests, because such an agent
             // cannot confirm how long the backend takes to respond.
             let own = (demand.agents > CHANGED).then_some(waited);
-            longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];
+            longest = two_highest(longest, own);
+            down = two_highest(down, Some(user.endpoints_down));
         }
+        terms.endpoints_down = down[1].or(down[0]).unwrap_or_default();
         terms.confirmed = longest[1].map(|wait| wait.as_secs_f64());
         terms
     }
@@ -368,6 +377,11 @@ impl Pool {
             }
         }
     }
+}
+
+/// Adds `value` to the two highest values so far. The second is one that two agents confirm.
+fn two_highest<T: Ord + Copy>([first, second]: [T; 2], value: T) -> [T; 2] {
+    [first.max(value), second.max(first.min(value))]
 }
 
 fn is_alike(a: &Grant, b: &Grant) -> bool {

@@ -120,13 +120,15 @@ fn evaluate(
     };
     let mut decided = before.clone();
     let mut apply = |table: &Table| {
-        let members = before.ejections.members(table);
+        let members = before.ejections.members(table, now);
         let seen = ctx.snapshots().get(name);
         let peers = Peers {
             table,
             members: &members,
             settings: &service.ejection,
             has_affinity: service.affinity.is_some(),
+            admission: (seen.as_ref().and_then(|seen| seen.breaker.throttle))
+                .map_or(1.0, |throttle| throttle.admission),
             in_flight: seen.map_or(0, |seen| seen.figures.in_flight),
             now,
         };

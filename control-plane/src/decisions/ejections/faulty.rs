@@ -74,7 +74,7 @@ fn spared(
     if !latest.any(|fault| now.since(fault.at) < WINDOW) {
         return Vec::new();
     }
-    let members = decided.ejections.members(table);
+    let members = decided.ejections.members(table, now);
     let spared = decided
         .ejections
         .spared(&peers(table, &members, service, now));
@@ -108,6 +108,7 @@ const fn peers<'a>(
         settings: &service.ejection,
         has_affinity: service.affinity.is_some(),
         in_flight: 0,
+        admission: 1.0,
         now,
     }
 }
@@ -122,7 +123,7 @@ pub(crate) fn near_misses(
     let decided = ctx.ejections().state.lock().backends.get(name).cloned();
     let ejections = decided.unwrap_or_default().ejections;
     let found = ctx.traffic().read(name, |table| {
-        let members = ejections.members(table);
+        let members = ejections.members(table, now);
         // Nobody expects the ejection of a backend's only endpoint.
         let has_siblings = table.endpoints().nth(1).is_some();
         let all = ejections

@@ -36,7 +36,6 @@ pub(super) fn event(
             let text = match reason {
                 Return::Passed => "returns gradually, because its trial requests succeeded",
                 Return::Untested => "returns gradually, because no agent has been able to test it",
-                Return::Cold => "returns gradually, because it may need traffic to warm up",
                 Return::Needed => "returns, because the other endpoints do no better without it",
             };
             (EventKind::EndpointHealthy, text.to_owned())

@@ -59,8 +59,6 @@ pub struct Queue {
     pub(crate) unserved: AtomicU32,
     /// When a client last gave up waiting in this queue, in milliseconds on the agent's clock.
     left_ms: AtomicU64,
-    /// When the backend's breaker last opened, in milliseconds on the agent's clock.
-    opened_ms: AtomicU64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -160,17 +158,6 @@ impl Queue {
         self.left_ms.store(now.as_millis(), Relaxed);
     }
 
-    pub(crate) fn breaker_opened(&self, now: Timestamp) {
-        self.opened_ms.store(now.as_millis(), Relaxed);
-    }
-
-    /// Returns whether the breaker opened so recently that queued requests should keep waiting. A
-    /// brief backend stall can open the breaker through timeouts, and the requests can still be
-    /// served when the stall ends.
-    pub(super) fn outlasts_opening(&self, now: Timestamp) -> bool {
-        now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
-    }
-
     /// Applies `grant`, this agent's share of the learned concurrency limit, to the queue. Then
     /// rejects the requests that have waited too long and that the backend has no capacity for.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
@@ -241,12 +228,7 @@ impl SharedState {
             let mut sub_queues = self.queue.lock();
             let room = room();
             let limit = self.learned_slots.limit();
-            let reserved = |sub_queues: &SubQueues| {
-                (sub_queues.reserve() * f64::from(limit.unwrap_or(0))) as u32
-            };
-            while sub_queues.woken() + reserved(&sub_queues) < room
-                && sub_queues.wake_next(limit == Some(0))
-            {}
+            while sub_queues.woken() < room && sub_queues.wake_next(limit == Some(0)) {}
         } else if room() > 0 {
             let mut is_taken = false;
             self.queue

@@ -121,25 +121,6 @@ impl SubQueues {
             .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
     }
 
-    /// Returns the fraction of the concurrency slots that the next queued request must leave free.
-    /// The fraction is 0 unless only long-running requests are next in the queue.
-    ///
-    /// The concurrency limit is usually higher than the backend's number of workers, so some
-    /// requests queue inside the backend. That adds little delay if requests are quick, but seconds
-    /// if they are long-running. Long-running requests therefore leave some slots free, unless the
-    /// free slots would only go to requests of a lower priority.
-    pub(super) fn reserve(&self) -> f64 {
-        let mut firsts = Priority::ALL.iter().filter_map(|priority| {
-            self.asleep
-                .range((SubQueueId::first_of(*priority), 0)..)
-                .next()
-        });
-        self.grant
-            .filter(|_| firsts.all(|((line, _), _)| line.is_long()))
-            .filter(|_| self.asleep.is_empty() || Mechanism::Reserve.decides())
-            .map_or(0.0, |grant| grant.reserve)
-    }
-
     /// Wakes the next queued request, and returns whether there was one. If `by_lot` is set, only
     /// requests that were randomly selected for forwarding (see `is_drawn`) are considered.
     pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
@@ -249,7 +230,6 @@ mod tests {
     fn overloaded() -> SubQueues {
         let mut grant = Grant::default();
         grant.served = [1.0, 1.0, 0.5, 0.0];
-        grant.reserve = 0.5;
         SubQueues {
             grant: Some(grant),
             ..SubQueues::default()
@@ -335,19 +315,18 @@ mod tests {
             round(client);
         }
         let [hot, others @ ..] = round(50);
-        assert_eq!(others, [SubQueueId::first_of(Priority::Normal); 4]);
+        assert_eq!(others, [others[0]; 4]);
         assert!(hot > others[0]);
     }
 
     #[test]
-    fn an_expensive_route_waits_last_leaves_places_free_and_is_named() {
+    fn an_expensive_route_waits_last_and_is_named() {
         let mut lines = overloaded();
         for client in 0..20 {
             join(&mut lines, Priority::Normal, client, "/report/1234");
         }
-        assert_eq!(lines.reserve(), 0.5);
         let item = join(&mut lines, Priority::Normal, 1, "/item/1");
-        assert_eq!((lines.next(false), lines.reserve()), (Some(item.key), 0.0));
+        assert_eq!(lines.next(false), Some(item.key));
         spend(&mut lines, 3.0, 0.05);
         let (url, _, share) = lines.weights.heavy_url().unwrap();
         assert_eq!((url, (100.0 * share).round()), (reports(), 87.0));

@@ -156,35 +156,11 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// Chooses the region in whose queue a request should wait, after the breaker of the backend
-    /// `shut` has rejected the request. Returns the region's index, or `None` if the request should
-    /// not wait.
-    ///
-    /// The first choice is a region that accepts requests but is at its concurrency limit. The
-    /// second choice is `shut` itself, if its breaker has just opened and other requests are still
-    /// queued there, because that backend may only have stalled briefly.
-    pub(in crate::admit) fn awaited_instead(
-        &self,
-        shut: &Backend,
-        reason: RejectionReason,
-    ) -> Option<usize> {
-        let is_full = |(at, other): (usize, &Arc<Backend>)| {
+    /// Returns the index of a region in whose queue a request can wait after a breaker has rejected it.
+    pub(in crate::admit) fn awaited_instead(&self) -> Option<usize> {
+        self.regions.iter().enumerate().position(|(at, other)| {
             other.shared.is_at_limit() && self.routing.uses(at) && !other.is_shut()
-        };
-        let is_stalled = reason != RejectionReason::Override
-            && shut.shared.stall.held() > 0
-            && shut.shared.queue.outlasts_opening(self.now)
-            && Mechanism::QueueAfterOpening.decides();
-        let own = || {
-            self.regions
-                .iter()
-                .position(|region| is_stalled && region.index == shut.index)
-        };
-        self.regions
-            .iter()
-            .enumerate()
-            .position(is_full)
-            .or_else(own)
+        })
     }
 }
 
@@ -208,7 +184,7 @@ impl<'a> Queued<'a> {
         let request = gate.admission_request(service, &routing, info, clock::instant());
         if backend.is_shut() {
             backend = request
-                .awaited_instead(backend, full.reason)
+                .awaited_instead()
                 .map_or(backend, |at| &service.regions[at]);
         }
         let shared = &backend.shared;
@@ -403,7 +379,7 @@ impl<'a> Queued<'a> {
                 Some(Err(Denied::Refused(refusal(backend, refused))))
             }
             Err(_) if is_full => None,
-            Err(_) => match request.awaited_instead(backend, refused.reason) {
+            Err(_) => match request.awaited_instead() {
                 Some(at) if service.regions[at].index == backend.index => None,
                 Some(_) => Some(Err(Denied::Full(refusal(backend, refused)))),
                 None => Some(Err(Denied::Refused(refusal(backend, refused)))),

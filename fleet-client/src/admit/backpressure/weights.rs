@@ -41,19 +41,6 @@ pub(super) struct SubQueueId {
     weight: usize,
 }
 
-impl SubQueueId {
-    pub(super) const fn first_of(priority: Priority) -> Self {
-        Self {
-            priority,
-            weight: 0,
-        }
-    }
-
-    pub(super) const fn is_long(self) -> bool {
-        self.weight >= LONG
-    }
-}
-
 /// Tracks how many seconds of backend time recent requests have demanded, so that the heaviest
 /// users can be served last. Totals are kept per client, per kind of request and per sub-queue.
 #[derive(Debug)]

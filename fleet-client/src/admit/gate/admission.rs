@@ -318,7 +318,7 @@ impl Admission<'_> {
             shard.shared.moved.sent(kind, self.now);
         }
         let permit = Permit(Box::new(Admitted {
-            waits,
+            waits: waits.into(),
             handling,
             waiting_poll: shard.shared.long_polls.begin(handling, self.info.priority),
             slot_taken_at: takes_slot.then_some(self.now).into(),
@@ -369,9 +369,7 @@ impl Admission<'_> {
     /// Converts a backend's rejection into `Denied::Full` if the request may queue, and otherwise
     /// into `Denied::Refused`.
     pub(in crate::admit) fn denied(&self, backend: &Backend, refused: Refused) -> Denied {
-        if refused.may_wait(backend)
-            || (backend.is_shut() && self.awaited_instead(backend, refused.reason).is_some())
-        {
+        if refused.may_wait(backend) || (backend.is_shut() && self.awaited_instead().is_some()) {
             Denied::Full(refusal(backend, refused))
         } else {
             Denied::Refused(refusal(backend, refused))

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use breaker_core::{
     OutcomeClass, Seen, Timestamp,
+    shed::ShedKey,
     traffic::{Attempt, End, Method},
 };
 
@@ -22,7 +23,8 @@ pub(crate) struct Sending {
     /// The response's status code, or 0 while there is no response.
     status: u16,
     was_overdue: bool,
-    is_excused: bool,
+    /// The hash of the affinity key, or else of the client.
+    client: u64,
 }
 
 /// What the backend's statistics made of a request's outcome.
@@ -44,7 +46,7 @@ impl Permit {
             began: self.admitted + now.saturating_duration_since(self.started),
             status: 0,
             was_overdue: false,
-            is_excused: false,
+            client: self.info.client,
         }));
     }
 
@@ -62,11 +64,11 @@ impl Permit {
         }
     }
 
-    /// Blames the client instead of the endpoint if the current attempt is rejected as overloaded.
+    /// Records that session affinity has chosen the current attempt's endpoint for `client`.
     #[doc(hidden)]
-    pub fn excuse_endpoint(&mut self) {
+    pub fn sent_for(&mut self, client: ShedKey) {
         if let Some(sending) = self.sending.get_mut() {
-            sending.is_excused = true;
+            sending.client = client.bits();
         }
     }
 
@@ -96,7 +98,6 @@ impl Permit {
         let ended = self.sending.take().map(|sending| {
             let end = match (class, sending.status) {
                 (OutcomeClass::Failure(kind), _) => End::Failed(kind),
-                (OutcomeClass::Overload, _) if sending.is_excused => End::ClientError,
                 (OutcomeClass::Overload, _) => End::Refused,
                 (OutcomeClass::ClientGone, status) if status == 0 || status >= 500 => {
                     End::Abandoned
@@ -132,7 +133,7 @@ impl Permit {
             slow,
             was_overdue: sending.was_overdue,
             url: self.info.kind.url,
-            client: self.info.client,
+            client: sending.client,
         });
         let counts = seen.counts;
         let is_served = counts.requests > counts.failures + counts.overloads;
@@ -144,6 +145,7 @@ impl Permit {
             method,
             prefixes: self.route.2,
             seen,
+            failed_at: self.failed_at,
             took: latency(elapsed)
                 .filter(|_| is_served && self.fault.is_none() && !self.asks_to_wait()),
             at,

@@ -79,24 +79,19 @@ impl BackendState {
         self.limit.get_or_insert_default().want(delta.wanted());
         self.pending.add(now, &delta, wanted);
         self.local.record(now, seen(&delta));
-        self.blame.endpoints.add(
-            &self.backend.shared.failed_endpoints,
-            seen(&delta).counts.failures,
-            now,
-        );
         true
     }
 
     /// Expires the outcomes per URL and client, and the diversions of URLs that get no requests.
     fn blame(&mut self, now: Timestamp) {
         let shared = &self.backend.shared;
-        self.blame.expire(now, self.local.reach(now));
+        self.blame.expire(now, self.local.breaker.reach(now));
         if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
             shared.failing.store(false, Relaxed);
             // Discard the per-URL and per-client failure counts only if the breaker no longer needs
             // them. With little traffic, the breaker looks further back than its configured window
             // and still uses them.
-            if self.local.reach(now) <= self.local.configured.window {
+            if self.local.breaker.reach(now) <= self.local.configured.window {
                 self.blame = OutlierTracker::default();
             }
         }

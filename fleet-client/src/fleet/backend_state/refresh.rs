@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use breaker_core::{
-    Circuit, Mix, Mode, Timestamp,
+    Circuit, Mix, Mode,
     breaker::{BreakerEvent, StateName, TrialOutcome},
     explain,
     rules::Mechanism,
@@ -45,7 +45,7 @@ impl BackendState {
         self.is_avoided = avoid.holds(DiversionReason::Slow, now);
         let is_enforced = self.mode(context) == Mode::Enforce;
         avoid.set_resets_count(is_enforced && !policy.has_fixed_failure_rate());
-        let needs_standby = context.alone && self.local.is_failing(now);
+        let needs_standby = context.alone && self.local.breaker.is_failing(now);
         // Check before storing, because an unnecessary write would slow down other cores.
         if avoid.needs_standby.load(Relaxed) != needs_standby {
             avoid.needs_standby.store(needs_standby, Relaxed);
@@ -79,7 +79,7 @@ impl BackendState {
             *ramp = self.local.configured.alone().ramp_duration;
         }
         let before = self.state;
-        self.take(rule, now);
+        self.take(rule);
         if self.state != before {
             self.pending.put_off(now);
         }
@@ -159,8 +159,8 @@ impl BackendState {
         {
             self.log(&happening);
         }
-        let is_throttled = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        self.avoid_if_slow(context, fresh, is_throttled);
+        self.is_avoided = self.backend.shared.avoid.holds(DiversionReason::Slow, now);
+        self.avoid_if_slow(fresh, now);
     }
 
     fn log(&mut self, happening: &BreakerEvent) {
@@ -177,7 +177,7 @@ impl BackendState {
         }
     }
 
-    pub(super) fn take(&mut self, rule: AdmissionRule, now: Timestamp) {
+    pub(super) fn take(&mut self, rule: AdmissionRule) {
         let shared = &self.backend.shared;
         if **shared.stance.load() == rule {
             return;
@@ -186,7 +186,6 @@ impl BackendState {
         let by_fleet = rule.by_fleet();
         if rule.is_shut() && !shared.stance.load().is_shut() {
             shared.shuts.fetch_add(1, Relaxed);
-            shared.queue.breaker_opened(now);
         }
         let concerns_queue = rule.is_shut() || shared.stance.load().is_shut();
         shared.stance.store(Arc::new(rule));

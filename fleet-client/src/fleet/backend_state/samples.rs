@@ -6,7 +6,10 @@ use breaker_core::{Seen, Timestamp, traffic::Subject};
 use rampmeter_api::{convert::attempts, v1};
 
 use super::BackendState;
-use crate::admit::{outliers::samples::OutcomeSample, samples::Sample};
+use crate::{
+    admit::{outliers::samples::OutcomeSample, samples::Sample},
+    clock,
+};
 
 /// The time without samples after which a backend's buffers are freed. An agent may have thousands
 /// of backends, most of which are idle.
@@ -85,6 +88,7 @@ impl BackendState {
                 seen: sample.seen,
             };
             self.blame.count(&outcome, now, &part);
+            self.blame.endpoints.add(sample, now);
             self.blame
                 .count_groups(sample.groups(), sample.seen, now, &part);
         }
@@ -106,15 +110,25 @@ impl BackendState {
         if rows.is_empty() {
             return None;
         }
-        let targets = self.backend.shared.addresses.targets();
-        let targets = targets.iter();
-        let addresses = BTreeMap::from_iter(
-            targets.map(|target| (Subject::Endpoint(target.salt().bits()), target.address)),
-        );
+        let addresses = &self.backend.shared.addresses;
+        let (targets, time) = (addresses.targets(), addresses.since_start(clock::instant()));
+        let targets = targets
+            .iter()
+            .map(|target| (Subject::Endpoint(target.salt().bits()), target));
+        let targets = BTreeMap::from_iter(targets);
+        let mut new_endpoints = Vec::new();
         for row in &mut rows {
-            row.address = addresses.get(&row.subject).copied().flatten();
+            let target = targets.get(&row.subject);
+            row.address = target.and_then(|target| target.address);
+            new_endpoints.extend(
+                target
+                    .filter(|target| target.is_new(time))
+                    .map(|target| target.salt().bits()),
+            );
         }
-        attempts::report(self.backend.name.as_str(), &rows, urgent, now)
+        let mut report = attempts::report(self.backend.name.as_str(), &rows, urgent, now)?;
+        report.new_endpoints = new_endpoints;
+        Some(report)
     }
 }
 

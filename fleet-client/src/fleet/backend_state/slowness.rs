@@ -4,15 +4,11 @@
 
 use std::time::Duration;
 
-use breaker_core::{
-    Timestamp,
-    breaker::StateName,
-    rules::{Exception, Mechanism},
-};
+use breaker_core::{Timestamp, rules::Mechanism};
 use rampmeter_api::v1;
 
-use super::{BackendState, Context};
-use crate::{admit::counts::diversion::DiversionReason, fleet::control::Control};
+use super::BackendState;
+use crate::fleet::control::Control;
 
 /// The longest time for which one instruction of the control plane applies.
 const LONGEST: Duration = Duration::from_secs(60);
@@ -68,48 +64,38 @@ impl BackendState {
     }
 
     fn end_slowness(&mut self, now: Timestamp) {
-        self.local.forget_slow_calls(now);
+        self.local.breaker.forget_slow_calls(now);
         self.backend.shared.avoid.end_slow(now);
     }
 
-    /// Starts or stops trying other regions first. If the control plane throttles the backend
-    /// (`is_throttled`), load is the cause and the throttle already moves the excess.
-    pub(super) fn avoid_if_slow(&mut self, context: &Context<'_>, fresh: bool, is_throttled: bool) {
-        let now = context.now;
+    /// Starts or stops trying other regions first.
+    pub(super) fn avoid_if_slow(&mut self, fresh: bool, now: Timestamp) {
         let avoid = &self.backend.shared.avoid;
         avoid.set_loses_writes(match self.moved_reads {
             Some(moved) => moved.with_writes,
             None => !fresh && self.queue().loses_writes() && Mechanism::MoveWrites.decides(),
         });
         avoid.set_staying(self.moved_reads.map_or(0.0, |moved| moved.staying));
-        let mut has_begun = false;
-        // An exception decides only if the backend would otherwise be avoided.
-        let is_overruled_by = |exception: Exception| {
-            exception.count_if(|| self.moved_reads.is_some() || self.local.is_slow(now));
-            exception.is_on()
+        let avoids = || {
+            self.local
+                .breaker
+                .avoids(self.is_avoided, self.queue(), &self.blame.evidence(), now)
         };
-        if self.local.state() != StateName::Closed && is_overruled_by(Exception::SlowButOpen) {
-            // The local breaker needs trial requests, or it could never close.
-            avoid.end_slow(now);
-        } else if let Some(moved) = self.moved_reads {
-            has_begun = avoid.slow(now, now.until(moved.until));
-        } else if (context.alone && is_overruled_by(Exception::SlowWithoutStandby))
-            || (self.queue().answers_surge() && is_overruled_by(Exception::SlowInSpike))
-        {
-            // In a traffic spike, only the control plane knows whether another region has room.
-            avoid.end_slow(now);
-        } else if avoid.holds(DiversionReason::Slow, now)
-            && self.local.is_quick(now)
-            && Exception::RegionQuickAgain.decides()
-        {
-            self.end_slowness(now);
-            tracing::info!(backend = %self.backend.name, "backend is quick again; no longer trying other regions first");
-        } else if !(is_throttled && is_overruled_by(Exception::SlowAndThrottled))
-            && self.local.is_slow(now)
-            && Mechanism::AvoidSlow.decides()
-        {
-            has_begun = avoid.slow(now, self.local.configured.open_duration);
-        }
+        let has_begun = match self.moved_reads {
+            Some(moved) => avoid.slow(now, now.until(moved.until)),
+            None if !self.is_avoided && !self.local.is_slow(now) => false,
+            None => match avoids() {
+                Some(true) => {
+                    Mechanism::AvoidSlow.decides()
+                        && avoid.slow(now, self.local.configured.open_duration)
+                }
+                Some(false) => {
+                    tracing::info!(backend = %self.backend.name, "no longer trying other regions first");
+                    return self.end_slowness(now);
+                }
+                None => false,
+            },
+        };
         if has_begun {
             let by_fleet = self.moved_reads.is_some();
             tracing::info!(backend = %self.backend.name, by_fleet, "backend is much slower than its baseline; trying other regions first");

@@ -166,7 +166,7 @@ impl Control {
         backend_state.limit_settings.obeys_fleet = obeys_fleet;
         backend_state.limit_settings.contingency_base = contingency_base;
         backend_state.expect(others.elsewhere.stay);
-        backend_state.local.set_alternatives(&others);
+        backend_state.local.breaker.set_alternatives(&others);
         if by_drain {
             backend_state.local.left_alone_by_drain(now);
         }

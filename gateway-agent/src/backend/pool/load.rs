@@ -13,6 +13,7 @@ use breaker_core::{
     endpoints::{
         Ending,
         cost::{Cost, SLOW_START},
+        ejection::EjectionReason,
         fleet::returning_share,
     },
     rules::Exception,
@@ -38,7 +39,7 @@ pub(crate) struct Load {
     /// so that the endpoint's latency estimate can be updated once the request has succeeded.
     header: Cell<Option<(Duration, Duration)>>,
     /// The client, if session affinity chose the endpoint.
-    client: Option<ShedKey>,
+    pub(crate) client: Option<ShedKey>,
     /// The request's sequence number among the agent's requests to the endpoint.
     number: u64,
     judged: Cell<bool>,
@@ -165,11 +166,10 @@ impl Load {
             }
             // A failure to connect was counted against its address while connecting.
             OutcomeClass::Failure(FailureKind::Connect) => Ending::Failed,
-            // An endpoint that responds may be right about the request, and the only endpoint has no
-            // sibling to prove it wrong.
+            // An endpoint that responds may be right about the request. Only a comparison with its
+            // siblings can show otherwise.
             OutcomeClass::Failure(FailureKind::Http5xx | FailureKind::Grpc)
-                if pool.shared.addresses.lacks_comparison()
-                    && Exception::OnlyEndpoint.decides() =>
+                if self.needs_comparison() =>
             {
                 Ending::Failed
             }
@@ -177,16 +177,27 @@ impl Load {
                 pool.shared.count_failure(&pool.target);
                 Ending::Failed
             }
-            OutcomeClass::Overload if pool.balance().count_refusal(self.client, pool.now()) => {
-                Ending::Refused
-            }
             OutcomeClass::Overload => {
-                permit.excuse_endpoint();
-                Ending::ClientError
+                pool.balance().note_refusal(pool.now());
+                Ending::Refused
             }
             OutcomeClass::ClientGone => return,
         };
         self.end(ending);
+    }
+
+    /// Returns whether error responses in a row say too little. They do at a backend's only endpoint, and
+    /// if affinity may send them all from one client.
+    fn needs_comparison(&self) -> bool {
+        let addresses = &self.pool.shared.addresses;
+        let is_sticky = || {
+            self.client.is_some()
+                && addresses
+                    .ejection()
+                    .heeds_siblings(EjectionReason::FailuresInARow)
+        };
+        (addresses.lacks_comparison() && Exception::OnlyEndpoint.decides())
+            || (is_sticky() && Exception::EjectionOneClient.decides())
     }
 
     fn end(&self, ending: Ending) {

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use breaker_core::breaker::TrialOutcome;
 use fleet_client::admit::{
     counts::recorder::Tally, rejection::RejectionReason, routing::Strategy, steer::Bands,
 };
@@ -51,28 +52,42 @@ impl Two {
 }
 
 #[tokio::test]
-async fn a_get_goes_to_another_region_after_a_second_and_a_post_and_a_trial_stay() {
+async fn a_get_goes_to_another_region_after_a_second_and_a_post_stays() {
     let two = Two::start().await;
-    let post = two.hang(POST).await;
+    let (mut post, mut of_post) = two.hang(POST).await;
     let (mut client, mut hung) = two.hang(GET).await;
     let opened = Instant::now();
-    two.rig.grant_trial("r");
-    let trial = two.hang(GET).await;
+    two.open("r");
     let mut upstream = two.far.accept().await;
     assert!(opened.elapsed() >= Duration::from_secs(1));
     upstream.head().await;
     upstream.write(OK).await;
     client.until("ok").await;
     assert_eq!(hung.rest().await, "", "the first attempt is cancelled");
-    // Wait long enough for the agent to evaluate the other requests again, and check that they
-    // stay.
+    // Wait long enough for the agent to check on the POST again.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    for (mut client, mut upstream) in [post, trial] {
-        upstream.write(OK).await;
-        client.until("ok").await;
-    }
+    of_post.write(OK).await;
+    post.until("ok").await;
     assert_eq!(two.rig.count("far", Tally::Retry), 1);
     assert_eq!(two.rig.served(Tally::Failed), 0);
+}
+
+#[tokio::test]
+async fn a_trial_that_hangs_is_resent_and_is_judged_by_its_own_response() {
+    let outcome = async |responds: bool| {
+        let two = Two::start().await;
+        let lease = two.rig.grant_trial("r");
+        let (client, mut hung) = two.hang(GET).await;
+        serves(&two.far, client).await;
+        assert_eq!(lease.outcome(), None);
+        if responds {
+            hung.write(OK).await;
+        }
+        test_support::until("the trial ends", || lease.outcome().is_some()).await;
+        lease.outcome().unwrap()
+    };
+    let outcomes = tokio::join!(outcome(true), outcome(false));
+    assert_eq!(outcomes, (TrialOutcome::Succeeded, TrialOutcome::Failed));
 }
 
 #[tokio::test]
@@ -139,7 +154,7 @@ async fn a_get_leaves_an_unhealthy_endpoint_and_a_post_stays() {
 }
 
 #[tokio::test]
-async fn a_get_leaves_an_endpoint_that_is_ejected_or_whose_sibling_responds() {
+async fn a_get_leaves_an_ejected_endpoint_but_not_one_at_which_it_alone_waits() {
     let moves = async |is_ejected: bool, sibling_responds: bool| {
         let silent = Scripted::start().await;
         let good = Same::start(http::StatusCode::OK).await;
@@ -165,15 +180,11 @@ async fn a_get_leaves_an_endpoint_that_is_ejected_or_whose_sibling_responds() {
         if sibling_responds {
             ask(&rig, 1).await;
         }
-        let wait = Duration::from_secs(if is_ejected || sibling_responds {
-            10
-        } else {
-            2
-        });
+        let wait = Duration::from_secs(if is_ejected { 10 } else { 2 });
         tokio::time::timeout(wait, client.until("ok")).await.is_ok()
     };
     let moved = tokio::join!(moves(true, false), moves(false, true), moves(false, false));
-    assert_eq!(moved, (true, true, false));
+    assert_eq!(moved, (true, false, false));
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use super::{LimitAlgorithm, NEAR, QUICK, adjustments::Adjustment};
 use crate::{
     backpressure::{
-        BEYOND_PAUSE, Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+        Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
         capacity_tests::CapacityTests, model::Estimate,
     },
     rules::{Exception, Mechanism},
@@ -17,16 +17,8 @@ const STAYS: f64 = 5.0;
 /// shorter than the agents' queue timeout, so that the limit is lifted before it rejects requests.
 const LONG_POLL: f64 = 9.0;
 
-/// For this many seconds after its first measurement, a baseline has seen too little of the
-/// backend's normal variation to start a limit.
-const YOUNG_FOR: f64 = 5.0;
-
-/// Clients are about to be lost if the requests in flight exceed the generous limit by this factor.
-const FLOOD: f64 = 3.0;
-
-/// Clients are also about to be lost if the demand exceeds the throughput by this factor, although
-/// the backend serves more than normal.
-const OUTRUNS: f64 = 1.5;
+/// While few endpoints are running, each starts with at most this multiple of its normal load.
+const SURVIVED: f64 = 3.0;
 
 impl LimitAlgorithm {
     /// Leaves or enters [`Phase::Off`]. `silent` is the time for which no request has had a response.
@@ -59,6 +51,39 @@ impl LimitAlgorithm {
         } else if self.at - self.needed_at >= STAYS {
             self.phase = Phase::Off;
         }
+    }
+
+    /// Drops what an outage has taught, and returns whether the outage lasts.
+    ///
+    /// The first endpoint to return may crash under its siblings' load before any latency shows a queue.
+    /// If few are running, the limit therefore starts from their share of the normal load.
+    pub(super) fn follow_outage(&mut self, all: &Demand, terms: &LimitInputs) -> bool {
+        let (down, listed) = terms.endpoints_down;
+        // Agents that reach no endpoint may have a network fault, so the responses must agree with them.
+        let has_crashed = listed > 1
+            && down >= listed
+            && self.throughput.responses(all) * f64::from(listed) < self.baseline.rate();
+        if terms.leader.is_some() || !(terms.is_down || has_crashed) {
+            return false;
+        }
+        let running = f64::from(listed.saturating_sub(down).max(1)) / f64::from(listed);
+        let normal = self.baseline.in_flight();
+        let limit = if SURVIVED * running <= 1.0
+            && self.baseline.is_known()
+            && Mechanism::FewEndpoints.decides()
+        {
+            self.restart(Phase::Limiting, self.baseline.latency());
+            self.backend.workers = (normal * running).max(1.0);
+            self.needed_at = self.at;
+            SURVIVED * normal * running
+        } else {
+            self.restart(Phase::Off, self.baseline.latency());
+            2.0 * normal + self.baseline.rate()
+        };
+        self.set_limit(Adjustment::To(limit + NO_QUEUE_IN_FLIGHT), all, terms);
+        (self.last, self.overload) = Default::default();
+        self.cohorts.skip_until(self.at);
+        true
     }
 
     /// Records that the backend has shown a queue.
@@ -101,9 +126,6 @@ impl LimitAlgorithm {
         self.set_limit(Adjustment::Adopt(leader), all, terms);
         self.backend = Estimate { base, workers: 0.0 };
         self.model = None;
-        if places > 0.0 {
-            self.measured_since = Some(self.at - YOUNG_FOR);
-        }
         if !leader.is_limiting {
             self.phase = Phase::Off;
             return;
@@ -152,24 +174,10 @@ impl LimitAlgorithm {
             || (all.in_flight > NO_QUEUE_IN_FLIGHT && is_too_late);
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
         if self.phase == Phase::Off {
-            is_late
-                && piles_up
-                && (is_too_late
-                    || self.may_start(latency, all)
-                    || !Exception::YoungBaseline.decides())
+            is_late && piles_up
         } else {
             (is_late && piles_up) || is_reached
         }
-    }
-
-    /// Returns whether the baseline is old enough to start a limit, or clients are being lost.
-    fn may_start(&self, latency: f64, all: &Demand) -> bool {
-        self.measured_since
-            .is_some_and(|since| self.at - since >= YOUNG_FOR)
-            || self.throughput.is_losing()
-            || latency > self.backend.base + BEYOND_PAUSE
-            || all.in_flight > FLOOD * self.concurrency
-            || (self.is_busier(all) && all.rate() > OUTRUNS * all.answered)
     }
 
     /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.

@@ -3,21 +3,19 @@
 use super::Evaluation;
 use crate::{
     breaker::{Breaker, StateName},
-    controller::{
-        Surroundings,
-        opening::Opening,
-        slowdown::{self, Slowdown},
-    },
-    evidence::TripReason,
+    controller::{Opening, Surroundings, slowdown::Slowdown},
+    diagnosis::condition::{Condition, Signs},
+    evidence::{Rule, TripReason},
     moves::Interchangeable,
     policy::Mode,
     rules::{Exception, Mechanism, Overruled},
     step,
     time::Timestamp,
     verdict::{
-        Known, Verdict, judge_with,
+        Known, PopView, Verdict, judge_with,
         streak::{Prior, judge_run},
     },
+    window::Window,
 };
 
 impl Evaluation<'_> {
@@ -30,15 +28,6 @@ impl Evaluation<'_> {
     ) -> Verdict {
         let since = breaker.evidence_since();
         let sees_fleet = self.observed.metered.is_some();
-        let opening = Opening {
-            policy: self.policy,
-            view: self.observed.view,
-            queue: self.queue(),
-            in_flight: &self.controller.in_flight,
-            sees_fleet,
-            errors_are_excess: self.errors_are_excess(),
-            can_leave_if_slow: !self.controller.must_stay_if_slow,
-        };
         let known = Known {
             open_locally: self.observed.open_locally,
             ..Known::default()
@@ -48,6 +37,7 @@ impl Evaluation<'_> {
         let prior = Prior {
             demand: self.observed.demand.unwrap_or_default(),
             is_on_probation: breaker.fleet.is_steady() && breaker.fleet.trips() > 0,
+            is_hung: self.controller.stall.is_hung(breaker, now),
             is_region_down: &|| around.is_region_down(now),
         };
         let is_undecided = !verdict.fleet && breaker.fleet.state() == StateName::Closed;
@@ -57,24 +47,16 @@ impl Evaluation<'_> {
         if verdict.fleet {
             overruled = Overruled::default();
         }
-        opening.restrict(&mut verdict, &mut overruled, now);
-        // Another region may reach a working callee, so the breaker still opens if there is one.
-        if self.observed.fails_for_callee
-            && self.policy.is_alone
-            && opens(&verdict)
-            && overruled.by(Exception::FailingCallee)
-        {
-            verdict.fleet = false;
-            verdict.pops.clear();
-        }
+        let condition = self.condition(&verdict, now);
+        self.apply_exceptions(&mut verdict, condition, &mut overruled);
         self.move_reads(&verdict, breaker, now);
-        let silent_for = self.controller.stall.silent_for(now);
+        let keeps_writes = self.controller.keeps_writes() && Exception::KeepsWrites.is_on();
+        let is_starting = condition == Condition::Starting && Exception::Starting.is_on();
         if verdict.evidence.rule == TripReason::SlowCallRate
-            && self.controller.keeps_writes()
-            && slowdown::serves(&self.queue(), silent_for)
-            && Exception::KeepsWrites.is_on()
+            && condition != Condition::Down
+            && (keeps_writes || is_starting)
         {
-            if opens(&verdict) {
+            if verdict.fleet || !verdict.pops.is_empty() {
                 overruled.by(Exception::KeepsWrites);
             }
             // These calls must neither open the breaker nor cut its ramp.
@@ -87,12 +69,79 @@ impl Evaluation<'_> {
             let (view, policy) = (self.observed.view, self.policy);
             let is_explained =
                 verdict.fleet || verdict.evidence.blamed.is_some() || overruled.first.is_some();
-            if policy.is_alone && !is_explained && view.has_fault_since(now - policy.window) {
-                overruled.by_any(self.controller.lenience(view, policy, since, now));
+            if policy.is_alone
+                && !is_explained
+                && view.has_fault_since(now - policy.window)
+                && self.controller.is_lenient(view, policy, since, now)
+            {
+                overruled.by(Exception::NoStandby);
             }
         }
         self.overruled = overruled;
         verdict
+    }
+
+    /// Returns the backend's condition at the POPs that `verdict` accuses.
+    fn condition(&self, verdict: &Verdict, now: Timestamp) -> Condition {
+        let (view, evidence) = (self.observed.view, &verdict.evidence);
+        let symptom = Rule::new(evidence.rule, self.policy, view.baseline);
+        let Some(symptom) = symptom.filter(|_| evidence.overall.bad > 0 || verdict.fleet) else {
+            return Condition::Recovered;
+        };
+        let is_accused =
+            |one: &&PopView| verdict.pops.is_empty() || verdict.pops.contains(&one.pop);
+        let signs = Signs {
+            symptom: &symptom,
+            onset: evidence.overall.onset,
+            outcomes: &Window::sum(view.pops.iter().filter(is_accused).map(|pop| &pop.total)),
+            queue: self.queue(),
+            has_fixed_threshold: self.policy.slow_call_duration.is_some(),
+            fails_excess: self.fails_excess(verdict),
+            silent_for: self.controller.stall.silent_for(now),
+            is_starting: self.controller.warmup.is_starting(),
+            now,
+        };
+        signs.condition()
+    }
+
+    /// Returns whether the errors are the excess of an overload, and too few to open the breaker as
+    /// such. A failure rate that the fleet file sets applies to all errors.
+    fn fails_excess(&self, verdict: &Verdict) -> bool {
+        let are_few = |failures: u64, ended: u64| {
+            let sent = ended as f64 + self.queue().waiting;
+            (failures as f64) < self.policy.overload_rate_threshold * sent
+        };
+        // The last second still has the successes from before a sudden failure.
+        let since_onset = &verdict.evidence.overall;
+        self.errors_are_excess()
+            && !self.policy.has_fixed_failure_rate()
+            && are_few(verdict.recent.failures, verdict.recent.requests)
+            && are_few(since_onset.bad, since_onset.requests)
+    }
+
+    /// Removes the breakers from `verdict` that an exception keeps closed.
+    fn apply_exceptions(
+        &self,
+        verdict: &mut Verdict,
+        condition: Condition,
+        overruled: &mut Overruled,
+    ) {
+        let (policy, symptom) = (self.policy, verdict.evidence.rule);
+        let is_for_all = verdict.fleet && self.observed.metered.is_some();
+        let are_rejections = symptom == TripReason::OverloadRate && policy.overload_throttle;
+        let opening = Opening {
+            symptom,
+            condition,
+            has_faster_region: !self.controller.must_stay_if_slow
+                || policy.slow_call_duration.is_some(),
+            is_alone: policy.is_alone,
+            has_failing_callee: self.observed.fails_for_callee,
+            has_local_rejections: are_rejections && !is_for_all,
+        };
+        if (verdict.fleet || !verdict.pops.is_empty()) && opening.is_overruled(overruled) {
+            verdict.fleet = false;
+            verdict.pops.clear();
+        }
     }
 
     /// Returns the exception that has kept the fleet-wide breaker closed in this evaluation.
@@ -133,11 +182,6 @@ impl Evaluation<'_> {
         controller.slowdown.with_writes =
             may_move && controller.has_standby && loses_writes && Mechanism::MoveWrites.decides();
     }
-}
-
-/// Returns whether `verdict` opens the breaker for the fleet or for any POP.
-const fn opens(verdict: &Verdict) -> bool {
-    verdict.fleet || !verdict.pops.is_empty()
 }
 
 /// Asks the mechanisms by which `verdict` opens breakers. The verdict is an agent's own unless it

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::{Ejections, Scope};
 use crate::{
-    endpoints::outliers::NearMiss,
     endpoints::{
         ejection::Ejection,
+        outliers::NearMiss,
         outliers::{Outlier, Peers, Successes},
     },
     rules::Exception,

@@ -162,10 +162,11 @@ impl Fleet {
         self.table.expire(self.now);
         let peers = Peers {
             table: &self.table,
-            members: &self.ejections.members(&self.table),
+            members: &self.ejections.members(&self.table, self.now),
             settings: &self.settings,
             has_affinity: self.has_affinity,
             in_flight: 0,
+            admission: 1.0,
             now: self.now,
         };
         let candidate = |agent: u64| TrialCandidate {
@@ -268,15 +269,14 @@ fn slow_requests_confirm_neither_rare_failures_nor_those_of_one_agent() {
 }
 
 #[test]
-fn a_slow_endpoint_is_not_ejected_in_favour_of_a_failing_one() {
+fn a_failing_endpoint_is_ejected_before_a_slow_one() {
     let mut fleet = Fleet::new(2, 1);
-    fleet.settings.consecutive_failures = 0;
     let flaky = fails_if(|r| r.endpoint == 0 && r.luck < 0.3);
-    fleet.run(20, &flaky);
     fleet.is_slow = |r| r.endpoint == 1;
-    fleet.run(5, &flaky);
-    fleet.settings = Ejection::default();
-    fleet.run(5, &flaky);
+    fleet.run(10, &flaky);
+    fleet
+        .changes
+        .retain(|(_, change)| *change != Change::Rescoped);
     assert_eq!(fleet.changes, [(0, Change::Ejected)]);
 }
 
@@ -318,11 +318,11 @@ fn shared_and_rare_faults_eject_nothing() {
 }
 
 #[test]
-fn one_agent_client_or_url_ejects_nothing_for_the_others() {
-    let faults: [fn(Request) -> bool; 3] = [|r| r.agent == 0, |r| r.client == 0, |r| r.url == 0];
+fn one_agent_or_sticky_client_ejects_nothing_for_the_others() {
+    let faults: [fn(Request) -> bool; 2] = [|r| r.agent == 0, |r| r.client == 0];
     for (seed, is_bad) in (0..).zip(faults) {
         let mut fleet = Fleet::new(6, seed);
-        (fleet.clients, fleet.urls) = (3, 3);
+        (fleet.clients, fleet.has_affinity) = (3, seed == 1);
         fleet.run(30, fails_if(|r| r.endpoint == 0 && is_bad(r)));
         assert_eq!(fleet.changes, []);
     }
@@ -333,10 +333,11 @@ fn an_outlier_that_stays_in_use_is_listed_with_the_reason() {
     let reasons = |fleet: &Fleet| {
         let spared = fleet.ejections.spared(&Peers {
             table: &fleet.table,
-            members: &fleet.ejections.members(&fleet.table),
+            members: &fleet.ejections.members(&fleet.table, fleet.now),
             settings: &fleet.settings,
             has_affinity: false,
             in_flight: 0,
+            admission: 1.0,
             now: fleet.now,
         });
         Vec::from_iter(spared.into_values().map(|(_, why)| why))
@@ -412,14 +413,33 @@ fn single_trials_test_an_ejected_endpoint_until_it_returns_gradually() {
 }
 
 #[test]
-fn faults_that_have_stopped_eject_nothing_later() {
-    let mut fleet = Fleet::new(6, 10);
-    fleet.settings.consecutive_failures = 0;
-    fleet.run(6, fails_if(|r| r.endpoint == 0));
-    fleet.run(10, |_| End::Served);
-    fleet.settings = Ejection::default();
-    fleet.decide();
-    assert_eq!(fleet.changes, []);
+fn slowness_ejects_an_endpoint_once_it_has_outlasted_a_pause() {
+    for (seconds, changes) in [(1, &[][..]), (4, &[(0, Change::Ejected)])] {
+        let mut fleet = Fleet::new(3, 10);
+        fleet.is_slow = |r| r.endpoint == 0;
+        fleet.run(seconds, |_| End::Served);
+        fleet
+            .changes
+            .retain(|(_, change)| *change != Change::Rescoped);
+        assert_eq!(fleet.changes, changes);
+    }
+}
+
+#[test]
+fn a_new_endpoint_is_ejected_for_errors_and_lost_clients_but_not_for_slowness() {
+    for (end, is_ejected) in [(End::Served, false), (FAILED, true), (End::Abandoned, true)] {
+        let mut fleet = Fleet::new(3, 10);
+        fleet.table.mark_new(0, fleet.now);
+        fleet.is_slow = |r| r.endpoint == 0;
+        fleet.run(3, |r| {
+            if r.endpoint == 0 && r.luck < 0.3 {
+                end
+            } else {
+                End::Served
+            }
+        });
+        assert_eq!(!fleet.changes.is_empty(), is_ejected, "{end:?}");
+    }
 }
 
 #[test]
@@ -479,13 +499,14 @@ fn timeouts_count_against_an_ejection_only_if_their_requests_were_sent_after_it(
         }
         let peers = Peers {
             table: &fleet.table,
-            members: &fleet.ejections.members(&fleet.table),
+            members: &fleet.ejections.members(&fleet.table, fleet.now),
             settings: &fleet.settings,
             has_affinity: false,
             in_flight: 0,
+            admission: 1.0,
             now: after(5),
         };
-        assert_eq!(peers.is_helped_by(&ejected), helps);
+        assert_eq!(peers.is_helped_by(&|_| true, &ejected), helps);
     }
 }
 

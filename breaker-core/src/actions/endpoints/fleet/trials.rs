@@ -5,12 +5,9 @@ use std::time::Duration;
 use super::{Ejected, Return};
 use crate::{
     AgentId, PopId, Timestamp,
-    endpoints::{
-        ejection::{Ejection, EjectionReason},
-        outliers::Peers,
-    },
+    endpoints::{ejection::Ejection, outliers::Peers},
     rules::{Exception, Mechanism},
-    traffic::{Entry, Subject, WINDOW},
+    traffic::{Entry, Subject},
     trial::TrialCandidate,
 };
 
@@ -109,9 +106,6 @@ impl Ejected {
         {
             return Some(Return::Passed);
         }
-        if self.needs_warming(entry, peers) && Exception::NeedsWarming.decides() {
-            return Some(Return::Cold);
-        }
         if now >= self.trials.due + UNTESTED_AFTER && Exception::Untested.decides() {
             return Some(Return::Untested);
         }
@@ -148,14 +142,6 @@ impl Ejected {
         trials.failed += 1;
         self.scope.pops.insert(trial.pop.clone());
         self.trials.due = peers.now + self.pause(peers.settings);
-    }
-
-    /// Returns whether a slow endpoint has been out for twice its time although it responds. It may
-    /// be slow only because its caches are cold, which single trials would never change.
-    fn needs_warming(&self, entry: Option<&Entry>, peers: &Peers<'_>) -> bool {
-        self.outlier.reason == EjectionReason::SlowerThanSiblings
-            && peers.now >= self.outlier.at + peers.settings.base_ejection_time * self.times * 2
-            && entry.is_some_and(|entry| entry.since(peers.now - WINDOW).served > 0)
     }
 
     /// Picks an agent that has traffic, preferably repeatable. The first trial comes from a POP that

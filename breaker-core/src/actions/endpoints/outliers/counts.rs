@@ -9,7 +9,11 @@ use std::{cmp::Reverse, iter, time::Duration};
 use super::{Member, Outlier};
 use crate::{
     PopId, Timestamp,
-    diagnosis::comparison::Share,
+    diagnosis::{
+        comparison::Share,
+        condition::{Condition, PAUSE},
+        warmup::is_faster,
+    },
     traffic::{End, FAULTS_PER_ROW, Fault, Record, Subject, Table, Tally, WINDOW},
 };
 
@@ -19,10 +23,12 @@ const SECOND: Duration = Duration::from_secs(1);
 /// they reach further back than a busy endpoint's list of faults.
 const WHOLE_SECONDS: [u32; 4] = [0, 1, 4, 16];
 
+/// A slow endpoint is down if it loses more clients than this, plus one for every four that it serves.
+const LEFT_BY_CHANCE: u32 = 3;
+
 /// One endpoint as some POPs see it.
 pub(in crate::actions::endpoints) struct Seen<'a> {
-    pub(in crate::actions::endpoints) key: u64,
-    since: Timestamp,
+    pub(in crate::actions::endpoints) member: Member,
     now: Timestamp,
     records: Vec<(&'a PopId, &'a Record)>,
     /// The listed faults, starting with the request that began last.
@@ -56,8 +62,7 @@ impl<'a> Seen<'a> {
         let mut faults = Vec::from_iter(listed.filter(|fault| fault.began >= member.since));
         faults.sort_by_key(|fault| Reverse(fault.began));
         Some(Self {
-            key: member.key,
-            since: member.since,
+            member,
             now,
             last_served: records.iter().filter_map(|(_, r)| r.last_served()).max(),
             records,
@@ -86,11 +91,7 @@ impl<'a> Seen<'a> {
         is_counted: impl Fn(&PopId) -> bool,
     ) -> Option<Self> {
         let records = self.records.iter().filter(|(pop, _)| is_counted(pop));
-        let member = Member {
-            key: self.key,
-            since: self.since,
-        };
-        let seen = Self::new(member, records.copied().collect(), self.now)?;
+        let seen = Self::new(self.member, records.copied().collect(), self.now)?;
         Some(if self.ignores_delays {
             seen.without_delays()
         } else {
@@ -111,11 +112,31 @@ impl<'a> Seen<'a> {
         &self.faults[..self.faults.partition_point(|fault| fault.began >= onset)]
     }
 
-    /// Returns the client and URL of the latest request that each POP had served.
-    pub(in crate::actions::endpoints) fn served_to(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.records
-            .iter()
-            .filter_map(|(_, record)| record.served_to())
+    /// Returns the condition of an endpoint whose requests have been slow since `onset`.
+    pub(super) fn condition(&self, onset: Timestamp) -> Condition {
+        let [tally, all, lately] =
+            [onset, self.now - WINDOW, self.now - WINDOW / 3].map(|from| self.tally(from));
+        let seconds = |tally: Tally| tally.mean_latency().map(|mean| mean.as_secs_f64());
+        let warms_up = seconds(lately)
+            .zip(seconds(all))
+            .is_some_and(|(lately, all)| is_faster(lately, all));
+        if tally.served == 0 || tally.abandoned > LEFT_BY_CHANCE + tally.served / 4 {
+            Condition::Down
+        } else if self
+            .faults
+            .first()
+            .is_some_and(|last| last.began.since(onset) < PAUSE)
+        {
+            Condition::Paused
+        } else if self.member.is_new || warms_up {
+            Condition::Starting
+        } else {
+            Condition::Slow
+        }
+    }
+
+    pub(super) fn has_served_since(&self, from: Timestamp) -> bool {
+        self.last_served >= Some(from)
     }
 
     /// Returns a few moments at which a series of at least `needed` faults may have begun.
@@ -130,7 +151,11 @@ impl<'a> Seen<'a> {
         let counts = counts.chain([in_a_row, listed]).filter(|count| *count > 0);
         let mut onsets = Vec::from_iter(counts.map(|count| self.faults[count - 1].began));
         let whole = WHOLE_SECONDS.map(|seconds| second_of(self.now - SECOND * seconds));
-        onsets.extend(whole.into_iter().filter(|onset| *onset >= self.since));
+        onsets.extend(
+            whole
+                .into_iter()
+                .filter(|onset| *onset >= self.member.since),
+        );
         onsets.sort_unstable();
         onsets.dedup();
         onsets
@@ -175,7 +200,7 @@ impl<'a> Seen<'a> {
     /// Returns the faults and requests of the whole window, without the faults before the
     /// endpoint's return from an ejection.
     pub(super) fn lately(&self) -> Share {
-        let tally = self.tally((self.now - WINDOW).max(second_from(self.since)));
+        let tally = self.tally((self.now - WINDOW).max(second_from(self.member.since)));
         let bad = f64::from(tally.faults()).max(self.faults.len() as f64);
         share(bad, good_in(&tally))
     }
@@ -192,12 +217,6 @@ impl<'a> Seen<'a> {
     /// Returns the start of the oldest listed fault's request.
     pub(super) fn first_fault(&self) -> Option<Timestamp> {
         self.faults.last().map(|fault| fault.began)
-    }
-
-    pub(super) fn served_since_last_fault(&self) -> f64 {
-        let last = self.faults.iter().map(|fault| fault.at).max();
-        let since = self.at_worst(last.unwrap_or(self.since));
-        since.all - since.bad
     }
 
     pub(super) fn in_a_row(&self) -> u32 {
@@ -245,7 +264,7 @@ impl<'a> Seen<'a> {
 
     fn unserved_from(&self) -> Timestamp {
         let next = self.last_served.map(|at| at + Duration::from_millis(1));
-        next.unwrap_or_default().max(self.since)
+        next.unwrap_or_default().max(self.member.since)
     }
 
     /// Returns whether all successes since `onset` are within the window. Older ones are estimated

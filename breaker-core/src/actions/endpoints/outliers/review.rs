@@ -1,28 +1,15 @@
-//! Checks whether an ejection helps. Despite the extra load, the remaining endpoints must do
-//! clearly better than the ejected endpoint did.
+//! Checks whether an ejection helps, by [what clients get](crate::effect) with and without the endpoint.
 
 use std::time::Duration;
 
-use super::{MORE_OFTEN, Outlier, Peers, counts};
+use super::{Member, Outlier, Peers, counts::Seen, whole};
 use crate::{
     PopId,
-    endpoints::ejection::EjectionReason,
-    rules::{Exception, Overruled},
+    effect::Goodput,
+    endpoints::{MORE_OFTEN, ejection::EjectionReason},
+    rules::Exception,
     traffic::{Tally, WINDOW},
 };
-
-/// The remaining endpoints may lose half the share of requests that the ejected endpoint lost. This
-/// many requests beyond that end the ejection.
-const TOLERATED: f64 = 5.0;
-
-/// The remaining endpoints count as overloaded if at least `QUEUED_RESPONSES` responses take
-/// `QUEUED_FACTOR` times as long as those of the ejected endpoint did. Their own earlier latency
-/// would be no measure, because it rises with every ejection.
-const QUEUED_RESPONSES: f64 = 8.0;
-const QUEUED_FACTOR: f64 = 1.5;
-
-/// Waiting less than this is better than risking an error at the ejected endpoint.
-const QUICK: Duration = Duration::from_millis(250);
 
 /// The recent periods that are checked: short ones for a busy backend, long ones for a quiet one.
 const PERIODS: [Duration; 4] = [
@@ -32,77 +19,104 @@ const PERIODS: [Duration; 4] = [
     WINDOW,
 ];
 
+/// An endpoint counts as one of at most this many. Its faults would otherwise weigh less than the
+/// ordinary errors of a large backend.
+const MOST_ENDPOINTS: usize = 4;
+
 impl Peers<'_> {
-    /// Returns whether the members are better off without `ejected`. They are not if most of them
-    /// lose requests nearly as often as it did, or have become slow while it could still serve.
-    pub fn is_helped_by(&self, ejected: &Outlier) -> bool {
-        self.is_helped_at(&|_| true, ejected)
+    /// Measures an ejected endpoint again. Errors return at once and successes later, so an endpoint
+    /// that fails only some requests may have looked dead when it was ejected.
+    pub fn measure_again(&self, is_counted: &dyn Fn(&PopId) -> bool, ejected: &mut Outlier) {
+        let member = Member {
+            key: ejected.key,
+            since: ejected.onset,
+            is_new: false,
+        };
+        let seen = Seen::of(self.table, member, is_counted, self.now);
+        let is_late =
+            |seen: &Seen<'_>| ejected.latency.is_none() && seen.has_served_since(ejected.onset);
+        if let Some(seen) = seen.filter(is_late) {
+            ejected.own = whole(seen.at_best(ejected.onset));
+            ejected.in_a_row = seen.in_a_row();
+            ejected.latency = seen.latency(ejected.onset);
+        }
     }
 
-    pub(in crate::actions::endpoints) fn is_helped_at(
-        &self,
-        is_counted: &dyn Fn(&PopId) -> bool,
-        ejected: &Outlier,
-    ) -> bool {
+    /// Returns whether clients at the POPs that `is_counted` accepts are no worse off without `ejected`.
+    pub fn is_helped_by(&self, is_counted: &dyn Fn(&PopId) -> bool, ejected: &Outlier) -> bool {
         let mut all = self.seen(is_counted);
-        all.retain(|seen| seen.key != ejected.key);
-        PERIODS.into_iter().all(|period| {
+        all.retain(|seen| seen.member.key != ejected.key);
+        let before = with(ejected, all.len() + 1);
+        let is_worse = PERIODS.into_iter().any(|period| {
             let from = ejected.at.max(self.now - period);
             let tallies = all.iter().map(|seen| seen.tally_after(ejected, from));
-            let tallies = Vec::from_iter(tallies.filter(|tally| *tally != Tally::default()));
-            !Overruled::default().by_any([
-                (
-                    Exception::SiblingsLose,
-                    self.lose_as_many(&tallies, ejected),
-                ),
-                (Exception::SiblingsQueue, are_queued(&tallies, ejected)),
-            ])
-        })
+            let tallies =
+                Vec::from_iter(tallies.filter(|tally| tally.requests() + tally.overdue > 0));
+            self.without(ejected, &tallies).is_worse_than(before, 0.0)
+        });
+        !(is_worse && Exception::EjectionNoEffect.decides())
     }
 
-    fn lose_as_many(&self, tallies: &[Tally], ejected: &Outlier) -> bool {
+    /// Returns what clients get from the remaining endpoints. The median endpoint stands for all of
+    /// them, because a few bad ones need ejections of their own.
+    fn without(&self, ejected: &Outlier, tallies: &[Tally]) -> Goodput {
         // A late response is better than an error, so it counts only against an ejection for slowness.
-        let is_slow = ejected.reason == EjectionReason::SlowerThanSiblings;
-        let lost = |tally: &Tally| {
-            if is_slow {
-                let unnoticed = tally.abandoned.saturating_sub(tally.overdue);
-                f64::from(tally.faults()) + f64::from(unnoticed)
+        let counts = |tally: &Tally| {
+            let good = tally.served + tally.client_errors;
+            if ejected.reason == EjectionReason::SlowerThanSiblings {
+                let lost = tally.faults() + tally.abandoned.saturating_sub(tally.overdue);
+                (f64::from(lost), super::counts::good_in(tally))
             } else {
-                f64::from(tally.failed) + f64::from(tally.refused) + f64::from(tally.abandoned)
+                (f64::from(tally.requests() - good), f64::from(good))
             }
         };
-        let good = |tally: &Tally| {
-            if is_slow {
-                counts::good_in(tally)
-            } else {
-                f64::from(tally.served) + f64::from(tally.client_errors)
-            }
-        };
-        let shares = tallies.iter().map(|t| counts::share(lost(t), good(t)));
-        let all = counts::sum(shares);
-        // Errors return at once and successes later, so pending requests count as successes. They
-        // do not if the ejected endpoint might have served them sooner.
-        let pending = if ejected.serves_some() {
-            0
-        } else {
-            self.in_flight
-        };
-        let allowed = f64::from(ejected.own.0) / f64::from(ejected.own.1.max(1)) / MORE_OFTEN;
-        all.bad - allowed * (all.all + pending as f64) >= TOLERATED
-            && are_most(tallies, |tally| lost(tally) > 0.0)
+        let counts = Vec::from_iter(tallies.iter().map(counts));
+        let ended: f64 = counts.iter().map(|(lost, good)| lost + good).sum();
+        let lost = ended
+            * median(
+                counts
+                    .iter()
+                    .map(|(lost, good)| lost / (lost + good).max(1.0)),
+            );
+        if !ejected.serves_some() {
+            // Errors return at once and successes later, so pending requests count as successes.
+            let sent = ended + self.in_flight as f64;
+            return Goodput::new(sent, sent - lost);
+        }
+        // Only an endpoint that serves in time could have taken the requests that agents turn away.
+        let admission = ejected
+            .latency
+            .map_or(1.0, |_| self.admission.max(f64::EPSILON));
+        let latencies = tallies
+            .iter()
+            .map(|tally| tally.mean_latency().unwrap_or_default().as_secs_f64());
+        Goodput {
+            latency: Duration::try_from_secs_f64(median(latencies)).ok(),
+            ..Goodput::new(ended / admission, ended - lost)
+        }
     }
 }
 
-fn are_queued(tallies: &[Tally], ejected: &Outlier) -> bool {
+/// Returns what clients got while `ejected` was one of so many `endpoints`. An endpoint that serves
+/// nothing in time would add no capacity, so it must only be clearly worse than the others.
+fn with(ejected: &Outlier, endpoints: usize) -> Goodput {
+    let rate = |(faults, requests): (u32, u32)| f64::from(faults) / f64::from(requests.max(1));
     let is_slow = ejected.reason == EjectionReason::SlowerThanSiblings;
-    ejected.latency.filter(|_| !is_slow).is_some_and(|latency| {
-        let queued = latency.mul_f64(QUEUED_FACTOR).max(QUICK);
-        let served: f64 = tallies.iter().map(|tally| f64::from(tally.served)).sum();
-        served >= QUEUED_RESPONSES && are_most(tallies, |t| t.mean_latency() > Some(queued))
-    })
+    let latency = ejected.latency.filter(|_| !is_slow);
+    let part = latency.map_or(MORE_OFTEN, |_| endpoints.clamp(2, MOST_ENDPOINTS) as f64);
+    let lost = rate(ejected.own) / part + rate(ejected.siblings) * (1.0 - 1.0 / part);
+    Goodput {
+        latency,
+        ..Goodput::new(1.0, 1.0 - lost)
+    }
 }
 
-/// Requires most endpoints, because a few bad ones need ejections of their own.
-fn are_most(tallies: &[Tally], is_so: impl Fn(&Tally) -> bool) -> bool {
-    2 * tallies.iter().filter(|tally| is_so(tally)).count() > tallies.len()
+/// Returns the highest value that more than half of `values` reach, or 0 if there are none.
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values
+        .get(values.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or_default()
 }
