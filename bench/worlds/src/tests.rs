@@ -43,6 +43,11 @@ fn stage(words: &str) -> Arc<Stage> {
 
 /// Returns the median of Rampmeter's shares of good responses within `span`, over three seeds.
 fn median_good(words: &str, span: std::ops::Range<f64>) -> f64 {
+    sorted_good(words, span)[1]
+}
+
+/// Returns those three shares, lowest first.
+fn sorted_good(words: &str, span: std::ops::Range<f64>) -> [f64; 3] {
     let mut all = [1, 2, 3].map(|seed| {
         let world = World::parse(&Vec::from_iter(words.split(' ')), seed).unwrap();
         let stage = Arc::new(Stage::new(world));
@@ -54,7 +59,7 @@ fn median_good(words: &str, span: std::ops::Range<f64>) -> f64 {
         .good
     });
     all.sort_by(f64::total_cmp);
-    all[1]
+    all
 }
 
 fn score(side: Side, words: &str) -> Score {

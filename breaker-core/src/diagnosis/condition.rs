@@ -7,7 +7,7 @@ use crate::{
     evidence::{CONVICT_SCORE, Rule, TripReason},
     queue::QueueState,
     time::Timestamp,
-    window::{Window, slot_start},
+    window::{SLOT, Window, slot_start},
 };
 
 /// The shortest wait after which agents report a request as overdue.
@@ -108,14 +108,15 @@ impl Signs<'_> {
         let first = failing
             .map(|(index, _)| slot_start(index))
             .find(|at| *at >= self.now - NOTICED);
-        let seen = self
-            .outcomes
-            .total_since(first.unwrap_or(self.now).min(self.onset));
+        let from = first.unwrap_or(self.now).min(self.onset);
+        let [seen, later] = [from, from + SLOT].map(|at| self.outcomes.total_since(at));
+        // The successes in the first slot may be from before the fault.
+        let requests = later.requests + seen.failures - later.failures;
         let pending = self
             .queue
             .outlasts_failures
             .map_or(0.0, |_| self.queue.waiting);
-        (seen.failures as f64) < self.symptom.intolerable * (seen.requests as f64 + pending)
+        (seen.failures as f64) < self.symptom.intolerable * (requests as f64 + pending)
     }
 
     /// Returns whether the failures are only the timeouts of a fault that is over.

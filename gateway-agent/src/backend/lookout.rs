@@ -85,8 +85,7 @@ impl<'a> Lookout<'a> {
             self.connection.note_overdue();
             let (balance, now) = (self.pool.balance(), self.pool.now());
             balance.waited_at_least(owed, now);
-            // This happens one check before any request can leave, so that all that hang are known by then.
-            if owed + LOOK_EVERY >= NOTICED && !std::mem::replace(&mut self.is_noted, true) {
+            if !std::mem::replace(&mut self.is_noted, true) {
                 balance.note_hang(now.saturating_sub(owed));
             }
         }

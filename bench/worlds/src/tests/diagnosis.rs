@@ -10,7 +10,7 @@ fn with_and_without(world: &str, rule: &str) -> [f64; 2] {
 #[test]
 fn cold_endpoints_keep_their_traffic_during_a_deployment() {
     let [with, without] = with_and_without("deploy agents=2", "slow.starting");
-    assert!(with >= 99.0 && without < 98.0, "{with} {without}");
+    assert!(with >= 99.8 && without < 99.0, "{with} {without}");
 }
 
 #[test]
@@ -22,7 +22,7 @@ fn a_region_that_returns_cold_keeps_its_traffic() {
 #[test]
 fn the_first_endpoint_to_return_from_a_crash_is_not_overrun() {
     let [with, without] = ["", " off=limit.few-endpoints"]
-        .map(|off| median_good(&format!("crashloop agents=2 end=60{off}"), 45.0..60.0));
+        .map(|off| sorted_good(&format!("crashloop agents=2 end=60{off}"), 45.0..60.0)[0]);
     assert!(with >= 99.0 && without < 50.0, "{with} {without}");
 }
 
