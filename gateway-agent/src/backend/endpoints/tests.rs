@@ -105,20 +105,43 @@ async fn a_client_tied_to_an_endpoint_moves_only_when_that_is_gone() {
     }
 }
 
-#[tokio::test]
-async fn a_pool_is_replaced_when_dns_removes_an_address_that_it_fell_back_to() {
+/// Returns a backend whose endpoint is a DNS name, and one core's view of it.
+fn named_backend() -> (Backend, Endpoint, Rc<Endpoints>) {
     let name = BackendName::parse("pay/r").expect("a name");
     let backend = Backend::new(name, BackendIndex(0), 1, Arc::default(), Mark::default());
-    let addresses = &backend.shared.addresses;
     let endpoint = Endpoint {
         scheme: Scheme::Http,
         host: "pay.test".to_owned(),
         port: 80,
     };
+    let addresses = &backend.shared.addresses;
     addresses.configure(std::slice::from_ref(&endpoint), Ejection::default(), false);
     let share = Share { core: 0, cores: 1 };
     let connections = Connections::new(share, SharedHost::default(), None);
     let core = Endpoints::new(backend.shared.clone(), connections);
+    (backend, endpoint, core)
+}
+
+#[tokio::test(start_paused = true)]
+async fn pools_of_old_addresses_expire_although_dns_keeps_changing() {
+    let (backend, endpoint, core) = named_backend();
+    for last in 1..=50 {
+        let listed = vec![([127, 0, 0, last], 80).into()];
+        backend
+            .shared
+            .addresses
+            .confirm(&endpoint, listed, clock::instant());
+        core.refresh();
+        core.sweep();
+        tokio::time::advance(REMEMBERED / 10).await;
+    }
+    assert_eq!(core.view.borrow().resting.len(), 10);
+}
+
+#[tokio::test]
+async fn a_pool_is_replaced_when_dns_removes_an_address_that_it_fell_back_to() {
+    let (backend, endpoint, core) = named_backend();
+    let addresses = &backend.shared.addresses;
     let first_pool_among = |count: u8| {
         let listed = (1..=count).map(|last| ([127, 0, 0, last], 80).into());
         addresses.confirm(&endpoint, listed.collect(), clock::instant());

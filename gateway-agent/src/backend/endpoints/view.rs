@@ -25,7 +25,7 @@ pub(super) struct View {
     /// One connection pool per endpoint address.
     pub(super) pools: Vec<Rc<Pool>>,
     /// The connection pools of addresses that DNS no longer returns, each with the time at which
-    /// its address disappeared. Their connections are kept until the idle timeout, because the
+    /// its address disappeared. Their connections are kept for a while, because the
     /// addresses may come back.
     pub(super) resting: Vec<(Rc<Pool>, Instant)>,
     /// The indexes of the `pools` that may receive requests.
@@ -85,19 +85,20 @@ impl Endpoints {
         if same {
             return;
         }
-        let mut known = std::mem::take(&mut view.pools);
-        known.extend(view.resting.drain(..).map(|(pool, _)| pool));
+        let now = clock::instant();
+        // A resting pool keeps its time, or frequent changes would keep it forever.
+        let mut known = Vec::from_iter(view.pools.drain(..).map(|pool| (pool, now)));
+        known.append(&mut view.resting);
         let pool = |target: &Arc<TargetAddress>| {
             let fits = |pool: &&Rc<Pool>| pool.is_of(target) && !pool.has_unlisted_substitute();
-            let known = known.iter().find(fits).cloned();
+            let known = known.iter().map(|(pool, _)| pool).find(fits).cloned();
             known.unwrap_or_else(|| self.pool(target))
         };
         view.pools = targets.iter().map(pool).collect();
-        let kept = |old: &&Rc<Pool>| view.pools.iter().any(|pool| Rc::ptr_eq(old, pool));
-        let now = clock::instant();
-        for old in known.iter().filter(|old| !kept(old)) {
+        let kept = |old: &Rc<Pool>| view.pools.iter().any(|pool| Rc::ptr_eq(old, pool));
+        for (old, since) in known.into_iter().filter(|(old, _)| !kept(old)) {
             if old.target().may_return() {
-                view.resting.push((old.clone(), now));
+                view.resting.push((old, since));
             } else {
                 old.retire();
             }
