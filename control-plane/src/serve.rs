@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use breaker_core::ids::RegionName;
+use futures_util::{FutureExt, future::BoxFuture};
 use program::collector::{Collector, Sender};
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::transport::Server;
@@ -23,7 +24,7 @@ use crate::{
     auth::{self, Access},
     decisions::{
         autoscaling::needed, concurrency_limits, config_changes, coordinator::Coordinator,
-        ejections, health_checks, quotas, rollouts, shared_resources, standbys,
+        ejections, health_checks, kinds, quotas, rollouts, shared_resources, standbys,
     },
     housekeeping,
     plane::Plane,
@@ -167,24 +168,9 @@ pub async fn serve_in_region(
     plane.adapters.envoys.report_interval = adapters.envoy_report_interval;
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
-    spawn(&mut tasks, &plane, options.config);
-    // The following tasks are started here rather than in `spawn`, which simulated replicas also
-    // call. A simulated replica has no operators and does not need these tasks.
-    tasks.spawn(housekeeping::run_journal(plane.clone()));
-    tasks.spawn(rollouts::run(plane.clone()));
-    tasks.spawn(route_usage::run(plane.clone()));
-    tasks.spawn(overrides::run(plane.clone()));
-    tasks.spawn(approvals::run(plane.clone()));
-    tasks.spawn(revoked_commands::run(plane.clone()));
-    tasks.spawn(isolation::run(plane.clone()));
-    tasks.spawn(replica_status::run(plane.clone()));
-    tasks.spawn(backup::run(plane.clone()));
-    tasks.spawn(empty_store::run(plane.clone()));
-    tasks.spawn(outages::run(plane.clone()));
-    tasks.spawn(incidents::run(plane.clone()));
-    tasks.spawn(graphs::run(plane.clone()));
-    tasks.spawn(what_if::run(plane.clone()));
-    tasks.spawn(needed::run(plane.clone()));
+    for task in all_tasks(&plane, options.config) {
+        tasks.spawn(task);
+    }
     tasks.spawn(crate::api::http::serve(plane.clone(), listeners.http));
     tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
     let mut exports = JoinSet::new();
@@ -217,47 +203,73 @@ pub async fn serve_in_region(
             "some streams did not close before the shutdown timeout"
         ),
     }
-    // Wait until this replica has released its share of the fleet-wide concurrency limits, so that
-    // the other replicas need not wait for that share to expire.
-    let _ = tokio::time::timeout(DRAIN, until_set(&plane.shared_resources.has_left)).await;
+    until_released(&plane).await;
     exports.join_next().await;
     tasks.shutdown().await;
     known_replicas::leave(plane.as_ref()).await;
     Ok(())
 }
 
-/// Starts the background tasks that both real and simulated replicas run. None of these tasks needs
-/// a socket.
-pub(crate) fn spawn(
-    tasks: &mut JoinSet<()>,
+/// Waits until a replica that is shutting down has released its share of the fleet-wide concurrency limits,
+/// so that the other replicas need not wait for that share to expire.
+pub(crate) async fn until_released(plane: &Plane) {
+    let _ = tokio::time::timeout(DRAIN, until_set(&plane.shared_resources.has_left)).await;
+}
+
+/// Returns all background tasks that need no socket.
+pub(crate) fn all_tasks(
     plane: &Arc<Plane>,
     file: Option<config_changes::ConfigFile>,
-) {
-    tasks.spawn(Coordinator::with_context(plane.clone()).run());
-    let of = |plane: &Arc<Plane>| plane.clone();
-    let shared = of(plane);
-    tasks.spawn(async move {
+) -> Vec<BoxFuture<'static, ()>> {
+    let mut tasks = deciding_tasks(plane, file);
+    tasks.extend([
+        housekeeping::run_journal(plane.clone()).boxed(),
+        rollouts::run(plane.clone()).boxed(),
+        route_usage::run(plane.clone()).boxed(),
+        overrides::run(plane.clone()).boxed(),
+        approvals::run(plane.clone()).boxed(),
+        revoked_commands::run(plane.clone()).boxed(),
+        isolation::run(plane.clone()).boxed(),
+        replica_status::run(plane.clone()).boxed(),
+        backup::run(plane.clone()).boxed(),
+        empty_store::run(plane.clone()).boxed(),
+        outages::run(plane.clone()).boxed(),
+        incidents::run(plane.clone()).boxed(),
+        graphs::run(plane.clone()).boxed(),
+        what_if::run(plane.clone()).boxed(),
+        needed::run(plane.clone()).boxed(),
+    ]);
+    tasks
+}
+
+/// Returns the background tasks that suffice for a lone replica without operators, as most simulations have.
+pub(crate) fn deciding_tasks(
+    plane: &Arc<Plane>,
+    file: Option<config_changes::ConfigFile>,
+) -> Vec<BoxFuture<'static, ()>> {
+    let [load, beats, files, start, checks, access] = std::array::from_fn(|_| plane.clone());
+    let follow_load = async move {
         tokio::select! {
-            () = shared.hellos.follow_load() => {}
-            () = until_set(&shared.ending) => {}
+            biased;
+            () = until_set(&load.ending) => {}
+            () = load.hellos.follow_load() => {}
         }
-    });
-    let shared = of(plane);
-    tasks.spawn(async move { housekeeping::run_heartbeats(shared.as_ref()).await });
-    let shared = of(plane);
-    tasks.spawn(async move { config_changes::watch(shared.as_ref(), file).await });
-    let shared = of(plane);
-    tasks.spawn(async move { startup::run(shared.as_ref()).await });
-    let shared = of(plane);
-    tasks.spawn(async move { health_checks::run(shared.as_ref()).await });
-    let shared = of(plane);
-    tasks.spawn(async move { auth::run(shared.as_ref()).await });
-    tasks.spawn(quotas::run(of(plane)));
-    tasks.spawn(shared_resources::run(of(plane)));
-    tasks.spawn(crate::decisions::kinds::run(of(plane)));
-    tasks.spawn(concurrency_limits::run(of(plane)));
-    tasks.spawn(ejections::run(of(plane)));
-    tasks.spawn(standbys::run(of(plane)));
+    };
+    vec![
+        Coordinator::with_context(plane.clone()).run().boxed(),
+        follow_load.boxed(),
+        async move { housekeeping::run_heartbeats(beats.as_ref()).await }.boxed(),
+        async move { config_changes::watch(files.as_ref(), file).await }.boxed(),
+        async move { startup::run(start.as_ref()).await }.boxed(),
+        async move { health_checks::run(checks.as_ref()).await }.boxed(),
+        async move { auth::run(access.as_ref()).await }.boxed(),
+        quotas::run(plane.clone()).boxed(),
+        shared_resources::run(plane.clone()).boxed(),
+        kinds::run(plane.clone()).boxed(),
+        concurrency_limits::run(plane.clone()).boxed(),
+        ejections::run(plane.clone()).boxed(),
+        standbys::run(plane.clone()).boxed(),
+    ]
 }
 
 fn grpc(

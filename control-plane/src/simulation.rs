@@ -1,5 +1,8 @@
-//! Runs a complete replica with an in-process store and no sockets, for simulations. It runs in
-//! virtual time if tokio's clock is paused, and is reproducible if `fastrand` is seeded.
+//! Runs replicas with an in-process store and no sockets, for simulations. They run in
+//! virtual time if tokio's clock is paused, and are reproducible if `fastrand` is seeded.
+
+mod process;
+mod whole;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -28,6 +31,9 @@ use crate::{
     state::StateContext,
     store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
 };
+
+pub use self::whole::WholeReplica;
+pub use crate::store::memory::failover::StoreCopy;
 
 /// The replica's name in a simulation that has only one replica.
 const NAME: &str = "simulated";
@@ -67,7 +73,9 @@ impl Replica {
         plane.clock.set(unix, Duration::ZERO);
         config_changes::apply(plane.as_ref(), yaml, "fleet.yaml", "", 0, false).await?;
         let mut tasks = JoinSet::new();
-        serve::spawn(&mut tasks, &plane, None);
+        for task in serve::deciding_tasks(&plane, None) {
+            tasks.spawn(task);
+        }
         Ok(Self {
             plane,
             _tasks: tasks,
@@ -133,16 +141,25 @@ impl Replica {
     where
         Up: Stream<Item = AgentMessage> + Unpin + Send + 'static,
     {
-        let inbound = up.enumerate().map(|(nth, message)| match nth {
-            0 => Inbound::first(message.encode_to_vec().into()),
-            _ => Inbound::later(&message.encode_to_vec()),
-        });
-        let down =
-            connection::connect_from(self.plane.clone(), &Extensions::new(), inbound).await?;
-        Ok(down.map(|sent| {
-            PlaneMessage::decode(sent?).map_err(|error| Status::internal(error.to_string()))
-        }))
+        connect(self.plane.clone(), up).await
     }
+}
+
+async fn connect<Up>(
+    plane: Arc<Plane>,
+    up: Up,
+) -> Result<impl Stream<Item = Result<PlaneMessage, Status>> + use<Up>, Status>
+where
+    Up: Stream<Item = AgentMessage> + Unpin + Send + 'static,
+{
+    let inbound = up.enumerate().map(|(nth, message)| match nth {
+        0 => Inbound::first(message.encode_to_vec().into()),
+        _ => Inbound::later(&message.encode_to_vec()),
+    });
+    let down = connection::connect_from(plane, &Extensions::new(), inbound).await?;
+    Ok(down.map(|sent| {
+        PlaneMessage::decode(sent?).map_err(|error| Status::internal(error.to_string()))
+    }))
 }
 
 /// The simulated log and agent-check ports that a replica offers to HAProxy.

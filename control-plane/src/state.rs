@@ -19,6 +19,7 @@ pub(crate) mod sessions;
 pub(crate) mod shutdown;
 pub(crate) mod store_calls;
 pub(crate) mod stores;
+pub(crate) mod tasks;
 
 use std::sync::Arc;
 

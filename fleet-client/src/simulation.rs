@@ -3,8 +3,11 @@
 use std::{io, rc::Rc};
 
 use fleet_config::Endpoint;
-use futures_util::{future::LocalBoxFuture, stream::BoxStream};
-use rampmeter_api::{AgentMessage, PlaneMessage};
+use futures_util::{
+    future::{BoxFuture, LocalBoxFuture},
+    stream::BoxStream,
+};
+use rampmeter_api::{AgentMessage, PlaneMessage, v1};
 use tokio::io::DuplexStream;
 use tonic::Status;
 
@@ -20,6 +23,29 @@ pub trait Network {
         &self,
         up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<PlaneMessage, Status>>;
+
+    /// Returns the URLs of the control plane's replicas, in the agent's order. By default there is one.
+    fn replicas(&self) -> Vec<String> {
+        vec!["http://control-plane.invalid:7700".to_owned()]
+    }
+
+    /// Like [`Self::call`], but to the replica with this URL.
+    fn call_replica(
+        &self,
+        _url: &str,
+        up: BoxStream<'static, AgentMessage>,
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        self.call(up)
+    }
+
+    /// Asks the replica with this URL for its status. By default, no replica responds.
+    fn survey(
+        &self,
+        _url: &str,
+        _request: v1::SurveyRequest,
+    ) -> BoxFuture<'static, Option<v1::SurveyResponse>> {
+        Box::pin(async { None })
+    }
 
     /// Returns the simulated wall-clock time, in Unix milliseconds.
     fn unix_ms(&self) -> u64;

@@ -21,6 +21,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use rampmeter_api::v1;
 use tokio::{
     io::DuplexStream,
     sync::watch,
@@ -40,8 +41,9 @@ pub struct Agent {
     network: Rc<dyn Network>,
     tasks: LocalSet,
     cores: Vec<Rc<Core>>,
-    /// Dropping this sender stops the agent's tasks.
-    _stop: watch::Sender<bool>,
+    control: Shared,
+    /// Dropping this sender also stops the agent's tasks.
+    stop: watch::Sender<bool>,
 }
 
 impl Agent {
@@ -82,12 +84,14 @@ impl Agent {
         let gates = control.gates().into_iter();
         let cores = Vec::from_iter(gates.map(|gate| Core::new(gate, count, edge.clone())));
         let control = Shared::new(control);
-        let planes = vec![ControlPlane::new("http://control-plane.invalid:7700")?];
+        let planes = network.replicas();
+        let planes = planes.iter().map(|url| ControlPlane::new(url));
+        let planes = planes.collect::<Result<_, _>>()?;
         let dialer = Dialer::new(control.clone(), planes, ([127, 0, 0, 1], 0).into());
         let (stop, stopped) = watch::channel(false);
         let tasks = LocalSet::new();
         tasks.spawn_local(drive::run(control.clone(), stopped.clone()));
-        tasks.spawn_local(prober::run(control, edge.host, stopped.clone()));
+        tasks.spawn_local(prober::run(control.clone(), edge.host, stopped.clone()));
         tasks.spawn_local(dialer.run(stopped));
         for core in &cores {
             tasks.spawn_local(server::sweep(core.clone()));
@@ -96,7 +100,8 @@ impl Agent {
             network,
             tasks,
             cores,
-            _stop: stop,
+            control,
+            stop,
         })
     }
 
@@ -104,6 +109,17 @@ impl Agent {
     pub async fn run(&self) {
         let tasks = self.tasks.run_until(std::future::pending::<()>());
         NETWORK.scope(self.network.clone(), tasks).await;
+    }
+
+    /// Makes the agent leave the control plane, as it does on `SIGTERM`. It goes on serving requests.
+    pub fn leave(&self) {
+        self.stop.send_replace(true);
+    }
+
+    /// Returns the decisions about backends that the agent holds.
+    pub fn decisions(&self) -> Vec<v1::Decision> {
+        let control = self.control.lock();
+        control.decisions.to_wire(control.clock.now())
     }
 
     /// Spawns a task that handles a client's request and reads the whole response body. Aborting

@@ -1,12 +1,14 @@
 //! The kinds of gateway that are compared, and how to run a scenario through each one in virtual
 //! time.
 
+pub(crate) mod cluster;
 mod envoy;
 pub(crate) mod links;
 mod plain;
 pub(crate) mod processes;
 pub(crate) mod rampmeter;
 mod steered;
+pub(crate) mod store;
 mod told;
 mod upstream;
 
@@ -89,16 +91,11 @@ impl Side {
                 .await
             }
             Self::Rampmeter => {
-                let fleet = Rc::new(rampmeter::Fleet::start(&backends).await?);
+                let fleet = rampmeter::Fleet::start(&backends).await?;
                 if log.is_some() {
                     fleet.explain_at_times(&backends);
                 }
-                Ok(tokio::try_join!(
-                    callers::run(&backends, fleet.clone()),
-                    fleet.restart(&backends),
-                    fleet.deploy(&backends)
-                )?
-                .0)
+                fleet.run(&backends).await
             }
             Self::Plain => callers::run(&backends, Rc::new(plain::Plain::new(&backends))).await,
             Self::Told => callers::run(&backends, Rc::new(told::Told::new(&backends))).await,

@@ -6,6 +6,7 @@
 mod compare;
 
 mod gateways;
+mod invariants;
 mod log;
 mod model;
 mod regression;
@@ -34,7 +35,7 @@ use crate::{
     rules::Rule,
     sizes::{Harm, Size},
     world::{
-        AgentKind, ORDINARY, World,
+        AgentKind, ORDINARY, PRODUCTION, World,
         named::{NAMED, TABLE},
     },
 };
@@ -78,6 +79,16 @@ enum Command {
         /// The kind of agent that Rampmeter controls
         #[arg(long, value_enum, default_value_t = AgentKind::Gateway)]
         kind: AgentKind,
+    },
+    /// Generate faults of several replicas, their agents and their store, and check the invariants. Fails
+    /// if a scenario violates one
+    Check {
+        /// The number of scenarios
+        #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=1_000_000))]
+        count: u32,
+        /// The seed of the first scenario; the default is a fresh one
+        #[arg(long)]
+        first: Option<u32>,
     },
     /// Show one scenario as a timeline, with the log lines and the rules that decided
     Replay(One),
@@ -146,7 +157,7 @@ enum Command {
 #[derive(Debug, Args)]
 #[command(after_help = World::KEYS)]
 struct One {
-    /// A seed, ordinary:SEED, or scenario names from `list` joined by +, followed by settings
+    /// A seed, ordinary:SEED, production:SEED, or scenario names from `list` joined by +, followed by settings
     #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
     world: Vec<String>,
     /// The seed for a named scenario
@@ -191,6 +202,10 @@ impl Command {
                 let replay = format!("{COMMAND} replay {}", if ordinary { ORDINARY } else { "" });
                 report::summary(out, &compared, worst, &replay)?;
             }
+            Self::Check { count, first } => {
+                let first = first.unwrap_or_else(|| fastrand::u32(..));
+                check(out, first.into(), count)?;
+            }
             Self::Replay(one) => {
                 let stage = one.stage(out)?;
                 let log = Log::default();
@@ -200,6 +215,9 @@ impl Command {
                 }
                 let runs: Vec<_> = runs.iter().map(|(name, run)| (*name, run)).collect();
                 report::timeline(out, &stage, &runs, &log)?;
+                for violation in runs.iter().flat_map(|(_, run)| &run.violations) {
+                    writeln!(out, "Violation: {violation}")?;
+                }
             }
             Self::Repeat { world, seeds } => {
                 report::seeds(out, &compare::all(&with_seeds(&world, seeds)?)?)?;
@@ -275,6 +293,29 @@ impl One {
         write!(out, "{world}")?;
         Ok(Arc::new(Stage::new(world)))
     }
+}
+
+/// Checks the invariants in `count` generated scenarios, and prints each violation with its seed.
+fn check(out: &mut impl Write, first: u64, count: u32) -> anyhow::Result<()> {
+    let seeds = first..first + u64::from(count);
+    let worlds = Vec::from_iter(seeds.clone().map(World::draw_production));
+    let found = compare::each_with_progress(&worlds, |world| {
+        let stage = Arc::new(Stage::new(world.clone()));
+        Ok(Side::Rampmeter.simulate(&stage, None)?.violations)
+    })?;
+    let failed = Vec::from_iter(seeds.zip(found).filter(|(_, found)| !found.is_empty()));
+    for (seed, violations) in &failed {
+        writeln!(out, "{COMMAND} replay {PRODUCTION}{seed}")?;
+        for violation in violations {
+            writeln!(out, "    {violation}")?;
+        }
+    }
+    let summary = format!(
+        "{} of {count} scenarios from seed {first} violate an invariant",
+        failed.len()
+    );
+    ensure!(failed.is_empty(), summary);
+    Ok(writeln!(out, "{summary}")?)
 }
 
 fn with_seeds(words: &[impl AsRef<str>], seeds: u32) -> anyhow::Result<Vec<World>> {

@@ -245,7 +245,7 @@ fn every_named_world_and_every_row_of_the_table_is_valid() {
     for words in names.chain(TABLE.iter().copied()) {
         let world = parse(words).unwrap();
         let is_calm = [
-            "healthy", "heavy", "polls", "unequal", "uploads", "queries", "stateful",
+            "healthy", "heavy", "polls", "unequal", "uploads", "queries", "stateful", "replicas",
         ]
         .iter()
         .any(|name| words.starts_with(name));
@@ -286,6 +286,11 @@ fn a_mistake_is_named() {
         (
             "pod off=slow.pause,pause",
             "off=slow.pause,pause: no rule is named \"pause\": `worlds rules` has the names",
+        ),
+        ("roll replicas=2", "nth=2 needs more than 2 replicas"),
+        (
+            "failover replicas=1",
+            "faults of processes and of the store need several replicas",
         ),
         ("scaledown endpoints=4", "to=4 needs more than 4 endpoints"),
     ] {

@@ -8,26 +8,29 @@ mod dice;
 mod draw;
 pub(crate) mod lifetimes;
 pub(crate) mod map;
+pub(crate) mod mishaps;
 pub(crate) mod named;
 mod needless;
 mod ordinary;
 pub(crate) mod partial;
 mod paths;
 mod polls;
+mod production;
 mod settings;
 pub(crate) mod trouble;
 
-use std::fmt::Write;
+use std::{fmt::Write, ops::Range};
 
 use anyhow::Context;
 
-pub(crate) use self::ordinary::PREFIX as ORDINARY;
 use self::{
     calls::Profile,
     deployment::Phase,
     map::{Layout, Map},
+    mishaps::{Interruption, Process},
     trouble::{Fault, Trouble},
 };
+pub(crate) use self::{ordinary::PREFIX as ORDINARY, production::PREFIX as PRODUCTION};
 
 /// The names of the regions. Most faults affect only the first region.
 pub(crate) const REGIONS: [&str; 3] = ["east", "west", "south"];
@@ -57,6 +60,12 @@ pub(crate) struct World {
     pub(crate) active: bool,
     pub(crate) plane: bool,
     pub(crate) control: f64,
+    /// The number of replicas. Several replicas run as in production, each at its own site.
+    pub(crate) replicas: usize,
+    /// The round-trip time between two of those sites.
+    pub(crate) apart: f64,
+    /// Whether each agent lists the replica of its own site first, instead of all having the same list.
+    pub(crate) nearest_first: bool,
     pub(crate) endpoints: usize,
     /// The capacity of each region, relative to the first region.
     pub(crate) sizes: [f64; 3],
@@ -148,6 +157,9 @@ impl Default for World {
             active: false,
             plane: true,
             control: 0.0,
+            replicas: 1,
+            apart: 0.07,
+            nearest_first: true,
             endpoints: 3,
             sizes: [1.0; 3],
             neighbours: 0,
@@ -199,17 +211,20 @@ impl Default for World {
 
 impl World {
     /// Parses a scenario from command-line words. The first word is a seed, which generates a random
-    /// scenario, `ordinary:` with a seed, which generates an ordinary day, or scenario names joined by
-    /// `+`. The remaining words are `key=value` settings. `seed` applies only to named scenarios.
+    /// scenario, `ordinary:` with a seed, which generates an ordinary day, `production:` with a seed, which
+    /// generates faults of several replicas and their store, or scenario names joined by `+`.
+    /// The remaining words are `key=value` settings. `seed` applies only to named scenarios.
     pub(crate) fn parse(words: &[impl AsRef<str>], seed: u64) -> anyhow::Result<Self> {
         let (name, settings) = words.split_first().context("no world is named")?;
         let name = name.as_ref();
-        let mut world = match (name.parse(), name.strip_prefix(ORDINARY)) {
-            (Ok(seed), _) => Self::draw(seed),
-            (_, Some(seed)) => Self::draw_ordinary(
-                seed.parse()
-                    .with_context(|| format!("{name:?} needs a number after the colon"))?,
-            ),
+        let drawn = |prefix: &str| {
+            let seed = name.strip_prefix(prefix)?.parse();
+            Some(seed.with_context(|| format!("{name:?} needs a number after the colon")))
+        };
+        let mut world = match (name.parse(), drawn(ORDINARY), drawn(PRODUCTION)) {
+            (Ok(seed), ..) => Self::draw(seed),
+            (_, Some(seed), _) => Self::draw_ordinary(seed?),
+            (.., Some(seed)) => Self::draw_production(seed?),
             _ => Self {
                 seed,
                 ..named::world(name)?
@@ -249,6 +264,26 @@ impl World {
 
     pub(crate) fn start_of(&self, trouble: &Trouble) -> f64 {
         self.warm + trouble.after
+    }
+
+    /// Returns the time at which the last of the selected faults ends, or 0 if there is none.
+    pub(crate) fn end_of(&self, is_selected: impl Fn(&Fault) -> bool) -> f64 {
+        let selected = self.troubles.iter().filter(|one| is_selected(&one.fault));
+        selected.fold(0.0, |end, one| end.max(self.start_of(one) + one.lasts))
+    }
+
+    /// Returns the faults of one replica or agent, in the order of their start.
+    pub(crate) fn interruptions(&self, of: Process, nth: usize) -> Vec<(Range<f64>, Interruption)> {
+        let all = self.troubles.iter().filter_map(|one| match one.fault {
+            Fault::Process(fault) if (fault.of, fault.nth) == (of, nth) => {
+                let start = self.start_of(one);
+                Some((start..start + one.lasts, fault.how))
+            }
+            _ => None,
+        });
+        let mut all = Vec::from_iter(all);
+        all.sort_by(|(a, _), (b, _)| a.start.total_cmp(&b.start));
+        all
     }
 
     /// Returns the users' request rate at `now`.

@@ -23,7 +23,7 @@ use crate::{
     auth::{Peer, Who},
     decisions::DecisionContext,
     recovery::backup::stream::Exchange,
-    state::{hosts, peers::roster, sessions::Session},
+    state::{hosts, peers::roster, sessions::Session, tasks},
 };
 
 /// Opens an agent's stream for a gRPC `Connect` call, without checking the agent's credentials.
@@ -80,7 +80,7 @@ pub(crate) async fn connect_from(
     let (backup, handed_in) = oneshot::channel();
     let backups = Exchange::new(ctx.clone(), &session.who.agent, digest, handed_in);
     let writer = Writer::new(ctx.clone(), accepted, to_answer, refused, backups);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let end = tokio::select! {
             biased;
             end = receive_reports::run(&ctx, &session, inbound, heartbeats, backup) => end,

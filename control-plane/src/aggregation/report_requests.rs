@@ -1,6 +1,7 @@
 //! Asks agents to report a backend's request outcomes immediately, instead of waiting for their
 //! next regular report. [`breaker_core::report_requests`] decides when to ask, and which agents.
 
+use crate::state::tasks;
 use std::{collections::BTreeMap, slice, sync::Arc};
 
 use breaker_core::{
@@ -47,7 +48,7 @@ fn ask_in_turns(
     let Some(second) = turns.second else { return };
     let ctx = ctx.clone();
     let name = name.clone();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         tokio::time::sleep(OTHERS_AFTER).await;
         let seen = ctx.snapshots().get(&name);
         let state = seen.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());

@@ -9,7 +9,7 @@ pub mod identity;
 pub mod operator;
 mod paging;
 mod regions;
-mod replicas;
+pub(crate) mod replicas;
 mod rollouts;
 mod settings;
 mod splits;

@@ -17,7 +17,8 @@ pub async fn until_set(flag: &watch::Sender<bool>) {
 /// immediately instead.
 pub(crate) async fn pause(ctx: &dyn StateContext, wait: Duration) -> bool {
     tokio::select! {
-        () = tokio::time::sleep(wait) => true,
+        biased;
         () = until_set(ctx.shutting_down()) => false,
+        () = tokio::time::sleep(wait) => true,
     }
 }

@@ -87,7 +87,7 @@ fn starts_outage(event: &[u8]) -> bool {
 }
 
 /// An event held by the in-memory store.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct KeptEvent {
     pub(super) at: EventCursor,
     pub(super) about: About,

@@ -36,6 +36,12 @@ impl From<About> for Hint {
 #[derive(Debug)]
 pub struct Hints(pub(super) broadcast::Receiver<Hint>);
 
+impl From<broadcast::Receiver<Hint>> for Hints {
+    fn from(receiver: broadcast::Receiver<Hint>) -> Self {
+        Self(receiver)
+    }
+}
+
 impl Hints {
     /// Waits for the next notification. Never returns once the store has been dropped. This method
     /// is cancel safe.

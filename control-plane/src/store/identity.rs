@@ -43,7 +43,7 @@ impl Identify {
 }
 
 /// The in-memory store's state for deciding the fleet identity.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct IdentityVotes {
     decided: Option<Identity>,
     /// For each replica, how many of its agents report each fleet identity. These votes are

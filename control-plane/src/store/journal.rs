@@ -63,7 +63,7 @@ impl JournalReply {
 }
 
 /// The journal of the in-memory store. It must behave like `scripts/journal.lua`.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct MemoryJournal {
     name: Option<String>,
     entries: BTreeMap<JournalId, JournalEntry>,
@@ -71,6 +71,11 @@ pub(super) struct MemoryJournal {
 }
 
 impl MemoryJournal {
+    /// Makes this older copy take the place of the `lost` journal, under a new name.
+    pub(super) fn succeed(&mut self, lost: &Self) {
+        (self.name, self.added) = (None, lost.added);
+    }
+
     pub(super) fn exchange(&mut self, request: JournalRequest) -> JournalReply {
         let journal = self.name.get_or_insert(request.fresh).clone();
         let mut after = JournalId::default();

@@ -5,6 +5,8 @@
 //! time and is therefore higher after each restart. The decisions that agents still hold are
 //! restored with versions in the new epoch.
 
+pub(crate) mod failover;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -43,7 +45,7 @@ struct Shared {
     hints: broadcast::Sender<Hint>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct State {
     epoch: u64,
     backends: Table<BackendName>,
@@ -66,11 +68,13 @@ struct State {
 
 /// The stored data of all backends, or of all services: each one's committed record, and each
 /// replica's latest statistics about it (`registers`).
+#[derive(Clone)]
 struct Table<S: Subject> {
     records: BTreeMap<S, StoredRecord<S::Record>>,
     registers: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
 }
 
+#[derive(Clone)]
 struct StoredRecord<R> {
     record: R,
     /// The replica that committed the record, or `None` if the record was restored from an agent's

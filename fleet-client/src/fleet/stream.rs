@@ -136,8 +136,9 @@ impl Dialer {
                 _ => place + 1,
             };
             tokio::select! {
-                () = sleep(wait) => {}
+                biased;
                 () = stopped(&mut stop) => return,
+                () = sleep(wait) => {}
             }
         }
     }
@@ -176,6 +177,7 @@ impl Dialer {
         let diverted = ReceiverStream::new(diverted).map(AgentMessage::from);
         let messages = futures_util::stream::select(queue, diverted).boxed();
         let opened = tokio::select! {
+            biased;
             opened = self.open(&connection, &up, messages) => opened,
             () = stopped(stop) => return End::Stopped,
         };
@@ -187,6 +189,7 @@ impl Dialer {
                 let own =
                     replicas::own(&self.control, &self.addresses, place, &mut self.is_settled);
                 let ended = tokio::select! {
+                    biased;
                     ended = session.run(down, stop, self.addresses.len() > 1) => ended,
                     never = to.keep_valid(connection) => match never {},
                     place = replicas::better(&self.control, &self.addresses, place) => End::Move(place),

@@ -34,24 +34,28 @@ struct Letter {
     deliver: Box<dyn FnOnce() + Send>,
 }
 
-/// The simulated network between all agents and one replica.
+/// A lone replica, and the network between it and all agents.
 #[derive(Clone)]
 pub(crate) struct Links {
+    pub(super) wires: Wires,
+    replica: watch::Sender<Arc<Replica>>,
+}
+
+/// The network between all agents and the control plane.
+#[derive(Clone)]
+pub(super) struct Wires {
     stage: Arc<Stage>,
     clock: Clock,
-    replica: watch::Sender<Arc<Replica>>,
     letters: UnboundedSender<Letter>,
+    /// The round-trip time beyond the map's, in seconds.
+    detour: f64,
 }
 
 impl Links {
     pub(crate) fn new(stage: Arc<Stage>, clock: Clock, replica: Arc<Replica>) -> Self {
-        let (letters, posted) = unbounded_channel();
-        tokio::spawn(deliver(posted));
         Self {
-            stage,
-            clock,
+            wires: Wires::new(stage, clock),
             replica: watch::Sender::new(replica),
-            letters,
         }
     }
 
@@ -74,7 +78,7 @@ impl Links {
     ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
         let replica = self.replica();
         let mut next = self.replica.subscribe();
-        self.stream(agent, up, |up| async move {
+        self.wires.stream(agent, up, |up| async move {
             match replica.connect(up).await {
                 Ok(down) => down.take_until(async move { next.changed().await }).boxed(),
                 Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
@@ -91,12 +95,34 @@ impl Links {
         up: BoxStream<'static, Bytes>,
     ) -> BoxStream<'static, Result<Bytes, Status>> {
         let replica = self.replica();
-        self.stream(agent, up, move |up| async move {
+        self.wires.stream(agent, up, move |up| async move {
             replica.envoy(is_runtime, up).boxed()
         })
     }
+}
 
-    fn stream<
+impl Wires {
+    pub(super) fn new(stage: Arc<Stage>, clock: Clock) -> Self {
+        let (letters, posted) = unbounded_channel();
+        tokio::spawn(deliver(posted));
+        Self {
+            stage,
+            clock,
+            letters,
+            detour: 0.0,
+        }
+    }
+
+    /// Returns the same network with a longer round trip.
+    pub(super) fn with_detour(&self, detour: f64) -> Self {
+        Self {
+            detour,
+            ..self.clone()
+        }
+    }
+
+    /// Carries an agent's stream to `serve`, and the responses back.
+    pub(super) fn stream<
         Up: Send + 'static,
         Down: Send + 'static,
         F: Future<Output = BoxStream<'static, Down>> + Send,
@@ -142,7 +168,7 @@ impl Links {
     pub(super) fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
         let Stage { world, map, .. } = &*self.stage;
         let now = self.clock.now();
-        let arrival = map.arrival_at_plane(world, world.pop_of(agent), now);
+        let arrival = map.arrival_at_plane(world, world.pop_of(agent), now) + self.detour / 2.0;
         if let Some(due) = self.clock.instant(arrival.max(now + LEAST)) {
             let deliver = Box::new(deliver);
             // Sending fails only when the runtime shuts down, which stops the delivery task.

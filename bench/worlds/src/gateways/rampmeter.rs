@@ -1,34 +1,24 @@
 //! Runs the real code of the control plane and the agents in the simulation, from request routing
 //! to the store. Client connections, TLS and the gRPC transport are left out.
 
-use std::{cell::RefCell, future::poll_fn, io, num::NonZeroUsize, rc::Rc, sync::Arc};
+mod agents;
+mod uplink;
 
-use anyhow::{Context, anyhow};
-use breaker_core::{AgentId, PopId, Timestamp, rules::simulation};
+use std::{cell::RefCell, future::poll_fn, rc::Rc, sync::Arc};
+
+use breaker_core::{Timestamp, rules::simulation};
 use control_plane::simulation::Replica;
-use fleet_config::Endpoint;
-use futures_util::{FutureExt, future::LocalBoxFuture, stream::BoxStream};
-use gateway_agent::{
-    fleet::local::Identity,
-    simulation::{Agent, Network},
-};
-use rampmeter_api::{
-    AgentMessage, PlaneMessage,
-    v1::{self, fleet_service_server::FleetService},
-};
-use tokio::{
-    io::DuplexStream,
-    task::{AbortHandle, spawn_local},
-};
-use tonic::Status;
-use tracing::Instrument;
+use futures_util::{FutureExt, future::try_join_all};
+use rampmeter_api::v1::{self, fleet_service_server::FleetService};
+use tokio::task::{AbortHandle, spawn_local};
 
-use super::links::Links;
+use self::agents::AgentProcess;
+use super::{cluster::Cluster, links::Links};
 use crate::{
-    log::{AGENT, EXPLAIN},
+    log::EXPLAIN,
     model::{
         backends::Backends,
-        callers::{Answer, Gateways},
+        callers::{self, Answer, Gateways, Run},
         http,
     },
     world::{REGIONS, SERVICE, calls::Call, trouble::Fault},
@@ -47,9 +37,32 @@ const CONNECTION_BYTES: usize = 4096;
 /// The interval between `rampctl explain` summaries in the log, in seconds.
 const EXPLAINED_EVERY: f64 = 10.0;
 
+/// The interval at which the agents' decisions are checked, in seconds.
+const CHECKED_EVERY: f64 = 0.25;
+
 pub(super) struct Fleet {
-    links: Links,
-    agents: RefCell<Vec<Rc<Agent>>>,
+    plane: Plane,
+    /// The revision and text of the fleet file with which agents start.
+    file: RefCell<(u64, String)>,
+    /// The process in each agent's place, or `None` while none runs.
+    agents: RefCell<Vec<Option<Rc<AgentProcess>>>>,
+}
+
+/// The control plane of a scenario.
+#[derive(Clone)]
+enum Plane {
+    Lone(Links),
+    Cluster(Rc<Cluster>),
+}
+
+impl Plane {
+    /// Calls `call` with a replica that runs, if there is one.
+    async fn ask<T>(&self, call: impl AsyncFnOnce(&Replica) -> T) -> Option<T> {
+        match self {
+            Self::Lone(links) => Some(call(&links.replica()).await),
+            Self::Cluster(cluster) => Some(call(cluster.running().pop()?.api()).await),
+        }
+    }
 }
 
 /// Starts a control plane with the scenario's fleet file.
@@ -74,36 +87,122 @@ fn fleet_file(backends: &Backends) -> String {
 
 impl Fleet {
     /// Starts a control plane and the agents.
-    pub(super) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
-        let (_, links) = start_replica(backends).await?;
-        let agents = RefCell::new(Self::start_agents(backends, &links, "agent")?);
-        Ok(Self { links, agents })
+    pub(super) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Rc<Self>> {
+        let (stage, clock) = (&backends.stage, backends.clock.get());
+        let plane = match stage.world.replicas {
+            1 => Plane::Lone(start_replica(backends).await?.1),
+            _ => Plane::Cluster(Cluster::start(stage.clone(), clock, &fleet_file(backends)).await?),
+        };
+        let fleet = Rc::new(Self {
+            plane,
+            file: RefCell::default(),
+            agents: RefCell::default(),
+        });
+        fleet.save_file().await;
+        fleet.agents.replace(fleet.start_agents(backends, "agent")?);
+        Ok(fleet)
+    }
+
+    /// Sends the scenario's requests, and makes its changes to the fleet.
+    pub(super) async fn run(self: &Rc<Self>, backends: &Rc<Backends>) -> anyhow::Result<Run> {
+        let world = &backends.stage.world;
+        let interruptions = (0..world.agents).map(|number| self.interrupt(backends, number));
+        let (mut run, ..) = tokio::try_join!(
+            callers::run(backends, self.clone()),
+            self.restart(backends),
+            self.deploy(backends),
+            try_join_all(interruptions),
+            self.check(backends),
+        )?;
+        if let Plane::Cluster(cluster) = &self.plane {
+            cluster.invariants.check_clients(&backends.stage, &run);
+            run.violations = cluster.invariants.violations();
+        }
+        Ok(run)
+    }
+
+    /// Checks the invariants of a fleet with several replicas until the scenario ends.
+    async fn check(&self, backends: &Backends) -> anyhow::Result<()> {
+        let Plane::Cluster(cluster) = &self.plane else {
+            return Ok(());
+        };
+        let (world, invariants) = (&backends.stage.world, &cluster.invariants);
+        let agents = async {
+            for step in 0..(world.end / CHECKED_EVERY) as u32 {
+                backends
+                    .clock
+                    .get()
+                    .reach(f64::from(step) * CHECKED_EVERY)
+                    .await;
+                for process in self.agents.borrow().iter().flatten() {
+                    invariants.held(&process.name, &process.agent.decisions());
+                }
+            }
+        };
+        let held = || {
+            let agents = self.agents.borrow();
+            Vec::from_iter(
+                agents
+                    .iter()
+                    .flatten()
+                    .flat_map(|process| process.agent.decisions()),
+            )
+        };
+        tokio::join!(invariants.check_replicas(world, cluster, held), agents).0
+    }
+
+    /// Remembers the active fleet file, as an agent's state directory does.
+    async fn save_file(&self) {
+        if let Some(Some(active)) = self.plane.ask(async |replica| replica.fleet()).await {
+            self.file.replace((active.revision, active.yaml.clone()));
+        }
+    }
+
+    /// Applies a fleet file, and returns `false` if the control plane cannot take it now.
+    async fn apply(&self, file: &str) -> anyhow::Result<bool> {
+        let applied = self
+            .plane
+            .ask(async |replica| replica.apply(file).await)
+            .await;
+        self.save_file().await;
+        match (&self.plane, applied) {
+            (Plane::Lone(_), Some(Err(error))) => Err(error),
+            (_, applied) => Ok(matches!(applied, Some(Ok(())))),
+        }
     }
 
     /// Restarts the control plane, adds endpoints or replaces the agents when the scenario says so.
-    pub(super) async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
+    async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
         let world = &backends.stage.world;
         let clock = backends.clock.get();
         for (nth, trouble) in world.troubles.iter().enumerate() {
             let at = world.start_of(trouble);
-            if trouble.fault == Fault::PlaneRestart {
-                clock.reach(at).await;
-                self.links.replace(start_replica(backends).await?.0);
-            } else if matches!(trouble.fault, Fault::ScaleOut { .. }) {
-                clock.reach(at).await;
-                self.links.replica().apply(&fleet_file(backends)).await?;
-            } else if trouble.fault == Fault::NewAgents {
-                clock.reach(at - 1.0).await;
-                let agents = Self::start_agents(backends, &self.links, &format!("new{nth}-"))?;
-                clock.reach(at).await;
-                self.agents.replace(agents);
+            match (&trouble.fault, &self.plane) {
+                (Fault::PlaneRestart, Plane::Lone(links)) => {
+                    clock.reach(at).await;
+                    links.replace(start_replica(backends).await?.0);
+                    self.save_file().await;
+                }
+                (Fault::ScaleOut { .. }, _) => {
+                    clock.reach(at).await;
+                    while !self.apply(&fleet_file(backends)).await? && clock.now() < world.end {
+                        clock.reach(clock.now() + 1.0).await;
+                    }
+                }
+                (Fault::NewAgents, _) => {
+                    clock.reach(at - 1.0).await;
+                    let agents = self.start_agents(backends, &format!("new{nth}-"))?;
+                    clock.reach(at).await;
+                    self.agents.replace(agents);
+                }
+                _ => {}
             }
         }
         Ok(())
     }
 
     /// Updates the fleet file whenever a deployment or a scale-down has removed or added endpoints.
-    pub(super) async fn deploy(&self, backends: &Backends) -> anyhow::Result<()> {
+    async fn deploy(&self, backends: &Backends) -> anyhow::Result<()> {
         let world = &backends.stage.world;
         if !world.deploys() {
             return Ok(());
@@ -112,59 +211,18 @@ impl Fleet {
         for second in 0..world.end as u32 {
             backends.clock.get().reach(second.into()).await;
             let file = fleet_file(backends);
-            if file != applied {
-                self.links.replica().apply(&file).await?;
+            if file != applied && self.apply(&file).await? {
                 applied = file;
             }
         }
         Ok(())
     }
 
-    /// Starts the agents at random times within one second, so that they report at different times.
-    fn start_agents(
-        backends: &Rc<Backends>,
-        links: &Links,
-        name: &str,
-    ) -> anyhow::Result<Vec<Rc<Agent>>> {
-        let world = &backends.stage.world;
-        let clock = backends.clock.get();
-        let start = clock.now();
-        let config = links
-            .replica()
-            .fleet()
-            .context("the fleet file is not in force")?;
-        let cores = NonZeroUsize::new(world.cores).context("an agent needs a core")?;
-        let mut agents = Vec::new();
-        for number in 0..world.agents {
-            let identity = Identity {
-                agent: AgentId::new(&format!("{name}{number}"))?,
-                pop: PopId::new(&format!("pop{}", world.pop_of(number)))?,
-            };
-            let network = Rc::new(Uplink {
-                agent: number,
-                backends: backends.clone(),
-                links: links.clone(),
-            });
-            let span = tracing::info_span!(AGENT, name = %identity.agent);
-            let file = (config.revision, config.yaml.clone());
-            let agent = Agent::with_cores(identity, file, network, cores)
-                .map_err(|error| anyhow!(error))?;
-            let agent = Rc::new(agent);
-            agents.push(agent.clone());
-            let at = start + fastrand::f64();
-            spawn_local(async move {
-                clock.reach(at).await;
-                agent.run().instrument(span).await;
-            });
-        }
-        Ok(agents)
-    }
-
     /// Periodically logs the summary that `rampctl explain` would print for each region.
     pub(super) fn explain_at_times(&self, backends: &Backends) {
         let stage = backends.stage.clone();
         let clock = backends.clock.get();
-        let links = self.links.clone();
+        let plane = self.plane.clone();
         spawn_local(async move {
             let world = &stage.world;
             let mut at = world.warm + EXPLAINED_EVERY / 2.0;
@@ -173,7 +231,9 @@ impl Fleet {
                 for region in &REGIONS[..world.regions] {
                     let name = format!("{SERVICE}/{region}");
                     let request = tonic::Request::new(v1::ExplainBackendRequest { name });
-                    let reader = links.replica().reader();
+                    let Some(reader) = plane.ask(async |replica| replica.reader()).await else {
+                        continue;
+                    };
                     // An explanation consults some rules, which must not count as their decisions.
                     let mut explaining = reader.explain_backend(request);
                     let uncounted =
@@ -195,16 +255,35 @@ impl Gateways for Fleet {
         let Ok(request) = http::request(call) else {
             return Answer::Broken;
         };
+        // A load balancer passes over the agents that do not run. A request must not keep one alive.
+        let agent = || {
+            let agents = self.agents.borrow();
+            let (before, from) = agents.split_at(call.agent);
+            from.iter().chain(before).flatten().next().cloned()
+        };
         // Requests go to random agents, so their numbers select random cores.
-        let agent = self.agents.borrow()[call.agent].clone();
         if call.upload > 0.0 {
             let (mut ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
-            let served = agent.serve_connection(call.number, call.address().into(), theirs);
+            let serve = |process: Rc<AgentProcess>| {
+                process
+                    .agent
+                    .serve_connection(call.number, call.address().into(), theirs)
+            };
+            let Some(served) = agent().map(serve) else {
+                return Answer::Broken;
+            };
             let _connection = Connection(served.abort_handle());
             let exchanged = http::exchange(&mut ours, call).await;
             return exchanged.map_or(Answer::Broken, |(answer, _)| answer);
         }
-        let served = agent.serve_on(call.number, call.address().into(), request);
+        let serve = |process: Rc<AgentProcess>| {
+            process
+                .agent
+                .serve_on(call.number, call.address().into(), request)
+        };
+        let Some(served) = agent().map(serve) else {
+            return Answer::Broken;
+        };
         let _connection = Connection(served.abort_handle());
         let Ok(Ok(response)) = served.await else {
             return Answer::Broken;
@@ -220,43 +299,6 @@ struct Connection(AbortHandle);
 impl Drop for Connection {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-/// The simulated network between one agent and the backends and control plane.
-struct Uplink {
-    agent: usize,
-    backends: Rc<Backends>,
-    links: Links,
-}
-
-impl Network for Uplink {
-    fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
-        let index = usize::from(endpoint.port).wrapping_sub(FIRST_PORT);
-        let world = &self.backends.stage.world;
-        let place = world.all_places().nth(index % world.all_places().count());
-        let connect = async move {
-            let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
-            self.backends.connect(self.agent, place.region).await;
-            if self.backends.is_down(place) {
-                return Err(io::ErrorKind::ConnectionRefused.into());
-            }
-            let (ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
-            spawn_local(http::serve(self.backends.clone(), place, theirs));
-            Ok(ours)
-        };
-        connect.boxed_local()
-    }
-
-    fn call(
-        &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
-        self.links.call(self.agent, up)
-    }
-
-    fn unix_ms(&self) -> u64 {
-        unix_ms(self.backends.now())
     }
 }
 

@@ -69,6 +69,8 @@ pub(crate) struct Run {
     pub(crate) lag: f64,
     /// How often each of Rampmeter's rules decided, if the run was simulated.
     pub(crate) decisions: Decisions,
+    /// The invariants that several simulated replicas have violated.
+    pub(crate) violations: Vec<String>,
 }
 
 /// Sends all of the scenario's requests, and waits for them to finish.
@@ -119,6 +121,7 @@ pub(crate) async fn run(
         reached_dead: backends.reached_dead.get(),
         lag,
         decisions: Decisions::new(),
+        violations: Vec::new(),
     })
 }
 

@@ -105,6 +105,17 @@ impl Map {
     }
 }
 
+/// Returns the round-trip time between a POP and a replica, beyond that to the control plane. Each replica
+/// has its own site, and the POPs take turns among the sites.
+pub(crate) fn to_replica(world: &World, pop: usize, replica: usize) -> f64 {
+    f64::from(pop % world.replicas != replica) * world.apart
+}
+
+/// Returns the round-trip time between a replica and the store, which is at the last replica's site.
+pub(crate) fn to_store(world: &World, replica: usize) -> f64 {
+    f64::from(replica + 1 < world.replicas) * world.apart
+}
+
 /// Returns the earliest time from `now` at which the control plane is reachable.
 pub(crate) fn plane_is_back(world: &World, now: f64) -> f64 {
     if !world.plane {

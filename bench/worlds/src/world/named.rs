@@ -4,6 +4,7 @@ use anyhow::Context;
 
 use super::{
     World,
+    mishaps::{Interruption, Process, ProcessFault, StoreFault},
     partial::{Partial, Scope, Symptom},
     trouble::{Fault, Trouble, Who},
 };
@@ -216,7 +217,51 @@ pub(crate) const NAMED: &[(&str, &str, &str)] = &[
         "one endpoint lacks its data, fails its health checks and responds with 404",
         "requests=even scale=1.5 endpoints=4 cap=53 rate=20 checks=1 deadline=10 warm=5 end=45",
     ),
+    (
+        "replicas",
+        "three replicas share a store, as in production",
+        THREE,
+    ),
+    ("roll", "three replicas restart one after another", THREE),
+    (
+        "kill",
+        "the first of three replicas is killed, and starts again 10 s later",
+        THREE,
+    ),
+    (
+        "freeze",
+        "the first of three replicas is frozen for 10 s",
+        THREE,
+    ),
+    (
+        "down",
+        "all three replicas are killed, and start again 10 s later",
+        THREE,
+    ),
+    (
+        "failover",
+        "the store of three replicas fails over in 4 s, and loses a second of writes",
+        THREE,
+    ),
+    (
+        "cut",
+        "the first of three replicas cannot reach the store for 30 s",
+        THREE,
+    ),
+    (
+        "timeouts",
+        "a fifth of three replicas' calls to the store time out for 30 s",
+        THREE,
+    ),
+    (
+        "lag",
+        "the store of three replicas takes 150 ms longer for 30 s",
+        THREE,
+    ),
 ];
+
+/// The settings of the production layout.
+const THREE: &str = "replicas=3 agents=6 pops=3";
 
 fn troubles(name: &str) -> Vec<Trouble> {
     let errors = |share| Fault::Errors { share, status: 500 };
@@ -225,7 +270,25 @@ fn troubles(name: &str) -> Vec<Trouble> {
         scope: Scope::Region,
         spread,
     };
+    let replica = |nth, how| {
+        let of = Process::Replica;
+        Fault::Process(ProcessFault { of, nth, how })
+    };
+    let store = |fault, lasts| vec![Fault::Store(fault).lasting(lasts).after(15.0)];
     match name {
+        "roll" => Vec::from_iter((0..3).map(|nth| {
+            let restart = replica(nth, Interruption::Restart).lasting(1.0);
+            restart.after(15.0 + 4.0 * nth as f64)
+        })),
+        "kill" => vec![replica(0, Interruption::Kill).lasting(10.0).after(15.0)],
+        "freeze" => vec![replica(0, Interruption::Freeze).lasting(10.0).after(15.0)],
+        "down" => Vec::from_iter(
+            (0..3).map(|nth| replica(nth, Interruption::Kill).lasting(10.0).after(15.0)),
+        ),
+        "failover" => store(StoreFault::Failover { loses: 1.0 }, 4.0),
+        "cut" => store(StoreFault::Cut { nth: 0 }, 30.0),
+        "timeouts" => store(StoreFault::Timeouts { share: 0.2 }, 30.0),
+        "lag" => store(StoreFault::Slow { extra: 0.15 }, 30.0),
         "lull" => vec![Fault::Lull.lasting(15.0).after(15.0)],
         "workers" => vec![Fault::Pollers { more: 24 }.lasting(FOR_GOOD).after(15.0)],
         "cache" => vec![Fault::CacheMisses { hits: 0.1 }.lasting(25.0).everywhere()],

@@ -110,6 +110,8 @@ impl World {
             | PlaneAway
             | PlaneRestart
             | NewAgents
+            | Process(_)
+            | Store(_)
             | Replacement { .. }
             | Deployments { .. } => false,
         }

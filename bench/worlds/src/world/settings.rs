@@ -7,6 +7,7 @@ use clap::ValueEnum;
 
 use super::{
     AgentKind, World, deployment,
+    mishaps::{Process, ProcessFault, StoreFault},
     trouble::{Fault, Trouble},
 };
 use crate::rules::Rule;
@@ -26,12 +27,15 @@ impl World {
     pub(crate) const KEYS: &str = "\
 Settings (key=value; times are in seconds, rates in requests per second, and switches are 0 or 1):
   fleet     agents, cores (per agent), pops, regions: how many of each; plane=0: no control plane;
+            replicas: how many the control plane has; several share a store and run as in production;
             tell=1: put the regions' capacities in the fleet file;
             yaml: an extra line for the service, such as 'yaml=breaker: {mode: SHADOW}';
             kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls;
             off: rules to switch off, such as off=slow.pause,ejection.slow (see `worlds rules`)
   map       layout (home, continents, globe); far: the longest round-trip time; active=1: POPs prefer the
-            nearest region instead of the first; control: extra round-trip time to the control plane
+            nearest region instead of the first; control: extra round-trip time to the control plane;
+            apart: the round-trip time between the sites of two replicas;
+            nearest_first=0: all agents list the replicas in the same order
   backends  endpoints: how many each region has; cap: the request rate that east can serve, or 0 for
             unlimited; west, south: their capacity relative to east; queue: the queue length of an
             endpoint, beyond which it responds with 503; cancel=1: skip requests whose clients have left;
@@ -66,6 +70,8 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             and its delay in discovery), spread (how unevenly endpoints return).
             The fault of `site` has: on (pod, zone, region), how (errors, hang, slow, stall), share,
             urls (only so many of the most popular paths), writes=1 (only writes).
+            A fault of a process has: of (replica, agent), nth (from 0), how (kill, freeze, restart).
+            The store's faults have: extra, share, nth, loses (the seconds of writes that a failover loses).
             Prefix a key with a number to set only that fault, as in 2.lasts=5";
 
     /// Applies one `key=value` setting. A fault's setting applies to every fault that has that key.
@@ -83,6 +89,9 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "pops" => self.pops = within(value, 1..=100)?,
             "regions" => self.regions = within(value, 1..=3)?,
             "plane" => self.plane = switch(value)?,
+            "replicas" => self.replicas = within(value, 1..=9)?,
+            "nearest_first" => self.nearest_first = switch(value)?,
+            "apart" => self.apart = within(value, 0.0..=1.0)?,
             "tell" => self.tell = switch(value)?,
             "yaml" => value.clone_into(&mut self.yaml),
             "off" => {
@@ -160,6 +169,11 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
         let Self { warm, end, .. } = self;
         ensure!(warm < end, "end={end} must be later than warm={warm}");
         ensure!(!self.tell || self.capacity > 0.0, "tell=1 needs a cap");
+        let replicas = self.replicas;
+        ensure!(
+            replicas == 1 || (self.plane && self.kind == AgentKind::Gateway),
+            "replicas={replicas} needs plane=1 and kind=gateway"
+        );
         let mut others = 0.0;
         for trouble in &self.troubles {
             match &trouble.fault {
@@ -171,6 +185,29 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
                     if !self.plane || self.kind != AgentKind::Gateway =>
                 {
                     bail!("deploy and scaledown need plane=1 and kind=gateway")
+                }
+                Fault::PlaneRestart if replicas > 1 => {
+                    bail!("restart needs replicas=1: use roll or down for several replicas")
+                }
+                Fault::Process(_) | Fault::Store(_) if replicas == 1 => {
+                    bail!("faults of processes and of the store need several replicas")
+                }
+                Fault::Process(ProcessFault {
+                    of: Process::Agent,
+                    nth,
+                    ..
+                }) if nth >= agents => {
+                    bail!("nth={nth} needs more than {agents} agents")
+                }
+                Fault::Process(ProcessFault {
+                    of: Process::Replica,
+                    nth,
+                    ..
+                })
+                | Fault::Store(StoreFault::Cut { nth })
+                    if *nth >= replicas =>
+                {
+                    bail!("nth={nth} needs more than {replicas} replicas")
                 }
                 Fault::ScaleDown { to, .. } if *to >= self.endpoints => {
                     bail!("to={to} needs more than {} endpoints", self.endpoints)
@@ -252,7 +289,16 @@ impl Trouble {
             }
             ("retry_after", Abuse { retry_after, .. }) => *retry_after = within(value, 0..=3600)?,
             ("takes", Batch { takes, .. }) => *takes = within(value, SECONDS)?,
-            ("extra", Route { extra }) => *extra = within(value, 0.0..=10.0)?,
+            ("of", Process(fault)) => fault.of = word(value)?,
+            ("how", Process(fault)) => fault.how = word(value)?,
+            ("nth", Process(ProcessFault { nth, .. }) | Store(StoreFault::Cut { nth })) => {
+                *nth = within(value, 0..=10_000)?;
+            }
+            ("share", Store(StoreFault::Timeouts { share })) => *share = within(value, SHARE)?,
+            ("loses", Store(StoreFault::Failover { loses })) => *loses = within(value, SECONDS)?,
+            ("extra", Route { extra } | Store(StoreFault::Slow { extra })) => {
+                *extra = within(value, 0.0..=10.0)?;
+            }
             ("rates", Trace { rates, .. }) => {
                 let text = std::fs::read_to_string(value)?;
                 let text = text.trim_start_matches('\u{feff}').replace(',', " ");
@@ -302,6 +348,8 @@ impl fmt::Display for World {
             regions,
             far,
             control,
+            replicas,
+            apart,
             ..
         } = self;
         let plane = on(self.plane);
@@ -310,12 +358,13 @@ impl fmt::Display for World {
         let layout = name(&self.layout);
         writeln!(
             f,
-            "fleet     agents={agents} cores={cores} pops={pops} regions={regions} plane={plane} tell={tell} {}",
+            "fleet     agents={agents} cores={cores} pops={pops} regions={regions} plane={plane} replicas={replicas} tell={tell} {}",
             self.yaml
         )?;
         writeln!(
             f,
-            "map       layout={layout} far={far:.3} active={active} control={control:.3}"
+            "map       layout={layout} far={far:.3} active={active} control={control:.3} apart={apart:.3} nearest_first={}",
+            on(self.nearest_first)
         )?;
         let Self {
             endpoints,

@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use super::partial::{Partial, Scope};
+use super::{
+    mishaps::{ProcessFault, StoreFault},
+    partial::{Partial, Scope},
+};
 
 /// The seconds from the start of one traffic spike to the start of the next.
 pub(crate) const SPIKES_EVERY: f64 = 10.0;
@@ -78,6 +81,10 @@ pub(crate) enum Fault {
     PlaneRestart,
     /// All running agents are replaced by new ones.
     NewAgents,
+    /// A replica or an agent is killed, frozen or restarted.
+    Process(ProcessFault),
+    /// The store that several replicas share has a fault.
+    Store(StoreFault),
     /// Rolling deployments of the endpoints begin at intervals of `every` seconds.
     Deployments { every: f64 },
     /// A rolling deployment replaces `at_once` endpoints with new ones every `step` seconds.
@@ -115,6 +122,18 @@ impl Fault {
         }
     }
 
+    /// Returns whether the fault is in Rampmeter itself, and not in its backends or their traffic.
+    pub(crate) const fn is_in_rampmeter(&self) -> bool {
+        matches!(
+            self,
+            Self::PlaneAway
+                | Self::PlaneRestart
+                | Self::NewAgents
+                | Self::Process(_)
+                | Self::Store(_)
+        )
+    }
+
     /// Returns the name by which reports group scenarios with this fault.
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -145,7 +164,8 @@ impl Fault {
             Self::Route { .. } => "route",
             Self::BlackHole => "hole",
             Self::PlaneAway => "away",
-            Self::PlaneRestart | Self::NewAgents => "restart",
+            Self::PlaneRestart | Self::NewAgents | Self::Process(_) => "restart",
+            Self::Store(_) => "store",
         }
     }
 }
@@ -242,6 +262,8 @@ impl fmt::Display for Trouble {
             Fault::Route { extra } => format!("pop0 is {:.0} ms further from {at}", extra * 1e3),
             Fault::BlackHole => format!("no packet reaches {at}"),
             Fault::PlaneAway => "no packet reaches the control plane".to_owned(),
+            Fault::Process(fault) => fault.to_string(),
+            Fault::Store(fault) => fault.to_string(),
             Fault::PlaneRestart => return f.write_str("the control plane restarts"),
             Fault::NewAgents => return f.write_str("new agents take over"),
         };

@@ -10,7 +10,7 @@ use crate::{
     state::{StateContext, stores},
 };
 
-pub(super) struct Replicas(pub(super) Arc<Plane>);
+pub(crate) struct Replicas(pub(crate) Arc<Plane>);
 
 #[tonic::async_trait]
 impl ReplicaService for Replicas {

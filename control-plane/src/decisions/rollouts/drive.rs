@@ -87,6 +87,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let mut drivers = BTreeMap::<String, Driver>::new();
     loop {
         tokio::select! {
+            biased;
             goes_on = pause(ctx.as_ref(), EVERY) => if !goes_on { return },
             _ = decisions.changed() => {}
             _ = configs.changed() => {}

@@ -1,6 +1,7 @@
 //! Exchanges backups on one agent's stream. The agent first uploads its own backup if this replica
 //! does not know it, and then receives each new backup.
 
+use crate::state::tasks;
 use std::{future::ready, sync::Arc, time::Duration};
 
 use breaker_core::AgentId;
@@ -68,7 +69,8 @@ impl Exchange {
         let (sender, steps) = mpsc::channel(1);
         // Request and merge the agent's backup in a separate task, because the stream of steps is
         // not polled while the agent is not reading from its connection.
-        let merging = tokio::spawn(async move {
+        let (merged, merging) = oneshot::channel();
+        tasks::spawn(async move {
             let handed_in = tokio::select! {
                 biased;
                 () = sender.closed() => None,
@@ -78,10 +80,9 @@ impl Exchange {
                 super::restore(ctx.as_ref(), &agent, &backup).await;
             }
             let _ = sender.send(Step::Release).await;
-            updates(
-                ctx.backups(),
-                ctx.backups().known(&digest).unwrap_or_default(),
-            )
+            let held = ctx.backups().known(&digest).unwrap_or_default();
+            // Sending fails only if the stream has ended.
+            let _ = merged.send(updates(ctx.backups(), held));
         });
         let updates = merging.map(stream::iter).flatten_stream().flatten();
         let at_last = sleep(HELD_BACK).map(|()| Step::Release).into_stream();

@@ -96,7 +96,7 @@ impl ControlPlane {
 
     pub(super) async fn connect(&self, who: &Identity) -> Result<Connection, End> {
         if crate::simulation::network().is_some() {
-            return Ok(Connection::Simulated);
+            return Ok(Connection::Simulated(self.address.clone()));
         }
         self.channel(who).await.map(Connection::Grpc)
     }
@@ -144,7 +144,8 @@ pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
 /// A connection to a control plane.
 pub(super) enum Connection {
     Grpc(Channel),
-    Simulated,
+    /// A simulated connection to the replica with this URL.
+    Simulated(String),
 }
 
 impl Connection {
@@ -156,8 +157,8 @@ impl Connection {
                 let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
                 Ok(down.await?.boxed())
             }
-            Self::Simulated => crate::simulation::network()
-                .map(|network| network.call(messages))
+            Self::Simulated(url) => crate::simulation::network()
+                .map(|network| network.call_replica(url, messages))
                 .ok_or_else(|| Status::unavailable("the simulation has ended")),
         }
     }

@@ -25,6 +25,14 @@ pub(super) struct Replica {
 }
 
 impl Replica {
+    fn of(response: v1::SurveyResponse, response_time: Duration) -> Self {
+        Self {
+            response_time,
+            has_store: response.store_available,
+            status: response.status.unwrap_or_default(),
+        }
+    }
+
     /// Describes the replica that the agent is connected to.
     pub(super) fn connected(control: &Shared) -> Self {
         let control = control.lock();
@@ -72,30 +80,31 @@ async fn ask(
     who: &Identity,
     seen: Option<&v1::StoreIdentity>,
 ) -> Option<Replica> {
-    let channel = plane.channel(who).await.ok()?;
     let mut request = v1::SurveyRequest::default();
     request.seen = seen.cloned();
+    let simulated = crate::simulation::network()
+        .map(|network| network.survey(plane.address(), request.clone()));
+    if let Some(response) = simulated {
+        let asked = Instant::now();
+        let response = timeout(PATIENCE, response).await.ok()??;
+        return Some(Replica::of(response, asked.elapsed()));
+    }
+    let channel = plane.channel(who).await.ok()?;
     let asked = Instant::now();
     let mut client = ReplicaServiceClient::new(channel.clone());
     let response = timeout(PATIENCE, client.survey(request)).await.ok()?;
     let response_time = asked.elapsed();
-    let (has_store, status) = match response.map(tonic::Response::into_inner) {
-        Ok(response) => (response.store_available, response.status),
-        // An older replica lacks the call.
-        Err(_) => {
-            let request = HealthCheckRequest {
-                service: NEEDS_STORE.to_owned(),
-            };
-            let health = timeout(PATIENCE, HealthClient::new(channel).check(request)).await;
-            (
-                health.ok()?.ok()?.get_ref().status() == ServingStatus::Serving,
-                None,
-            )
-        }
+    if let Ok(response) = response {
+        return Some(Replica::of(response.into_inner(), response_time));
+    }
+    // An older replica lacks the call.
+    let request = HealthCheckRequest {
+        service: NEEDS_STORE.to_owned(),
     };
+    let health = timeout(PATIENCE, HealthClient::new(channel).check(request)).await;
     Some(Replica {
         response_time,
-        has_store,
-        status: status.unwrap_or_default(),
+        has_store: health.ok()?.ok()?.get_ref().status() == ServingStatus::Serving,
+        ..Replica::default()
     })
 }

@@ -111,13 +111,13 @@ impl HaProxy {
         loop {
             let (answer, answered) = oneshot::channel();
             if let Some(from) = self.sender() {
-                let links = self.links.clone();
+                let wires = self.links.wires.clone();
                 let ports = self.ports.clone();
                 let agent = self.agent;
                 let question = question.clone();
-                self.links.post(agent, move || {
+                self.links.wires.post(agent, move || {
                     let line = ports.check(from, &question);
-                    links.post(agent, move || drop(answer.send(line)));
+                    wires.post(agent, move || drop(answer.send(line)));
                 });
             }
             if let Ok(Ok(Some(line))) = timeout(2 * CHECK_EVERY, answered).await {
@@ -150,6 +150,7 @@ impl Drop for Logged<'_> {
         );
         self.haproxy
             .links
+            .wires
             .post(self.haproxy.agent, move || ports.log(from, &line));
     }
 }

@@ -5,9 +5,9 @@ use std::{ops::Range, time::Duration};
 use breaker_core::{BackendName, Steering, Version, ids::ServiceName};
 use bytes::Bytes;
 use control_plane::store::{
-    About, Answer, Commit, CommitService, ConfigRecord, EventPage, EventQuery, Hints, Identify,
-    Identity, Presence, PutConfig, Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest,
-    memory::MemoryStore,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, DiversionView, EventPage,
+    EventQuery, Hints, Identify, Identity, JournalReply, JournalRequest, Presence, PutConfig,
+    Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
 use rampmeter_api::store::UsageRegister;
 
@@ -36,6 +36,7 @@ macro_rules! unless_it_hangs {
     )*};
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Store for Hanging {
     unless_it_hangs! {
         sync(request: SyncRequest) -> SyncReply;
@@ -47,6 +48,12 @@ impl Store for Hanging {
         put_config(on: u64, next: ConfigRecord, events: Vec<Bytes>) -> PutConfig;
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
         share_usage(own: UsageRegister) -> Vec<(ReplicaId, UsageRegister)>;
+        share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
+        journal(request: JournalRequest) -> JournalReply;
+        access() -> Option<AccessRecord>;
+        put_access(on: u64, next: AccessRecord) -> bool;
+        earlier_config(revision: u64) -> Option<ConfigRecord>;
+        is_durable() -> bool;
         identify(ask: Identify) -> Option<Identity>;
     }
 

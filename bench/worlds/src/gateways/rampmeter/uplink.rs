@@ -1,0 +1,118 @@
+//! The simulated network between one agent, and the backends and the control plane.
+
+use std::{io, rc::Rc};
+
+use fleet_config::Endpoint;
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, LocalBoxFuture},
+    stream::BoxStream,
+};
+use gateway_agent::simulation::Network;
+use rampmeter_api::{AgentMessage, PlaneMessage, v1};
+use tokio::{
+    io::DuplexStream,
+    sync::mpsc::{UnboundedSender, unbounded_channel},
+    task::spawn_local,
+};
+use tonic::Status;
+
+use super::{CONNECTION_BYTES, FIRST_PORT, Plane, unix_ms};
+use crate::{
+    model::{backends::Backends, http},
+    world::mishaps::Process,
+};
+
+pub(super) struct Uplink {
+    agent: usize,
+    backends: Rc<Backends>,
+    plane: Plane,
+    /// Takes the backends' side of the connections, if the agent will be frozen or killed. That side
+    /// otherwise runs among the agent's own tasks.
+    outside: Option<UnboundedSender<LocalBoxFuture<'static, ()>>>,
+}
+
+impl Uplink {
+    pub(super) fn new(agent: usize, backends: Rc<Backends>, plane: Plane) -> Self {
+        let interruptions = backends.stage.world.interruptions(Process::Agent, agent);
+        let outside = (!interruptions.is_empty()).then(|| {
+            let (sender, mut tasks) = unbounded_channel();
+            spawn_local(async move {
+                while let Some(task) = tasks.recv().await {
+                    spawn_local(task);
+                }
+            });
+            sender
+        });
+        Self {
+            agent,
+            backends,
+            plane,
+            outside,
+        }
+    }
+}
+
+impl Network for Uplink {
+    fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
+        let index = usize::from(endpoint.port).wrapping_sub(FIRST_PORT);
+        let world = &self.backends.stage.world;
+        let place = world.all_places().nth(index % world.all_places().count());
+        let connect = async move {
+            let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
+            self.backends.connect(self.agent, place.region).await;
+            if self.backends.is_down(place) {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            let (ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
+            let serve = http::serve(self.backends.clone(), place, theirs).map(drop);
+            match &self.outside {
+                Some(outside) => drop(outside.send(serve.boxed_local())),
+                None => drop(spawn_local(serve)),
+            }
+            Ok(ours)
+        };
+        connect.boxed_local()
+    }
+
+    fn call(
+        &self,
+        up: BoxStream<'static, AgentMessage>,
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        self.call_replica(&self.replicas()[0], up)
+    }
+
+    fn replicas(&self) -> Vec<String> {
+        match &self.plane {
+            Plane::Lone(_) => vec!["http://control-plane.invalid:7700".to_owned()],
+            Plane::Cluster(cluster) => cluster.urls(self.agent),
+        }
+    }
+
+    fn call_replica(
+        &self,
+        url: &str,
+        up: BoxStream<'static, AgentMessage>,
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        match &self.plane {
+            Plane::Lone(links) => links.call(self.agent, up),
+            Plane::Cluster(cluster) => cluster.call(self.agent, url, up),
+        }
+    }
+
+    fn survey(
+        &self,
+        url: &str,
+        request: v1::SurveyRequest,
+    ) -> BoxFuture<'static, Option<v1::SurveyResponse>> {
+        let survey = match &self.plane {
+            Plane::Lone(_) => None,
+            Plane::Cluster(cluster) => cluster.survey(self.agent, url, request),
+        };
+        async { survey?.await }.boxed()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        unix_ms(self.backends.now())
+    }
+}

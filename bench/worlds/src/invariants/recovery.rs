@@ -1,0 +1,208 @@
+//! Checks the end of a scenario with several replicas: replicas and agents agree, `status` is true, and traffic has
+//! returned. Each check applies only if the faults that could excuse it ended early enough.
+
+use std::collections::BTreeSet;
+
+use rampmeter_api::v1::{self, fleet_service_server::FleetService};
+use tonic::Request;
+
+use super::Invariants;
+use crate::{
+    gateways::cluster::Cluster,
+    model::{Stage, callers::Run},
+    score::Score,
+    world::{
+        World,
+        mishaps::{Process, ProcessFault, SETTLES_WITHIN},
+        partial::{Partial, Scope},
+        trouble::Fault,
+    },
+};
+
+/// The seconds after the last fault within which traffic must have returned, and `status` must be calm. A
+/// trial may fail just before a fault ends, after which the breaker stays open for over a minute.
+pub(crate) const RETURNS_WITHIN: f64 = 95.0;
+
+/// The last seconds of a scenario, whose requests show whether traffic has returned.
+const LAST: f64 = 5.0;
+
+/// The percentage of those requests that must be served while a fault lasts. Trial requests may fail.
+const SERVED_BESIDE_FAULT: f64 = 90.0;
+
+/// The replicas must agree at one of this many moments, half a second apart, because a decision takes time
+/// to reach all of them.
+const LOOKS: u32 = 8;
+
+/// What one replica tells an operator.
+#[derive(Debug)]
+struct Status {
+    fleet: v1::GetFleetResponse,
+    /// Each backend's breaker, ejections and moved kinds of request.
+    decisions: Vec<String>,
+}
+
+impl Invariants {
+    /// Waits for the end of the scenario, and checks what its replicas tell operators. `held` returns all
+    /// agents' decisions.
+    pub(crate) async fn check_replicas(
+        &self,
+        world: &World,
+        cluster: &Cluster,
+        held: impl Fn() -> Vec<v1::Decision>,
+    ) -> anyhow::Result<()> {
+        if world.end_of(Fault::is_in_rampmeter) + SETTLES_WITHIN > world.end {
+            return Ok(());
+        }
+        let mut untrue = Vec::new();
+        for look in (0..LOOKS).rev() {
+            self.clock.reach(world.end - f64::from(look) / 2.0).await;
+            let (mut all, mut ignored) = (Vec::new(), None);
+            for replica in cluster.running() {
+                let reader = replica.api().reader();
+                let fleet = reader.get_fleet(Request::new(Default::default())).await?;
+                let backends = reader
+                    .list_backends(Request::new(Default::default()))
+                    .await?;
+                let backends = backends.into_inner().backends;
+                let is_current = |held: &v1::Decision| {
+                    backends
+                        .iter()
+                        .any(|one| one.name == held.backend && one.version == held.version)
+                };
+                ignored = ignored.or(held().into_iter().find(|held| !is_current(held)));
+                let breakers = backends
+                    .iter()
+                    .map(|one| format!("{}: {:?} {:?}", one.name, one.state(), one.version));
+                all.push(Status {
+                    fleet: fleet.into_inner(),
+                    decisions: breakers.chain(replica.learned()).collect(),
+                });
+            }
+            untrue = Vec::from_iter(all.iter().filter_map(|status| status.untruth(world)));
+            let views = BTreeSet::from_iter(all.iter().map(|status| &status.decisions));
+            untrue.extend((views.len() > 1).then(|| format!("the replicas disagree: {views:?}")));
+            untrue.extend(ignored.map(|held| {
+                format!(
+                    "an agent holds {:?} of {}, unlike {views:?}",
+                    held.version, held.backend
+                )
+            }));
+            if untrue.is_empty() {
+                break;
+            }
+        }
+        untrue.dedup();
+        for violation in untrue {
+            self.require(false, || violation);
+        }
+        Ok(())
+    }
+
+    /// Checks what clients got.
+    pub(crate) fn check_clients(&self, stage: &Stage, run: &Run) {
+        let world = &stage.world;
+        let harms_clients = |fault: &Fault| {
+            let is_of_agent = matches!(
+                fault,
+                Fault::Process(ProcessFault {
+                    of: Process::Agent,
+                    ..
+                })
+            );
+            is_of_agent || !fault.is_in_rampmeter()
+        };
+        if !world.troubles.iter().any(|one| harms_clients(&one.fault)) {
+            let good = Score::of(stage, run).good;
+            self.require(good == 100.0, || {
+                format!(
+                    "only {good:.1} % of a healthy backend's requests were served in their region"
+                )
+            });
+        }
+        let last = Score::during(stage, run, world.end - LAST..world.end);
+        if is_calm(world) {
+            self.require(last.served() == 100.0 && last.moved == 0.0, || {
+                format!(
+                    "traffic has not returned: {:.0} % is served, and {:.0} % moves",
+                    last.served(),
+                    last.moved
+                )
+            });
+        } else if lasting_fault(world).is_some() {
+            self.require(last.served() >= SERVED_BESIDE_FAULT, || {
+                format!(
+                    "only {:.0} % is served, although the fault can be avoided",
+                    last.served()
+                )
+            });
+        }
+    }
+}
+
+impl Status {
+    /// Returns the first thing in this status that is not true at the end of `world`.
+    fn untruth(&self, world: &World) -> Option<String> {
+        let fleet = &self.fleet;
+        // Agents that have handed over their traffic stay connected.
+        let rollouts = world
+            .troubles
+            .iter()
+            .filter(|one| one.fault == Fault::NewAgents);
+        let agents = world.agents * (1 + rollouts.count());
+        let counts = [
+            fleet.agents,
+            fleet.agents_in_sync,
+            fleet.replicas.len() as u32,
+        ];
+        if counts.map(|count| count as usize) != [agents, agents, world.replicas] {
+            return Some(format!(
+                "status counts {counts:?} agents, agents in sync and replicas"
+            ));
+        }
+        if !fleet.store_available {
+            return Some("status says that the store is unavailable".to_owned());
+        }
+        let is_closed = fleet.backends_open + fleet.backends_half_open == 0;
+        if is_calm(world) && !(is_closed && fleet.problems.is_empty()) {
+            return Some(format!(
+                "status is not calm: {:?} {:?}",
+                fleet.problems, self.decisions
+            ));
+        }
+        let fault = lasting_fault(world)?;
+        // A popular URL can fail enough of a region's requests to open its breaker.
+        if fault.urls == 0 && (fault.scope == Scope::Region) == is_closed {
+            return Some(format!(
+                "the breakers do not fit the fault: {:?}",
+                self.decisions
+            ));
+        }
+        let is_named = fleet
+            .problems
+            .iter()
+            .any(|problem| problem.contains("east"));
+        (!is_named).then(|| format!("status does not name the fault: {:?}", fleet.problems))
+    }
+}
+
+/// Returns whether all faults ended long before the end of the scenario.
+fn is_calm(world: &World) -> bool {
+    world.end_of(|_| true) + RETURNS_WITHIN <= world.end
+}
+
+/// Returns the backend's only fault, if it never ends, a standby can avoid it, and Rampmeter's own faults
+/// ended long ago.
+fn lasting_fault(world: &World) -> Option<Partial> {
+    let mut faults = world
+        .troubles
+        .iter()
+        .filter(|one| !one.fault.is_in_rampmeter());
+    let only = faults.next().filter(|_| faults.next().is_none())?;
+    let is_avoidable = world.regions > 1 && !only.everywhere && only.lasts.is_infinite();
+    match only.fault {
+        Fault::Partial(partial) if is_avoidable && partial.share == 1.0 => {
+            (world.end_of(Fault::is_in_rampmeter) + RETURNS_WITHIN <= world.end).then_some(partial)
+        }
+        _ => None,
+    }
+}

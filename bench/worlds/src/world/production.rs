@@ -1,0 +1,131 @@
+//! Generates a scenario in the production layout from a seed: several replicas, at most one fault of the
+//! backend, and one to five faults of the replicas, the agents and the store. A calm period follows, in which
+//! the fleet must recover.
+
+use fastrand::Rng;
+
+use super::{
+    World,
+    calls::Profile,
+    dice::Dice,
+    mishaps::{Interruption, Process, ProcessFault, StoreFault},
+    partial::{Partial, Scope, Symptom},
+    trouble::{Fault, Trouble},
+};
+use crate::invariants::RETURNS_WITHIN;
+
+/// The text before the seed in the name of such a scenario.
+pub(crate) const PREFIX: &str = "production:";
+
+impl World {
+    pub(crate) fn draw_production(seed: u64) -> Self {
+        let dice = &mut Dice(Rng::with_seed(seed ^ u64::from_be_bytes(*b"replicas")).fork());
+        let agents = dice.0.usize(2..=8);
+        let mut world = Self {
+            seed,
+            agents,
+            pops: dice.0.usize(1..=agents.min(3)),
+            replicas: dice.one_of(&[2, 3, 3, 3]),
+            apart: dice.one_of(&[0.0, 0.035, 0.07, 0.15]),
+            nearest_first: dice.chance(0.5),
+            regions: 2,
+            endpoints: dice.one_of(&[3, 4, 6]),
+            profile: Profile::Site,
+            paths: 12,
+            rate: dice.magnitude(8.0..25.0),
+            deadline: dice.one_of(&[3.0, 10.0]),
+            checks: dice.chance(0.25),
+            priorities: true,
+            warm: 12.0,
+            ..Self::default()
+        };
+        if dice.chance(0.3) {
+            world.yaml = format!("breaker: {{half_open_max_trials: {}}}", dice.0.u32(1..=2));
+        }
+        world.draw_backend_fault(dice);
+        for _ in 0..dice.one_of(&[1, 2, 2, 3, 3, 5]) {
+            world.draw_mishap(dice);
+        }
+        let ends = world
+            .troubles
+            .iter()
+            .map(|one| world.start_of(one) + one.lasts);
+        let calm = ends.filter(|end| end.is_finite()).fold(0.0, f64::max);
+        world.end = (calm + RETURNS_WITHIN).ceil();
+        world
+    }
+
+    fn draw_backend_fault(&mut self, dice: &mut Dice) {
+        let partial = |scope, symptom, urls| {
+            Fault::Partial(Partial {
+                scope,
+                symptom,
+                share: 1.0,
+                urls,
+                writes: false,
+            })
+        };
+        let lasts = dice.between(8.0..30.0);
+        let may_last = dice.one_of(&[lasts, f64::INFINITY]);
+        let symptom = dice.one_of(&[Symptom::Errors, Symptom::Errors, Symptom::Hang]);
+        let trouble = match dice.0.usize(..6) {
+            0 => return,
+            1 => partial(Scope::Pod, symptom, 0).lasting(may_last),
+            2 => partial(Scope::Region, Symptom::Errors, 1).lasting(may_last),
+            3 | 4 => partial(Scope::Region, symptom, 0).lasting(may_last),
+            _ => {
+                (self.regions, self.profile, self.scale) = (1, Profile::Even, 3.0);
+                self.capacity = 1.5 * self.rate;
+                let peak = 2.0 * self.capacity;
+                Fault::Crowd { peak }.lasting(lasts)
+            }
+        };
+        self.troubles.push(trouble.after(dice.between(0.0..10.0)));
+    }
+
+    fn draw_mishap(&mut self, dice: &mut Dice) {
+        use Interruption::{Freeze, Kill, Restart};
+        let (after, lasts) = (dice.between(-3.0..20.0), dice.magnitude(0.5..25.0));
+        let how = dice.one_of(&[Kill, Freeze, Restart]);
+        let process = |of, nth| Fault::Process(ProcessFault { of, nth, how });
+        let nth = dice.0.usize(..self.replicas);
+        let fault = match dice.0.usize(..11) {
+            0 => {
+                // Every replica has the fault, either at once or one after another.
+                let gap = dice.one_of(&[0.0, 4.0]);
+                let lasts = if gap > 0.0 { lasts.min(3.0) } else { lasts };
+                for nth in 0..self.replicas {
+                    let trouble = process(Process::Replica, nth).lasting(lasts);
+                    self.add_mishap(trouble.after(after + gap * nth as f64));
+                }
+                return;
+            }
+            1 | 2 => process(Process::Replica, nth),
+            3 => process(Process::Agent, dice.0.usize(..self.agents)),
+            4 => Fault::Store(StoreFault::Slow {
+                extra: dice.magnitude(0.02..0.25),
+            }),
+            5 | 6 => Fault::Store(StoreFault::Timeouts {
+                share: dice.magnitude(0.03..0.7),
+            }),
+            7 | 8 => Fault::Store(StoreFault::Cut { nth }),
+            _ => Fault::Store(StoreFault::Failover {
+                loses: dice.magnitude(0.1..8.0),
+            }),
+        };
+        self.add_mishap(fault.lasting(lasts).after(after));
+    }
+
+    /// Adds a fault, unless its process already has one at that time.
+    fn add_mishap(&mut self, trouble: Trouble) {
+        if let Fault::Process(fault) = trouble.fault {
+            let start = self.start_of(&trouble);
+            let earlier = self.interruptions(fault.of, fault.nth);
+            let mut earlier = earlier.iter().map(|(during, _)| during);
+            if earlier.any(|other| other.start <= start + trouble.lasts && start <= other.end) {
+                return;
+            }
+        }
+        self.troubles.push(trouble);
+    }
+}

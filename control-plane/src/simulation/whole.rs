@@ -1,0 +1,122 @@
+//! Runs a replica as in production, with its isolation, journal, backups and incidents.
+
+use std::{sync::Arc, time::Duration};
+
+use breaker_core::Timestamp;
+use futures_util::{FutureExt, Stream, StreamExt, stream::BoxStream};
+use rampmeter_api::{
+    AgentMessage, PlaneMessage,
+    v1::{self, replica_service_server::ReplicaService},
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Request, Status};
+
+use super::{Replica, connect, process::Process};
+use crate::{
+    api::services::replicas::Replicas,
+    decisions::DecisionContext,
+    plane::Plane,
+    serve,
+    state::{StateContext, isolation, known_replicas},
+    store::{ReplicaId, Store},
+};
+
+/// A simulated replica that runs all tasks of a real one. Dropping it kills the process.
+pub struct WholeReplica {
+    replica: Replica,
+    process: Arc<Process>,
+}
+
+impl WholeReplica {
+    /// Starts a replica at the given Unix time. The replica reads the fleet file from `store`.
+    pub fn start(name: ReplicaId, store: Arc<dyn Store>, unix: Timestamp) -> Self {
+        let plane = Arc::new(Plane::unstarted(name, store, "simulated".to_owned()));
+        plane.clock.set(unix, Duration::ZERO);
+        let process = Arc::<Process>::default();
+        for task in serve::all_tasks(&plane, None) {
+            process.spawn(task);
+        }
+        let mut tasks = JoinSet::new();
+        tasks.spawn(process.clone().run());
+        let replica = Replica {
+            plane,
+            _tasks: tasks,
+        };
+        Self { replica, process }
+    }
+
+    /// Returns the replica's API, which also responds while the process is frozen.
+    pub const fn api(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// Stops or resumes all tasks, like `SIGSTOP` and `SIGCONT`.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        self.process.set_frozen(is_frozen);
+    }
+
+    /// Does what a replica does between `SIGTERM` and its exit.
+    pub async fn shut_down(&self) {
+        let plane = &self.replica.plane;
+        plane.ending.send_replace(true);
+        serve::until_released(plane).await;
+        known_replicas::leave(plane.as_ref()).await;
+    }
+
+    /// Returns whether the replica decides without the shared store.
+    pub fn is_isolated(&self) -> bool {
+        isolation::is_isolated(self.replica.plane.as_ref())
+    }
+
+    /// Describes what the replica has learned about each backend: how many endpoints are ejected, and how many
+    /// kinds of request have moved.
+    pub fn learned(&self) -> Vec<String> {
+        let plane = &self.replica.plane;
+        let fleet = plane.config();
+        let backends = fleet.iter().flat_map(|fleet| fleet.backends());
+        let describe = |name| {
+            format!(
+                "{name}: {} ejected, {} moved",
+                plane.ejections().count(name),
+                plane.moved_kinds().of(name).len()
+            )
+        };
+        backends.map(|(name, ..)| describe(name)).collect()
+    }
+
+    /// Serves one `Connect` call from an agent. The returned stream ends when the process is killed.
+    pub fn accept(
+        &self,
+        up: BoxStream<'static, AgentMessage>,
+    ) -> impl Stream<Item = Result<PlaneMessage, Status>> + use<> {
+        let (sender, down) = mpsc::unbounded_channel();
+        let plane = self.replica.plane.clone();
+        let serve = async move {
+            let mut messages = match connect(plane, up).await {
+                Ok(messages) => messages.boxed(),
+                Err(rejection) => futures_util::stream::iter([Err(rejection)]).boxed(),
+            };
+            while let Some(message) = messages.next().await
+                && sender.send(message).is_ok()
+            {}
+        };
+        self.process.spawn(serve.boxed());
+        UnboundedReceiverStream::new(down)
+    }
+
+    /// Serves one `Survey` call. The result is `None` if the process is killed first.
+    pub fn survey(
+        &self,
+        request: v1::SurveyRequest,
+    ) -> impl Future<Output = Option<v1::SurveyResponse>> + use<> {
+        let (sender, response) = oneshot::channel();
+        let service = Replicas(self.replica.plane.clone());
+        let serve = async move { drop(sender.send(service.survey(Request::new(request)).await)) };
+        self.process.spawn(serve.boxed());
+        response.map(|response| Some(response.ok()?.ok()?.into_inner()))
+    }
+}
