@@ -18,6 +18,7 @@ pub(crate) mod ejections;
 pub(crate) mod health_checks;
 pub(crate) mod kinds;
 mod leader;
+pub(crate) mod learned;
 pub(crate) mod published;
 pub(crate) mod quotas;
 pub(crate) mod rollouts;

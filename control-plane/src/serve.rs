@@ -24,13 +24,13 @@ use crate::{
     auth::{self, Access},
     decisions::{
         autoscaling::needed, concurrency_limits, config_changes, coordinator::Coordinator,
-        ejections, health_checks, kinds, quotas, rollouts, shared_resources, standbys,
+        ejections, health_checks, kinds, learned, quotas, rollouts, shared_resources, standbys,
     },
     housekeeping,
     plane::Plane,
     recovery::{approvals, backup, empty_store, isolation, overrides, revoked_commands, startup},
     reporting::{graphs, incidents, links::Link, outages, what_if},
-    state::{known_replicas, replica_status, shutdown::until_set},
+    state::{known_replicas, replica_status, sessions::stalls, shutdown::until_set},
     store::{ReplicaId, Store},
 };
 
@@ -224,6 +224,7 @@ pub(crate) fn all_tasks(
     let mut tasks = deciding_tasks(plane, file);
     tasks.extend([
         housekeeping::run_journal(plane.clone()).boxed(),
+        learned::run(plane.clone()).boxed(),
         rollouts::run(plane.clone()).boxed(),
         route_usage::run(plane.clone()).boxed(),
         overrides::run(plane.clone()).boxed(),
@@ -253,6 +254,7 @@ pub(crate) fn deciding_tasks(
             biased;
             () = until_set(&load.ending) => {}
             () = load.hellos.follow_load() => {}
+            () = stalls::watch(load.as_ref()) => {}
         }
     };
     vec![

@@ -203,6 +203,17 @@ pub trait Store: Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
+    /// Tells all replicas to read the usage at once, through [`Store::usage_hints`]. The default
+    /// implementation tells nobody.
+    fn hint_usage(&self) -> Answer<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Subscribes to the notifications of [`Store::hint_usage`], each of which is a [`Hint::Everything`].
+    fn usage_hints(&self) -> Hints {
+        Hints(tokio::sync::broadcast::channel(1).1)
+    }
+
     /// Atomically removes entries from the journal, appends new ones and reads the next unread
     /// entries. The default implementation stores nothing.
     fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {

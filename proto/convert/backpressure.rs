@@ -2,7 +2,7 @@
 //! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
 use breaker_core::backpressure::{
-    Cap, Demand, Grant, Held, Holders, LearnedState, Sample, Step, speed,
+    Cap, Demand, Estimates, Grant, Held, Holders, LearnedState, Normal, Sample, Step, speed,
 };
 
 use crate::v1;
@@ -133,6 +133,44 @@ impl From<v1::LimitMemory> for LearnedState {
         [memory.places, memory.base] = [wire.places, wire.base_seconds].map(number);
         memory.is_limiting = wire.is_limiting;
         memory
+    }
+}
+
+impl From<Estimates> for v1::LimitEstimates {
+    fn from(estimates: Estimates) -> Self {
+        let normal = |one: Normal| floats(&[one.latency, one.variance, one.in_flight, one.rate]);
+        Self {
+            backend: String::new(),
+            workers: estimates.workers.map(|workers| workers as f32),
+            proven_at_base_seconds: estimates.proven_at_base as f32,
+            normal: estimates.normal.map(normal).unwrap_or_default(),
+        }
+    }
+}
+
+impl From<&v1::LimitEstimates> for Estimates {
+    fn from(wire: &v1::LimitEstimates) -> Self {
+        let mut normal = Normal::default();
+        [
+            normal.latency,
+            normal.variance,
+            normal.in_flight,
+            normal.rate,
+        ] = numbers(&wire.normal);
+        let mut estimates = Self::default();
+        estimates.workers = wire.workers.map(number);
+        estimates.proven_at_base = number(wire.proven_at_base_seconds);
+        estimates.normal = (normal.in_flight > 0.0).then_some(normal);
+        estimates
+    }
+}
+
+impl v1::LimitRegister {
+    /// Returns the replica's cap on a client or route with its slots, if there is one.
+    pub fn cap(&self) -> Option<(Cap, f64)> {
+        let mut cap = Cap::default();
+        (cap.key, cap.admitted) = (self.capped_key, number(self.capped_admitted).min(1.0));
+        (cap.key != 0).then_some((cap, number(self.capped_slots)))
     }
 }
 

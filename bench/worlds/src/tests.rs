@@ -10,6 +10,7 @@ mod ordinary;
 mod overload;
 mod quiet;
 mod regression;
+mod replicas;
 mod rules;
 mod sharing;
 mod site;

@@ -38,7 +38,7 @@ pub use self::{
     bulkhead::{Bulkhead, Cap, Held, Holders},
     cohorts::{STEP_MS, Step, speed},
     demand::{Demand, DemandTracker, Sample},
-    inputs::{LearnedState, LimitInputs},
+    inputs::{Estimates, LearnedState, LimitInputs, Normal},
     limit::{Grant, Limit},
     phase::Phase,
 };

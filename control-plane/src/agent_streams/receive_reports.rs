@@ -13,7 +13,7 @@ use rampmeter_api::{
 };
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout_at},
 };
 use tonic::Status;
 
@@ -40,6 +40,11 @@ const CONFIG_ERROR_LIMIT: usize = 2000;
 /// this limit.
 const LEASE_LIMIT: usize = 64;
 
+/// The time in which a stream's waiting messages arrive after a stall, and the most that an agent sends if it
+/// was stalled too.
+const BACKLOG_WITHIN: Duration = Duration::from_millis(250);
+const MAX_BACKLOG: usize = 32;
+
 /// The reason why an agent's stream ended.
 #[derive(Debug)]
 pub(super) enum End {
@@ -49,6 +54,8 @@ pub(super) enum End {
     Lost,
     /// The agent sent nothing for too long.
     Silent,
+    /// The agent gave up while this process did not run.
+    Stalled,
     /// The agent sent an invalid message.
     Refused(Status),
 }
@@ -59,6 +66,7 @@ impl fmt::Display for End {
             Self::Goodbye => f.write_str("goodbye"),
             Self::Lost => f.write_str("connection ended"),
             Self::Silent => write!(f, "silent for {} s", SILENCE.as_secs()),
+            Self::Stalled => f.write_str("this replica was stalled"),
             Self::Refused(status) => write!(f, "rejected: {}", status.message()),
         }
     }
@@ -94,40 +102,62 @@ pub(super) async fn run(
     // is cheaper than resetting it for every message.
     let silence = sleep_until(last_message + SILENCE);
     tokio::pin!(silence);
+    let has_stalled_since = |heard| ctx.sessions().excuse_stall(ctx.clock().now()) > Some(heard);
     loop {
         let received = tokio::select! {
             biased;
-            () = &mut silence => {
-                if last_message.elapsed() >= SILENCE {
-                    return End::Silent;
-                }
-                // End the stream if the control plane has decided to disconnect this agent. The
-                // writing half normally does that, but it cannot if the agent has stopped reading.
-                if !session.dismissed.borrow().is_empty() {
-                    return End::Lost;
-                }
-                silence.as_mut().reset(last_message + SILENCE);
-                continue;
-            }
-            received = inbound.try_next() => received,
+            () = &mut silence => None,
+            received = inbound.try_next() => Some(received),
         };
         let message = match received {
-            Err(status) if status.code() == tonic::Code::InvalidArgument => {
+            Some(Err(status)) if status.code() == tonic::Code::InvalidArgument => {
                 return End::Refused(status);
             }
-            Err(_) | Ok(None) => return End::Lost,
-            Ok(Some(message)) => message,
+            Some(Err(_) | Ok(None)) => return End::Lost,
+            Some(Ok(message)) => message,
+            None => None,
         };
-        if std::mem::replace(&mut last_message, Instant::now()).elapsed() >= SILENCE {
-            // This process was stalled for longer than the silence limit, so the message is stale.
-            // End the stream as if the agent had gone silent.
-            return End::Silent;
+        let mut backlog = Vec::new();
+        if last_message.elapsed() >= SILENCE {
+            if !has_stalled_since(last_message) {
+                return End::Silent;
+            }
+            let Some(waiting) = read_backlog(&mut inbound).await else {
+                return End::Stalled;
+            };
+            backlog = waiting;
+        } else if message.is_none() {
+            // End the stream if the control plane has decided to disconnect this agent. The
+            // writing half normally does that, but it cannot if the agent has stopped reading.
+            if !session.dismissed.borrow().is_empty() {
+                return End::Lost;
+            }
+            silence.as_mut().reset(last_message + SILENCE);
+            continue;
         }
+        last_message = Instant::now();
         session.hear(ctx.clock().now());
-        if let Some(end) = reader.take_in(message) {
+        if let Some(end) = message
+            .into_iter()
+            .chain(backlog)
+            .find_map(|message| reader.take_in(message))
+        {
             return end;
         }
     }
+}
+
+/// Reads the messages that arrived while this process was stalled. Returns `None` if the agent has given up
+/// on the stream meanwhile, because they are then out of date. An agent that is still there was stalled too.
+async fn read_backlog(
+    inbound: &mut (impl Stream<Item = Result<Inbound, Status>> + Unpin),
+) -> Option<Vec<Inbound>> {
+    let until = Instant::now() + BACKLOG_WITHIN;
+    let mut backlog = Vec::new();
+    while let Ok(received) = timeout_at(until, inbound.try_next()).await {
+        backlog.push(received.ok()?.filter(|_| backlog.len() < MAX_BACKLOG)?);
+    }
+    Some(backlog)
 }
 
 impl Reader<'_> {

@@ -5,7 +5,6 @@
 //! versions contribute nothing, so a missing entry means unknown, not healthy.
 
 pub(crate) mod calls;
-mod forwarding;
 mod totals;
 pub(crate) mod traced;
 
@@ -25,8 +24,11 @@ use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
 use tokio::sync::Notify;
 
 pub(crate) use self::totals::Total;
-use self::{calls::Calls, forwarding::Forwarding, totals::Totals, traced::Traced};
-use crate::{state::config::ActiveConfig, store::ReplicaId};
+use self::{calls::Calls, totals::Totals, traced::Traced};
+use crate::{
+    state::{config::ActiveConfig, forwarding::Forwarding},
+    store::ReplicaId,
+};
 
 /// The interval at which old statistics are dropped.
 const EXPIRED_EVERY: Duration = Duration::from_secs(10);
@@ -84,7 +86,14 @@ impl FleetTraffic {
         let was_urgent = now < state.urgent_until;
         for report in reports {
             if self.add(&mut state, fleet, origin, &report) {
-                state.forwarding.push(origin, report);
+                state.forwarding.push(report.urgent, now, || {
+                    let mut forwarded = v1::ForwardedAttempts::default();
+                    forwarded.pop = pop.as_str().to_owned();
+                    forwarded.agent = origin.agent;
+                    forwarded.time_ms = now.as_millis();
+                    forwarded.report = Some(report);
+                    forwarded.encode_to_vec()
+                });
             }
         }
         !was_urgent && now < state.urgent_until
@@ -214,7 +223,7 @@ impl FleetTraffic {
         let registers = registers.filter_map(|bytes| v1::AttemptsRegister::decode(bytes).ok());
         let registers = Vec::from_iter(registers);
         let unread = self.state.lock().forwarding.learn(&registers, now);
-        for bytes in unread {
+        for (_, bytes) in unread {
             let Ok(forwarded) = v1::ForwardedAttempts::decode(bytes) else {
                 continue;
             };

@@ -2,17 +2,19 @@
 //! algorithm](breaker_core::backpressure) for each backend and grants every agent its share of the
 //! limit.
 //!
-//! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
-//! the [leading replica](super::leader).
+//! Each replica forwards the sum of its agents' reports to the others, so that all of them measure the whole
+//! fleet's requests. To agree on one limit, they copy it from the senior replica. A replica that loses sight
+//! of some agents presumes that they keep their share of the traffic, and grants only the rest.
 
+mod coverage;
 mod describe;
+mod grants;
+mod peers;
 mod pool;
+mod reported;
+mod users;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use breaker_core::{
     BackendName, Timestamp,
@@ -21,9 +23,9 @@ use breaker_core::{
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::v1;
+use rampmeter_api::{store::UsageRegister, v1};
 
-use self::pool::Pool;
+use self::{coverage::Coverage, pool::Pool};
 use super::{
     DecisionContext, downstream,
     shared_resources::{
@@ -32,13 +34,9 @@ use super::{
     },
 };
 use crate::{
-    state::{config::ActiveConfig, sessions::Session, shutdown::pause},
+    state::{config::ActiveConfig, forwarding::Forwarding, sessions::Session, shutdown::pause},
     store::ReplicaId,
 };
-
-/// The time after which another replica's unchanged data about a concurrency limit is ignored as
-/// stale. A running replica's data changes with every update, because it includes request rates.
-const REGISTER_COUNTS_FOR: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
 pub(crate) struct ConcurrencyLimits(Mutex<State>);
@@ -46,12 +44,29 @@ pub(crate) struct ConcurrencyLimits(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     pools: IndexMap<BackendName, Pool>,
-    /// For each backend, the demand and concurrency-limit state that each other replica has shared,
-    /// with the time at which that data last changed.
-    others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
+    coverage: Coverage,
+    forwarding: Forwarding,
+    /// Whether any backend [was hot](Pool::is_hot) at the last pass.
+    is_hot: bool,
     /// The agents that have not yet been told that this replica manages concurrency limits and
     /// sends each agent its share.
     new: BTreeSet<breaker_core::AgentId>,
+}
+
+impl State {
+    /// Returns the pool of a backend in the fleet file, which is created if necessary.
+    fn pool(&mut self, fleet: &ActiveConfig, name: &str) -> Option<&mut Pool> {
+        let index = self.pools.get_index_of(name).or_else(|| {
+            let name = BackendName::parse(name).ok()?;
+            fleet.backend(&name)?;
+            Some(self.pools.insert_full(name, Pool::default()).0)
+        });
+        Some(&mut self.pools[index?])
+    }
+}
+
+fn seconds(time: Timestamp) -> f64 {
+    time.as_millis() as f64 / 1e3
 }
 
 impl ConcurrencyLimits {
@@ -65,20 +80,16 @@ impl ConcurrencyLimits {
         now: Timestamp,
     ) {
         let state = &mut *self.0.lock();
+        let is_forwarded = state.forwarding.has_others();
         for (at, wire) in report.backends.iter().enumerate() {
-            let index = state.pools.get_index_of(wire.backend.as_str()).or_else(|| {
-                let name = BackendName::parse(&wire.backend).ok()?;
-                fleet.backend(&name)?;
-                Some(state.pools.insert_full(name, Pool::new(now)).0)
-            });
-            let Some(pool) = index.map(|index| &mut state.pools[index]) else {
+            let Some(pool) = state.pool(fleet, &wire.backend) else {
                 continue;
             };
             let waits = waits.get(at).filter(|waits| !waits.flow.is_empty());
             match waits.and_then(|waits| Some((waits, v1::FlowReport::decode(&*waits.flow).ok()?)))
             {
                 Some((waits, flow)) => {
-                    pool.record(session, waits, flow, now);
+                    pool.record(session, (waits, &flow), is_forwarded, now);
                     state.new.extend(
                         (!session.allowances.grants_limits()).then(|| session.who.agent.clone()),
                     );
@@ -140,49 +151,122 @@ impl ConcurrencyLimits {
             .is_none_or(|pool| pool.needs_share(now))
     }
 
-    /// Returns two values: the encoded demand and limit state of each backend, to share with other
-    /// replicas, and whether any concurrency limit is active.
-    pub(super) fn register(&self) -> (Vec<Vec<u8>>, bool) {
-        let pools = &self.0.lock().pools;
-        let registers = pools.iter().filter_map(|(name, pool)| pool.register(name));
-        (
-            registers.map(|register| register.encode_to_vec()).collect(),
-            pools.values().any(|pool| pool.limit.is_some()),
-        )
+    /// Returns whether any backend has a limit, or a problem that other replicas must see. Snapshots are then
+    /// exchanged quickly.
+    pub(super) fn is_hot(&self) -> bool {
+        let state = self.0.lock();
+        state.is_hot || state.pools.values().any(|pool| pool.limit.is_some())
     }
 
-    pub(super) fn learn(&self, others: &Others, now: Timestamp) {
+    /// Returns whether this replica has seen the whole fleet for longer than any other.
+    pub(super) fn is_senior(&self, me: &ReplicaId, now: Timestamp) -> bool {
+        self.0.lock().coverage.is_senior(me, now)
+    }
+
+    /// Adds the backends' demand, requests and limits to this replica's snapshot.
+    pub(super) fn share(
+        &self,
+        ctx: &dyn DecisionContext,
+        has_others: bool,
+        own: &mut UsageRegister,
+    ) {
         let state = &mut *self.0.lock();
-        let before = std::mem::take(&mut state.others);
+        let now = ctx.clock().now();
+        let mut exchange = v1::LimitExchange::default();
+        exchange.registers = state.forwarding.register(has_others, now);
+        if !has_others {
+            return;
+        }
+        exchange.time_ms = if *ctx.shutting_down().borrow() {
+            0
+        } else {
+            now.as_millis()
+        };
+        exchange.senior_since_ms = state
+            .coverage
+            .senior_since(ctx.clock().uptime(), now)
+            .as_millis();
+        exchange.agents = ctx.sessions().connected().len() as u32;
+        own.limit_exchange = exchange.encode_to_vec();
+        let registers = state
+            .pools
+            .iter()
+            .filter_map(|(name, pool)| pool.repeated(name));
+        own.limits = registers.map(|register| register.encode_to_vec()).collect();
+    }
+
+    /// Takes in the other replicas' snapshots.
+    pub(super) fn learn(&self, ctx: &dyn DecisionContext, fleet: &ActiveConfig, others: &Others) {
+        let state = &mut *self.0.lock();
+        let now = ctx.clock().now();
+        state.coverage.note_read(ctx.clock().uptime(), now);
+        let (mut senders, mut forwarded) = (Vec::new(), Vec::new());
+        for (replica, usage) in others
+            .iter()
+            .filter(|(_, usage)| !usage.limit_exchange.is_empty())
+        {
+            let exchange = v1::LimitExchange::decode(&*usage.limit_exchange).unwrap_or_default();
+            state.coverage.learn(replica, &exchange, now);
+            senders.push(replica);
+            forwarded.push(v1::AttemptsRegister::decode(&*exchange.registers).unwrap_or_default());
+        }
+        state.coverage.has_older = senders.len() < others.len();
+        for (sender, bytes) in state.forwarding.learn(&forwarded, now) {
+            let register = v1::LimitRegister::decode(bytes).unwrap_or_default();
+            if let Some(pool) = state.pool(fleet, &register.backend) {
+                pool.learn(senders[sender], register, now);
+                let is_hot = pool.is_hot(now);
+                state.is_hot |= is_hot;
+            }
+        }
         for (replica, usage) in others {
-            for register in usage
-                .limits
-                .iter()
-                .filter_map(|bytes| v1::LimitRegister::decode(&**bytes).ok())
-            {
-                let Ok(name) = BackendName::parse(&register.backend) else {
-                    continue;
-                };
-                let known = before.get(&name).and_then(|all| all.get(replica));
-                let changed = known
-                    .filter(|(known, _)| *known == register)
-                    .map_or(now, |(_, at)| *at);
-                state
-                    .pools
-                    .entry(name.clone())
-                    .or_insert_with(|| Pool::new(now));
-                state
-                    .others
-                    .entry(name)
-                    .or_default()
-                    .insert(replica.clone(), (register, changed));
+            for bytes in &usage.limits {
+                let register = v1::LimitRegister::decode(&**bytes).unwrap_or_default();
+                if let Some(pool) = state.pool(fleet, &register.backend) {
+                    pool.peers.insert_repeated(replica, register, now);
+                }
+            }
+        }
+    }
+
+    /// Returns the estimates of the backends that have a limit, for the [journal](super::learned).
+    pub(super) fn save(&self) -> Vec<u8> {
+        let mut saved = v1::SavedLimits::default();
+        for (name, pool) in self
+            .0
+            .lock()
+            .pools
+            .iter()
+            .filter(|(_, pool)| pool.limit.is_some())
+        {
+            let mut estimates = v1::LimitEstimates::from(pool.algorithm.estimates());
+            estimates.backend = name.to_string();
+            saved.backends.push(estimates);
+        }
+        saved.encode_to_vec()
+    }
+
+    /// Hands saved estimates to the backends whose first reports are still to come, or have only just come.
+    pub(super) fn restore(&self, fleet: &ActiveConfig, body: &[u8]) {
+        let state = &mut *self.0.lock();
+        for estimates in v1::SavedLimits::decode(body).unwrap_or_default().backends {
+            if let Some(pool) = state.pool(fleet, &estimates.backend) {
+                pool.inherited = Some((&estimates).into());
             }
         }
     }
 
     fn pass(&self, ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
-        let state = &mut *self.0.lock();
         let now = ctx.clock().now();
+        let known = ctx
+            .shared_resources()
+            .agents_known(ctx.peers().coverage(now).0);
+        let state = &mut *self.0.lock();
+        if state.coverage.has_others() {
+            state
+                .coverage
+                .count(known, ctx.sessions().connected().len() as u32, now);
+        }
         state.pools.retain(|name, _| fleet.backend(name).is_some());
         let mut sessions = None;
         let limited = state
@@ -191,13 +275,18 @@ impl ConcurrencyLimits {
             .filter(|(name, pool)| pool.limit.is_some() && downstream::protects(ctx, fleet, name));
         let limited = BTreeSet::from_iter(limited.map(|(name, _)| name.service().to_owned()));
         for (name, pool) in &mut state.pools {
-            let others = state.others.get(name).into_iter().flatten();
-            let others =
-                others.filter(|(_, (_, changed))| now.since(*changed) < REGISTER_COUNTS_FOR);
-            let others = Vec::from_iter(others.map(|(replica, (register, _))| (replica, register)));
             let (before, was_restricted) = (pool.limit, pool.is_restricted());
             pool.is_spared = downstream::waits_for_any(ctx, fleet, name, &limited);
-            pool.decide(ctx, name, &others, now);
+            if pool.is_due(now) {
+                pool.decide(ctx, name, &state.coverage, now);
+                if state.forwarding.has_others()
+                    && let Some(register) = pool.forward(name, now)
+                {
+                    state
+                        .forwarding
+                        .push(pool.is_hot(now), now, || register.encode_to_vec());
+                }
+            }
             if was_restricted || pool.is_restricted() {
                 pool.grant(
                     ctx.snapshots(),
@@ -210,6 +299,11 @@ impl ConcurrencyLimits {
                 ctx.evaluation_queue().urge([name.clone()]);
                 ctx.shared_resources().hurry();
             }
+        }
+        let is_hot =
+            state.forwarding.has_others() && state.pools.values().any(|pool| pool.is_hot(now));
+        if !std::mem::replace(&mut state.is_hot, is_hot) && is_hot {
+            ctx.shared_resources().hurry();
         }
         // Tell newly connected agents that this replica manages concurrency limits. Their first
         // shares of the limits must be queued before this message, because the message makes agents

@@ -2,8 +2,7 @@
 //!
 //! Every replica has all agents' statistics, but only one decides: the first by name among those
 //! that have agents. Each replica shares its copy of the decisions and adopts any newer copy, so
-//! another can take over at any time. Nothing is stored, because the rule soon finds a bad endpoint
-//! again, and agents keep their ejections until then.
+//! another can take over at any time. The [journal](super::learned) has a copy for when all restart.
 
 mod evaluate;
 mod faulty;
@@ -176,14 +175,24 @@ impl FleetEjections {
             if wire.has_agents && (replica < me || !has_agents) {
                 state.follows_until = now + LEADER_COUNTS_FOR;
             }
-            for (name, copy) in wire.backends.into_iter().filter_map(register::read) {
-                let is_newer = match state.backends.get(&name) {
-                    Some(own) => copy.changed > own.changed,
-                    None => !copy.ejections.endpoints.is_empty(),
-                };
-                if is_newer {
-                    self.publish(state, name, copy, now);
-                }
+            self.merge(state, wire, now);
+        }
+    }
+
+    /// Adopts the newer copies in a [saved](super::learned) register.
+    pub(super) fn restore(&self, body: &[u8], now: Timestamp) {
+        let wire = v1::EjectionsRegister::decode(body).unwrap_or_default();
+        self.merge(&mut self.state.lock(), wire, now);
+    }
+
+    fn merge(&self, state: &mut State, wire: v1::EjectionsRegister, now: Timestamp) {
+        for (name, copy) in wire.backends.into_iter().filter_map(register::read) {
+            let is_newer = match state.backends.get(&name) {
+                Some(own) => copy.changed > own.changed,
+                None => !copy.ejections.endpoints.is_empty(),
+            };
+            if is_newer {
+                self.publish(state, name, copy, now);
             }
         }
     }

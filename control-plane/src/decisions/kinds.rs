@@ -1,8 +1,9 @@
 //! Moves failing kinds of request to other regions for the whole fleet.
 //!
 //! Every replica receives all agents' samples, so each applies [the rule](breaker_core::kinds) and
-//! tells its own agents. Nothing is stored: a move that a replica no longer repeats expires.
+//! tells its own agents. A replica that has missed a change adopts it from the [journal](super::learned).
 
+mod moved;
 mod suspects;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -13,10 +14,10 @@ use breaker_core::{
     policy::Mode,
     report_requests::pace,
 };
-use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 
-use self::suspects::Suspects;
+pub(crate) use self::moved::MovedKinds;
+use self::{moved::Moves, suspects::Suspects};
 use crate::{
     aggregation::traffic::traced::Traced,
     decisions::DecisionContext,
@@ -29,19 +30,12 @@ const EVERY: Duration = Duration::from_millis(100);
 /// The time that an outcome needs from an agent to every replica, besides its wait for a report.
 const UNDER_WAY: Duration = Duration::from_millis(200);
 
+/// Replicas that read the same outcomes make the same change within this time.
+const SAME_WITHIN: Duration = Duration::from_secs(1);
+
 /// The interval at which unchanged moves are sent again, and how long they apply without that.
 const REPEATED_EVERY: Duration = Duration::from_secs(10);
 const VALID_FOR: Duration = Duration::from_secs(30);
-
-/// The kinds of request that avoid each backend, for people to read.
-#[derive(Debug, Default)]
-pub(crate) struct MovedKinds(Mutex<BTreeMap<BackendName, Vec<Move>>>);
-
-impl MovedKinds {
-    pub(crate) fn of(&self, name: &BackendName) -> Vec<Move> {
-        self.0.lock().get(name).cloned().unwrap_or_default()
-    }
-}
 
 /// The state of the backends that have recent failures or moved kinds.
 #[derive(Debug, Default)]
@@ -57,6 +51,8 @@ struct Known {
     /// The moves that agents were last sent, or `None` if they were not asked for a sample.
     sent: Option<Vec<Move>>,
     sent_at: Timestamp,
+    /// When a kind last moved, returned or was tested.
+    changed: Timestamp,
 }
 
 /// Evaluates the agents' samples and sends the decisions, until the process shuts down.
@@ -68,11 +64,14 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
         let Some(fleet) = ctx.config() else { continue };
         let traced = ctx.traffic().take_traced();
         let suspected = suspects.take_new(&traced, ctx.clock().now());
+        backends.adopt(ctx.moved_kinds().take_restored(), ctx.clock().now());
         let changes = backends.decide(ctx, &fleet, traced);
         backends.tell(ctx);
-        let sent = backends.known.iter();
-        let sent = sent.filter_map(|(name, known)| Some((name.clone(), known.sent.clone()?)));
-        *ctx.moved_kinds().0.lock() = sent.collect();
+        let sent = backends.known.iter().filter_map(|(name, known)| {
+            let (list, changed) = (known.sent.clone()?, known.changed);
+            Some((name.clone(), Moves { list, changed }))
+        });
+        ctx.moved_kinds().show(sent.collect());
         for (name, change) in changes {
             let summary = describe(&fleet, &name, &change);
             tracing::info!(backend = %name, "{summary}");
@@ -87,6 +86,17 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 }
 
 impl Backends {
+    /// Adopts another replica's moves wherever this one has missed a change.
+    fn adopt(&mut self, restored: BTreeMap<BackendName, Moves>, now: Timestamp) {
+        for (name, copy) in restored {
+            let known = self.known.entry(name).or_default();
+            if copy.changed > known.changed + SAME_WITHIN {
+                known.kinds.adopt(copy.list, now);
+                known.changed = copy.changed;
+            }
+        }
+    }
+
     fn decide(
         &mut self,
         ctx: &dyn DecisionContext,
@@ -135,7 +145,11 @@ impl Backends {
                 now: ctx.clock().now(),
             };
             let news = traced.remove(name).unwrap_or_default();
+            let before = known.kinds.moves().to_vec();
             let changed = known.kinds.update(news.failures, &news.outcomes, &context);
+            if known.kinds.moves() != before {
+                known.changed = context.now;
+            }
             changes.extend(changed.into_iter().map(|change| (name.clone(), change)));
         }
         changes

@@ -26,6 +26,7 @@ mod fair;
 mod granting;
 mod late;
 mod participants;
+mod spent;
 
 pub(crate) use self::demand::add_metrics;
 pub(crate) use self::demand::status;

@@ -20,6 +20,7 @@ mod baselines;
 mod drains;
 mod endpoints;
 pub(super) mod exchange;
+mod gaps;
 mod heavy_clients;
 mod load_reports;
 mod quotas;
@@ -36,7 +37,7 @@ use tokio::sync::{Notify, watch};
 use super::{DecisionContext, splits::SplitName};
 use crate::{
     aggregation::statistics::quotas::QuotaCounts,
-    state::sessions::Session,
+    state::{forwarding::REPEATED_FOR, sessions::Session},
     store::{REPLICA_TTL, ReplicaId},
 };
 
@@ -77,6 +78,7 @@ struct State {
     quotas: quotas::Quotas,
     splits: splits::Splits,
     endpoints: endpoints::Endpoints,
+    gaps: gaps::Gaps,
     others: Vec<(ReplicaId, UsageRegister)>,
     /// The time at which the other replicas' usage data (`others`) was read from the store.
     read: Timestamp,
@@ -265,6 +267,25 @@ impl SharedResources {
         self.state.lock().quotas.exchange(service, own)
     }
 
+    /// Notes the reports that this replica has missed, if the exchange that began at `now` ended a long gap.
+    fn note_gap(&self, ctx: &dyn DecisionContext, now: Timestamp) {
+        let state = &mut *self.state.lock();
+        if now.since(state.read) > REPEATED_FOR {
+            let own = ctx.sessions().connected().len() as f64;
+            let seen = own / f64::from(state.agents_known.max(1));
+            state.gaps.add(
+                state.read.max(now - ctx.clock().uptime())..now - REPEATED_FOR,
+                1.0 - seen,
+            );
+        }
+    }
+
+    /// Returns how much of the time since `from` is missing from the statistics by endpoint and route, because
+    /// this replica was not running or could not read the other replicas' reports.
+    pub(crate) fn unseen_time(&self, from: Timestamp, started: Timestamp) -> Duration {
+        started.since(from) + self.state.lock().gaps.since(from)
+    }
+
     /// Returns whether this replica is partitioned and cannot learn the other replicas' usage.
     pub(crate) fn is_apart(&self) -> bool {
         self.state.lock().is_apart
@@ -274,7 +295,7 @@ impl SharedResources {
     /// agents that this replica currently knows of. While this replica is cut off from the other
     /// replicas, their agents gradually drop out of `listed`, so the number from before the
     /// interruption is returned instead.
-    fn agents_known(&self, listed: u32) -> u32 {
+    pub(super) fn agents_known(&self, listed: u32) -> u32 {
         let mut state = self.state.lock();
         if state.fails_since.is_none() {
             state.agents_known = listed;

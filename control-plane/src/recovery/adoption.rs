@@ -60,20 +60,20 @@ pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: Ag
 
 /// Returns whether an agent's decisions belong to an epoch that began elsewhere while this replica
 /// was using the store. An isolated replica made them from a partial view, so they must not replace
-/// the store's. Operators' commands arrive separately, in the agent's backup.
+/// the store's. That holds even if an earlier agent has already made the store overtake that epoch.
+/// Operators' commands arrive separately, in the agent's backup.
 fn is_from_isolation(ctx: &dyn DecisionContext, brought: &AgentDecisions) -> bool {
-    let Some(available_for) = store_calls::available_for(ctx) else {
+    let Some(used_for) = store_calls::used_for(ctx) else {
         return false;
     };
     let now = ctx.clock().now();
-    let meanwhile =
-        (now - available_for + CLOCK_ERROR).as_millis()..(now + CLOCK_ERROR).as_millis();
+    let meanwhile = (now - used_for + CLOCK_ERROR).as_millis()..(now + CLOCK_ERROR).as_millis();
     brought.backends.iter().any(|held| {
         meanwhile.contains(&held.version.epoch)
             && ctx
                 .published()
                 .version(&held.backend)
-                .is_some_and(|own| own.epoch < held.version.epoch)
+                .is_some_and(|own| own.epoch != held.version.epoch)
     })
 }
 
@@ -160,20 +160,17 @@ async fn outdo(ctx: &dyn DecisionContext, brought: &AgentDecisions) {
         ..SyncRequest::default()
     };
     let Ok(stored) = store_calls::sync(ctx, request).await else {
-        return;
+        // The agent would otherwise ignore all decisions for good, so the next sync raises the versions.
+        let backends = backends.into_iter().map(|(name, held)| (name.into(), held));
+        let services = services.into_iter().map(|(name, held)| (name.into(), held));
+        return ctx.agent_copies().keep_ahead(backends.chain(services));
     };
     let outdo = ahead(&stored.backends, &backends).chain(ahead(&stored.services, &services));
-    let outdo: Vec<_> = outdo.collect();
-    if outdo.is_empty() {
-        return;
+    ctx.agent_copies().keep_ahead(outdo);
+    if !ctx.agent_copies().ahead().is_empty() {
+        // The store's change notification causes every backend to be evaluated again.
+        let _ = store_calls::sync(ctx, SyncRequest::default()).await;
     }
-    let request = SyncRequest {
-        outdo,
-        ..SyncRequest::default()
-    };
-    // Raise the decision versions in the store. The result is not needed, because the store's
-    // change notification causes every backend to be re-evaluated.
-    let _ = store_calls::sync(ctx, request).await;
 }
 
 /// Returns each backend or service for which an agent holds a newer decision version (`held`) than

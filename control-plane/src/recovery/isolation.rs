@@ -14,9 +14,6 @@ use crate::{
     store::{EventsKept, Hint, Hints, Record, Store, SyncRequest, memory::MemoryStore},
 };
 
-/// How long the store must be unavailable before a replica isolates itself. A shorter wait would
-/// start new epochs for mere reconnections, and a longer one lets agents overload a standby.
-const ISOLATE_AFTER: Duration = Duration::from_secs(2);
 /// The interval at which a replica checks whether its isolation should begin or end.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
@@ -26,7 +23,7 @@ pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
     while pause(ctx, CHECK_EVERY).await {
         // A replica that has never read the store does not know the operators' drains and
         // overrides, and its decisions would cancel them.
-        if store_calls::unavailable_for(ctx) < Some(ISOLATE_AFTER)
+        if store_calls::unavailable_for(ctx) < Some(store_calls::LOST_AFTER)
             || !ctx.journal().lock().is_read
             || !*ctx.settled().borrow()
         {

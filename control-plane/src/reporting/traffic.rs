@@ -10,7 +10,7 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 use breaker_core::{
     Timestamp,
     text::some_of,
-    traffic::{HISTORY, Period, Summary},
+    traffic::{HISTORY, Period, Summary, Table},
 };
 use fleet_config::features;
 use rampmeter_api::{convert::duration, v1};
@@ -57,6 +57,16 @@ impl<'a> Reader<'a> {
     /// Returns the number of connected agents that report no statistics by endpoint or route.
     pub(crate) fn unreporting_agents(&self) -> usize {
         self.unreporting.len()
+    }
+
+    /// Returns the recent period of `table` that this replica has seen.
+    fn period(&self, table: &Table) -> Period {
+        let (period, started) = (table.period(self.now), self.now - self.ctx.clock().uptime());
+        period.without(
+            self.ctx
+                .shared_resources()
+                .unseen_time(period.from, started),
+        )
     }
 
     /// Says which requests the rows of tables with these periods include.

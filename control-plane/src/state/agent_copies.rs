@@ -16,7 +16,7 @@ use rampmeter_api::convert::{self, decision::Decision};
 
 use self::{gathering::Gathering, known_bytes::KnownBytes};
 use super::config::ActiveConfig;
-use crate::store::{Record, plausible};
+use crate::store::{About, Record, plausible};
 
 /// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
@@ -37,6 +37,8 @@ pub struct AgentCopies {
     /// The newest decision version that any agent has sent for each backend or service. Most agents
     /// of a fleet send the same version, which then needs to be processed only once.
     seen: Mutex<BTreeMap<String, Version>>,
+    /// The versions of configured backends and services that agents hold, and that the store must overtake.
+    ahead: Mutex<BTreeMap<About, Version>>,
 }
 
 impl AgentCopies {
@@ -102,6 +104,26 @@ impl AgentCopies {
             self.see(name.as_str(), steering.version);
             held.insert(name, steering);
         }
+    }
+
+    /// Buffers versions that must not be restored, until a sync has raised the store's above them.
+    pub(crate) fn keep_ahead(&self, versions: impl Iterator<Item = (About, Version)>) {
+        let ahead = &mut *self.ahead.lock();
+        for (about, version) in versions {
+            let known = ahead.entry(about).or_default();
+            *known = version.max(*known);
+        }
+    }
+
+    pub(crate) fn ahead(&self) -> BTreeMap<About, Version> {
+        self.ahead.lock().clone()
+    }
+
+    /// Removes the versions that the store has overtaken from the buffer.
+    pub(crate) fn outdone(&self, versions: &BTreeMap<About, Version>) {
+        self.ahead
+            .lock()
+            .retain(|about, version| versions.get(about) != Some(version));
     }
 
     /// Returns the buffered backend decisions to write to the store. Decisions for backends that

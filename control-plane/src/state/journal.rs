@@ -1,6 +1,6 @@
 //! The journal: records that replicas share through the store and merge. It holds endpoint drains,
 //! splits, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
-//! mode estimates, hosts, tokens, known replicas and the commands that were given without the store.
+//! mode estimates, hosts, tokens, known replicas, what the fleet has learned, and the commands that were given without the store.
 //!
 //! Every replica keeps all records in memory. Once per second it appends the records that it
 //! changed to the store's journal, removes their older entries, and merges what other replicas
@@ -17,8 +17,9 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{
-        Approval, ChangedStatuses, Command, KnownReplica, LastServed, Loss, MovePeriod, Order,
-        OtherStore, OutageRecord, Peak, RosterEntry, ShadowHour, ShadowIncident, ShadowTraffic,
+        Approval, ChangedStatuses, Command, KnownReplica, LastServed, Learned, Loss, MovePeriod,
+        Order, OtherStore, OutageRecord, Peak, RosterEntry, ShadowHour, ShadowIncident,
+        ShadowTraffic,
     },
     v1,
 };
@@ -84,6 +85,7 @@ pub(crate) struct Tables {
     pub(crate) hosts: Table<v1::Host>,
     pub(crate) roster: Table<RosterEntry>,
     pub(crate) last_served: Table<LastServed>,
+    pub(crate) learned: Table<Learned>,
     /// Whether this replica has read the store's journal to its end at least once.
     pub(crate) is_read: bool,
 }
@@ -101,7 +103,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 24] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 25] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -127,6 +129,7 @@ impl Tables {
             &mut self.hosts,
             &mut self.roster,
             &mut self.last_served,
+            &mut self.learned,
         ]
     }
 

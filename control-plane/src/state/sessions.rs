@@ -5,6 +5,7 @@ mod allowances;
 pub(crate) mod health_checks;
 pub(crate) mod quota_leases;
 pub(crate) mod report_now;
+pub(crate) mod stalls;
 
 use std::{
     collections::BTreeMap,
@@ -49,6 +50,7 @@ pub const GRANTS_WAITING: usize = 64;
 /// The connected and recently lost agents of this replica.
 #[derive(Debug, Default)]
 pub struct Sessions {
+    stalls: stalls::Stalls,
     inner: Mutex<BTreeMap<AgentId, Arc<Session>>>,
     next: AtomicU64,
     /// Notified whenever an agent connects or its stream ends.
@@ -278,6 +280,7 @@ impl Sessions {
     /// Returns this replica's connected and recently lost agents, for sharing with the other
     /// replicas.
     pub fn presence(&self, now: Timestamp) -> Vec<AgentPresence> {
+        self.excuse_stall(now);
         let mut agents = self.inner.lock();
         let lost = agents.values().filter(|s| s.is_gone()).map(|s| s.heard());
         let mut lost: Vec<_> = lost.filter(|at| now.since(*at) < LOST_FOR).collect();

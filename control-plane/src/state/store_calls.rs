@@ -24,11 +24,17 @@ const LONG_ABSENCE: Duration = Duration::from_secs(20);
 /// to write their statistics to the store and evaluate them once.
 const JUST_RETURNED: Duration = Duration::from_secs(3);
 
+/// How long the store must be unavailable before a replica isolates itself. A shorter wait would
+/// start new epochs for mere reconnections, and a longer one lets agents overload a standby.
+pub(crate) const LOST_AFTER: Duration = Duration::from_secs(2);
+
 /// What a replica remembers about earlier calls to the store.
 pub(crate) struct StoreHistory {
     /// The time at which the store last became available or unavailable, and how long the previous
     /// state had lasted.
     changed: Mutex<(Instant, Duration)>,
+    /// When the replica started, or last got back a store that it had lost.
+    regained: Mutex<Instant>,
     /// The keys of stored records that cannot be read, each with the time it was last logged.
     unreadable: Mutex<BTreeMap<String, Instant>>,
 }
@@ -37,6 +43,7 @@ impl Default for StoreHistory {
     fn default() -> Self {
         Self {
             changed: Mutex::new((Instant::now(), Duration::ZERO)),
+            regained: Mutex::new(Instant::now()),
             unreadable: Mutex::default(),
         }
     }
@@ -59,6 +66,8 @@ pub(crate) async fn sync(
         let services = ctx.agent_copies().service_records(&fleet, now);
         request.held_services.extend(services);
     }
+    let ahead = ctx.agent_copies().ahead();
+    request.outdo.extend(ahead.clone());
     let held = request.held.clone();
     let services = request.held_services.clone();
     let reply = if let Some(isolation) = isolation::current(ctx) {
@@ -73,6 +82,7 @@ pub(crate) async fn sync(
         ctx.clock().set(reply.now, start.elapsed());
         reply
     };
+    ctx.agent_copies().outdone(&ahead);
     let restored = ctx.agent_copies().told(&held, &services).into_iter();
     join_all(restored.map(|(name, record)| report_adopted(ctx, name, record, &reply))).await;
     log_unreadable(ctx.store_history(), &reply.corrupt);
@@ -194,14 +204,16 @@ pub(crate) fn end_isolation(ctx: &dyn StateContext, is_current: bool) {
     if is_current {
         ctx.store_history().changed.lock().0 = Instant::now();
     }
+    *ctx.store_history().regained.lock() = Instant::now();
     ctx.isolation().send_replace(None);
     set_available(ctx, None);
 }
 
-/// Returns how long the store has been available, or `None` if it is unavailable.
-pub(crate) fn available_for(ctx: &dyn StateContext) -> Option<Duration> {
-    let is_up = *ctx.store_up().borrow();
-    is_up.then(|| ctx.store_history().changed.lock().0.elapsed())
+/// Returns for how long this replica has been using the store, or `None` if it has lost the store. Failures
+/// that last less than [`LOST_AFTER`] do not count.
+pub(crate) fn used_for(ctx: &dyn StateContext) -> Option<Duration> {
+    let is_lost = unavailable_for(ctx) >= Some(LOST_AFTER);
+    (!is_lost).then(|| ctx.store_history().regained.lock().elapsed())
 }
 
 fn set_available(ctx: &dyn StateContext, error: Option<&StoreError>) {
@@ -218,6 +230,9 @@ fn set_available(ctx: &dyn StateContext, error: Option<&StoreError>) {
     }
     let mut last = ctx.store_history().changed.lock();
     *last = (Instant::now(), last.0.elapsed());
+    if up && last.1 >= LOST_AFTER {
+        *ctx.store_history().regained.lock() = last.0;
+    }
     drop(last);
     ctx.announce_store_availability(up);
     match error {

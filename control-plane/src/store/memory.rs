@@ -43,6 +43,7 @@ struct Shared {
     start_unix: Duration,
     state: Mutex<State>,
     hints: broadcast::Sender<Hint>,
+    usage_hints: broadcast::Sender<Hint>,
 }
 
 #[derive(Clone, Default)]
@@ -112,6 +113,7 @@ impl MemoryStore {
             start_unix,
             state: Mutex::new(state),
             hints: broadcast::channel(HINTS_KEPT).0,
+            usage_hints: broadcast::channel(1).0,
         };
         Self {
             replica,
@@ -552,6 +554,18 @@ impl Store for MemoryStore {
             all.insert(self.replica.clone(), (now, own));
             Ok(others)
         })
+    }
+
+    fn hint_usage(&self) -> Answer<'_, ()> {
+        Box::pin(async move {
+            // Sending fails only if nobody listens.
+            let _ = self.shared.usage_hints.send(Hint::Everything);
+            Ok(())
+        })
+    }
+
+    fn usage_hints(&self) -> Hints {
+        Hints(self.shared.usage_hints.subscribe())
     }
 
     fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {

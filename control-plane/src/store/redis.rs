@@ -121,7 +121,7 @@ pub struct RedisStore {
     /// shared between databases.
     db: i64,
     seen: Mutex<SeenRecords>,
-    hints: broadcast::Sender<Hint>,
+    hinter: Arc<Hinter>,
 }
 
 impl RedisStore {
@@ -163,12 +163,12 @@ impl RedisStore {
         let target = url::parse(url, &settings)?;
         let db = target.db;
         let scripts = Arc::new(Scripts::new());
-        let (hints, _) = broadcast::channel(HINTS_KEPT);
-        let listener = Arc::new(Hinter {
+        let hinter = Arc::new(Hinter {
             suffix: format!(":hints:{db}"),
-            hints: hints.clone(),
+            hints: broadcast::channel(HINTS_KEPT).0,
+            usage_hints: broadcast::channel(1).0,
         });
-        let link = Link::open(target, settings, CHANNELS, scripts.clone(), listener).await?;
+        let link = Link::open(target, settings, CHANNELS, scripts.clone(), hinter.clone()).await?;
         Ok(Arc::new(Self {
             replica,
             link,
@@ -176,7 +176,7 @@ impl RedisStore {
             kept,
             db,
             seen: Mutex::default(),
-            hints,
+            hinter,
         }))
     }
 
@@ -394,6 +394,7 @@ struct Hinter {
     /// on other channels are ignored.
     suffix: String,
     hints: broadcast::Sender<Hint>,
+    usage_hints: broadcast::Sender<Hint>,
 }
 
 impl LinkEvents for Hinter {
@@ -413,6 +414,7 @@ impl LinkEvents for Hinter {
             Some((b'c', _)) => Some(Hint::Config),
             Some((b'e', _)) => Some(Hint::Events),
             Some((b'*', _)) => Some(Hint::Everything),
+            Some((b'u', _)) => return drop(self.usage_hints.send(Hint::Everything)),
             _ => None,
         };
         // Ignore a send error, which only means that nobody is subscribed to change notifications.
@@ -506,6 +508,17 @@ impl Store for RedisStore {
         })
     }
 
+    fn hint_usage(&self) -> Answer<'_, ()> {
+        let mut publish = redis::cmd("PUBLISH");
+        publish.arg(self.channel(Group::FLEET)).arg("u");
+        let run = |mut connection| async move { publish.exec_async(&mut connection).await };
+        Box::pin(self.link.run(run))
+    }
+
+    fn usage_hints(&self) -> Hints {
+        Hints(self.hinter.usage_hints.subscribe())
+    }
+
     fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
         Box::pin(self.exchange_journal(request))
     }
@@ -519,7 +532,7 @@ impl Store for RedisStore {
     }
 
     fn hints(&self) -> Hints {
-        Hints(self.hints.subscribe())
+        Hints(self.hinter.hints.subscribe())
     }
 }
 

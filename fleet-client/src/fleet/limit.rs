@@ -194,6 +194,19 @@ impl LocalLimit {
         let own = self
             .bulkhead
             .decide(&self.holders, self.own.as_ref(), seconds);
+        if obeys_fleet {
+            // The agent's own cap continues from the fleet's, so that it lasts through a change of replica.
+            let held = |key| {
+                self.holders
+                    .by_key
+                    .get(&key)
+                    .map_or(0.0, |held| held.requests)
+            };
+            let capped = self
+                .granted_cap
+                .map(|cap| (cap.key, held(cap.key).max(1.0)));
+            self.bulkhead.follow(capped, seconds);
+        }
         let cap = if obeys_fleet { self.granted_cap } else { own }.filter(|_| is_on);
         if std::mem::replace(&mut self.cap, cap) != cap {
             current.set(cap);

@@ -222,6 +222,7 @@ impl Store for Handle {
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
         share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
         share_usage(own: UsageRegister) -> Vec<(ReplicaId, UsageRegister)>;
+        hint_usage() -> ();
         journal(request: JournalRequest) -> JournalReply;
         is_durable() -> bool;
         identify(ask: Identify) -> Option<Identity>;
@@ -311,6 +312,10 @@ impl Store for Handle {
             }
             Ok(commit)
         })
+    }
+
+    fn usage_hints(&self) -> Hints {
+        self.path.relay(self.data.usage_hints())
     }
 
     fn hints(&self) -> Hints {

@@ -13,7 +13,7 @@ mod transitions;
 
 use self::slow_failures::SlowFailures;
 use super::{
-    Demand, LearnedState, Limit, LimitInputs, NEAR, NO_QUEUE_IN_FLIGHT, Phase, Step,
+    Demand, Estimates, LearnedState, Limit, LimitInputs, NEAR, NO_QUEUE_IN_FLIGHT, Phase, Step,
     baseline::LoadBaseline,
     capacity_tests::CapacityTests,
     cohorts::{Cohort, Cohorts},
@@ -110,6 +110,35 @@ impl LimitAlgorithm {
     /// With a [`LimitInputs::fleet_share`], the result holds only that share of the limit.
     pub fn memory(&self) -> LearnedState {
         self.learned(self.fleet_share.unwrap_or(1.0))
+    }
+
+    /// Returns the estimates behind the limit.
+    pub fn estimates(&self) -> Estimates {
+        Estimates {
+            workers: self.estimated_workers(),
+            proven_at_base: self.tests.proven_at_base,
+            normal: self.baseline.save(),
+        }
+    }
+
+    /// Takes over the estimates of the replica whose limit the last call to [`Self::decide`] has adopted.
+    pub fn adopt(&mut self, estimates: Estimates) {
+        self.baseline = estimates
+            .normal
+            .map_or(self.baseline, LoadBaseline::restore);
+        if self.phase == Phase::Limiting && self.model.is_none() {
+            self.tests.proven_at_base = estimates.proven_at_base;
+            self.backend.workers = estimates.workers.unwrap_or(0.0);
+            self.phase = estimates
+                .workers
+                .map_or(Phase::Precaution, |_| Phase::Limiting);
+        }
+    }
+
+    /// Stops waiting for the requests that were sent before `now`, because some of their reports are lost.
+    pub fn forget_requests(&mut self, now: f64) {
+        self.cohorts.skip_until(now);
+        self.answered_at = None;
     }
 
     fn learned(&self, share: f64) -> LearnedState {

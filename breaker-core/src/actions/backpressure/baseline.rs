@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use super::{blend, cohorts::Cohort, model::LEAST_BASE};
+use super::{Normal, blend, cohorts::Cohort, model::LEAST_BASE};
 use crate::evidence::normal_load::{NormalLoad, kept_after};
 
 /// The number of latency measurements in steady state that are needed before the backend's learned
@@ -45,6 +45,26 @@ impl LoadBaseline {
         };
         other.add(latency, in_flight, self.rate(), 1e-3);
         other
+    }
+
+    pub(super) fn save(&self) -> Option<Normal> {
+        self.is_known().then(|| Normal {
+            latency: self.latency(),
+            variance: self.variance,
+            in_flight: self.in_flight(),
+            rate: self.rate(),
+        })
+    }
+
+    /// Returns the baseline that another replica has saved, with the weight of a minute's measurements.
+    pub(super) fn restore(saved: Normal) -> Self {
+        let mut baseline = Self {
+            variance: saved.variance,
+            cohorts: 60.0,
+            ..Self::default()
+        };
+        baseline.add(saved.latency, saved.in_flight, saved.rate, 60.0);
+        baseline
     }
 
     pub(super) fn is_known(&self) -> bool {

@@ -59,6 +59,13 @@ impl Holders {
         }
     }
 
+    /// Multiplies all requests by `factor`.
+    pub fn scale(&mut self, factor: f64) {
+        for held in self.by_key.values_mut().chain([&mut self.all]) {
+            *held = Held::new(factor * held.requests, factor * held.seconds);
+        }
+    }
+
     fn besides(&self, held: Held) -> Held {
         Held::new(
             self.all.requests - held.requests,
@@ -115,6 +122,13 @@ impl Bulkhead {
     /// Returns the number of requests that the capped key may have in flight.
     pub const fn slots(&self) -> f64 {
         self.slots
+    }
+
+    /// Adopts the capped key and its slots from whoever decides, so that [`Self::decide`] can continue from
+    /// them.
+    pub fn follow(&mut self, capped: Option<(u64, f64)>, now: f64) {
+        (self.key, self.slots) = capped.map_or((None, 0.0), |(key, slots)| (Some(key), slots));
+        (self.is_enforced, self.since) = (capped.is_some(), now);
     }
 
     /// Returns the cap, or `None` if none is needed. Call this once per time step while there is a

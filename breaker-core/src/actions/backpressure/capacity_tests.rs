@@ -26,7 +26,7 @@ const UNUSUAL: f64 = 1.4;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CapacityTests {
     /// The base latency at which more requests in flight were last seen to bring no more responses.
-    proven_at_base: f64,
+    pub(super) proven_at_base: f64,
     /// The limit of the latest test, and the time at which that test began.
     limit: f64,
     began: f64,

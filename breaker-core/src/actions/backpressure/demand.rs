@@ -65,6 +65,15 @@ impl Demand {
         self.wanted.iter().sum()
     }
 
+    /// Returns the demand of `factor` times as many agents of the same kind.
+    #[must_use]
+    pub fn times(&self, factor: f64) -> Self {
+        Self {
+            agents: factor * self.agents,
+            ..self.of_similar_agents(factor)
+        }
+    }
+
     /// Returns the expected demand of `count` other agents whose traffic resembles this agent's.
     pub(super) fn of_similar_agents(&self, count: f64) -> Self {
         Self {

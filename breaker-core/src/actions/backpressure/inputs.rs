@@ -25,6 +25,32 @@ pub struct LearnedState {
     pub is_limiting: bool,
 }
 
+/// The estimates behind a limit. A replica that has them can take over without learning them again.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Estimates {
+    /// The number of requests that the backend processes in parallel, or `None` if it has shown no queue.
+    pub workers: Option<f64>,
+    /// The base latency at which more requests in flight were last seen to bring no more responses.
+    pub proven_at_base: f64,
+    /// The backend's steady state, if it was seen before the limit began.
+    pub normal: Option<Normal>,
+}
+
+/// A backend's steady state.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Normal {
+    /// The seconds per response.
+    pub latency: f64,
+    /// The variance of the logarithm of a single request's latency.
+    pub variance: f64,
+    /// The mean number of requests in flight.
+    pub in_flight: f64,
+    /// The responses per second.
+    pub rate: f64,
+}
+
 /// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
 /// Measurements of individual requests are supplied separately.
 #[derive(Debug, Clone, Copy, Default)]
@@ -33,8 +59,7 @@ pub struct LimitInputs {
     /// The demand for the backend from the agents whose requests this replica or agent measures
     /// itself.
     pub own: Demand,
-    /// The demand for the backend from the agents that are connected to other control-plane
-    /// replicas.
+    /// The known or presumed demand of the agents whose requests are not measured here.
     pub others: Demand,
     /// The longest time, in seconds, that agents take to report a request. Newer requests are not
     /// evaluated yet, because their reports may still be missing.

@@ -98,6 +98,16 @@ impl Kinds {
         &self.moves
     }
 
+    /// Replaces the moves with those of another replica. A test that is overdue becomes due `now`.
+    pub fn adopt(&mut self, moves: impl IntoIterator<Item = Move>, now: Timestamp) {
+        let due = |one: Move| Move {
+            test_at: one.test_at.max(now),
+            ..one
+        };
+        self.moves = moves.into_iter().take(MAX_MOVED).map(due).collect();
+        self.traced_until = Some(now + TRACED_FOR);
+    }
+
     /// Returns whether agents must report a sample of their outcomes.
     pub fn is_traced(&self) -> bool {
         self.traced_until.is_some()

@@ -153,6 +153,17 @@ pub struct Period {
     pub delay: Duration,
 }
 
+impl Period {
+    /// Leaves out a time whose reports are missing, so that it does not lower the rates.
+    #[must_use]
+    pub fn without(self, unseen: Duration) -> Self {
+        Self {
+            length: self.length.saturating_sub(unseen).max(SHORTEST_PERIOD),
+            ..self
+        }
+    }
+}
+
 /// The statistics of one endpoint, or of one route and method.
 #[derive(Debug, Clone, Default)]
 pub struct Entry {

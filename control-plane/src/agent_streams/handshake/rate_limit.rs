@@ -71,7 +71,9 @@ struct AdmissionSlots {
     taken: HashMap<AgentId, Instant>,
     /// The factor by which admissions are currently slowed because this process is overloaded.
     slower: f64,
+    /// The shorter of the last two scheduling delays, and the last one.
     late: Duration,
+    last_late: Duration,
 }
 
 impl Default for HelloLimit {
@@ -121,14 +123,16 @@ impl AdmissionSlots {
             taken: HashMap::new(),
             slower: 1.0,
             late: Duration::ZERO,
+            last_late: Duration::ZERO,
         }
     }
 
     /// Adjusts the rate at which connecting agents are admitted. The rate falls if the measured
-    /// scheduling delay `late` shows that this process is overloaded, and recovers if not.
+    /// scheduling delay `late` shows that this process is overloaded, and recovers if not. Only a
+    /// repeated delay shows that, because a single one may be a pause of the whole process.
     fn follow(&mut self, late: Duration) {
-        self.late = late;
-        let factor = if late > LATE { 1.5 } else { 0.9 };
+        self.late = late.min(std::mem::replace(&mut self.last_late, late));
+        let factor = if self.late > LATE { 1.5 } else { 0.9 };
         self.slower = (self.slower * factor).clamp(1.0, SLOWEST);
     }
 
@@ -214,6 +218,15 @@ mod tests {
     }
 
     #[test]
+    fn one_pause_turns_nobody_away() {
+        let start = Instant::now();
+        let mut places = AdmissionSlots::from(start);
+        places.follow(Duration::from_secs(12));
+        let agent = AgentId::new("a").expect("a name");
+        assert_eq!(places.wait(&agent, Duration::from_millis(2), start), None);
+    }
+
+    #[test]
     fn a_control_plane_that_has_too_much_to_do_lets_in_fewer_and_then_none() {
         let start = Instant::now();
         let mut places = AdmissionSlots::from(start);
@@ -226,6 +239,7 @@ mod tests {
         let before = places.next;
         assert_eq!(places.wait(&agent("b"), each, start), None);
         assert_eq!(places.next - before, 50 * each);
+        places.follow(Duration::from_secs(2));
         places.follow(Duration::from_secs(2));
         let wait = places
             .wait(&agent("c"), each, start)

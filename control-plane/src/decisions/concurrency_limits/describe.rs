@@ -11,7 +11,7 @@ use crate::state::config::ActiveConfig;
 /// Describes the limit, or returns `None` if requests are not reaching it.
 pub(super) fn limit(pool: &Pool, fleet: &ActiveConfig) -> Option<String> {
     let limit = pool.reached_limit()?;
-    let heavy = pool.heavy_url().map(|(group, share)| {
+    let heavy = pool.heavy_url.map(|(group, share)| {
         format!(
             "; {} accounts for {:.0} % of the backend's time",
             one_of("URL", group, fleet),
@@ -95,7 +95,12 @@ mod tests {
                 (request.key, request.is_client, request.group) = (key, is_client, group);
                 request
             });
-            pool.record(&session, &Default::default(), flow, Timestamp::default());
+            pool.record(
+                &session,
+                (&Default::default(), &flow),
+                false,
+                Timestamp::default(),
+            );
             let text = cap(&pool, &fleet).expect("a cap");
             let (start, _) = text.split_once(" occupied").expect("a sentence");
             start.replace("the slow requests of one ", "")

@@ -43,7 +43,7 @@ const FADES: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bucket {
     /// The number of tokens (requests) missing from a full bucket.
-    spent: f64,
+    pub(super) spent: f64,
     /// The number of tokens missing from a full reserve. The reserve saves up to [`MOST_UNUSED`]
     /// seconds' worth of unused quota to cover requests that agents report late, and is empty while
     /// the client is over its quota.

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
+use super::spent::Spent;
 use crate::{
     decisions::DecisionContext,
     state::config::ActiveConfig,
@@ -32,7 +33,10 @@ pub type Views = BTreeMap<u64, QuotaView>;
 
 /// The demand on every service's quota, at this replica and at the other replicas.
 #[derive(Debug, Default)]
-pub struct Quotas(Mutex<BTreeMap<ServiceName, ServiceDemand>>);
+pub struct Quotas {
+    demand: Mutex<BTreeMap<ServiceName, ServiceDemand>>,
+    pub(crate) spent: Spent,
+}
 
 #[derive(Debug, Default)]
 struct ServiceDemand {
@@ -46,7 +50,7 @@ struct ServiceDemand {
 impl Quotas {
     /// Returns this replica's quota demand for a service, to be shared with other replicas.
     pub fn register(&self, service: &ServiceName, rate: f64) -> Views {
-        let quotas = self.0.lock();
+        let quotas = self.demand.lock();
         let own = quotas.get(service).map(|q| &q.own).into_iter().flatten();
         let sent = own.filter(|(key, view)| **key == 0 || view.wanted >= SENT_FROM * rate);
         most_wanted(sent.map(|(key, view)| (*key, *view)), KEYS_SENT)
@@ -61,7 +65,11 @@ impl Quotas {
         others: impl Iterator<Item = (&'a ReplicaId, &'a Views)>,
     ) {
         let others = others.map(|(replica, views)| (replica.clone(), views.clone()));
-        self.0.lock().entry(service.clone()).or_default().others = Some(others.collect());
+        self.demand
+            .lock()
+            .entry(service.clone())
+            .or_default()
+            .others = Some(others.collect());
     }
 
     /// Returns the other replicas' demand for each quota key, or `None` until it has been read from
@@ -70,7 +78,7 @@ impl Quotas {
         &self,
         service: &ServiceName,
     ) -> Option<BTreeMap<u64, Vec<(ReplicaId, QuotaView)>>> {
-        let quotas = self.0.lock();
+        let quotas = self.demand.lock();
         let others = quotas.get(service)?.others.as_ref()?;
         let mut keys = BTreeMap::<u64, Vec<_>>::new();
         for (replica, views) in others {
@@ -83,7 +91,7 @@ impl Quotas {
 
     /// Returns the fleet-wide demand of a service's busiest quota key, in requests per second.
     pub(crate) fn busiest(&self, service: &ServiceName) -> Option<f64> {
-        let quotas = self.0.lock();
+        let quotas = self.demand.lock();
         let mut keys = BTreeMap::<u64, f64>::new();
         let ServiceDemand { own, others, .. } = quotas.get(service)?;
         for (key, view) in others
@@ -100,7 +108,7 @@ impl Quotas {
     /// Publishes the demand that this replica measured for a service, and the rates that it granted
     /// and reserved.
     pub(super) fn show(&self, service: &ServiceName, own: Views, granted: f64, reserved: f64) {
-        let mut quotas = self.0.lock();
+        let mut quotas = self.demand.lock();
         let of_service = quotas.entry(service.clone()).or_default();
         of_service.own = own;
         of_service.granted = granted;
@@ -110,7 +118,8 @@ impl Quotas {
     /// Drops the quota data of the services for which `keep` returns `false`, because they no
     /// longer have a quota.
     pub(super) fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
-        self.0.lock().retain(|name, _| keep(name));
+        self.demand.lock().retain(|name, _| keep(name));
+        self.spent.retain(keep);
     }
 }
 
@@ -154,7 +163,7 @@ pub(crate) fn status(
         return Vec::new();
     };
     let mut keys = BTreeMap::<u64, QuotaView>::new();
-    let quotas = ctx.quotas().0.lock();
+    let quotas = ctx.quotas().demand.lock();
     if let Some(of_service) = quotas.get(service) {
         let others = of_service.others.iter().flat_map(BTreeMap::values);
         for (key, view) in [&of_service.own].into_iter().chain(others).flatten() {
@@ -189,7 +198,7 @@ pub(super) fn hex(key: u64) -> String {
 
 /// Adds this replica's quota metrics to `all` for export.
 pub(crate) fn add_metrics(ctx: &dyn DecisionContext, all: &mut Families) {
-    let quotas = ctx.quotas().0.lock();
+    let quotas = ctx.quotas().demand.lock();
     type Value = fn(&ServiceDemand) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
         (

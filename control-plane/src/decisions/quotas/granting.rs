@@ -216,6 +216,10 @@ impl Granting {
     ) {
         let ctx = &self.ctx;
         let of_service = self.services.entry(name.clone()).or_default();
+        for (key, spent) in ctx.quotas().spent.take_restored(name) {
+            let bucket = &mut of_service.keys.entry(key).or_default().bucket;
+            bucket.spent = bucket.spent.max(spent);
+        }
         let last_message = |agent: &AgentId| crew.own.get(agent).map(|s| s.heard().min(crew.now));
         let mut demand = ctx.statistics().quotas.demand(name, last_message);
         let mut counts = of_service.count_own(&demand, quota, &self.late, crew.now);
@@ -276,6 +280,11 @@ impl Granting {
                 || !of_quota.refusals.is_over(crew.now)
         });
         ctx.quotas().show(name, views, granted, reserved);
+        let spent = of_service
+            .keys
+            .iter()
+            .map(|(key, of_quota)| (*key, of_quota.bucket.spent));
+        ctx.quotas().spent.show(name, quota.rate, spent, crew.now);
     }
 }
 

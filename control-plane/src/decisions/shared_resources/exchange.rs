@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, ids::ServiceName};
+use futures_util::future::{OptionFuture, join};
 use prost::Message;
 use rampmeter_api::store::UsageRegister;
 
@@ -19,7 +20,7 @@ use crate::{
 
 /// The intervals at which usage data is exchanged with other replicas:
 ///
-/// * `QUICK` applies while concurrency limits are active, requests pass through a traffic split or a
+/// * `QUICK` applies while concurrency limits are active or near, requests pass through a traffic split or a
 ///   quota, or agents report faults of endpoints.
 /// * `BUSY` applies while there is anything else to share.
 /// * `IDLE` applies the rest of the time.
@@ -42,29 +43,37 @@ pub(crate) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 /// limits.
 pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
     let mut configured = Configured::default();
+    let mut hints = ctx.store().usage_hints();
+    let mut wakes_others = false;
     while !*ctx.shutting_down().borrow() {
         let wait = match ctx.config() {
             Some(fleet) => {
                 configured.follow(&fleet);
-                let wait = pass(ctx.as_ref(), &configured).await;
+                let wait = pass(ctx.as_ref(), &configured, wakes_others).await;
                 follow_endpoints(ctx.as_ref(), &configured);
                 judge_splits(ctx.as_ref()).await;
                 wait
             }
             None => BUSY,
         };
+        // A replica that exchanges quickly needs no hint. It sends none either, because the others do the same.
+        let is_slow = wait == BUSY || wait == IDLE;
         let hurried = async {
             tokio::time::sleep(HURRIED).await;
-            ctx.shared_resources().hurry.notified().await;
+            tokio::select! {
+                biased;
+                () = ctx.shared_resources().hurry.notified() => true,
+                _ = hints.next(), if is_slow => false,
+            }
         };
-        tokio::select! {
+        wakes_others = tokio::select! {
             biased;
-            _ = pause(ctx.as_ref(), wait) => {}
-            () = hurried => {}
-        }
+            has_news = hurried => has_news && is_slow,
+            _ = pause(ctx.as_ref(), wait) => false,
+        };
     }
-    if !configured.limits.is_empty() {
-        pass(ctx.as_ref(), &configured).await;
+    if !configured.limits.is_empty() || ctx.concurrency_limits().is_hot() {
+        pass(ctx.as_ref(), &configured, false).await;
     }
     ctx.shared_resources().has_left.send_replace(true);
 }
@@ -106,8 +115,8 @@ impl Configured {
 }
 
 /// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
-/// one.
-async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
+/// one. With `wakes_others`, they are told to read this replica's snapshot at once.
+async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: bool) -> Duration {
     let now = ctx.clock().now();
     let sessions = if configured.limits.is_empty() {
         Vec::new()
@@ -159,15 +168,15 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     }
     let has_agents = ctx.sessions().count() > 0;
     own.ejections = ctx.ejections().register(has_agents);
-    let is_limiting;
-    (own.limits, is_limiting) = ctx.concurrency_limits().register();
     let has_others = ctx.peers().has_others(ctx.name());
+    ctx.concurrency_limits().share(ctx, has_others, &mut own);
     own.attempts = ctx.traffic().register(has_others, now);
     let others = if has_others {
         own.connections = ctx.standbys().register(now);
-        store_calls::read(ctx, "usage", ctx.store().share_usage(own))
-            .await
-            .ok()
+        let shared = store_calls::read(ctx, "usage", ctx.store().share_usage(own));
+        // A lost hint only delays the other replicas.
+        let hint = OptionFuture::from(wakes_others.then(|| ctx.store().hint_usage()));
+        join(shared, hint).await.0.ok()
     } else {
         Some(Vec::new())
     };
@@ -175,16 +184,20 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
         splits::learn(ctx, &register.split_changes);
     }
     if let Some(others) = &others {
-        ctx.concurrency_limits().learn(others, now);
         ctx.ejections().learn(ctx.name(), has_agents, others, now);
         if let Some(fleet) = &fleet {
+            ctx.concurrency_limits().learn(ctx, fleet, others);
             baselines.lock().learn(&fleet.file, others, now);
         }
         if let Some(fleet) = ctx.config() {
             ctx.traffic().learn(&fleet, others, ctx.clock().now());
         }
     }
-    let is_quick = is_quick || (has_others && ctx.traffic().is_urgent(now));
+    let is_urgent = has_others && ctx.traffic().is_urgent(now);
+    let is_quick = is_quick || is_urgent || ctx.concurrency_limits().is_hot();
+    if has_others && others.is_some() {
+        ctx.shared_resources().note_gap(ctx, now);
+    }
     let state = &mut *ctx.shared_resources().state.lock();
     let is_read = others.is_some();
     state.learn(others, now);
@@ -192,7 +205,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured) -> Duration {
     state.callers.learn(&state.others);
     let changed = state.loads.learn(ctx.name(), &state.others, now);
     ctx.evaluation_queue().urge_services(changed);
-    match (is_quick || is_limiting, is_busy) {
+    match (is_quick, is_busy) {
         (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
         (false, true) => BUSY,
         (false, false) => IDLE,

@@ -12,9 +12,13 @@ use breaker_core::{
     traffic::{Entry, Method, Subject, Table},
 };
 use fleet_config::model::Service;
+use rampmeter_api::v1::DiversionReason;
 
 use super::causes::{Cause, Effect, percent};
-use crate::{aggregation::traffic::Total, decisions::DecisionContext, state::config::ActiveConfig};
+use crate::{
+    aggregation::traffic::Total, decisions::DecisionContext, state::config::ActiveConfig,
+    store::DiversionView,
+};
 
 /// A route's key, and a method.
 pub(super) type Key = (u64, Method);
@@ -89,8 +93,32 @@ impl Routes {
         let mut found = Vec::from_iter(found);
         found.sort_by(|(_, a), (_, b)| b.share.unwrap_or(0.0).total_cmp(&a.share.unwrap_or(0.0)));
         let causes = found.into_iter();
-        Vec::from_iter(causes.map(|(key, fault)| fault.describe(fleet, (name, service), key)))
+        let causes = causes.map(|(key, fault)| fault.describe(fleet, (name, service), key));
+        let by_agents = service
+            .backends
+            .values()
+            .filter_map(|backend| moved_by_agents(ctx, &backend.name));
+        causes.chain(by_agents).collect()
     }
+}
+
+/// Names a backend from which agents keep failing requests away, although the fleet has moved none. The
+/// agents' own moves hide the failures, so the fleet may never see enough of them.
+fn moved_by_agents(ctx: &dyn DecisionContext, name: &BackendName) -> Option<Cause> {
+    let diversions = ctx.statistics().diversions.of(name, ctx.clock().now());
+    let is_moving =
+        |one: &DiversionView| one.reason == DiversionReason::FailingUrl && one.moved_milli > 0;
+    if !diversions.iter().any(is_moving) || !ctx.moved_kinds().of(name).is_empty() {
+        return None;
+    }
+    let mut cause = Cause {
+        headline: format!("some requests have failed at {name}"),
+        mitigation: format!("Agents have moved those URLs away from {name} on their own."),
+        advice: format!("Check the logs of {name} for failed requests"),
+        ..Cause::default()
+    };
+    (cause.named.summary, cause.named.backend) = (cause.headline.clone(), name.to_string());
+    Some(cause)
 }
 
 /// Returns the responses between two readings of a route's totals.

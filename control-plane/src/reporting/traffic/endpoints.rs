@@ -96,7 +96,7 @@ impl Reader<'_> {
 
     /// Says which requests the rows of these backends' endpoints include.
     pub(crate) fn endpoint_coverage(&self, backends: &[&BackendName]) -> v1::Coverage {
-        let period = |name: &&BackendName| self.read(name, |table| table.period(self.now));
+        let period = |name: &&BackendName| self.read(name, |table| self.period(table));
         self.coverage(backends.iter().map(period))
     }
 
@@ -110,7 +110,7 @@ impl Reader<'_> {
     fn reported(&self, backend: &Backend) -> (Period, BTreeMap<String, Reported>) {
         let lately = self.now - WINDOW;
         let (period, entries) = self.read(&backend.name, |table| {
-            let period = table.period(self.now);
+            let period = self.period(table);
             let entries = table.endpoints().map(|(key, entry)| {
                 let errors = entry.since(lately).errors();
                 (key, entry.address(), entry.summary(period.from), errors)

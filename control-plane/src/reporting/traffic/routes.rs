@@ -12,7 +12,7 @@ impl Reader<'_> {
     /// service's other routes, worst first.
     pub(crate) fn routes(&self, service: &str) -> Vec<v1::RouteRow> {
         let (period, summaries) = self.read_service(service, |table| {
-            let period = table.period(self.now);
+            let period = self.period(table);
             let all = table.routes();
             let all = all.map(|(route, entry)| (route, entry.summary(period.from)));
             (period, Vec::from_iter(all))
@@ -61,7 +61,7 @@ impl Reader<'_> {
 
     /// Says which requests the rows of these services' routes include.
     pub(crate) fn route_coverage(&self, services: &[&str]) -> v1::Coverage {
-        let period = |name: &&str| self.read_service(name, |table| table.period(self.now));
+        let period = |name: &&str| self.read_service(name, |table| self.period(table));
         self.coverage(services.iter().map(period))
     }
 

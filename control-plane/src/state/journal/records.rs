@@ -8,7 +8,7 @@ use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
     store::{
-        Approval, ChangedStatuses, Command, FailedTrials, KnownReplica, LastServed, Loss,
+        Approval, ChangedStatuses, Command, FailedTrials, KnownReplica, LastServed, Learned, Loss,
         MovePeriod, Order, OtherStore, OutageRecord, Peak,
     },
     v1::{self, RegionOutage},
@@ -205,6 +205,22 @@ impl Record for KnownReplica {
 
     fn key(&self) -> String {
         self.name.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for Learned {
+    const KIND: &'static str = "learned";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 32;
+    /// A monthly quota takes this long to fill up again.
+    const KEPT_FOR: Duration = Duration::from_hours(31 * 24);
+
+    fn key(&self) -> String {
+        self.topic.clone()
     }
 
     fn time(&self) -> Timestamp {

@@ -48,6 +48,7 @@ impl Store for Hanging {
         put_config(on: u64, next: ConfigRecord, events: Vec<Bytes>) -> PutConfig;
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
         share_usage(own: UsageRegister) -> Vec<(ReplicaId, UsageRegister)>;
+        hint_usage() -> ();
         share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
         journal(request: JournalRequest) -> JournalReply;
         access() -> Option<AccessRecord>;
@@ -55,6 +56,10 @@ impl Store for Hanging {
         earlier_config(revision: u64) -> Option<ConfigRecord>;
         is_durable() -> bool;
         identify(ask: Identify) -> Option<Identity>;
+    }
+
+    fn usage_hints(&self) -> Hints {
+        self.store.usage_hints()
     }
 
     fn hints(&self) -> Hints {

@@ -227,6 +227,7 @@ async fn no_endpoint_is_called_idle_while_some_agents_do_not_report() {
 #[tokio::test(start_paused = true)]
 async fn late_reports_lengthen_the_period_and_bring_a_warning() {
     let plane = plane("'http://10.0.0.1'").await;
+    tokio::time::advance(std::time::Duration::from_secs(200)).await;
     let mut late = at(1, 200, 200);
     (late.age_ms, late.covers_ms) = (100_000, 100_000);
     report(&plane, [late]);
@@ -235,6 +236,24 @@ async fn late_reports_lengthen_the_period_and_bring_a_warning() {
     assert_eq!(of.map(|of| of.requests_per_second), Some(1.0), "{list:?}");
     let warning = list.coverage.expect("it is always set").warning;
     assert!(warning.contains("up to 200 s late"), "{warning}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_report_does_not_make_a_new_replica_claim_a_longer_period() {
+    let plane = plane("'http://10.0.0.1'").await;
+    tokio::time::advance(std::time::Duration::from_secs(10)).await;
+    let (mut old, mut new) = (at(2, 200, 1), at(1, 200, 80));
+    (old.age_ms, new.covers_ms) = (50_000, 10_000);
+    report(&plane, [old, new]);
+    let list = list(&plane, |_| ()).await.expect("a list");
+    let first = list
+        .endpoints
+        .iter()
+        .find(|row| row.address == "10.0.0.1:80");
+    let of = first.and_then(|row| row.statistics.as_ref());
+    assert_eq!(of.map(|of| of.requests_per_second), Some(8.0), "{list:?}");
+    let window = list.coverage.and_then(|coverage| coverage.window);
+    assert_eq!(window.map(|window| window.seconds), Some(10));
 }
 
 #[tokio::test(start_paused = true)]

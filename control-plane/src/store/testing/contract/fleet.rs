@@ -258,6 +258,9 @@ pub(in crate::store) async fn hints_name_what_changed(place: &impl Place) {
             wait_for(hints, &hint).await;
         }
     }
+    let mut usage = b.usage_hints();
+    a.hint_usage().await.expect("a hint");
+    wait_for(&mut usage, &Hint::Everything).await;
 }
 
 pub(in crate::store) async fn wait_for(hints: &mut Hints, wanted: &Hint) {

@@ -13,10 +13,8 @@ use breaker_core::Timestamp;
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::Origin;
-
 /// How long a report is repeated for a replica that does not confirm it.
-const REPEATED_FOR: Duration = Duration::from_secs(3);
+pub(crate) const REPEATED_FOR: Duration = Duration::from_secs(3);
 
 /// How long a replica remembers what it has read from a replica whose snapshot has disappeared.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
@@ -26,7 +24,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const MAX_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
-pub(super) struct Forwarding {
+pub(crate) struct Forwarding {
     instance: u64,
     has_others: bool,
     /// The unconfirmed reports, encoded, each with the time at which it arrived.
@@ -53,27 +51,28 @@ impl Default for Forwarding {
 }
 
 impl Forwarding {
-    pub(super) fn push(&mut self, origin: Origin<'_>, report: v1::AttemptsReport) {
-        let room = if report.urgent {
-            MAX_BYTES
-        } else {
-            MAX_BYTES / 2
-        };
-        if !self.has_others || self.bytes >= room {
-            return;
+    /// Queues the report that `encode` returns, unless there is no other replica or no room.
+    pub(crate) fn push(
+        &mut self,
+        is_urgent: bool,
+        now: Timestamp,
+        encode: impl FnOnce() -> Vec<u8>,
+    ) {
+        let room = if is_urgent { MAX_BYTES } else { MAX_BYTES / 2 };
+        if self.has_others && self.bytes < room {
+            let encoded = encode();
+            self.bytes += encoded.len();
+            self.reports.push_back((now, encoded));
         }
-        let mut forwarded = v1::ForwardedAttempts::default();
-        forwarded.pop = origin.pop.as_str().to_owned();
-        forwarded.agent = origin.agent;
-        forwarded.time_ms = origin.at.as_millis();
-        forwarded.report = Some(report);
-        let encoded = forwarded.encode_to_vec();
-        self.bytes += encoded.len();
-        self.reports.push_back((origin.at, encoded));
+    }
+
+    /// Returns whether there was another replica at the last exchange.
+    pub(crate) const fn has_others(&self) -> bool {
+        self.has_others
     }
 
     /// Returns this replica's encoded `AttemptsRegister`, or nothing if it is alone.
-    pub(super) fn register(&mut self, has_others: bool, now: Timestamp) -> Vec<u8> {
+    pub(crate) fn register(&mut self, has_others: bool, now: Timestamp) -> Vec<u8> {
         self.has_others = has_others;
         self.drop_while(|_, at| now.since(at) >= REPEATED_FOR);
         if !has_others {
@@ -90,12 +89,12 @@ impl Forwarding {
     }
 
     /// Drops the reports that all `others` have confirmed, and returns their reports that this
-    /// replica has not read yet.
-    pub(super) fn learn<'a>(
+    /// replica has not read yet, each with the index of its sender.
+    pub(crate) fn learn<'a>(
         &mut self,
         others: &'a [v1::AttemptsRegister],
         now: Timestamp,
-    ) -> Vec<&'a [u8]> {
+    ) -> Vec<(usize, &'a [u8])> {
         let confirmed = others.iter().map(|other| {
             let mut read = other.read_instances.iter().zip(&other.read_until);
             let own = read.find(|(instance, _)| **instance == self.instance);
@@ -107,10 +106,16 @@ impl Forwarding {
         self.read
             .retain(|_, (_, seen)| now.since(*seen) < REMEMBERED_FOR);
         let mut unread = Vec::new();
-        for other in others {
+        for (sender, other) in others.iter().enumerate() {
             let (next, seen) = self.read.entry(other.instance).or_default();
             let known = next.saturating_sub(other.first) as usize;
-            unread.extend(other.reports.iter().skip(known).map(Vec::as_slice));
+            unread.extend(
+                other
+                    .reports
+                    .iter()
+                    .skip(known)
+                    .map(|bytes| (sender, &bytes[..])),
+            );
             *next = (*next).max(other.first.saturating_add(other.reports.len() as u64));
             *seen = now;
         }
@@ -130,8 +135,6 @@ impl Forwarding {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::PopId;
-
     use super::*;
 
     const NOW: Timestamp = Timestamp::from_millis(1_000_000);
@@ -141,15 +144,7 @@ mod tests {
     }
 
     fn push(replica: &mut Forwarding, urgent: bool) {
-        let mut report = v1::AttemptsReport::default();
-        report.backend = "x".repeat(1000);
-        report.urgent = urgent;
-        let origin = Origin {
-            pop: &PopId::new("fra").expect("a name"),
-            agent: 1,
-            at: NOW,
-        };
-        replica.push(origin, report);
+        replica.push(urgent, NOW, || vec![0; 1000]);
     }
 
     #[test]
