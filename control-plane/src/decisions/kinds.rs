@@ -42,7 +42,7 @@ const VALID_FOR: Duration = Duration::from_secs(30);
 struct Backends {
     known: BTreeMap<BackendName, Known>,
     /// The highest number of a session that has been sent the current moves.
-    newest_session: u64,
+    newest_session: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -174,7 +174,7 @@ impl Backends {
             }
             let mut message = None;
             for session in sessions.get_or_insert_with(|| ctx.sessions().connected()) {
-                if is_due || session.number > self.newest_session {
+                if is_due || Some(session.number) > self.newest_session {
                     let message =
                         message.get_or_insert_with(|| wire(name, &known.kinds, agents(ctx), now));
                     session.allowances.put_moved_kinds(message.clone());
@@ -182,7 +182,7 @@ impl Backends {
             }
         }
         let numbers = sessions.iter().flatten().map(|session| session.number);
-        self.newest_session = numbers.fold(self.newest_session, u64::max);
+        self.newest_session = self.newest_session.max(numbers.max());
         self.known.retain(|_, known| !known.kinds.is_idle());
     }
 }

@@ -42,11 +42,13 @@ fn the_limit_of_three_replicas_is_that_of_one() {
 fn a_moved_url_stays_away_while_replicas_and_agents_are_replaced() {
     let url = format!("{FAULT} on=region urls=1");
     let undisturbed = score_after_event(&format!("site+replicas {url}")).good;
-    for event in ["roll+rollout", "down+rollout"] {
-        let good = score_after_event(&format!("site+{event} {url}")).good;
+    // Only a running replica can tell new agents, so they do not come while all replicas are down.
+    for (event, agents) in [("roll", 20), ("roll", 35), ("down", 30)] {
+        let world = format!("site+{event}+rollout {url} 5.after={agents}");
+        let good = score_after_event(&world).good;
         assert!(
             good >= undisturbed - 0.3,
-            "{event}: {good} and {undisturbed}"
+            "{world}: {good} and {undisturbed}"
         );
     }
 }

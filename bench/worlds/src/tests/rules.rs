@@ -24,7 +24,7 @@ fn callers_that_leave_an_older_queue_end_no_ejection() {
         let lines = log
             .lines()
             .into_iter()
-            .filter(|line| line.message.contains(":9000"));
+            .filter(|line| line.message.contains(":9000") || line.fields.contains(":9000"));
         let ended = lines.filter(|line| line.message.contains("other endpoints do no better"));
         let ended = Vec::from_iter(ended.map(|line| line.at));
         let is_apart = ended.windows(2).all(|two| two[1] - two[0] >= 3.0);
