@@ -2,7 +2,8 @@
 //! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
 use breaker_core::backpressure::{
-    Cap, Demand, Estimates, Grant, Held, Holders, LearnedState, Normal, Sample, Step, speed,
+    Cap, Capacity, Demand, Estimates, Grant, Held, Holders, LearnedState, Normal, Sample, Step,
+    speed,
 };
 
 use crate::v1;
@@ -103,6 +104,7 @@ impl v1::FlowReport {
             key: *key,
             requests: held.requests as u32,
             seconds: held.seconds as f32,
+            is_client: holders.clients.contains(key),
         }));
     }
 
@@ -112,6 +114,8 @@ impl v1::FlowReport {
         let keys = self.held.iter().skip(1).take(MOST_HOLDERS);
         let mut holders = Holders::default();
         holders.all = self.held.first().map(held).unwrap_or_default();
+        let clients = keys.clone().filter(|wire| wire.is_client);
+        holders.clients = clients.map(|wire| wire.key).collect();
         holders.by_key = keys.map(|wire| (wire.key, held(wire))).collect();
         holders
     }
@@ -144,7 +148,32 @@ impl From<Estimates> for v1::LimitEstimates {
             workers: estimates.workers.map(|workers| workers as f32),
             proven_at_base_seconds: estimates.proven_at_base as f32,
             normal: estimates.normal.map(normal).unwrap_or_default(),
+            capacity: estimates.capacity.map(Into::into),
         }
+    }
+}
+
+impl From<Capacity> for v1::MeasuredCapacity {
+    fn from(capacity: Capacity) -> Self {
+        Self {
+            workers: capacity.workers as f32,
+            requests_per_second: capacity.rate as f32,
+            endpoints: capacity.endpoints,
+            is_shared: capacity.is_shared,
+            time_ms: capacity.time.as_millis(),
+            in_drill: capacity.in_drill,
+        }
+    }
+}
+
+impl From<v1::MeasuredCapacity> for Capacity {
+    fn from(wire: v1::MeasuredCapacity) -> Self {
+        let mut capacity = Self::default();
+        [capacity.workers, capacity.rate] = [wire.workers, wire.requests_per_second].map(number);
+        (capacity.endpoints, capacity.is_shared) = (wire.endpoints, wire.is_shared);
+        capacity.time = breaker_core::Timestamp::from_millis(wire.time_ms);
+        capacity.in_drill = wire.in_drill;
+        capacity
     }
 }
 
@@ -160,6 +189,10 @@ impl From<&v1::LimitEstimates> for Estimates {
         let mut estimates = Self::default();
         estimates.workers = wire.workers.map(number);
         estimates.proven_at_base = number(wire.proven_at_base_seconds);
+        estimates.capacity = wire
+            .capacity
+            .filter(|one| one.workers > 0.0)
+            .map(Into::into);
         estimates.normal = (normal.in_flight > 0.0).then_some(normal);
         estimates
     }
@@ -180,6 +213,8 @@ impl From<Grant> for v1::LimitGrant {
             places: Some(grant.places as f32),
             chance: floats(&grant.chance),
             served: floats(&grant.served),
+            rejected: floats(&grant.rejected),
+            bridge_seconds: grant.bridge.map(|seconds| seconds as f32),
             reserve: grant.reserve as f32,
             probes: grant.probes as f32,
             latency_seconds: grant.latency as f32,
@@ -208,6 +243,8 @@ impl v1::LimitGrant {
         [grant.latency, grant.base] = [self.latency_seconds, self.base_seconds].map(number);
         grant.chance = numbers(&self.chance);
         grant.served = numbers(&self.served);
+        grant.rejected = numbers(&self.rejected);
+        grant.bridge = self.bridge_seconds.map(number);
         grant.client_timeout = self.client_timeout_seconds.map(number);
         grant.falls_behind = self.falls_behind;
         Some(grant)

@@ -27,7 +27,7 @@ const FAR: f64 = 12.0;
 /// places.
 type Column = (&'static str, fn(&Score) -> f64, usize);
 
-const COLUMNS: [Column; 16] = [
+const COLUMNS: [Column; 18] = [
     ("good %", |score| score.good, 1),
     ("waited s", |score| score.waited, 2),
     ("critical %", |score| score.by_priority[0], 1),
@@ -43,6 +43,8 @@ const COLUMNS: [Column; 16] = [
     ("users moved", |score| score.users_moved, 0),
     ("p50 ms", |score| score.p50, 0),
     ("p99 ms", |score| score.p99, 0),
+    ("critical p99 ms", |score| score.critical_p99, 0),
+    ("503 after ms", |score| score.refused_after, 0),
     ("to the dead", |score| score.reached_dead, 0),
 ];
 
@@ -272,6 +274,8 @@ fn typical(all: &[Compared], side: usize) -> Score {
         writes_astray: mean(|score| score.writes_astray),
         p50: spread(all, side, |score| score.p50)[1],
         p99: spread(all, side, |score| score.p99)[1],
+        critical_p99: spread(all, side, |score| score.critical_p99)[1],
+        refused_after: mean(|score| score.refused_after),
         reached_dead: mean(|score| score.reached_dead),
     }
 }

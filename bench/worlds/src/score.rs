@@ -50,6 +50,10 @@ pub(crate) struct Score {
     /// The median latency of successful responses, in milliseconds.
     pub(crate) p50: f64,
     pub(crate) p99: f64,
+    /// The same percentile for the highest priority.
+    pub(crate) critical_p99: f64,
+    /// The mean milliseconds that a client waited for the gateway's 503.
+    pub(crate) refused_after: f64,
     /// The number of requests in the whole run that were sent to an endpoint that was completely
     /// down.
     pub(crate) reached_dead: f64,
@@ -106,7 +110,11 @@ impl Score {
             .filter(|(_, outcome)| outcome.answer == Answer::Refused);
         let writes = calls.iter().filter(|(call, _)| !call.kind.method.is_safe());
         let good = calls.iter().filter(|(_, outcome)| outcome.answer.is_good());
-        let mut took: Vec<_> = good.map(|(_, outcome)| outcome.took * 1e3).collect();
+        let milliseconds = |(_, outcome): &(&Call, &Outcome)| outcome.took * 1e3;
+        let critical = good
+            .clone()
+            .filter(|(call, _)| call.priority == PRIORITIES[0]);
+        let mut took: Vec<_> = good.map(milliseconds).collect();
         Self {
             calls: calls.len(),
             good: percent(calls.iter().map(is_good)),
@@ -114,6 +122,7 @@ impl Score {
             users_moved: BTreeSet::from_iter(needless().map(|(call, _)| call.user)).len() as f64,
             by_priority: PRIORITIES.map(of),
             waited: mean(sent.map(|(_, outcome)| outcome.took)),
+            refused_after: mean(refused.clone().map(milliseconds)),
             busy: 100.0 * mean(refused.map(|(_, outcome)| outcome.busy)),
             refused: percent(answers().map(|answer| answer == Answer::Refused)),
             late: percent(answers().map(|answer| answer == Answer::Late)),
@@ -122,6 +131,7 @@ impl Score {
             writes_astray: percent(writes.map(|(call, outcome)| moves.is_astray(call, outcome))),
             p50: quantile(&mut took, 0.5),
             p99: quantile(&mut took, 0.99),
+            critical_p99: quantile(&mut Vec::from_iter(critical.map(milliseconds)), 0.99),
             reached_dead: run.reached_dead.into(),
         }
     }

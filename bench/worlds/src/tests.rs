@@ -1,5 +1,6 @@
 //! Tests that the models behave as documented, and that Rampmeter runs in them.
 
+mod capacity;
 mod detection;
 mod diagnosis;
 mod distance;

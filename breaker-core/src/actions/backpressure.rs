@@ -8,6 +8,7 @@
 //! | `throughput` | finds the queues that latency does not show |
 //! | `model` | estimates a backend's workers and its latency without queueing |
 //! | `algorithm` | computes the limit |
+//! | `capacity` | remembers the workers from one overload to the next |
 //! | `capacity_tests` | schedules the experiments with a higher and a lower limit |
 //! | `inputs`, `phase` | define the algorithm's inputs and phases |
 //! | `overload` | distinguishes a sustained overload from a burst |
@@ -21,6 +22,7 @@
 mod algorithm;
 mod baseline;
 mod bulkhead;
+mod capacity;
 mod capacity_tests;
 mod cohorts;
 mod demand;
@@ -36,6 +38,7 @@ mod throughput;
 pub use self::{
     algorithm::LimitAlgorithm,
     bulkhead::{Bulkhead, Cap, Held, Holders},
+    capacity::Capacity,
     cohorts::{STEP_MS, Step, speed},
     demand::{Demand, DemandTracker, Sample},
     inputs::{Estimates, LearnedState, LimitInputs, Normal},

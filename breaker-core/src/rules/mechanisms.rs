@@ -42,6 +42,7 @@ rules! {
     SlowFailures = "limit.slow-failures", "lowers the limit to test whether load causes slow failures";
     Halving = "limit.halving", "halves the limit if almost all clients give up";
     CapacityTests = "limit.capacity-tests", "varies the limit to measure the backend's workers";
+    RememberedCapacity = "limit.remembered", "starts a limit from the capacity that an earlier overload has shown";
     Resizing = "limit.resizing", "scales the limit with the number of endpoints";
     FewEndpoints = "limit.few-endpoints", "limits a backend after an outage to the share of the endpoints that have returned";
     EarlyRejection = "limit.early-rejection",

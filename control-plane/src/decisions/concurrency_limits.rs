@@ -18,13 +18,14 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use breaker_core::{
     BackendName, Timestamp,
-    backpressure::{Limit, Phase},
+    backpressure::{Capacity, Estimates, Limit, Phase},
 };
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{store::UsageRegister, v1};
 
+pub(crate) use self::describe::measurement;
 use self::{coverage::Coverage, pool::Pool};
 use super::{
     DecisionContext, downstream,
@@ -133,6 +134,16 @@ impl ConcurrencyLimits {
     /// reaching the limit.
     pub(crate) fn explain(&self, fleet: &ActiveConfig, name: &BackendName) -> Option<String> {
         describe::limit(self.0.lock().pools.get(name)?, fleet)
+    }
+
+    /// Returns a backend's capacity with its present endpoints, if an overload has shown it.
+    pub(crate) fn capacity(&self, name: &BackendName) -> Option<Capacity> {
+        self.0.lock().pools.get(name)?.capacity()
+    }
+
+    /// Describes a backend's capacity in a sentence, if an overload has shown it.
+    pub(crate) fn explain_capacity(&self, name: &BackendName) -> Option<String> {
+        describe::capacity(self.0.lock().pools.get(name)?)
     }
 
     /// Describes the cap on a client or route of a backend, if there is one.
@@ -252,6 +263,34 @@ impl ConcurrencyLimits {
         for estimates in v1::SavedLimits::decode(body).unwrap_or_default().backends {
             if let Some(pool) = state.pool(fleet, &estimates.backend) {
                 pool.inherited = Some((&estimates).into());
+            }
+        }
+    }
+
+    /// Returns the measured capacities, for the [journal](super::learned).
+    pub(super) fn save_capacities(&self) -> Vec<u8> {
+        let mut saved = v1::SavedLimits::default();
+        for (name, pool) in &self.0.lock().pools {
+            saved
+                .backends
+                .extend(pool.algorithm.capacity().map(|capacity| {
+                    let mut estimates = v1::LimitEstimates::default();
+                    (estimates.backend, estimates.capacity) =
+                        (name.to_string(), Some(capacity.into()));
+                    estimates
+                }));
+        }
+        saved.encode_to_vec()
+    }
+
+    /// Takes over the saved capacities that are newer than this replica's.
+    pub(super) fn restore_capacities(&self, fleet: &ActiveConfig, body: &[u8]) {
+        let state = &mut *self.0.lock();
+        for saved in v1::SavedLimits::decode(body).unwrap_or_default().backends {
+            if let Some(capacity) = Estimates::from(&saved).capacity
+                && let Some(pool) = state.pool(fleet, &saved.backend)
+            {
+                pool.algorithm.merge_capacity(capacity);
             }
         }
     }

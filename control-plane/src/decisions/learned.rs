@@ -1,6 +1,6 @@
 //! Keeps what the fleet has learned in the journal, so that it survives restarts.
 //!
-//! Every replica learns limits, ejections, moved kinds of request and spent quotas from the agents' reports. A
+//! Every replica learns limits, capacities, ejections, moved kinds of request and spent quotas from the agents' reports. A
 //! replica that has missed reports cannot learn the same, because a protection hides the fault that caused it.
 //! The senior replica therefore saves each topic whenever it changes, and the others merge what it saves.
 
@@ -38,12 +38,18 @@ struct Topic {
     restore: fn(&dyn DecisionContext, &ActiveConfig, &[u8]),
 }
 
-const TOPICS: [Topic; 4] = [
+const TOPICS: [Topic; 5] = [
     Topic {
         name: "limits",
         lasts: false,
         save: |ctx, _| ctx.concurrency_limits().save(),
         restore: |ctx, fleet, body| ctx.concurrency_limits().restore(fleet, body),
+    },
+    Topic {
+        name: "capacities",
+        lasts: true,
+        save: |ctx, _| ctx.concurrency_limits().save_capacities(),
+        restore: |ctx, fleet, body| ctx.concurrency_limits().restore_capacities(fleet, body),
     },
     Topic {
         name: "ejections",

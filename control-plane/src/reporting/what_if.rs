@@ -46,6 +46,17 @@ const EVERY: Duration = Duration::from_secs(1);
 /// demand.
 const LOOKS_PER_PREDICTION: u64 = 10;
 
+/// Why a region would be missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Question {
+    /// The region may be lost one day.
+    Loss,
+    /// An operator wants to drain the region.
+    Drain,
+    /// The region is down now.
+    Outage,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct WhatIf(Mutex<State>);
 
@@ -137,7 +148,12 @@ pub(crate) async fn loss(
 ) -> v1::PredictLossResponse {
     let mut losses = Vec::new();
     for name in services {
-        losses.extend(service_loss(ctx, fleet, name, region.as_str(), is_drain));
+        let question = if is_drain {
+            Question::Drain
+        } else {
+            Question::Loss
+        };
+        losses.extend(service_loss(ctx, fleet, name, region.as_str(), question));
         tokio::task::consume_budget().await;
     }
     prediction::sum_up(losses)
@@ -150,7 +166,7 @@ pub(crate) fn service_loss(
     fleet: &ActiveConfig,
     name: &ServiceName,
     region: &str,
-    is_drain: bool,
+    question: Question,
 ) -> Option<v1::ServiceLoss> {
     let service = fleet.file.services.get(name)?;
     let seen = ctx.snapshots().get(&service.backends.get(region)?.name);
@@ -170,7 +186,7 @@ pub(crate) fn service_loss(
             .any(|other| other.as_str() != region && steering.has_approved(region, other.as_str()))
     };
     let obstacle = match mode {
-        _ if is_drain => None,
+        _ if question == Question::Drain => None,
         Mode::Shadow | Mode::Disabled | Mode::ForcedClosed => Some(Fate::Stays),
         Mode::Enforce | Mode::ForcedOpen => {
             (config::settings(service).mode == FailoverMode::Manual && !is_approved())
@@ -180,13 +196,17 @@ pub(crate) fn service_loss(
     let now = ctx.what_if().demand(name);
     let peak = Some(demand::peak(ctx.journal(), name))
         .filter(|peak| demand::total(peak) > demand::total(&now));
+    // A measured capacity may be outdated, so it is no reason to refuse a drain, and no fact about an outage.
+    let measured = service
+        .backends
+        .iter()
+        .filter(|_| question == Question::Loss);
+    let measured = BTreeMap::from_iter(measured.filter_map(|(region, backend)| {
+        Some((region, ctx.concurrency_limits().capacity(&backend.name)?))
+    }));
     let predict = |demand: &Demand| {
-        prediction::predict(
-            input(ctx, fleet, name, service, demand),
-            service.interchangeable,
-            region,
-            obstacle,
-        )
+        let input = input(ctx, fleet, name, service, demand);
+        prediction::predict(input, &measured, service.interchangeable, region, obstacle)
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();

@@ -99,7 +99,10 @@ impl BackendBaselines {
     }
 
     fn publish(&mut self, shared: &SharedState, now: Timestamp) {
-        if let Some(table) = self.learner.changed_table() {
+        if let Some(mut table) = self.learner.changed_table() {
+            if self.long_polls.are_requests_accumulating() {
+                table.keep_ordinary_kinds(&shared.baselines.table());
+            }
             self.publish_from = now + LASTS_PER_ENTRY * table.size() as u32;
             shared.baselines.publish(table);
         }

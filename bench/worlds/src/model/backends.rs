@@ -355,10 +355,12 @@ impl Backends {
         if world.capacity == 0.0 {
             return (f64::INFINITY, 1.0);
         }
-        let mut troubles = world.troubles_in(place.region, now);
-        let has_grown = troubles.any(|(trouble, _)| trouble.fault == Fault::Growth);
-        let capacity =
-            world.capacity * world.sizes[place.region] * if has_grown { 2.0 } else { 1.0 };
+        let troubles = world.troubles_in(place.region, now);
+        let resized = troubles.filter_map(|(trouble, _)| match trouble.fault {
+            Fault::Resize { times } => Some(times),
+            _ => None,
+        });
+        let capacity = world.capacity * world.sizes[place.region] * resized.last().unwrap_or(1.0);
         let size = if place.endpoint == 0 {
             world.unequal
         } else {

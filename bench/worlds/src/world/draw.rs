@@ -320,7 +320,7 @@ impl World {
             }
             .lasting(FOR_GOOD),
             16 => {
-                let growth = Fault::Growth.lasting(FOR_GOOD).everywhere();
+                let growth = Fault::Resize { times: 2.0 }.lasting(FOR_GOOD).everywhere();
                 self.troubles
                     .push(growth.after(after + dice.between(8.0..25.0)));
                 crowd(dice.between(1.2..1.8)).lasting(FOR_GOOD)

@@ -140,6 +140,16 @@ pub(crate) const NAMED: &[(&str, &str, &str)] = &[
         "requests=even rate=30 cap=90 deadline=30 priorities=1 end=80",
     ),
     (
+        "again",
+        "an overload ends 15 s before the scored time, to be combined with a second one",
+        "requests=even rate=30 cap=60 scale=1 deadline=10 priorities=1 warm=45 end=70",
+    ),
+    (
+        "resize",
+        "east gets twice the workers 5 s before the scored time",
+        "",
+    ),
+    (
         "restart",
         "the control plane restarts 20 s after the warm-up",
         "",
@@ -311,7 +321,7 @@ fn troubles(name: &str) -> Vec<Trouble> {
         ],
         "autoscale" => vec![
             crowd(48.0).lasting(FOR_GOOD),
-            Fault::Growth.lasting(FOR_GOOD).after(15.0),
+            Fault::Resize { times: 2.0 }.lasting(FOR_GOOD).after(15.0),
         ],
         "scaleout" => vec![
             crowd(35.0).lasting(FOR_GOOD),
@@ -376,6 +386,8 @@ fn troubles(name: &str) -> Vec<Trouble> {
             Fault::Slow { times: 5.0 }.lasting(15.0),
             Fault::Slow { times: 20.0 }.lasting(35.0).after(15.0),
         ],
+        "again" => vec![crowd(120.0).lasting(18.0).after(-33.0)],
+        "resize" => vec![Fault::Resize { times: 2.0 }.lasting(FOR_GOOD).after(-5.0)],
         "restart" => vec![Fault::PlaneRestart.lasting(0.0).after(20.0)],
         "rollout" => vec![Fault::NewAgents.lasting(0.0).after(20.0)],
         "fresh" => vec![Fault::NewAgents.lasting(0.0).after(-3.0)],

@@ -101,8 +101,8 @@ impl World {
             ScaleDown { to, .. } => self.is_too_small(to as f64 / self.endpoints as f64),
             // These requests reach every region.
             Crowd { .. } | Spikes { .. } | Trace { .. } | Batch { .. } | Poison { .. } => true,
-            Growth
-            | ScaleOut { .. }
+            Resize { times } => is_here && self.is_too_small(times),
+            ScaleOut { .. }
             | Abuse { .. }
             | Mistakes { .. }
             | Lull

@@ -276,7 +276,9 @@ impl Trouble {
             ("every", Poison { every }) => *every = within(value, 0.1..=3600.0)?,
             ("pause", Pauses { pause, .. }) => *pause = within(value, 0.0..=15.0)?,
             ("who", Pauses { who, .. }) => *who = word(value)?,
-            ("times", Slow { times } | Trace { times, .. }) => *times = within(value, FACTOR)?,
+            ("times", Slow { times } | Resize { times } | Trace { times, .. }) => {
+                *times = within(value, FACTOR)?;
+            }
             ("more", Pollers { more }) => *more = within(value, 0..=1000)?,
             ("from", ScaleOut { from }) => *from = within(value, 1..=64)?,
             ("hits", CacheMisses { hits }) => *hits = within(value, SHARE)?,

@@ -46,8 +46,8 @@ pub(crate) enum Fault {
     Slow { times: f64 },
     /// The backend's cache hit ratio falls to `hits`.
     CacheMisses { hits: f64 },
-    /// The number of workers doubles.
-    Growth,
+    /// The number of workers is multiplied by `times`.
+    Resize { times: f64 },
     /// Every region has only its first `from` endpoints until this fault begins.
     ScaleOut { from: usize },
     /// A traffic spike: users send `peak` requests per second.
@@ -152,7 +152,7 @@ impl Fault {
             Self::Pauses { .. } => "gc",
             Self::Slow { .. } => "cold",
             Self::CacheMisses { .. } => "cache",
-            Self::Growth | Self::ScaleOut { .. } => "autoscale",
+            Self::Resize { .. } | Self::ScaleOut { .. } => "autoscale",
             Self::Crowd { .. } => "crowd",
             Self::Lull => "lull",
             Self::Pollers { .. } => "pollers",
@@ -242,7 +242,7 @@ impl fmt::Display for Trouble {
                 format!("cache hits in {at} fall to {:.0} %", hits * 100.0)
             }
             Fault::ScaleOut { from } => format!("every region grows from {from} endpoints to all"),
-            Fault::Growth => format!("{at} has twice the workers"),
+            Fault::Resize { times } => format!("{at} has {times} times the workers"),
             Fault::Crowd { peak } => format!("users ask {peak:.1}/s"),
             Fault::Lull => "users ask nothing".to_owned(),
             Fault::Pollers { more } => format!("{more} more workers wait for tasks"),

@@ -8,6 +8,7 @@
 
 mod adjustments;
 mod contingency;
+mod remembered;
 mod slow_failures;
 mod transitions;
 
@@ -15,6 +16,7 @@ use self::slow_failures::SlowFailures;
 use super::{
     Demand, Estimates, LearnedState, Limit, LimitInputs, NEAR, NO_QUEUE_IN_FLIGHT, Phase, Step,
     baseline::LoadBaseline,
+    capacity::CapacityMemory,
     capacity_tests::CapacityTests,
     cohorts::{Cohort, Cohorts},
     model::{Estimate, Model},
@@ -51,6 +53,9 @@ pub struct LimitAlgorithm {
     /// the limit is adopted from another replica or the control plane.
     model: Option<Box<Model>>,
     backend: Estimate,
+    memory: CapacityMemory,
+    /// Whether the limit began from the remembered capacity.
+    is_guessed: bool,
     tests: CapacityTests,
     failures: SlowFailures,
     overload: Overload,
@@ -118,11 +123,15 @@ impl LimitAlgorithm {
             workers: self.estimated_workers(),
             proven_at_base: self.tests.proven_at_base,
             normal: self.baseline.save(),
+            capacity: self.memory.known,
         }
     }
 
     /// Takes over the estimates of the replica whose limit the last call to [`Self::decide`] has adopted.
     pub fn adopt(&mut self, estimates: Estimates) {
+        estimates
+            .capacity
+            .inspect(|capacity| self.memory.merge(*capacity));
         self.baseline = estimates
             .normal
             .map_or(self.baseline, LoadBaseline::restore);
@@ -192,16 +201,19 @@ impl LimitAlgorithm {
         }
         if !is_held && self.phase != Phase::Contingency {
             self.follow_failures(passed, &all, terms);
+            self.start_from_memory(latency, &all, terms);
             self.start_or_lift(latency, silent, &all, terms);
+            self.follow_overdue(latency, &all, terms);
         }
+        let backend = self.condition(silent);
+        self.remember(backend, passed, &all, terms);
         if self.phase == Phase::Off {
             self.overload = Overload::default();
-            self.tests = CapacityTests::default();
+            (self.tests, self.is_guessed) = Default::default();
             self.throughput.lift_limit();
             return None;
         }
         self.start_test(passed, &all, terms);
-        let backend = self.condition(silent);
         self.overload.follow(&all, backend, passed);
         let reserve = self.rate(&all) * self.allowed(terms) / self.concurrency.max(1.0);
         let probes = self.probes(backend, silent, &all);

@@ -8,7 +8,10 @@
 //! The cap starts at half of the requests that it had in flight, and rises slowly while nobody waits.
 //! Agents enforce it as a share of requests to admit, which works for any number of agents.
 
-use std::{collections::BTreeMap, ops::AddAssign};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::AddAssign,
+};
 
 use super::{BEYOND_PAUSE, GROWTH, Limit, NEAR, NO_QUEUE_IN_FLIGHT, blend, cohorts::NOISE};
 use crate::rules::Mechanism;
@@ -48,12 +51,15 @@ pub struct Holders {
     pub all: Held,
     /// The requests by the hash of their client, of their URL, and of their method and route.
     pub by_key: BTreeMap<u64, Held>,
+    /// The keys that belong to clients.
+    pub clients: BTreeSet<u64>,
 }
 
 impl Holders {
     /// Adds the requests of another agent.
     pub fn add(&mut self, other: &Self) {
         self.all += other.all;
+        self.clients.extend(&other.clients);
         for (key, held) in &other.by_key {
             *self.by_key.entry(*key).or_default() += *held;
         }
@@ -73,7 +79,8 @@ impl Holders {
         )
     }
 
-    /// Returns the key whose old requests have used most of the time, if there are other requests.
+    /// Returns the key whose old requests have used most of the time, if there are other requests. A client
+    /// goes before a URL or route that is about as old, because other clients may need those.
     fn dominant(&self) -> Option<(u64, Held)> {
         let dominates = |(_, held): &(&u64, &Held)| {
             let others = self.besides(**held);
@@ -82,7 +89,10 @@ impl Holders {
                 && held.age() > 2.0 * others.age()
         };
         let keys = self.by_key.iter().filter(dominates);
-        let (key, held) = keys.max_by(|(_, a), (_, b)| a.age().total_cmp(&b.age()))?;
+        let rank = |(key, held): &(&u64, &Held)| {
+            held.age() * if self.clients.contains(key) { 1.1 } else { 1.0 }
+        };
+        let (key, held) = keys.max_by(|a, b| rank(a).total_cmp(&rank(b)))?;
         Some((*key, *held))
     }
 }
@@ -143,6 +153,14 @@ impl Bulkhead {
         if let Some((key, held)) = limit.and_then(|_| holders.dominant()) {
             // A cap is lowered again only after the previous one has taken effect.
             let is_too_high = self.is_enforced && others_wait && NEAR * held.requests < self.slots;
+            // The cap of a URL or route is narrowed to a client that accounts for it.
+            let capped = self.key.filter(|capped| !holders.clients.contains(capped));
+            let capped = capped.and_then(|capped| holders.by_key.get(&capped));
+            if holders.clients.contains(&key)
+                && capped.is_some_and(|all| held.seconds > NEAR * all.seconds)
+            {
+                self.key = Some(key);
+            }
             if self.key.is_none() || (self.key == Some(key) && is_too_high) {
                 (self.key, self.slots, self.since) = (Some(key), held.requests / 2.0, now);
             }
@@ -179,7 +197,11 @@ mod tests {
         let [slow, mut all] = [slow, others].map(|(count, age)| Held::new(count, count * age));
         all += slow;
         let by_key = BTreeMap::from([(SLOW, slow), (1, all)]);
-        Holders { all, by_key }
+        Holders {
+            all,
+            by_key,
+            clients: BTreeSet::new(),
+        }
     }
 
     /// Runs the bulkhead for `seconds`, in which the slow client sends 5 requests per second.
@@ -210,6 +232,18 @@ mod tests {
         assert_eq!(bulkhead.slots().round(), 20.0);
         let quick = holders((12.0, 0.1), (0.0, 0.0));
         assert_eq!(run(&mut bulkhead, 4, &quick, 0.0), None);
+    }
+
+    #[test]
+    fn a_client_is_capped_instead_of_the_url_that_only_it_makes_slow() {
+        const CLIENT: u64 = SLOW - 1;
+        let url = holders((32.0, 5.0), (20.0, 1.5));
+        let mut both = url.clone();
+        both.by_key.insert(CLIENT, url.by_key[&SLOW]);
+        both.clients.insert(CLIENT);
+        for mut bulkhead in [Bulkhead::default(), capped()] {
+            assert_eq!(run(&mut bulkhead, 4, &both, 10.0).unwrap().key, CLIENT);
+        }
     }
 
     #[test]

@@ -27,9 +27,15 @@ const UNUSUAL: f64 = 1.4;
 pub(super) struct CapacityTests {
     /// The base latency at which more requests in flight were last seen to bring no more responses.
     pub(super) proven_at_base: f64,
+    /// The time of that proof.
+    proven_at: Option<f64>,
     /// The limit of the latest test, and the time at which that test began.
     limit: f64,
     began: f64,
+    /// The queued cohort that had the most requests in flight.
+    fullest: Cohort,
+    /// The last time at which clearly more requests were in flight than the limit allows.
+    pub(super) exceeded_at: f64,
 }
 
 impl CapacityTests {
@@ -38,8 +44,23 @@ impl CapacityTests {
         is_slower(base, baseline) && base > 2.0 * self.proven_at_base
     }
 
-    pub(super) fn prove_full(&mut self, base: f64) {
-        self.proven_at_base = base;
+    pub(super) fn prove_full(&mut self, base: f64, now: f64) {
+        (self.proven_at_base, self.proven_at) = (base, Some(now));
+    }
+
+    /// Returns whether the backend has served `cohort` about as quickly as an earlier one with many more requests
+    /// in flight. The limit's own fall has then done the work of a test.
+    pub(super) fn has_kept_throughput(&mut self, cohort: &Cohort) -> bool {
+        let throughput = |cohort: &Cohort| cohort.in_flight / cohort.latency;
+        if cohort.in_flight > self.fullest.in_flight {
+            self.fullest = *cohort;
+        }
+        let has_kept = self.fullest.in_flight > 1.5 * cohort.in_flight
+            && throughput(cohort) > 0.85 * throughput(&self.fullest);
+        if has_kept {
+            self.fullest = Cohort::default();
+        }
+        has_kept
     }
 
     /// Returns the test that has become due in the `passed` seconds before the time `unix`. Intervals
@@ -50,6 +71,7 @@ impl CapacityTests {
         baseline: &LoadBaseline,
         unix: f64,
         passed: f64,
+        now: f64,
     ) -> Option<Phase> {
         let interval = (TESTED_EVERY * backend.base.max(1.0)).log2().ceil().exp2();
         let is_doubtful = !baseline.is_known() || is_slower(backend.base, baseline);
@@ -58,7 +80,8 @@ impl CapacityTests {
         } else if !is_doubtful || unix % interval > passed {
             None
         } else if unix % (2.0 * interval) < interval {
-            Some(Phase::TestingHigher)
+            let is_recent = self.proven_at.is_some_and(|at| now - at < TESTED_EVERY);
+            (!is_recent).then_some(Phase::TestingHigher)
         } else {
             Some(Phase::TestingLower)
         }
@@ -70,12 +93,12 @@ impl CapacityTests {
         test: Phase,
         limit: f64,
         backend: Estimate,
-        bearable: Option<f64>,
+        bearable: f64,
         now: f64,
     ) {
         self.began = now;
         self.limit = if test == Phase::TestingHigher {
-            limit * bearable.unwrap_or(TEST_FACTOR).clamp(1.2, TEST_FACTOR)
+            limit * bearable.clamp(1.2, TEST_FACTOR)
         } else {
             (backend.workers / TEST_FACTOR).max(NO_QUEUE_IN_FLIGHT)
         };
@@ -96,6 +119,6 @@ impl CapacityTests {
     }
 }
 
-fn is_slower(base: f64, baseline: &LoadBaseline) -> bool {
+pub(super) fn is_slower(base: f64, baseline: &LoadBaseline) -> bool {
     base + NOISE > UNUSUAL * (baseline.latency() + NOISE)
 }

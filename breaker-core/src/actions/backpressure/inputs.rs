@@ -1,11 +1,17 @@
 //! The inputs of the limit algorithm, and the learned state that replicas and agents hand over.
 
-use super::Demand;
+use super::{Capacity, Demand};
 
 /// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
 /// (the latency without queueing). For example, a base latency of 1 s allows 0.55 s of queueing.
 const DELAY_SHARE: f64 = 0.3;
 const DELAY: f64 = 0.25;
+
+/// A full backend needs this many queued requests for each agent and endpoint, even if all requests cost the same.
+const SPARE_REQUESTS: f64 = 0.7;
+
+/// Those requests must last this many seconds, because a slot takes time to reach the next request.
+const LEAST_DELAY: f64 = 0.02;
 
 /// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
 /// This applies even if clients want faster responses, because a shorter queue would leave the
@@ -35,6 +41,8 @@ pub struct Estimates {
     pub proven_at_base: f64,
     /// The backend's steady state, if it was seen before the limit began.
     pub normal: Option<Normal>,
+    /// The backend's capacity, if an overload has shown it.
+    pub capacity: Option<Capacity>,
 }
 
 /// A backend's steady state.
@@ -89,6 +97,10 @@ pub struct LimitInputs {
     pub endpoints_down: (u32, u32),
     /// Whether the backend's breaker is open.
     pub is_down: bool,
+    /// Whether a drill is running for the backend's service.
+    pub in_drill: bool,
+    /// Whether a [cap](super::Cap) applies. The capped requests then occupy workers that the limit does not count.
+    pub is_capped: bool,
     /// The share of the backend's traffic that an agent without a control plane expects to send, above 0
     /// and up to 1. The agent then assumes that the other agents' traffic resembles its own, and learns
     /// the limit of the whole fleet. `others` is ignored, and `leader` must not be set.
@@ -125,6 +137,15 @@ impl LimitInputs {
             .min(limit)
             .sqrt()
             * 1.5
+    }
+
+    /// Returns the shortest queueing delay that keeps the workers of a full backend busy.
+    /// That takes a few spare requests for each agent and endpoint, and more if the
+    /// logarithms of their latencies have a high `variance`.
+    pub(super) fn needed_delay(&self, base: f64, variance: f64, all: &Demand) -> f64 {
+        let spare = (all.agents + f64::from(self.endpoints)) * (SPARE_REQUESTS + 2.0 * variance);
+        let delay = (spare / all.answered.max(0.1)).max(LEAST_DELAY);
+        self.allowed(base).min(DELAY_SHARE * base + delay)
     }
 
     /// Returns how long requests may queue inside a backend whose latency without queueing is

@@ -3,8 +3,14 @@
 
 use super::{Demand, DemandTracker, LearnedState, demand::RANKS};
 
-/// The shortest time, in seconds, for which an excess request of a patient client may wait for a slot.
-const EXCESS_WAIT: f64 = 0.85;
+/// An agent's queue holds excess requests for as long as the backend needs for this many of the agent's
+/// requests, within [`BRIDGE`]. A shorter queue would run empty whenever arrivals pause by chance.
+const BRIDGED_REQUESTS: f64 = 3.0;
+const BRIDGE: [f64; 2] = [0.05, 0.85];
+
+/// In a sustained overload, agents queue at least this multiple of the requests that are certain to be
+/// served. The surplus keeps the backend busy, and must be larger if each agent has few requests.
+const QUEUED: f64 = 1.2;
 
 /// A backend falls behind if the demand exceeds its throughput by this factor, and the backlog is worth
 /// `BEHIND_BY` seconds of work. A fixed number of clients that each wait for a response cannot do that.
@@ -52,6 +58,12 @@ pub struct Grant {
     /// For each priority, the share of requests that can expect to be served if they wait in the
     /// agent's queue. This is below 1 only during a sustained overload.
     pub served: [f64; 4],
+    /// For each priority, the share of requests that are rejected on arrival unless a slot is free. This
+    /// is above 0 only during a sustained overload.
+    pub rejected: [f64; 4],
+    /// The seconds for which the queue must hold excess requests to keep the backend busy. Older control
+    /// planes do not send it.
+    pub bridge: Option<f64>,
     /// The requests per second that the agent may send beyond its concurrency limit, to detect when
     /// an unresponsive backend recovers.
     pub probes: f64,
@@ -80,7 +92,7 @@ impl Grant {
     /// because the queue must then bridge the gaps between arrivals to keep the backend busy.
     pub fn excess_wait(&self, priority: usize) -> f64 {
         let rejected = (1.0 - self.served[priority]).clamp(0.2, 0.6);
-        let wait = (EXCESS_WAIT + self.base / 4.0) * 0.6 / rejected;
+        let wait = (self.bridge.unwrap_or(BRIDGE[1]) + self.base / 4.0) * 0.6 / rejected;
         self.spare_time()
             .map_or(wait, |spare| wait.min(0.75 * spare))
     }
@@ -105,6 +117,8 @@ impl Limit {
         // fill the free slots within one response time (at least one second).
         let within = self.latency.max(1.0);
         let rate = all.answered + (places - all.in_flight) / within;
+        let gap = all.agents.max(1.0) / all.answered.max(0.1);
+        let queued = self.capacity * (QUEUED + gap.sqrt());
         let by_priority =
             |shares: [f64; RANKS]| std::array::from_fn(|priority| shares[meter.rank(priority)]);
         Grant {
@@ -112,6 +126,8 @@ impl Limit {
             reserve: self.reserve,
             chance: by_priority(fill(rate, &all.wanted)),
             served: by_priority(fill(self.capacity, &all.wanted)),
+            rejected: by_priority(fill(queued, &all.wanted)).map(|share| 1.0 - share),
+            bridge: Some((BRIDGED_REQUESTS * gap).clamp(BRIDGE[0], BRIDGE[1])),
             probes: self.probes / all.agents.max(1.0),
             latency: self.latency,
             base: self.memory.base,

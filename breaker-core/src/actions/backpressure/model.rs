@@ -69,6 +69,9 @@ pub(super) const SHARED: Changes = Changes {
 /// is high because a slowdown usually develops over several measurements.
 const CHANGES_AGAIN: f32 = 0.45;
 
+/// The probability that a backend has as many workers as in its last overload.
+const UNCHANGED: f32 = 0.7;
+
 /// The exponent that sets how sharply the modelled latency starts to rise as a backend fills up. A
 /// higher exponent gives a sharper bend. The rise is gradual because requests start to wait before
 /// all of the backend's workers are busy.
@@ -109,8 +112,13 @@ pub(super) struct Model {
 impl Model {
     /// Creates a model of a backend's capacity. The model starts from `estimate` if that includes
     /// the number of parallel workers. Otherwise it starts from the backend's normal behaviour
-    /// (`baseline`) and the current request `rate`.
-    pub(super) fn new(baseline: &LoadBaseline, estimate: Estimate, rate: f64) -> Self {
+    /// (`baseline`), the current request `rate`, and the workers that are `remembered` from an earlier overload.
+    pub(super) fn new(
+        baseline: &LoadBaseline,
+        estimate: Estimate,
+        rate: f64,
+        remembered: Option<f64>,
+    ) -> Self {
         let latency = baseline.latency().max(LEAST_BASE);
         // Choose the weight for capacity estimates that contradict the backend's normal behaviour,
         // by assuming a lower latency or fewer parallel workers. Such estimates count as unlikely
@@ -140,8 +148,14 @@ impl Model {
             })
         };
         let is_known = estimate.workers > 0.0;
+        let near = |workers: f64| {
+            distribution::<WORKERS>(|at| near_one(workers_at(at) / workers.max(LEAST_WORKERS)))
+        };
         let workers = if is_known {
-            distribution(|at| near_one(workers_at(at) / estimate.workers.max(LEAST_WORKERS)))
+            near(estimate.workers)
+        } else if let Some(same) = remembered.map(near) {
+            let other = any_workers(unlikely);
+            std::array::from_fn(|at| UNCHANGED * same[at] + (1.0 - UNCHANGED) * other[at])
         } else {
             any_workers(unlikely)
         };
@@ -205,7 +219,7 @@ impl Model {
     /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
     pub(super) fn doubt_queue(&mut self, baseline: &LoadBaseline, cohort: &Cohort) {
         let baseline = baseline.with(cohort.latency, cohort.in_flight);
-        let other = Self::new(&baseline, Estimate::default(), 0.0).cells;
+        let other = Self::new(&baseline, Estimate::default(), 0.0, None).cells;
         for (cell, other) in self.cells.iter_mut().flatten().zip(other.iter().flatten()) {
             *cell += (other - *cell) / 6.0;
         }

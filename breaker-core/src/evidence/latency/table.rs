@@ -92,6 +92,25 @@ impl Table {
             .is_some_and(NormalLatency::looks_like_waiting)
     }
 
+    /// Restores the baseline of each kind of request that looks like a long poll, and did not in the table
+    /// `before`.
+    pub fn keep_ordinary_kinds(&mut self, before: &Self) {
+        for entry in &mut self.0 {
+            if let Some((normal, basis)) = Self::becomes_long_poll(entry, before) {
+                (entry.1, entry.2) = (normal, basis);
+            }
+        }
+    }
+
+    fn becomes_long_poll(
+        (key, normal, _): &(Key, NormalLatency, Basis),
+        before: &Self,
+    ) -> Option<(NormalLatency, Basis)> {
+        let is_waiting = key.scope() == Scope::Kind && normal.looks_like_waiting();
+        let earlier = is_waiting.then(|| before.entry(*key))?;
+        earlier.filter(|(normal, basis)| *basis != Basis::Few && !normal.looks_like_waiting())
+    }
+
     /// Returns whether the responses so far show that a kind of request always takes a while.
     pub fn is_long_work(&self, kind: Key) -> bool {
         self.so_far(kind)

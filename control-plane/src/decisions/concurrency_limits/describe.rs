@@ -3,7 +3,8 @@
 //! Every viewer can read these words, and a request's path or address can be personal data. Requests
 //! are therefore named only by their method and route, and no text from an agent is shown.
 
-use breaker_core::explain;
+use breaker_core::{backpressure::Capacity, explain};
+use rampmeter_api::convert::timestamp;
 
 use super::pool::Pool;
 use crate::state::config::ActiveConfig;
@@ -26,6 +27,40 @@ pub(super) fn limit(pool: &Pool, fleet: &ActiveConfig) -> Option<String> {
         None => "; the backend's capacity has not been estimated yet".to_owned(),
     };
     Some(explain::limit(&limit) + &heavy.unwrap_or_default() + &basis)
+}
+
+/// Describes the capacity that an overload has shown, and what it means for the present endpoints.
+pub(super) fn capacity(pool: &Pool) -> Option<String> {
+    let (then, now) = (pool.algorithm.capacity()?, pool.capacity()?);
+    let mut text = format!(
+        "Its capacity was measured {}: {:.0} requests/s, with about {:.0} in parallel",
+        measurement(&then),
+        then.rate.max(1.0),
+        then.workers.max(1.0)
+    );
+    if then.is_shared {
+        text.push_str(". More endpoints do not raise it, because they share a bottleneck");
+    } else if then.endpoints != now.endpoints {
+        text.push_str(&format!(
+            ". The number of endpoints has since changed from {} to {}, so {:.0} requests/s are expected",
+            then.endpoints,
+            now.endpoints,
+            now.rate.max(1.0)
+        ));
+    }
+    Some(text + ".")
+}
+
+/// Says how and when a capacity was measured, such as "in a drill on 2027-01-05 at 14:30 UTC".
+pub(crate) fn measurement(capacity: &Capacity) -> String {
+    let source = if capacity.in_drill {
+        "a drill"
+    } else {
+        "an overload"
+    };
+    let time = timestamp(capacity.time).to_string();
+    let [day, minute] = [0..10, 11..16].map(|part| time.get(part).unwrap_or_default());
+    format!("in {source} on {day} at {minute} UTC")
 }
 
 /// Describes the cap on a client, URL or route, if there is one.

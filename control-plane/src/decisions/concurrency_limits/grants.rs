@@ -101,6 +101,7 @@ fn is_alike(a: &Grant, b: &Grant) -> bool {
         .into_iter()
         .chain(grant.chance)
         .chain(grant.served)
+        .chain(grant.rejected)
     };
     figures(a)
         .zip(figures(b))

@@ -5,12 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::{
     BackendName, Timestamp,
     backpressure::{
-        Bulkhead, Cap, Estimates, Holders, LearnedState, Limit, LimitAlgorithm, LimitInputs, Step,
+        Bulkhead, Cap, Capacity, Estimates, Holders, LearnedState, Limit, LimitAlgorithm,
+        LimitInputs, Step,
     },
     breaker::StateName,
     report_requests::pace::hot_reports,
     reporting::CALM,
     rules::{Exception, Mechanism},
+    steering::DrillState,
 };
 use rampmeter_api::v1;
 
@@ -52,6 +54,8 @@ pub(super) struct Pool {
     /// The group of the URL that takes more than half of the backend's time, with the URL's share.
     pub(super) heavy_url: Option<(u32, f64)>,
     pub(super) limit: Option<Limit>,
+    /// The latest number of endpoints that agents have reported, or 0. It is kept only where it scales something.
+    endpoints: u32,
     pub(super) bulkhead: Bulkhead,
     /// The cap on a client or route.
     pub(super) cap: Option<Cap>,
@@ -269,7 +273,14 @@ impl Pool {
         terms.confirmed = measured.longest.0[1].map(|wait| wait.as_secs_f64());
         let [most_down, confirmed_down] = measured.endpoints_down.0;
         terms.endpoints_down = confirmed_down.or(most_down).unwrap_or_default();
-        terms.endpoints = self.limit.map_or(0, |_| measured.median_endpoints());
+        if self.limit.is_some() || self.algorithm.capacity().is_some() {
+            terms.endpoints = measured.median_endpoints();
+            self.endpoints = Some(terms.endpoints)
+                .filter(|count| *count > 0)
+                .unwrap_or(self.endpoints);
+        }
+        terms.is_capped = self.cap.is_some();
+        terms.in_drill = self.limit.is_some() && has_drill(ctx, name);
         terms.target = config::tuning(ctx, name)
             .latency_target
             .map(|target| target.as_secs_f64());
@@ -347,6 +358,11 @@ impl Pool {
         (self.capped).take_if(|one| self.cap.is_none_or(|cap| cap.key != one.key));
     }
 
+    /// Returns the measured capacity, scaled to the present number of endpoints.
+    pub(super) fn capacity(&self) -> Option<Capacity> {
+        Some(self.algorithm.capacity()?.with_endpoints(self.endpoints))
+    }
+
     /// Returns whether the backend has a limit or a cap.
     pub(super) const fn is_restricted(&self) -> bool {
         self.limit.is_some() || self.cap.is_some()
@@ -360,4 +376,12 @@ impl Pool {
                 || limit.demand.in_flight + 1.0 > limit.memory.places
         })
     }
+}
+
+fn has_drill(ctx: &dyn AggregationContext, name: &BackendName) -> bool {
+    let service = ctx.snapshots().services.get(name.service());
+    service.is_some_and(|seen| {
+        let drill = seen.steering.drill.as_ref();
+        drill.is_some_and(|drill| drill.state == DrillState::Running)
+    })
 }

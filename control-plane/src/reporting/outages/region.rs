@@ -177,7 +177,14 @@ async fn advance(
 fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, sign: Sign) -> Fate {
     let service = fleet.file.services.get_key_value(name.service());
     let planned = service.and_then(|(service, _)| {
-        what_if::service_loss(ctx, fleet, service, name.region(), false)?.now
+        what_if::service_loss(
+            ctx,
+            fleet,
+            service,
+            name.region(),
+            what_if::Question::Outage,
+        )?
+        .now
     });
     let rates = ctx
         .snapshots()

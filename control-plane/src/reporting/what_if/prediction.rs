@@ -2,25 +2,40 @@
 //! services. It runs the real failover planner, so that predictions match what would happen, and
 //! does no I/O.
 
+use std::collections::BTreeMap;
+
 use breaker_core::{
     ByPriority, Plan, Priority, Timestamp,
+    backpressure::Capacity,
+    ids::RegionName,
     moves::Interchangeable,
     plan::{PlanInput, plan, whole},
 };
 use rampmeter_api::v1::{self, Fate, Survival};
+
+use crate::decisions::concurrency_limits::measurement;
 
 /// A predicted change in traffic is ignored as a rounding error if it is smaller than this fraction
 /// of the demand.
 const NOTHING: f64 = 0.005;
 
 /// Predicts the effect of losing `region` by planning with and without it. `obstacle` is the
-/// reason, if any, why the service's traffic would not fail over.
+/// reason, if any, why the service's traffic would not fail over. A `measured` capacity applies where
+/// none is configured.
 pub(super) fn predict(
     mut input: PlanInput,
+    measured: &BTreeMap<&RegionName, Capacity>,
     interchangeable: Interchangeable,
     region: &str,
     obstacle: Option<Fate>,
 ) -> v1::Prediction {
+    let mut sources = BTreeMap::new();
+    for (name, figures) in input.regions.iter_mut().filter(|(_, one)| !one.configured) {
+        if let Some(capacity) = measured.get(name) {
+            (figures.capacity, figures.configured) = (Some(capacity.rate), true);
+            sources.insert(name.to_string(), measurement(capacity));
+        }
+    }
     let [with, without] = [1.0, 0.0].map(|admission| {
         input
             .regions
@@ -53,6 +68,9 @@ pub(super) fn predict(
     let mut prediction = v1::Prediction::default();
     let mut unserved = shed(&without);
     prediction.destinations = destinations(&with, &without);
+    for to in &mut prediction.destinations {
+        to.capacity_measured = sources.remove(&to.region).unwrap_or_default();
+    }
     let fate = match obstacle {
         _ if affected.clone().next().is_none() => Fate::Unaffected,
         _ if affected.all(|(order, _)| order.iter().all(|name| !without.regions[name].takes())) => {
@@ -118,7 +136,8 @@ fn summary(prediction: &v1::Prediction, wanted: ByPriority, unserved: ByPriority
             None => "capacity unknown".to_owned(),
             Some(known) if is_unknown(to) => format!("capacity unknown beyond {known}"),
             Some(known) if to.capacity_learned => format!("learned capacity {known}"),
-            Some(known) => format!("capacity {known}"),
+            Some(known) if to.capacity_measured.is_empty() => format!("capacity {known}"),
+            Some(known) => format!("capacity {known} as measured {}", to.capacity_measured),
         };
         format!(
             "{} gets {}/s, {capacity}",
@@ -285,14 +304,53 @@ mod tests {
     /// Predicts the loss of `region` for a service with 10 CRITICAL and 30 LOW requests per second
     /// that prefer east.
     fn lose(region: &str, west: RegionInput, obstacle: Option<Fate>) -> v1::Prediction {
+        predict(
+            input(west),
+            &BTreeMap::new(),
+            Interchangeable::default(),
+            region,
+            obstacle,
+        )
+    }
+
+    fn input(west: RegionInput) -> PlanInput {
         let order = ["east", "west"].map(|name| RegionName::new(name).unwrap());
-        let input = PlanInput {
+        PlanInput {
             regions: order.clone().into_iter().zip([WELL, west]).collect(),
             origins: [(order.into(), ByPriority([10.0, 0.0, 0.0, 30.0]))].into(),
             target_utilization: 0.8,
             failback_per_second: f64::INFINITY,
+        }
+    }
+
+    #[test]
+    fn a_measured_capacity_applies_with_its_source_unless_one_is_configured() {
+        let (name, mut capacity) = (RegionName::new("west").unwrap(), Capacity::default());
+        (capacity.rate, capacity.in_drill) = (60.0, true);
+        capacity.time = Timestamp::from_millis(90_000_000);
+        let measured = BTreeMap::from([(&name, capacity)]);
+        let configured = RegionInput {
+            capacity: Some(50.0),
+            configured: true,
+            ..WELL
         };
-        predict(input, Interchangeable::default(), region, obstacle)
+        let summaries = [WELL, configured].map(|west| {
+            predict(
+                input(west),
+                &measured,
+                Interchangeable::default(),
+                "east",
+                None,
+            )
+            .summary
+        });
+        assert_eq!(
+            summaries,
+            [
+                "west gets 40/s, capacity 60 as measured in a drill on 1970-01-02 at 01:00 UTC",
+                "west gets 40/s, capacity 50"
+            ]
+        );
     }
 
     #[test]

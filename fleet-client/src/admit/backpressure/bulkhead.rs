@@ -107,6 +107,9 @@ impl Backend {
             {
                 let held = Held::new(1.0, now.since(*sent).as_secs_f64());
                 holders.all += held;
+                holders
+                    .clients
+                    .extend(Some(keys[0]).filter(|client| *client != 0));
                 for key in keys.iter().filter(|key| **key != 0) {
                     *holders.by_key.entry(*key).or_default() += held;
                 }

@@ -165,7 +165,7 @@ impl Queue {
         let is_patient = self.settings.load().timeout.is_some();
         sub_queues.grant = grant;
         if let Some(grant) = sub_queues.grant.as_mut().filter(|_| is_patient) {
-            grant.served = [1.0; 4];
+            (grant.served, grant.rejected) = ([1.0; 4], [0.0; 4]);
         }
         sub_queues.clients_leave = grant.is_some()
             && now.since(Timestamp::from_millis(self.left_ms.load(Relaxed))) < NEWEST_FIRST_FOR;

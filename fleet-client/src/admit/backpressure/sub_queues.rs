@@ -80,10 +80,18 @@ impl SubQueues {
         self.len() - self.asleep.len() as u32
     }
 
+    /// Queues a request, or rejects it at once if the backend has no capacity for it.
     pub(super) fn add(&mut self, entry: &Arc<Entry>) {
-        self.counts[entry.key.0.priority as usize] += 1;
+        let line = entry.key.0;
+        self.counts[line.priority as usize] += 1;
         self.bytes += entry.bytes;
         self.put_to_sleep(entry);
+        let rejected = self
+            .grant
+            .map_or(0.0, |grant| grant.rejected[line.priority as usize]);
+        if rejected > 0.0 && entry.luck >= self.weights.share_of(line, 1.0 - rejected) {
+            self.refuse(entry.key);
+        }
     }
 
     pub(super) fn put_to_sleep(&mut self, entry: &Arc<Entry>) {
@@ -296,6 +304,16 @@ mod tests {
             [critical, light, heavy, low].map(|entry| entry.is_refused.load(Relaxed)),
             [false, false, true, true]
         );
+    }
+
+    #[test]
+    fn a_request_that_will_not_be_served_is_rejected_on_arrival() {
+        let mut lines = overloaded();
+        lines.grant.as_mut().unwrap().rejected = [0.0, 0.4, 0.6, 1.0];
+        let is_refused = Priority::ALL
+            .map(|priority| join(&mut lines, priority, priority as u64, "/"))
+            .map(|entry| entry.is_refused.load(Relaxed));
+        assert_eq!((is_refused, lines.len()), ([false, false, true, true], 2));
     }
 
     #[test]

@@ -190,6 +190,14 @@ impl Weights {
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }
 
+    /// Returns the share of the sub-queue `line` that lies within the `share` of its priority's demand that
+    /// is served first. The result is below 0 or above 1 if none or all of the sub-queue does.
+    pub(super) fn share_of(&self, line: SubQueueId, share: f64) -> f64 {
+        let lines = &self.lines[line.priority as usize];
+        let lighter: f32 = lines[..line.weight].iter().sum();
+        f64::from((share as f32 * lines.iter().sum::<f32>() - lighter) / lines[line.weight])
+    }
+
     /// Records that the backend spent `seconds` on a request, given the hashes of its client and URL.
     pub(super) fn spent(&mut self, client: u64, url: u64, seconds: f32) {
         let took = &mut self.took[index(client)];

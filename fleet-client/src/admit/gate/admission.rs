@@ -305,7 +305,11 @@ impl Admission<'_> {
         shuts: u32,
         trial: Option<Arc<Lease>>,
     ) -> Permit {
-        let handling = shard.shared.handling(&self.info.kind);
+        let is_capped = shard.shared.cap.share_for(self.info).is_some();
+        let handling = match shard.shared.handling(&self.info.kind) {
+            Handling::LongPoll if is_capped => Handling::ExcessPoll,
+            handling => handling,
+        };
         let waits = handling == Handling::Ordinary;
         let takes_slot = handling != Handling::LongPoll;
         if waits {
@@ -348,7 +352,7 @@ impl Admission<'_> {
             counted: false,
             info: *self.info,
         }));
-        if shard.shared.cap.share_for(self.info).is_some() {
+        if is_capped {
             permit.track();
         }
         permit

@@ -74,7 +74,7 @@ impl Baselines {
         self.table.store(Arc::new(table));
     }
 
-    pub(super) fn table(&self) -> Guard<Arc<Table>> {
+    pub(crate) fn table(&self) -> Guard<Arc<Table>> {
         self.table.load()
     }
 

@@ -5,7 +5,8 @@
 //! ask to wait is a long poll only beside ordinary requests, which still reveal a hang or a queue.
 //!
 //! Any client can give a hint. While a limit is active, only about as many undeclared long polls
-//! may pass it as the backend carried without a limit.
+//! may pass it as the backend carried without a limit. No ordinary kind of request becomes a long poll
+//! while requests accumulate.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
@@ -42,8 +43,8 @@ const FADES: f32 = 63.0 / 64.0;
 pub(crate) enum Handling {
     Ordinary,
     LongPoll,
-    /// A long poll in excess of those that may pass the limit. It is admitted like an ordinary
-    /// request, and gives its slot back once it has waited for a second.
+    /// A long poll in excess of those that may pass the limit. It takes a slot like an ordinary
+    /// request, but is not timed.
     ExcessPoll,
 }
 
@@ -98,10 +99,18 @@ pub(crate) struct PollAverages {
     ordinary: f32,
     patient: f32,
     waiting: f32,
+    /// The usual number of requests that wait for the backend, including long polls.
+    pending: f32,
+    are_accumulating: bool,
     at: Option<Timestamp>,
 }
 
 impl PollAverages {
+    /// Returns whether more requests wait for the backend than usual. A queue then looks like long polls.
+    pub(crate) const fn are_requests_accumulating(&self) -> bool {
+        self.are_accumulating
+    }
+
     pub(crate) fn learn(&mut self, shared: &SharedState, samples: &[Sample], now: Timestamp) {
         for sample in samples {
             let hint = sample.class.wait_hint();
@@ -113,10 +122,15 @@ impl PollAverages {
         }
         let polls = &shared.long_polls;
         let before = self.at.replace(now);
+        let pending = (polls.waiting.load(Relaxed) + shared.learned_slots.in_flight()) as f32;
+        self.are_accumulating =
+            shared.has_learned_limit() || pending > ALLOWED_FACTOR * self.pending + 1.0;
         if !shared.has_learned_limit() {
             let passed = before.map_or(USUAL_SPAN, |at| now.since(at).as_secs_f32());
             let change = polls.waiting.load(Relaxed) as f32 - self.waiting;
-            self.waiting += change * (passed / USUAL_SPAN).min(1.0);
+            let weight = (passed / USUAL_SPAN).min(1.0);
+            self.waiting += change * weight;
+            self.pending += (pending - self.pending) * weight;
         }
         // Check before storing, because an unnecessary write would slow down other cores.
         let usual = self.waiting.round() as u32;

@@ -62,12 +62,8 @@ impl Permit {
     /// Returns the total wait at which the caller should check again, or `None` if no further check
     /// is needed.
     pub fn owed_for(&self, owed: Duration) -> Option<Duration> {
-        if self.is_long_poll() {
-            self.give_back_place();
-            return None;
-        }
         self.track();
-        if self.waited.get() == Waited::TooLong || self.is_straggler() {
+        if self.is_long_poll() || self.waited.get() == Waited::TooLong || self.is_straggler() {
             return None;
         }
         match self.shard.shared.slow_calls() {

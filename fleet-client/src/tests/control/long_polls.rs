@@ -87,6 +87,27 @@ fn a_get_without_a_hint_is_recognised_by_its_latencies_beside_prompt_requests() 
 }
 
 #[test]
+fn a_quick_get_does_not_become_a_long_poll_while_requests_accumulate() {
+    let (query, page) = (get("/query"), get("/page"));
+    let is_long_poll = |limit| {
+        let mut rig = taught(&[(query, millis(50)), (page, millis(20))]);
+        let shared = rig.backend_state().backend.shared.clone();
+        let requests = [(query, 100), (query, 2000), (query, 6000), (page, 20)];
+        // After ten minutes, the slow responses become the baseline.
+        for (info, ms) in (0..180).flat_map(|_| requests) {
+            shared.learned_slots.set_limit(limit);
+            let mut permit = rig.info(&info).expect("admitted");
+            permit.answered(millis(ms));
+            permit.finish(OutcomeClass::Success, None);
+            rig.pass(millis(1000));
+        }
+        shared.learned_slots.set_limit(None);
+        rig.info(&query).expect("admitted").is_long_poll()
+    };
+    assert_eq!([None, Some(100)].map(is_long_poll), [true, false]);
+}
+
+#[test]
 fn the_usual_long_polls_pass_a_full_limit_but_a_flood_of_them_does_not() {
     let poll = get("/rooms/7/poll");
     let mut rig = Rig::new();

@@ -4,6 +4,7 @@ use super::{LimitAlgorithm, NEAR, QUICK, SPARE};
 use crate::{
     backpressure::{
         Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+        capacity::DIFFERS,
         cohorts::{Cohort, NOISE},
         model::{Model, SHARED, WHOLE},
         throughput::LOSING,
@@ -74,7 +75,9 @@ impl LimitAlgorithm {
                 let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
                 let most = wanted.max(self.generous(all, terms));
                 let higher = ideal.min(most).min(self.failures.ceiling()).max(limit);
-                let weight = if self.phase.has_seen_queue() {
+                // A remembered capacity that is too low is corrected at once.
+                let is_wrong = self.is_guessed && higher > DIFFERS * limit;
+                let weight = if self.phase.has_seen_queue() && !is_wrong {
                     seconds / RISES_WITHIN
                 } else {
                     1.0
@@ -82,6 +85,26 @@ impl LimitAlgorithm {
                 towards(higher, weight)
             }
         };
+    }
+
+    /// Stops refilling the generous limit of a slow backend while its requests are overdue. If they wait in a
+    /// queue, more requests would only wait behind them. If the backend has merely slowed down further, their
+    /// responses raise the limit again.
+    pub(super) fn follow_overdue(&mut self, latency: f64, all: &Demand, terms: &LimitInputs) {
+        let bearable = self.backend.base + self.allowed(terms);
+        if self.phase == Phase::Precaution
+            && self.model.is_some()
+            && latency > bearable.max(self.last.latency)
+            && self.is_reached(all)
+            && !self.throughput.are_long_running()
+        {
+            let normal = 2.0 * self.baseline.in_flight() + NO_QUEUE_IN_FLIGHT;
+            let cleared = (all.answered * bearable)
+                .max(normal)
+                .max(self.last.in_flight);
+            let limit = self.concurrency.min(cleared + terms.idle_slots(cleared));
+            self.set_limit(Adjustment::To(limit), all, terms);
+        }
     }
 
     /// Scales what has been learned when the number of endpoints changes, or the share of the
@@ -124,6 +147,10 @@ impl LimitAlgorithm {
         let adjustment = if self.is_steady(corrected.latency, terms) {
             self.baseline
                 .learn(&cohort, self.throughput.responses(all), seconds);
+            if corrected.latency < DIFFERS * self.baseline.latency() {
+                self.memory
+                    .note_served(corrected.in_flight, self.throughput.responses(all), terms);
+            }
             self.model = None;
             self.backend.base = self.baseline.latency();
             self.backend.workers = 0.0;
@@ -157,15 +184,27 @@ impl LimitAlgorithm {
         let is_limited = self.phase != Phase::Off;
 
         let in_flight = cohort.in_flight;
-        let model = self
-            .model
-            .get_or_insert_with(|| Box::new(Model::new(&self.baseline, self.backend, all.rate())));
+        let remembered = self.remembered_workers(terms);
+        let model = self.model.get_or_insert_with(|| {
+            Box::new(Model::new(
+                &self.baseline,
+                self.backend,
+                all.rate(),
+                remembered,
+            ))
+        });
         let is_shared = terms.is_partial && self.phase.has_seen_queue();
         model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
         self.backend = model.estimate();
-        let longest = self.throughput.longest_safe_delay();
+        // A longer queue leaves room for an estimate that is too low, until the backend is known to be full.
+        let is_known = self.overload.is_sustained || self.is_guessed;
+        let (longest, variance) = (self.throughput.longest_safe_delay(), self.baseline.variance);
+        let delay = |base| {
+            let needed = is_known.then(|| terms.needed_delay(base, variance, all));
+            needed.unwrap_or_else(|| terms.allowed(base)).min(longest)
+        };
         let [least, most] = model
-            .ideal_limit(BETWEEN, |base| terms.allowed(base).min(longest))
+            .ideal_limit(BETWEEN, delay)
             .map(|ideal| ideal + terms.idle_slots(ideal));
 
         // The model may mistake a hidden queue for a slowdown, but the fast responses rule that out.
@@ -178,8 +217,8 @@ impl LimitAlgorithm {
             self.note_queue();
             // More requests were in flight than a test would send, so that test is not needed. The
             // factor is above the test's own, because a gradual slowdown also looks like a queue.
-            if in_flight > 1.8 * most {
-                self.tests.prove_full(self.backend.base);
+            if in_flight > 1.8 * most || self.tests.has_kept_throughput(&cohort) {
+                self.tests.prove_full(self.backend.base, self.at);
             }
         } else if !is_limited && !has_queue {
             self.baseline.adapt(&cohort, seconds);
@@ -195,7 +234,9 @@ impl LimitAlgorithm {
                 in_flight,
             }
         } else {
-            let doubles = !has_queue && !self.phase.has_seen_queue();
+            let is_expected =
+                self.is_guessed && remembered.is_some_and(|workers| in_flight < workers);
+            let doubles = !has_queue && !self.phase.has_seen_queue() && !is_expected;
             Adjustment::Raise {
                 ideal: least.max(f64::from(doubles) * 2.0 * in_flight) + long_running,
                 in_flight,

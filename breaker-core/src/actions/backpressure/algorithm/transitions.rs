@@ -97,7 +97,13 @@ impl LimitAlgorithm {
     /// Leaves [`Phase::Limiting`] for a capacity test, if one is due and requests are waiting for a
     /// limit that has taken full effect.
     pub(super) fn start_test(&mut self, passed: f64, all: &Demand, terms: &LimitInputs) {
-        let is_settled = NEAR * self.last.in_flight.max(all.in_flight) < self.concurrency;
+        if NEAR * all.in_flight >= self.concurrency {
+            self.tests.exceeded_at = self.at;
+        }
+        // The latest cohort must have been sent at this limit. Otherwise the limit itself is still untested.
+        let is_settled = NEAR * self.last.in_flight.max(all.in_flight) < self.concurrency
+            && self.last.began > self.tests.exceeded_at
+            && self.last.in_flight > NEAR * (self.concurrency - terms.idle_slots(self.concurrency));
         if self.phase == Phase::Limiting
             && is_settled
             && (self.overload.is_sustained || all.waiting > all.answered / 2.0)
@@ -105,15 +111,28 @@ impl LimitAlgorithm {
             && let Some(model) = &mut self.model
             && let Some(test) = self
                 .tests
-                .due(self.backend, &self.baseline, terms.unix, passed)
+                .due(self.backend, &self.baseline, terms.unix, passed, self.at)
+            // A remembered capacity leaves no reason to suspect that the backend has fewer workers.
+            && !(self.is_guessed && test == Phase::TestingLower)
             && Mechanism::CapacityTests.decides()
         {
             self.phase = test;
             let bearable = terms
                 .patience
-                .map(|timeout| NEAR * timeout / self.last.latency);
-            self.tests
-                .start(test, self.concurrency, self.backend, bearable, self.at);
+                .map_or(f64::INFINITY, |timeout| NEAR * timeout / self.last.latency);
+            // A remembered capacity is probably right, so its test risks only a short queue.
+            let most = if self.is_guessed {
+                NEAR.recip()
+            } else {
+                f64::INFINITY
+            };
+            self.tests.start(
+                test,
+                self.concurrency,
+                self.backend,
+                bearable.min(most),
+                self.at,
+            );
             if test == Phase::TestingHigher {
                 model.doubt_queue(&self.baseline, &self.last);
             }
@@ -145,10 +164,9 @@ impl LimitAlgorithm {
         let has_queue = self.last.is_wasted() || NEAR * self.last.in_flight > self.backend.workers;
         if self.phase == Phase::TestingHigher && !has_queue {
             self.set_limit(Adjustment::AtLeast(self.learned(1.0).places), all, terms);
-            self.tests = CapacityTests::default();
-            self.phase = Phase::Precaution;
+            (self.tests, self.phase) = (CapacityTests::default(), Phase::Precaution);
         } else {
-            self.tests.prove_full(self.backend.base);
+            self.tests.prove_full(self.backend.base, self.at);
             self.phase = Phase::Limiting;
         }
     }
@@ -172,12 +190,16 @@ impl LimitAlgorithm {
                 .is_some_and(|target| self.last.latency > target);
         let piles_up = all.in_flight > self.concurrency / 2.0
             || (all.in_flight > NO_QUEUE_IN_FLIGHT && is_too_late);
-        let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency;
         if self.phase == Phase::Off {
             is_late && piles_up
         } else {
-            (is_late && piles_up) || is_reached
+            (is_late && piles_up) || self.is_reached(all)
         }
+    }
+
+    /// Returns whether the requests in flight have about reached the limit.
+    pub(super) fn is_reached(&self, all: &Demand) -> bool {
+        all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency
     }
 
     /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.

@@ -161,6 +161,9 @@ pub(super) async fn explain(
     }
     text.push_str(&endpoint_drains::sentences(plane, name));
     text.push_str(&weights::sentences(plane, fleet, name));
+    if let Some(capacity) = plane.concurrency_limits().explain_capacity(name) {
+        text.push_str(&format!(" {capacity}"));
+    }
     Ok(v1::ExplainBackendResponse {
         summary: text,
         backend,

@@ -40,8 +40,12 @@ pub(super) fn backend(
     if backend.state_time.is_none_or(|t| t.seconds == 0) {
         backend.state_time = Some(timestamp(fleet.since(name)));
     }
-    backend.capacity_per_second =
-        services::capacity(plane, name, plane.shared_resources().capacity(configured));
+    let measured = || Some(plane.concurrency_limits().capacity(name)?.rate);
+    let capacity = plane
+        .shared_resources()
+        .capacity(configured)
+        .or_else(measured);
+    backend.capacity_per_second = services::capacity(plane, name, capacity);
     backend.drain = services::drain_of(plane, name);
     backend.mix = seen.as_ref().map(|s| s.figures.directed.into());
     let figures = seen.as_ref().map(|s| &s.figures);
