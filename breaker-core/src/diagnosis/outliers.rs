@@ -1,4 +1,4 @@
-//! Cuts a breaker's evidence by URL, path prefix, client and endpoint, to [locate](super::locate) its
+//! Cuts a breaker's evidence by URL, path prefix, client and endpoint, to locate its
 //! fault. One broken URL or one dead instance says nothing about a backend's other traffic.
 
 mod endpoint;
