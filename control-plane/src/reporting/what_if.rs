@@ -196,7 +196,7 @@ pub(crate) fn service_loss(
     let now = ctx.what_if().demand(name);
     let peak = Some(demand::peak(ctx.journal(), name))
         .filter(|peak| demand::total(peak) > demand::total(&now));
-    // A measured capacity may be outdated, so it is no reason to refuse a drain, and no fact about an outage.
+    // A measured capacity may be outdated, so drains and outage records do not use it.
     let measured = service
         .backends
         .iter()

@@ -10,7 +10,7 @@ const DELAY: f64 = 0.25;
 /// A full backend needs this many queued requests for each agent and endpoint, even if all requests cost the same.
 const SPARE_REQUESTS: f64 = 0.7;
 
-/// Those requests must last this many seconds, because a slot takes time to reach the next request.
+/// The queue must hold at least this many seconds of work, because a free slot takes time to reach the next request.
 const LEAST_DELAY: f64 = 0.02;
 
 /// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
