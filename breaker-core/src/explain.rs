@@ -102,7 +102,11 @@ pub fn queue(queue: &QueueState) -> String {
 
 /// Describes a backend's current and baseline latency, and how long clients wait before giving up.
 pub fn waits(queue: &QueueState) -> String {
-    let mut text = format!("responses take {}", seconds(queue.latency));
+    let mut text = if queue.latency > 0.0 {
+        format!("responses take {}", seconds(queue.latency))
+    } else {
+        "too few responses have arrived to measure the latency".to_owned()
+    };
     if queue.usual > 0.0 {
         let _ = write!(text, " (normally {})", seconds(queue.usual));
     }

@@ -6,7 +6,11 @@
 mod moved;
 mod suspects;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use breaker_core::{
     BackendName, Timestamp,
@@ -20,7 +24,7 @@ pub(crate) use self::moved::MovedKinds;
 use self::{moved::Moves, suspects::Suspects};
 use crate::{
     aggregation::traffic::traced::Traced,
-    decisions::DecisionContext,
+    decisions::{DecisionContext, learned::SAVED_WITHIN},
     state::{config::ActiveConfig, events, shutdown::pause},
 };
 
@@ -86,11 +90,16 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 }
 
 impl Backends {
-    /// Adopts another replica's moves wherever this one has missed a change.
+    /// Adopts the saved moves wherever this one has missed a change, or has judged differently.
     fn adopt(&mut self, restored: BTreeMap<BackendName, Moves>, now: Timestamp) {
         for (name, copy) in restored {
             let known = self.known.entry(name).or_default();
-            if copy.changed > known.changed + SAME_WITHIN {
+            let kinds = |moves: &[Move]| BTreeSet::from_iter(moves.iter().map(|one| one.kind));
+            // A test changes both lists at the same time, so their ages cannot show an earlier difference.
+            let differs = copy.changed + SAME_WITHIN >= known.changed
+                && now.since(known.changed) > SAVED_WITHIN
+                && kinds(&copy.list) != kinds(known.kinds.moves());
+            if differs || copy.changed > known.changed + SAME_WITHIN {
                 known.kinds.adopt(copy.list, now);
                 known.changed = copy.changed;
             }

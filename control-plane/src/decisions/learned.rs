@@ -3,6 +3,7 @@
 //! Every replica learns limits, capacities, ejections, moved kinds of request and spent quotas from the agents' reports. A
 //! replica that has missed reports cannot learn the same, because a protection hides the fault that caused it.
 //! The senior replica therefore saves each topic whenever it changes, and the others merge what it saves.
+//! Another replica saves only a decision that the senior one has missed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,6 +19,9 @@ const EVERY: Duration = Duration::from_millis(200);
 /// The shortest interval between two writes of a topic, and the further time for each byte of the last one.
 const SAVED_EVERY: Duration = Duration::from_secs(2);
 const FOR_EACH_BYTE: Duration = Duration::from_micros(20);
+
+/// The senior replica's record includes a change within this time, unless that replica has missed it.
+pub(super) const SAVED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The time in which the task that owns a topic takes in a record.
 const MERGED_WITHIN: Duration = Duration::from_secs(1);
@@ -36,6 +40,8 @@ struct Topic {
     save: fn(&dyn DecisionContext, &ActiveConfig) -> Vec<u8>,
     /// Merges another replica's state into this one's.
     restore: fn(&dyn DecisionContext, &ActiveConfig, &[u8]),
+    /// Returns when this replica last changed the state, if every replica decides on it by itself.
+    changed: Option<fn(&dyn DecisionContext) -> Timestamp>,
 }
 
 const TOPICS: [Topic; 5] = [
@@ -44,30 +50,35 @@ const TOPICS: [Topic; 5] = [
         lasts: false,
         save: |ctx, _| ctx.concurrency_limits().save(),
         restore: |ctx, fleet, body| ctx.concurrency_limits().restore(fleet, body),
+        changed: None,
     },
     Topic {
         name: "capacities",
         lasts: true,
         save: |ctx, _| ctx.concurrency_limits().save_capacities(),
         restore: |ctx, fleet, body| ctx.concurrency_limits().restore_capacities(fleet, body),
+        changed: None,
     },
     Topic {
         name: "ejections",
         lasts: false,
         save: |ctx, _| ctx.ejections().register(false),
         restore: |ctx, _, body| ctx.ejections().restore(body, ctx.clock().now()),
+        changed: None,
     },
     Topic {
         name: "kinds",
         lasts: false,
         save: |ctx, _| ctx.moved_kinds().save(),
         restore: |ctx, _, body| ctx.moved_kinds().restore(body),
+        changed: Some(|ctx| ctx.moved_kinds().changed()),
     },
     Topic {
         name: "quotas",
         lasts: true,
         save: |ctx, fleet| ctx.quotas().spent.save(fleet),
         restore: |ctx, fleet, body| ctx.quotas().spent.restore(fleet, body, ctx.clock().now()),
+        changed: None,
     },
 ];
 
@@ -132,10 +143,14 @@ impl Topic {
             .map_or(0, |record| record.body.len());
         let is_due =
             is_last || now.since(progress.saved) >= SAVED_EVERY + FOR_EACH_BYTE * bytes as u32;
+        let knows_more = self.changed.is_some_and(|changed| {
+            let at = changed(ctx);
+            at > progress.known && now.since(at) > SAVED_WITHIN
+        });
         if !is_due
             || now.since(progress.merged) < MERGED_WITHIN
             || isolation::is_isolated(ctx)
-            || !ctx.concurrency_limits().is_senior(ctx.name(), now)
+            || !(knows_more || ctx.concurrency_limits().is_senior(ctx.name(), now))
         {
             return;
         }

@@ -20,8 +20,9 @@ use crate::{
 };
 
 /// The seconds after the last fault within which traffic must have returned, and `status` must be calm. A
-/// trial may fail just before a fault ends, after which the breaker stays open for over a minute.
-pub(crate) const RETURNS_WITHIN: f64 = 95.0;
+/// trial may fail just before a fault ends. The breaker then stays open for up to 66 s, trials take a few
+/// seconds, the ramp takes 30 s, and the `LAST` seconds are measured.
+pub(crate) const RETURNS_WITHIN: f64 = 105.0;
 
 /// The last seconds of a scenario, whose requests show whether traffic has returned.
 const LAST: f64 = 5.0;
@@ -39,6 +40,8 @@ struct Status {
     fleet: v1::GetFleetResponse,
     /// Each backend's breaker, ejections and moved kinds of request.
     decisions: Vec<String>,
+    /// The most POPs for which one backend's breaker is open or half-open.
+    shut_pops: usize,
 }
 
 impl Invariants {
@@ -73,7 +76,12 @@ impl Invariants {
                 let breakers = backends
                     .iter()
                     .map(|one| format!("{}: {:?} {:?}", one.name, one.state(), one.version));
+                let shut_pops = backends.iter().map(|one| {
+                    let is_shut = |pop: &&v1::PopState| pop.state() != v1::BreakerState::Closed;
+                    one.pops.iter().filter(is_shut).count()
+                });
                 all.push(Status {
+                    shut_pops: shut_pops.max().unwrap_or(0),
                     fleet: fleet.into_inner(),
                     decisions: breakers.chain(replica.learned()).collect(),
                 });
@@ -162,7 +170,8 @@ impl Status {
         if !fleet.store_available {
             return Some("status says that the store is unavailable".to_owned());
         }
-        let is_closed = fleet.backends_open + fleet.backends_half_open == 0;
+        let is_closed =
+            fleet.backends_open + fleet.backends_half_open == 0 && self.shut_pops < world.pops;
         if is_calm(world) && !(is_closed && fleet.problems.is_empty()) {
             return Some(format!(
                 "status is not calm: {:?} {:?}",

@@ -29,6 +29,21 @@ fn generated_faults_violate_no_invariant_and_are_reproducible() {
 }
 
 #[test]
+fn a_region_that_hung_while_all_replicas_were_lost_gets_its_traffic_back() {
+    simulate("production:4093576360", None);
+}
+
+#[test]
+fn a_region_that_began_to_hang_without_a_store_is_left_after_the_store_returns() {
+    simulate("production:4093576255", None);
+}
+
+#[test]
+fn a_moved_url_that_the_senior_replica_has_missed_reaches_all_replicas() {
+    simulate("production:4093577023", None);
+}
+
+#[test]
 fn the_limit_of_three_replicas_is_that_of_one() {
     let one = score_after_event(&format!("cold {OVERLOAD}"));
     for event in ["replicas", "failover", "roll"] {

@@ -35,6 +35,10 @@ const SPARE: f64 = 1.0;
 /// without a response: for example, 2 per second after 2 s.
 const PROBES: f64 = 4.0;
 
+/// The lowest rate of probes per second. With fewer, the breaker would lack the evidence to open for a
+/// hung backend, and the limit would reject its writes for good.
+const LEAST_PROBES: f64 = 0.4;
+
 /// The factor by which a backend's real throughput may exceed its measured response rate, which
 /// lags behind while the concurrency limit rises.
 const RATE_LAG: f64 = 1.3;
@@ -182,6 +186,9 @@ impl LimitAlgorithm {
             cohort.latency = cohort.latency.min(confirmed);
             self.measure(cohort, &all, terms);
         }
+        if terms.own.in_flight <= 0.0 && self.last.is_outdated(now) {
+            self.last = Cohort::default();
+        }
         if self.throughput.refutes_queue(&all, self.concurrency) && Exception::LongRunning.decides()
         {
             self.forget_queue(&all, terms);
@@ -264,7 +271,7 @@ impl LimitAlgorithm {
     fn probes(&self, backend: Backend, silent: f64, all: &Demand) -> f64 {
         let half_as_many_again = self.concurrency / 2.0 / self.last.latency.max(SPARE);
         match backend {
-            Backend::Silent => PROBES / silent,
+            Backend::Silent => (PROBES / silent).max(LEAST_PROBES),
             _ if self.last.is_wasted() => half_as_many_again,
             Backend::Responding if has_collapsed(all.answered, self.baseline.rate()) => {
                 PROBES.min(half_as_many_again)

@@ -25,6 +25,9 @@ const LEAST_SIZE: f64 = 5.0;
 /// as long as it has waited so far.
 const UNANSWERED: f64 = 1.3;
 
+/// The seconds for which a wasted cohort counts after its end, if no request is in flight.
+const WASTED_COUNTS_FOR: f64 = 5.0;
+
 /// The number of 100 ms time steps for which request counts are kept, which covers two minutes.
 const KEPT: u64 = 1200;
 
@@ -109,6 +112,12 @@ impl Cohort {
     /// of the clients got no response.
     pub(super) fn is_wasted(&self) -> bool {
         self.in_vain > 0.9
+    }
+
+    /// Returns whether this cohort was wasted, and ended too long ago to describe the backend. Its high
+    /// latency would otherwise hold back the requests that could correct it.
+    pub(super) fn is_outdated(&self, now: f64) -> bool {
+        self.is_wasted() && now > self.began + self.latency + WASTED_COUNTS_FOR
     }
 }
 

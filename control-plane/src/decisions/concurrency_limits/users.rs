@@ -16,6 +16,10 @@ use super::{reported::Reported, seconds};
 /// response time replaces the remembered one. After the period, any new response time replaces it.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
+/// A wait below this tells nothing. Every reported response time is at least as long, because
+/// [speeds](breaker_core::backpressure::speed) include this offset.
+const LEAST_WITNESSED: Duration = Duration::from_millis(199);
+
 /// How long after its last report an agent still counts as using the backend.
 pub(super) const USES_FOR: Duration = Duration::from_secs(30);
 
@@ -112,9 +116,10 @@ impl Users {
                 sum.heard = Some(sum.heard.unwrap_or(now).min(now - lag));
                 waited = waited.max((now - lag).since(user.waits_since));
             }
-            // An agent without recent requests cannot confirm how long the backend takes to respond.
-            sum.longest
-                .extend((demand.agents > ACTIVE_FROM).then_some(waited));
+            // An agent without recent requests cannot confirm how long the backend takes to respond. Neither can
+            // one whose requests have all waited in its own queue, or have only just been sent.
+            let is_witness = demand.agents > ACTIVE_FROM && waited >= LEAST_WITNESSED;
+            sum.longest.extend(is_witness.then_some(waited));
             sum.endpoints_down.extend([user.endpoints_down]);
             if now.since(user.reported) < WITNESSED_FOR {
                 sum.holders.add(&user.holders);

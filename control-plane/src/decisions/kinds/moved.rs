@@ -32,6 +32,13 @@ impl MovedKinds {
             .unwrap_or_default()
     }
 
+    /// Returns when a kind last moved, returned or was tested at any backend.
+    pub(in crate::decisions) fn changed(&self) -> Timestamp {
+        let shown = self.shown.lock();
+        let times = shown.values().map(|moves| moves.changed);
+        times.max().unwrap_or_default()
+    }
+
     pub(super) fn show(&self, all: BTreeMap<BackendName, Moves>) {
         *self.shown.lock() = all;
     }

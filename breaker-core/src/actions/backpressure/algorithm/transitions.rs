@@ -12,6 +12,9 @@ use crate::{
 /// The concurrency limit is lifted after it has not been needed for this many seconds.
 const STAYS: f64 = 5.0;
 
+/// A limit is in use while more than this share of its slots is occupied on average.
+const USED: f64 = 0.25;
+
 /// If a backend sends no response for this many seconds and its clients keep waiting, the requests
 /// may be long polls that agents cannot recognise, so the concurrency limit is lifted. The value is
 /// shorter than the agents' queue timeout, so that the limit is lifted before it rejects requests.
@@ -197,9 +200,11 @@ impl LimitAlgorithm {
         }
     }
 
-    /// Returns whether the requests in flight have about reached the limit.
+    /// Returns whether the requests in flight have about reached the limit. Requests that wait beside mostly
+    /// idle slots do not show that, because only the division of the limit among agents holds them back.
     pub(super) fn is_reached(&self, all: &Demand) -> bool {
-        all.waiting > 0.0 || all.in_flight > NEAR * self.concurrency
+        let is_used = all.mean_in_flight > USED * self.concurrency;
+        (all.waiting > 0.0 && is_used) || all.in_flight > NEAR * self.concurrency
     }
 
     /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.
