@@ -47,7 +47,7 @@ rules! {
     FewEndpoints = "limit.few-endpoints", "limits a backend after an outage to the share of the endpoints that have returned";
     EarlyRejection = "limit.early-rejection",
         "rejects requests without queueing them in a sustained overload";
-    ExcessPolls = "limit.excess-polls", "applies the limit to long polls beyond their usual number";
+    ExcessPolls = "limit.excess-polls", "gives a slot to long polls beyond their usual number";
     AbandonedSlots = "limit.abandoned-slots", "keeps the slot of a request whose client has left";
     Bulkhead = "limit.bulkhead", "caps a client or route whose slow requests occupy the backend";
     Quota = "limit.quota", "enforces `quota`";

@@ -164,10 +164,13 @@ fn planned(backend: &Backend, plan: &Plan) -> Option<String> {
     let figures = plan.regions.iter().find(|f| f.region == region)?;
     let version = words::version(plan.version);
     let drained = if figures.drained { "; drained" } else { "" };
+    let capacity = match figures.capacity_per_second {
+        Some(_) => format!("; capacity {}", plans::capacity(figures)),
+        None => " and sets no upper bound".to_owned(),
+    };
     Some(format!(
-        "version {version} sends {} requests/s here; capacity {}{drained}",
+        "version {version} sends {} requests/s here{capacity}{drained}",
         words::rate(figures.planned_per_second),
-        plans::capacity(figures)
     ))
 }
 

@@ -23,6 +23,14 @@ fn a_sustained_overload_rejects_at_once_and_keeps_the_workers_busy() {
     );
 }
 
+#[test]
+fn a_slow_backend_with_idle_workers_keeps_its_clients_although_they_retry_at_once() {
+    let world =
+        "cold times=7 lasts=16 requests=completions deadline=5.6 retries=3 rate=15 end=40 agents=2";
+    let good = score(Rampmeter, world).good;
+    assert!(good > 80.0, "{good}");
+}
+
 /// Returns the scores of `world` with and without the remembered capacity.
 fn with_and_without_memory(world: &str) -> [Score; 2] {
     ["", " off=limit.remembered"].map(|off| score(Rampmeter, &format!("{world}{off}")))

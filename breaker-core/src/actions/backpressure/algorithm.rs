@@ -241,6 +241,7 @@ impl LimitAlgorithm {
             },
             capacity: self.overload.capacity(),
             client_timeout: terms.patience,
+            may_rise: !self.is_guessed && self.tests.needs_proof(self.backend.base, &self.baseline),
         })
     }
 

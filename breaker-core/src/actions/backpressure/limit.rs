@@ -40,6 +40,9 @@ pub struct Limit {
     /// other times.
     pub(super) capacity: f64,
     pub(super) client_timeout: Option<f64>,
+    /// Whether the backend may have idle workers. No request is rejected on arrival then, because a test
+    /// may soon find room for it.
+    pub(super) may_rise: bool,
 }
 
 /// One agent's share of a backend's concurrency limit ([`Limit`]). Arrays are indexed by request
@@ -118,7 +121,11 @@ impl Limit {
         let within = self.latency.max(1.0);
         let rate = all.answered + (places - all.in_flight) / within;
         let gap = all.agents.max(1.0) / all.answered.max(0.1);
-        let queued = self.capacity * (QUEUED + gap.sqrt());
+        let queued = if self.may_rise {
+            f64::INFINITY
+        } else {
+            self.capacity * (QUEUED + gap.sqrt())
+        };
         let by_priority =
             |shares: [f64; RANKS]| std::array::from_fn(|priority| shares[meter.rank(priority)]);
         Grant {

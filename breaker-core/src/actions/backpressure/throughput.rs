@@ -8,7 +8,7 @@
 //! queue keeps its throughput, while long polls occupy the slots and the throughput collapses.
 
 use super::{
-    Demand, LimitInputs, Phase, Step,
+    Demand, LimitInputs, NEAR, Phase, Step,
     baseline::LoadBaseline,
     blend,
     cohorts::{Cohort, NOISE},
@@ -132,12 +132,14 @@ impl Throughput {
     }
 
     /// Returns `cohort` as a backend would have served it that keeps the order and fails nothing.
-    /// Long-running requests are left out of the result's requests in flight.
+    /// Long-running requests are left out of the result's requests in flight. `base` is the estimated
+    /// latency without queueing.
     pub(super) fn correct(
         &mut self,
         mut cohort: Cohort,
         all: &Demand,
         baseline: &LoadBaseline,
+        base: f64,
         phase: Phase,
     ) -> Cohort {
         let is_limited = phase != Phase::Off;
@@ -157,9 +159,10 @@ impl Throughput {
         let in_flight = cohort.in_flight.min(all.in_flight) - always_long;
         let latency = in_flight / all.answered.max(0.1) / SPREAD;
         let tolerated = cohort.latency + f64::from(!is_limited) * HIDDEN_DELAY;
-        // In a stall, requests pile up without being overtaken.
+        // In a stall, requests pile up without being overtaken. In a recovery, they are overtaken without a queue.
         let piles_up = self.silent <= self.normal_silence(all) + NOISE
             && all.answered < KEEPS_UP * all.rate()
+            && cohort.latency + NOISE > NEAR * (base + NOISE)
             && KEEPS_UP * latency > tolerated;
         self.overtaken = match self.overtaken {
             Overtaken::NotQueued if piles_up || is_limited => Overtaken::NotQueued,

@@ -4,9 +4,9 @@
 //! The weaker a request's [hint](WaitHint), the more evidence is needed. A request that does not
 //! ask to wait is a long poll only beside ordinary requests, which still reveal a hang or a queue.
 //!
-//! Any client can give a hint. While a limit is active, only about as many undeclared long polls
-//! may pass it as the backend carried without a limit. No ordinary kind of request becomes a long poll
-//! while requests accumulate.
+//! Any client can give a hint, so only about the usual number of undeclared long polls go without a slot.
+//! The limit and the bulkhead see the others. While requests accumulate, the usual number grows only slowly,
+//! and no ordinary kind of request becomes a long poll.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
@@ -163,14 +163,10 @@ impl SharedState {
         match hint {
             _ if !is_long_poll || !Exception::LongPolls.decides() => Handling::Ordinary,
             WaitHint::Declared => Handling::LongPoll,
-            _ if !self.has_learned_limit()
-                || self.long_polls.has_room()
-                || !Mechanism::ExcessPolls.decides() =>
-            {
-                Handling::LongPoll
-            }
-            WaitHint::Asks => Handling::ExcessPoll,
-            _ => Handling::Ordinary,
+            _ if self.long_polls.has_room() => Handling::LongPoll,
+            WaitHint::Asks if Mechanism::ExcessPolls.decides() => Handling::ExcessPoll,
+            _ if self.has_learned_limit() && Mechanism::ExcessPolls.decides() => Handling::Ordinary,
+            _ => Handling::LongPoll,
         }
     }
 }

@@ -108,6 +108,19 @@ fn a_quick_get_does_not_become_a_long_poll_while_requests_accumulate() {
 }
 
 #[test]
+fn a_sudden_flood_of_long_polls_is_seen_by_the_bulkhead() {
+    let mut rig = Rig::new();
+    rig.serve(1, OutcomeClass::Success);
+    let poll = get("/export?wait=true");
+    let polls = Vec::from_iter((0..40).map(|_| rig.info(&poll).expect("admitted")));
+    for poll in &polls {
+        assert_eq!(poll.owed_for(secs(60)), None);
+    }
+    let backend = rig.backend_state().backend.clone();
+    assert_eq!(backend.holders(Timestamp::default()).all.requests, 36.0);
+}
+
+#[test]
 fn the_usual_long_polls_pass_a_full_limit_but_a_flood_of_them_does_not() {
     let poll = get("/rooms/7/poll");
     let mut rig = Rig::new();
@@ -115,8 +128,8 @@ fn the_usual_long_polls_pass_a_full_limit_but_a_flood_of_them_does_not() {
     rig.serve(1, OutcomeClass::Success);
     let shared = rig.backend_state().backend.shared.clone();
     shared.learned_slots.set_limit(Some(1));
-    let _full = rig.info(&get("/")).expect("the polls hold no slot");
     drop(polls);
+    let _full = rig.info(&get("/")).expect("a slot is free");
     let flood = Vec::from_iter((0..1000).filter_map(|_| rig.info(&poll).ok()));
     assert!((40..60).contains(&flood.len()), "{}", flood.len());
     assert_eq!(shared.learned_slots.in_flight(), 1);

@@ -75,8 +75,8 @@ impl LimitAlgorithm {
                 let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
                 let most = wanted.max(self.generous(all, terms));
                 let higher = ideal.min(most).min(self.failures.ceiling()).max(limit);
-                // A remembered capacity that is too low is corrected at once.
-                let is_wrong = self.is_guessed && higher > DIFFERS * limit;
+                // A limit that is far too low is corrected at once.
+                let is_wrong = higher > DIFFERS * limit;
                 let weight = if self.phase.has_seen_queue() && !is_wrong {
                     seconds / RISES_WITHIN
                 } else {
@@ -141,9 +141,9 @@ impl LimitAlgorithm {
             return;
         }
         self.baseline.guess(cohort.latency, cohort.in_flight);
-        let corrected = self
-            .throughput
-            .correct(cohort, all, &self.baseline, self.phase);
+        let corrected =
+            self.throughput
+                .correct(cohort, all, &self.baseline, self.backend.base, self.phase);
         let adjustment = if self.is_steady(corrected.latency, terms) {
             self.baseline
                 .learn(&cohort, self.throughput.responses(all), seconds);

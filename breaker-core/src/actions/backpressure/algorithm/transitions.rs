@@ -20,6 +20,10 @@ const USED: f64 = 0.25;
 /// shorter than the agents' queue timeout, so that the limit is lifted before it rejects requests.
 const LONG_POLL: f64 = 9.0;
 
+/// A limit that has mistaken long-running requests for a queue rises to this multiple of the requests in flight.
+/// More would only lengthen the backend's queue if those requests occupy its workers after all.
+const REOPENED: f64 = 1.3;
+
 /// While few endpoints are running, each starts with at most this multiple of its normal load.
 const SURVIVED: f64 = 3.0;
 
@@ -207,10 +211,10 @@ impl LimitAlgorithm {
         (all.waiting > 0.0 && is_used) || all.in_flight > NEAR * self.concurrency
     }
 
-    /// Starts again with a generous limit, because the supposed queue consisted of long-running requests.
+    /// Starts again with a higher limit, because the supposed queue consisted of long-running requests.
     pub(super) fn forget_queue(&mut self, all: &Demand, terms: &LimitInputs) {
         self.restart(Phase::Precaution, self.backend.base);
-        self.set_limit(Adjustment::AtLeast(2.0 * all.in_flight), all, terms);
+        self.set_limit(Adjustment::AtLeast(REOPENED * all.in_flight), all, terms);
     }
 
     /// Enters `phase` with no knowledge of the backend but its `base` latency.
