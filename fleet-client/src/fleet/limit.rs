@@ -173,7 +173,8 @@ impl LocalLimit {
         self.is_near = self.algorithm.is_near_limit(&terms.own);
         let grant = granted
             .filter(|_| settings.is_on)
-            .or(own.map(|limit| limit.grant(&self.demand_tracker)));
+            .or(own.map(|limit| limit.grant(&self.demand_tracker)))
+            .map(|grant| grant.for_arrivals(&self.demand_tracker));
         if grant.is_some() || self.is_active {
             self.apply(backend, grant, now);
         }

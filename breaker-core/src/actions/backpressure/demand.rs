@@ -13,6 +13,9 @@ pub(super) const RANKS: usize = 8;
 pub(super) const RATE_SPAN: f64 = 2.0;
 const NEED_SPAN: f64 = 0.4;
 
+/// The size of groups of requests is averaged over about fifty samples.
+const KEPT_PER_SAMPLE: f64 = 0.98;
+
 /// A sample of one agent's requests to one backend. Arrays are indexed by priority, most important
 /// first.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -111,6 +114,9 @@ pub struct DemandTracker {
     last: Sample,
     pub(super) demand: Demand,
     at: f64,
+    /// Fading sums of the arrivals in each sample, and of the squared differences between successive samples.
+    arrivals: f64,
+    differences: f64,
 }
 
 impl DemandTracker {
@@ -118,6 +124,9 @@ impl DemandTracker {
     /// demand.
     pub fn add(&mut self, sample: Sample, now: f64) {
         self.demand(now);
+        let [before, new] = [self.last, sample].map(|one| one.wanted.iter().sum::<f64>());
+        self.arrivals = KEPT_PER_SAMPLE * self.arrivals + new;
+        self.differences = KEPT_PER_SAMPLE * self.differences + (new - before).powi(2);
         self.last = sample;
         for (priority, count) in sample.wanted.into_iter().enumerate() {
             self.demand.wanted[self.rank(priority)] += count / RATE_SPAN;
@@ -153,6 +162,12 @@ impl DemandTracker {
         next.agents = next.need.iter().sum::<f64>().min(1.0);
         self.demand = next;
         next
+    }
+
+    /// Returns how many requests arrive together, such as the calls of one page. This is the ratio of the
+    /// samples' variance to their mean, which is 1 for independent arrivals.
+    pub(super) fn group_size(&self) -> f64 {
+        (self.differences / (2.0 * self.arrivals).max(1.0)).max(1.0)
     }
 
     pub(super) fn rank(&self, priority: usize) -> usize {

@@ -83,6 +83,20 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Adapts this grant to the arrivals that an agent's `meter` has sampled in each time step. Its queue must
+    /// bridge the gaps between groups of requests. If those are long, any request may be needed to keep the
+    /// backend busy, so none is rejected on arrival.
+    #[must_use]
+    pub fn for_arrivals(mut self, meter: &DemandTracker) -> Self {
+        self.bridge = self
+            .bridge
+            .map(|bridge| (bridge * meter.group_size()).min(BRIDGE[1]));
+        if self.bridge.is_some_and(|bridge| bridge >= BRIDGE[1]) {
+            self.rejected = [0.0; 4];
+        }
+        self
+    }
+
     /// Returns the seconds that a request can queue and still get its response before the client gives
     /// up, or `None` if no client timeout has been observed.
     pub fn spare_time(&self) -> Option<f64> {

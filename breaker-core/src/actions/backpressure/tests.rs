@@ -555,3 +555,23 @@ fn a_limit_stays_only_if_it_ends_slow_failures() {
         );
     }
 }
+
+#[test]
+fn requests_that_arrive_in_groups_are_not_rejected_on_arrival() {
+    let rejected = |counts: [f64; 5]| {
+        let mut meter = DemandTracker::default();
+        for (step, count) in (0..100).zip(counts.into_iter().cycle()) {
+            let mut sample = Sample::default();
+            sample.wanted[2] = count;
+            meter.add(sample, f64::from(step) / 10.0);
+        }
+        let grant = Grant {
+            rejected: [0.0, 0.0, 0.3, 1.0],
+            bridge: Some(0.1),
+            ..Grant::default()
+        };
+        grant.for_arrivals(&meter).rejected[2]
+    };
+    assert_eq!(rejected([2.0, 6.0, 4.0, 5.0, 3.0]), 0.3);
+    assert_eq!(rejected([20.0, 0.0, 0.0, 0.0, 0.0]), 0.0);
+}

@@ -22,6 +22,9 @@ use tokio::sync::Notify;
 
 use super::weights::{SubQueueId, Weights};
 
+/// Requests arrive together if they do so in the same period of this many milliseconds.
+const TOGETHER_MS: u64 = 20;
+
 /// The sort key of a queued request: its sub-queue (`SubQueueId`) and its arrival sequence number.
 pub(super) type Key = (SubQueueId, u64);
 
@@ -66,6 +69,17 @@ pub(super) struct SubQueues {
 }
 
 impl Entry {
+    /// Returns the number in `[0, 1)` that decides on a rejection on arrival. Without a shed key, requests
+    /// that arrive together share it, because their client may need all of them.
+    fn luck_on_arrival(&self) -> f64 {
+        if self.has_shed_key {
+            return self.luck;
+        }
+        let slot = self.arrived.as_millis() / TOGETHER_MS;
+        // Multiples of the golden ratio spread evenly.
+        (slot.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 11) as f64 / (1_u64 << 53) as f64
+    }
+
     fn by_luck(&self) -> (SubQueueId, u64, u64) {
         (self.key.0, self.luck.to_bits(), self.key.1)
     }
@@ -89,7 +103,8 @@ impl SubQueues {
         let rejected = self
             .grant
             .map_or(0.0, |grant| grant.rejected[line.priority as usize]);
-        if rejected > 0.0 && entry.luck >= self.weights.share_of(line, 1.0 - rejected) {
+        if rejected > 0.0 && entry.luck_on_arrival() >= self.weights.share_of(line, 1.0 - rejected)
+        {
             self.refuse(entry.key);
         }
     }
