@@ -260,6 +260,16 @@ mod tests {
     }
 
     fn join(lines: &mut SubQueues, priority: Priority, client: u64, path: &str) -> Arc<Entry> {
+        join_at(lines, priority, client, path, Timestamp::default())
+    }
+
+    fn join_at(
+        lines: &mut SubQueues,
+        priority: Priority,
+        client: u64,
+        path: &str,
+        arrived: Timestamp,
+    ) -> Arc<Entry> {
         let info = RequestInfo {
             priority,
             client,
@@ -277,7 +287,7 @@ mod tests {
                 lines.weights.add(&info, path, Some(takes), Some(0.05)),
                 lines.arrivals,
             ),
-            arrived: Timestamp::default(),
+            arrived,
             bytes: 0,
             luck: 0.5,
             has_shed_key: false,
@@ -322,13 +332,28 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_will_not_be_served_is_rejected_on_arrival() {
-        let mut lines = overloaded();
-        lines.grant.as_mut().unwrap().rejected = [0.0, 0.4, 0.6, 1.0];
-        let is_refused = Priority::ALL
-            .map(|priority| join(&mut lines, priority, priority as u64, "/"))
-            .map(|entry| entry.is_refused.load(Relaxed));
-        assert_eq!((is_refused, lines.len()), ([false, false, true, true], 2));
+    fn requests_that_will_not_be_served_are_rejected_on_arrival_in_whole_groups() {
+        let shares = [0.0, 0.4, 0.6, 1.0];
+        for priority in Priority::ALL {
+            let mut rejected = 0.0;
+            for group in 0..100 {
+                let mut lines = overloaded();
+                lines.grant.as_mut().unwrap().rejected = shares;
+                let [first, second] = [1, 5].map(|ms| {
+                    let arrived = Timestamp::from_millis(group * TOGETHER_MS + ms);
+                    join_at(&mut lines, priority, 1, "/", arrived)
+                        .is_refused
+                        .load(Relaxed)
+                });
+                assert_eq!((second, lines.len()), (first, if first { 0 } else { 2 }));
+                rejected += f64::from(u8::from(first)) / 100.0;
+            }
+            let expected = shares[priority as usize];
+            assert!(
+                (rejected - expected).abs() < 0.03,
+                "{priority:?}: {rejected}"
+            );
+        }
     }
 
     #[test]
