@@ -31,6 +31,14 @@ fn a_slow_backend_with_idle_workers_keeps_its_clients_although_they_retry_at_onc
     assert!(good > 80.0, "{good}");
 }
 
+#[test]
+fn the_endpoints_of_a_full_backend_are_not_ejected_in_turn() {
+    let world = "over agents=16 cores=1 endpoints=2 cap=12 rate=7 peak=24 scale=5 requests=even deadline=5 \
+                 priorities=1 warm=28 end=98";
+    let good = score(Rampmeter, world).good;
+    assert!(good > 46.0, "{good}");
+}
+
 /// Returns the scores of `world` with and without the remembered capacity.
 fn with_and_without_memory(world: &str) -> [Score; 2] {
     ["", " off=limit.remembered"].map(|off| score(Rampmeter, &format!("{world}{off}")))

@@ -362,7 +362,9 @@ impl<'a> Peers<'a> {
         let is_known = successes == Successes::Known;
         let is_spared = |overruled: &mut Overruled| {
             let is_slow = reason == EjectionReason::SlowerThanSiblings;
-            (is_slow && Opening::for_slowness(seen.condition(onset), true).is_overruled(overruled))
+            (is_slow && self.does_its_share(seen, siblings) && overruled.by(Exception::Needed))
+                || (is_slow
+                    && Opening::for_slowness(seen.condition(onset), true).is_overruled(overruled))
                 || self
                     .of_few_clients(seen, faults, own)
                     .is_some_and(|rule| overruled.by(rule))
@@ -394,6 +396,14 @@ impl<'a> Peers<'a> {
             in_a_row: seen.in_a_row(),
             latency: seen.latency(onset),
         })
+    }
+
+    /// Returns whether an endpoint of an overloaded backend serves about as many requests as its siblings. It
+    /// is then slow only because of its queue, which an ejection would move to them.
+    fn does_its_share(&self, seen: &Seen<'_>, siblings: &[Seen<'_>]) -> bool {
+        let served = |one: &Seen<'_>| f64::from(one.tally(self.now - WINDOW / 3).served);
+        let mean = || siblings.iter().map(served).sum::<f64>() / siblings.len().max(1) as f64;
+        self.admission < 1.0 && served(seen) > mean() / 2.0
     }
 
     /// Returns an exception if the `faults` belong to a few clients that affinity keeps at the endpoint.
