@@ -248,6 +248,13 @@ impl Core {
         }
     }
 
+    /// Tells the tunnels to ejected and unhealthy endpoints about that.
+    pub(crate) fn warn_tunnels(&self) {
+        for upstream in self.table.borrow().upstreams.values() {
+            upstream.endpoints.warn_tunnels();
+        }
+    }
+
     /// Returns the number of whole seconds since this core started. Retry budgets use this as their
     /// clock.
     pub(crate) fn second(&self) -> u64 {

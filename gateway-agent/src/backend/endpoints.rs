@@ -310,6 +310,13 @@ impl Endpoints {
         });
     }
 
+    /// Tells the tunnels to ejected and unhealthy endpoints about that.
+    pub(crate) fn warn_tunnels(&self) {
+        for pool in &*self.view.borrow().pools {
+            pool.warn_tunnels();
+        }
+    }
+
     /// Takes all of the backend's connection pools out of use. Called when the backend has been
     /// removed from the configuration.
     pub(crate) fn retire(&self) {

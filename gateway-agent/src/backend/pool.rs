@@ -67,6 +67,8 @@ pub(crate) struct Pool {
     /// When the endpoint gets its full traffic again after an ejection, measured from the backend's
     /// creation.
     pub(crate) returns_until: Cell<Duration>,
+    /// Wakes the endpoint's tunnels repeatedly while it is ejected or unhealthy.
+    excluded: Arc<tokio::sync::Notify>,
     /// The time at which a TLS failure was last logged for this endpoint, used to limit how often
     /// such failures are logged.
     tls_logged: Cell<Option<Instant>>,
@@ -115,6 +117,7 @@ impl Pool {
             of_backend,
             next_client: Cell::new(None),
             returns_until: Cell::default(),
+            excluded: Arc::default(),
             tls_logged: Cell::new(None),
             open: Cell::new(0),
             users: Cell::new(0),

@@ -170,12 +170,15 @@ fn run_core(
     })
 }
 
-/// Periodically closes a core's idle connections. Never returns.
+/// Periodically closes a core's idle connections, and has its tunnels check their endpoints. Never returns.
 pub(crate) async fn sweep(core: Rc<Core>) {
-    let mut tick = interval(LOOK_FOR_IDLE);
+    let (mut idle, mut tunnels) = (interval(LOOK_FOR_IDLE), interval(LOOK_FOR_IDLE / 5));
     loop {
-        tick.tick().await;
-        core.sweep();
+        tokio::select! {
+            biased;
+            _ = idle.tick() => core.sweep(),
+            _ = tunnels.tick() => core.warn_tunnels(),
+        }
     }
 }
 

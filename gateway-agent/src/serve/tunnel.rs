@@ -4,11 +4,15 @@
 //! receiver pauses the sender. For WebSocket, the tunnel tracks frame boundaries so that a drain
 //! can insert a close frame between two frames. A tunnel keeps its request's concurrency slot at
 //! the backend.
+//!
+//! An endpoint that is ejected or unhealthy may still serve its WebSockets. Each of them therefore gets
+//! a ping, and is closed only if the endpoint stays silent.
 
 use std::{
     fmt, io,
     mem::MaybeUninit,
     pin::{Pin, pin},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -21,6 +25,7 @@ use fleet_config::HostLimits;
 use hyper::upgrade::OnUpgrade;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::Notify,
     time::{Duration, Instant, sleep, sleep_until},
 };
 
@@ -40,6 +45,12 @@ const SPREAD: Duration = Duration::from_secs(5);
 /// this time, the agent sends its close frame between two fragments of the message. It then waits
 /// equally long for the client's own close frame.
 const MANNERS: Duration = Duration::from_secs(2);
+
+/// The time in which an ejected or unhealthy endpoint must send something after a ping.
+const PONG_WITHIN: Duration = Duration::from_secs(1);
+
+/// How long the client may take to read the close frame after its endpoint has been silent.
+const READ_WITHIN: Duration = Duration::from_millis(200);
 
 /// A bidirectional byte stream.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
@@ -89,6 +100,7 @@ impl Tunnel {
             up: Flow::new(early, self.websocket),
             down: Flow::new(self.early, self.websocket),
             leaving: false,
+            excluded: self.held.1.excluded.clone(),
         };
         joined
             .run(drain, departure::due(self.held.1.shared.clone()))
@@ -108,6 +120,7 @@ struct Joined<C, B> {
     down: Flow,
     /// Whether the agent has started to close the tunnel, for example because of a drain.
     leaving: bool,
+    excluded: Arc<Notify>,
 }
 
 impl<C: Io, B: Io> Joined<C, B> {
@@ -120,36 +133,53 @@ impl<C: Io, B: Io> Joined<C, B> {
         let mut look = pin!(sleep_until(Instant::now() + limits.body_idle_timeout));
         let mut leave = pin!(goodbye_is_due(drain, limits.drain_timeout));
         let mut insist = pin!(None);
+        let (excluded, mut pinged) = (self.excluded.clone(), Instant::now());
+        let mut pong = pin!(None);
+        let mut warning = pin!(excluded.notified());
         loop {
             tokio::select! {
-                            biased;
-                            // Copy data until the tunnel ends. An I/O error is not reported, because the
-                            // outcome of the upgrade request was already recorded.
-                            _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
-                            () = look.as_mut() => {
-                                let now = Instant::now();
-                                if self.overdue(now) {
-            return self.give_up(now);
-            } else {
-            look.as_mut().reset(self.look_again(now));
+                biased;
+                // Copy data until the tunnel ends. An I/O error is not reported, because the
+                // outcome of the upgrade request was already recorded.
+                _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
+                () = look.as_mut() => {
+                    let now = Instant::now();
+                    if self.overdue(now) {
+                        return self.give_up(now);
+                    }
+                    look.as_mut().reset(self.look_again(now));
+                }
+                () = leave.as_mut(), if !self.leaving => {
+                    self.leave();
+                    insist.set(Some(sleep(MANNERS)));
+                }
+                () = departure.as_mut(), if close.is_none() => {
+                    let has_frames = self.down.frames.is_some();
+                    close.set(Some(sleep(if has_frames { 2 * MANNERS } else { Duration::ZERO })));
+                    self.leave();
+                    insist.set(Some(sleep(MANNERS)));
+                }
+                () = warning.as_mut(), if pong.is_none() && !self.leaving => {
+                    warning.set(excluded.notified());
+                    if self.up.ping() {
+                        pinged = Instant::now();
+                        pong.set(Some(sleep(PONG_WITHIN)));
+                    }
+                }
+                Some(()) = late(pong.as_mut()) => {
+                    pong.set(None);
+                    if self.down.moved < pinged && self.down.stuck.is_none() {
+                        self.leave();
+                        self.insist();
+                        close.set(Some(sleep(READ_WITHIN)));
+                    }
+                }
+                Some(()) = late(close.as_mut()) => return,
+                Some(()) = late(insist.as_mut()) => {
+                    self.insist();
+                    insist.set(None);
+                }
             }
-                            }
-                            () = leave.as_mut(), if !self.leaving => {
-                                self.leave();
-                                insist.set(Some(sleep(MANNERS)));
-                            }
-                            () = departure.as_mut(), if close.is_none() => {
-                                let has_frames = self.down.frames.is_some();
-                                close.set(Some(sleep(if has_frames { 2 * MANNERS } else { Duration::ZERO })));
-                                self.leave();
-                                insist.set(Some(sleep(MANNERS)));
-                            }
-                            Some(()) = late(close.as_mut()) => return,
-                            Some(()) = late(insist.as_mut()) => {
-                                self.insist();
-                                insist.set(None);
-                            }
-                        }
         }
     }
 
@@ -294,6 +324,17 @@ impl Flow {
         if !spoken && self.farewell == Farewell::No && self.end == End::Open {
             self.farewell = Farewell::Due(Bytes::copy_from_slice(close));
         }
+    }
+
+    /// Inserts a client's WebSocket ping, and returns whether that was possible.
+    fn ping(&mut self) -> bool {
+        let fits = |frames: &Frames| frames.between_frames() && !frames.closing();
+        let is_possible = self.end == End::Open && self.frames.as_ref().is_some_and(fits);
+        if is_possible {
+            let mask = (random() as u32).to_be_bytes();
+            self.rest.extend_from_slice(&websocket::ping_masked(mask));
+        }
+        is_possible
     }
 
     /// Returns whether the sender has closed its side or sent a complete close frame.

@@ -11,6 +11,11 @@ pub(crate) fn going_away_masked(mask: [u8; 4]) -> [u8; 8] {
     [0x88, 0x82, a, b, c, d, 0x03 ^ a, 0xe9 ^ b]
 }
 
+/// Returns an empty ping frame as a client sends it, masked with `mask`.
+pub(crate) const fn ping_masked([a, b, c, d]: [u8; 4]) -> [u8; 6] {
+    [0x89, 0x80, a, b, c, d]
+}
+
 /// Tracks the WebSocket frames in one direction of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Frames {

@@ -49,6 +49,8 @@ pub(crate) struct Load {
 #[derive(Debug)]
 pub(crate) struct TunnelLoad {
     pub(crate) shared: Arc<SharedState>,
+    /// Is notified repeatedly while the endpoint is ejected or unhealthy.
+    pub(crate) excluded: Arc<tokio::sync::Notify>,
     _counted: CountedTunnel,
 }
 
@@ -120,7 +122,19 @@ impl Pool {
     pub(crate) fn enter_tunnel(&self) -> TunnelLoad {
         TunnelLoad {
             shared: self.shared.clone(),
+            excluded: self.excluded.clone(),
             _counted: self.target.count_tunnel(),
+        }
+    }
+
+    /// Tells the endpoint's tunnels if it is ejected or unhealthy.
+    pub(crate) fn warn_tunnels(&self) {
+        let addresses = &self.shared.addresses;
+        if Arc::strong_count(&self.excluded) > 1
+            && (!addresses.is_healthy(&self.target)
+                || addresses.is_ejected(&self.target, clock::instant()))
+        {
+            self.excluded.notify_waiters();
         }
     }
 }

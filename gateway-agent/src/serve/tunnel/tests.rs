@@ -19,6 +19,7 @@ struct Ends {
     drain: Rc<Drain>,
     tunnel: tokio::task::JoinHandle<()>,
     activity: Rc<Activity>,
+    excluded: Arc<Notify>,
 }
 
 impl Ends {
@@ -33,6 +34,7 @@ impl Ends {
             RequestLimit::default(),
         );
         let activity = Rc::new(activity);
+        let excluded = Arc::<Notify>::default();
         let mut joined = Joined {
             runs: RunningRequest::new(&activity),
             client: near,
@@ -40,6 +42,7 @@ impl Ends {
             up: Flow::new(Bytes::new(), websocket),
             down: Flow::new(Bytes::new(), websocket),
             leaving: false,
+            excluded: excluded.clone(),
         };
         let draining = drain.clone();
         let tunnel =
@@ -52,6 +55,7 @@ impl Ends {
             drain,
             tunnel,
             activity,
+            excluded,
         }
     }
 }
@@ -72,6 +76,30 @@ async fn a_tunnel_in_which_nothing_moves_ends() {
         let quiet = Instant::now();
         ends.tunnel.await.expect("no panic");
         assert_eq!(quiet.elapsed(), STREAM_IDLE);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_websocket_to_an_ejected_endpoint_ends_only_if_its_ping_gets_no_response() {
+    locally(async {
+        let mut ends = Ends::new(true);
+        let mut ping = [0; 6];
+        for responds in [true, false] {
+            sleep(Duration::from_secs(5)).await;
+            assert!(!ends.tunnel.is_finished());
+            ends.excluded.notify_waiters();
+            ends.backend.read_exact(&mut ping).await.expect("a ping");
+            assert_eq!(ping[..2], [0x89, 0x80]);
+            if responds {
+                ends.backend.write_all(&[0x8a, 0]).await.expect("open");
+                ends.client.read_exact(&mut [0; 2]).await.expect("a pong");
+            }
+        }
+        let (pinged, mut rest) = (Instant::now(), Vec::new());
+        ends.client.read_to_end(&mut rest).await.expect("closed");
+        assert_eq!(rest, websocket::GOING_AWAY);
+        assert_eq!(pinged.elapsed(), PONG_WITHIN + READ_WITHIN);
     })
     .await;
 }
