@@ -4,6 +4,7 @@ pub(crate) mod graphs;
 pub(crate) mod incidents;
 pub(crate) mod links;
 pub(crate) mod outages;
+pub(crate) mod priorities;
 pub(crate) mod traffic;
 pub(crate) mod unrouted;
 pub(crate) mod what_if;

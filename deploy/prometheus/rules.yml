@@ -142,11 +142,43 @@ groups:
             unless sum by (service) (service_fate:rampmeter_requests:irate{fate!="succeeded"})
               > 0.05 * sum by (service) (service_fate:rampmeter_requests:irate)
 
+      - record: service:rampmeter_requests_bad:ratio_irate
+        expr: |
+          sum by (service) (service_fate:rampmeter_requests:irate{fate!="succeeded"})
+            / (sum by (service) (service_fate:rampmeter_requests:irate) > 0)
+      # The services whose two-minute rates are bad, although their requests have been served for 45 s.
+      - record: service:rampmeter_past:info
+        expr: |
+          max_over_time(service:rampmeter_requests_bad:ratio_irate[45s]) <= 0.05
+            and service:rampmeter_requests_bad:ratio_rate2m > 0.05
+
+      - record: service_priority_fate:rampmeter_requests:rate2m
+        expr: |
+          sum by (service, priority, fate) (
+            label_replace(rate(rampmeter_agent_priority_requests_total[2m]), "service", "$1", "exported_service", "(.+)"))
+      - record: service:rampmeter_critical_bad:rate2m
+        expr: sum by (service) (service_priority_fate:rampmeter_requests:rate2m{priority="CRITICAL", fate!="succeeded"})
+      - record: service:rampmeter_critical_bad:ratio_rate2m
+        expr: |
+          service:rampmeter_critical_bad:rate2m
+            / (sum by (service) (service_priority_fate:rampmeter_requests:rate2m{priority="CRITICAL"}) > 0)
+      # The services at which backpressure does its job: CRITICAL requests are served, and the others are rejected rather than
+      # failed. Older agents do not count by priority, so they must have little of the traffic.
+      - record: service:rampmeter_critical_served:info
+        expr: |
+          service:rampmeter_critical_bad:ratio_rate2m <= 0.05
+            and sum by (service) (service_priority_fate:rampmeter_requests:rate2m) > 0.95 * service:rampmeter_requests:rate2m
+            unless sum by (service) (service_fate:rampmeter_requests:rate2m{fate=~"failed|abandoned"})
+              > 0.05 * service:rampmeter_requests:rate2m
+
       - alert: RampmeterRequestsFail
-        # The second condition excludes services with very little traffic.
+        # The second condition excludes services with very little traffic. An alert that already fires survives a pause.
         expr: |
           service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
             unless on (service) service:rampmeter_recovered:info
+            unless on (service) service:rampmeter_critical_served:info
+            unless on (service) (
+              service:rampmeter_past:info unless on (service) ALERTS{alertname="RampmeterRequestsFail", alertstate="firing"})
         for: 2m
         labels:
           severity: critical
@@ -161,6 +193,33 @@ groups:
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
             {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are rejected or are abandoned by clients
+            {{- range printf "service:rampmeter_critical_bad:ratio_rate2m{service=%q}" $labels.service | query -}}
+            , and so do {{ .Value | humanizePercentage }} of its CRITICAL requests{{ end }}
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
+
+      - alert: RampmeterCriticalRequestsFail
+        # CRITICAL requests can be too few to show in the service's total.
+        expr: |
+          service:rampmeter_critical_bad:ratio_rate2m > 0.05 and service:rampmeter_critical_bad:rate2m > 0.1
+            and on (service) sum by (service) (label_replace(
+              rate(rampmeter_agent_priority_requests_total{priority="CRITICAL", fate!="succeeded"}[1m]), "service", "$1", "exported_service", "(.+)")) > 0
+            unless on (service) service:rampmeter_requests_bad:ratio_rate2m > 0.05
+            unless on (service) service_fate:rampmeter_requests:rate2m{fate="drilled"} > 0
+        for: 2m
+        labels: {severity: critical, owner: *owner, down_region: *down_region}
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the CRITICAL requests to {{ $labels.service }} fail, are rejected or are abandoned by clients'
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
+
+      - alert: RampmeterRequestsShed
+        expr: |
+          service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
+            and on (service) service:rampmeter_critical_served:info
+            unless on (service) service:rampmeter_past:info
+        for: 2m
+        labels: {severity: warning, owner: *owner, down_region: *down_region}
+        annotations:
+          summary: '{{ $labels.service }} is overloaded, and {{ $value | humanizePercentage }} of its requests are rejected, but its CRITICAL requests are served'
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterRequestsLostTheirRoute

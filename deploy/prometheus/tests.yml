@@ -58,6 +58,76 @@ tests:
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
       - {alertname: RampmeterRequestsFail, eval_time: 14m, exp_alerts: []}
 
+  - name: an overload in which CRITICAL requests are served
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="CRITICAL",fate="succeeded",instance="a"}', values: "0+30x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="CRITICAL",fate="refused",instance="a"}', values: "0+0x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="LOW",fate="succeeded",instance="a"}', values: "0+30x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="LOW",fate="refused",instance="a"}', values: "0+60x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+60x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0+60x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0+0x30"}
+    alert_rule_test:
+      - {alertname: RampmeterRequestsFail, eval_time: 5m, exp_alerts: []}
+      - {alertname: RampmeterCriticalRequestsFail, eval_time: 5m, exp_alerts: []}
+      - alertname: RampmeterRequestsShed
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, service: pay, owner: none, down_region: none}
+            exp_annotations:
+              summary: pay is overloaded, and 50% of its requests are rejected, but its CRITICAL requests are served
+              runbook_url: /consoles/rampmeter-runbook.html#requests-fail
+
+  - name: an overload in which CRITICAL requests are lost too
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="CRITICAL",fate="succeeded",instance="a"}', values: "0+60x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="CRITICAL",fate="refused",instance="a"}', values: "0+15x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="LOW",fate="refused",instance="a"}', values: "0+45x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+60x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0+60x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0+0x30"}
+    alert_rule_test:
+      - alertname: RampmeterRequestsFail
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
+            exp_annotations:
+              summary: 50% of the requests to pay fail, are rejected or are abandoned by clients, and so do 20% of its CRITICAL requests
+              runbook_url: /consoles/rampmeter-runbook.html#requests-fail
+      - {alertname: RampmeterCriticalRequestsFail, eval_time: 5m, exp_alerts: []}
+      - {alertname: RampmeterRequestsShed, eval_time: 5m, exp_alerts: []}
+
+  - name: only the few CRITICAL requests fail
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="CRITICAL",fate="succeeded",instance="a"}', values: "0+15x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="CRITICAL",fate="failed",instance="a"}', values: "0+15x30"}
+      - {series: 'rampmeter_agent_priority_requests_total{service="pay",priority="LOW",fate="succeeded",instance="a"}', values: "0+900x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+915x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="failed",instance="a"}', values: "0+15x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0+0x30"}
+    alert_rule_test:
+      - {alertname: RampmeterRequestsFail, eval_time: 5m, exp_alerts: []}
+      - alertname: RampmeterCriticalRequestsFail
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
+            exp_annotations:
+              summary: 50% of the CRITICAL requests to pay fail, are rejected or are abandoned by clients
+              runbook_url: /consoles/rampmeter-runbook.html#requests-fail
+      - {alertname: RampmeterRequestsShed, eval_time: 5m, exp_alerts: []}
+
+  - name: a short overload pages nobody after it has ended
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+150x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0x8 300 600 900x20"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0x30"}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[7m])', eval_time: 7m, exp_samples: []}
+
   - name: clients give up waiting
     interval: 15s
     input_series:

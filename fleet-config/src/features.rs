@@ -34,8 +34,9 @@ const EDGE_LEVEL: usize = 4;
 
 /// The name of each feature that a service can require of agents, with the lowest feature level
 /// that supports it.
-const FEATURES: [(&str, usize); 23] = [
+const FEATURES: [(&str, usize); 24] = [
     ("access", EDGE_LEVEL),
+    (BEHIND_GATEWAY, 8),
     ("cookie_affinity", EDGE_LEVEL),
     ("cors", EDGE_LEVEL),
     ("credential_headers", 5),
@@ -59,6 +60,9 @@ const FEATURES: [(&str, usize); 23] = [
     ("srv_scheme", 6),
     ("wait_for_endpoint", 1),
 ];
+
+/// The feature that lets a gateway name a service that has no routes.
+pub(crate) const BEHIND_GATEWAY: &str = "behind_gateway";
 
 /// The feature that lets agents apply `rampctl endpoint drain`.
 pub const ENDPOINT_DRAIN: &str = "endpoint_drain";

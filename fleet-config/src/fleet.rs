@@ -104,9 +104,13 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         written: defaults.map(|at| at.value),
     };
     let pops = pops.map(|at| read_pops(&at)).unwrap_or_default();
-    let services = services
+    let mut services = services
         .map(|at| read_services(&at, &defaults))
         .unwrap_or_default();
+    // Another file may split traffic to a service without routes.
+    if !root.report.is_partial {
+        service_header::imply_routes(&mut services);
+    }
     check_routes(&services);
     split::check(&services);
     check_regions(&pops, &services);
@@ -256,12 +260,6 @@ pub(crate) struct ServiceRead<'a> {
 }
 
 impl ServiceRead<'_> {
-    /// Returns whether any of the service's routes was dropped because it is invalid.
-    pub(crate) fn has_wrong_route(&self) -> bool {
-        let written = self.at.value.get("routes");
-        written.is_some_and(|routes| routes.items().len() > self.routes.len())
-    }
-
     fn into_service(self) -> Service {
         let mut routes: Vec<_> = self.routes.into_iter().map(|(_, route)| route).collect();
         routes.shrink_to_fit();
@@ -303,8 +301,6 @@ fn service<'a>(
     defaults: &Defaults<'_>,
 ) -> Option<ServiceRead<'a>> {
     let mut fields = at.fields()?;
-    // `routes` is optional here, because a service that only receives split or mirrored traffic
-    // needs none. `split::check` reports any other service that has no routes.
     let routes = fields.get("routes");
     if let Some(at) = routes.as_ref().filter(|at| at.is_empty()) {
         at.error("is empty: give at least one route, for example [{path_prefix: /}]");

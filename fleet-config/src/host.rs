@@ -200,11 +200,7 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
     }
     section(&mut fields, "limits", |f| config.limits.read(f));
     section(&mut fields, "upstream", |f| config.upstream.read(f));
-    fields.read("trusted_proxies", &mut config.trusted_proxies, |at| {
-        values::items(at, |at| {
-            address_range(at).inspect(|range| slips::trusted_proxy(at, range))
-        })
-    });
+    fields.read("trusted_proxies", &mut config.trusted_proxies, proxies);
     section(&mut fields, "access_log", |f| {
         config.access_log = Some(access_log(f));
     });
@@ -215,6 +211,12 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
     let options = HostOptions::read(&mut fields);
     fields.finish();
     (config, options)
+}
+
+fn proxies(at: &At<'_>) -> Option<Vec<AddressRange>> {
+    values::items(at, |at| {
+        address_range(at).inspect(|range| slips::trusted_proxy(at, range))
+    })
 }
 
 fn listeners(at: &At<'_>) -> Vec<Listener> {

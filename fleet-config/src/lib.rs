@@ -90,6 +90,7 @@ pub use repeatable::Repeatable;
 pub use respond::Respond;
 pub use rewrite::with_services_of;
 pub use router::{RouteRequest, Router};
+pub use service_header::SERVICE_HEADER;
 pub use settings::{
     Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
     PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,

@@ -16,6 +16,8 @@ mod teams;
 
 use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc};
 
+use breaker_core::ids::ServiceName;
+
 use self::{index::Index, preflight::OwnPreflights, teams::TeamRoutes};
 use crate::{
     guard::{
@@ -25,6 +27,7 @@ use crate::{
     matcher::PathMatcher,
     model::{Fleet, HostPattern, Route, RouteEntry},
     paths,
+    service_header::SERVICE_HEADER,
 };
 
 /// The parts of a request, other than its path, that routes can match on.
@@ -36,9 +39,29 @@ pub struct RouteRequest<'a> {
     requested_method: Option<&'a str>,
     query: &'a str,
     has_header: &'a dyn Fn(&str, &str) -> bool,
+    sender: Sender<'a>,
+}
+
+/// Who has sent a request, which decides whether `X-Service` is believed.
+#[derive(Clone, Copy)]
+enum Sender<'a> {
+    /// The request is hypothetical, so every route can match.
+    Unknown,
+    /// No service without routes can be reached.
+    Client,
+    /// Only the named service's routes can match, and those that require the header themselves.
+    Gateway(&'a str),
 }
 
 impl<'a> RouteRequest<'a> {
+    /// Says which service a gateway has named in `X-Service`, or that no gateway has.
+    #[inline]
+    #[must_use]
+    pub fn named_by_gateway(mut self, service: Option<&'a str>) -> Self {
+        self.sender = service.map_or(Sender::Client, Sender::Gateway);
+        self
+    }
+
     /// Describes a request for route matching. `host` must be in lower case and without a port.
     /// `has_header(name, value)` must return whether the request has that header with that value.
     #[inline]
@@ -54,6 +77,7 @@ impl<'a> RouteRequest<'a> {
             requested_method: None,
             query,
             has_header,
+            sender: Sender::Unknown,
         }
     }
 }
@@ -135,6 +159,7 @@ impl<T> Rules<T> {
 
 #[derive(Debug)]
 struct Rule<T> {
+    service: ServiceName,
     path: PathMatcher,
     /// Matches the route's path while ignoring case and trailing slashes, to detect requests such
     /// as `/ADMIN` that could bypass an access rule for `/admin`. Set only if the router has access
@@ -209,6 +234,7 @@ impl<T> Router<T> {
         let has_conditions =
             !route.methods.is_empty() || !route.headers.is_empty() || !route.query.is_empty();
         let rule = Rc::new(Rule {
+            service: entry.name.clone(),
             path: PathMatcher::of(&route.path),
             loose_path: self.has_guards.then(|| PathMatcher::loose(&route.path)),
             conditions: has_conditions.then(|| Box::new(route.clone())),
@@ -430,12 +456,21 @@ impl<T> Router<T> {
 }
 
 impl<T> Rule<T> {
-    /// Returns whether the request meets the route's conditions on method, headers and query.
+    /// Returns whether the request's sender may use the route, and the request meets its conditions on
+    /// method, headers and query.
     #[inline]
     fn accepts(&self, request: &RouteRequest<'_>) -> bool {
-        self.conditions
-            .as_deref()
-            .is_none_or(|route| meets_conditions(request, route))
+        let route = self.conditions.as_deref();
+        let reads_header =
+            |route: &Route| route.headers.iter().any(|(name, _)| name == SERVICE_HEADER);
+        let is_open = match request.sender {
+            Sender::Unknown => true,
+            Sender::Client => !route.is_some_and(|route| route.is_implied),
+            Sender::Gateway(name) => {
+                self.service.as_str() == name || route.is_some_and(reads_header)
+            }
+        };
+        is_open && route.is_none_or(|route| meets_conditions(request, route))
     }
 
     fn matches_loosely(&self, path: &str) -> bool {

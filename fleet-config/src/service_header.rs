@@ -1,31 +1,61 @@
-//! Warns about routes that let a client escape the service that a gateway has chosen.
+//! Handles the header in which a gateway in front of the agents names the service.
 //!
-//! A gateway in front of the agents names the service in a header, but forwards the client's host
-//! and path. Both rank above a header, so a route without that header can take the request.
-//!
-//! The file does not say that there is a gateway. The header is recognised by its name, so that
-//! headers for canaries, versions or tenants cause no warning.
+//! A service without routes gets one that matches this header. Agents with `behind_gateway` let only the
+//! named service's routes match. Other agents rank a client's host and path above the header, so a file
+//! that writes such routes itself is warned about those that could take their requests. The header is
+//! recognised by its name, so that headers for canaries, versions or tenants cause no warning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::ids::ServiceName;
 
 use crate::{
+    features,
+    fleet::Services,
     matcher::PathMatcher,
-    model::{Fleet, HostPattern, Route, RouteEntry},
+    model::{Fleet, HostPattern, PathMatch, Route, RouteEntry},
     read::At,
     references::or_any,
     ties,
+    tree::Value,
 };
+
+/// The request header in which a gateway names the service.
+pub const SERVICE_HEADER: &str = "x-service";
 
 /// The maximum number of a gateway's routes that each other route is compared with. The limit keeps
 /// validation of large files fast.
 const MAX_COMPARED: usize = 100;
 
+/// Gives a route to each service that has no `routes` and gets no split or mirrored traffic.
+pub(crate) fn imply_routes(services: &mut Services<'_>) {
+    let routes = services.values().flat_map(|service| &service.routes);
+    let shares = routes.flat_map(|(_, route)| route.split.iter().chain(&route.mirror));
+    let targets = BTreeSet::from_iter(shares.map(|(target, _)| target.clone()));
+    for (name, service) in services {
+        if service.at.value.get("routes").is_none_or(Value::is_null) && !targets.contains(name) {
+            let route = Route {
+                path: PathMatch::Prefix("/".to_owned()),
+                headers: vec![(SERVICE_HEADER.to_owned(), name.to_string())],
+                normalize_path: true,
+                filters: service.settings.filters.clone(),
+                is_implied: true,
+                ..Route::default()
+            };
+            service.routes.push((service.at.clone(), route));
+            let requires = &mut service.settings.requires;
+            requires.push(features::BEHIND_GATEWAY.to_owned());
+            requires.sort_unstable();
+            requires.dedup();
+        }
+    }
+}
+
 /// Warns about each unprotected route that outranks another service's route with a service header.
 pub(crate) fn warn(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let named = fleet
         .routes()
+        .filter(|entry| !entry.route.is_implied)
         .filter_map(|entry| Some((entry, service_header(entry)?, Paths::of(entry.route))));
     let named = Vec::from_iter(named.take(MAX_COMPARED));
     if named.is_empty() {
@@ -65,7 +95,7 @@ pub(crate) fn warn(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
 fn service_header(entry: RouteEntry<'_>) -> Option<&str> {
     let mut headers = entry.route.headers.iter();
     let found = headers.find(|(name, value)| {
-        name == "x-service" || (name.ends_with("service") && value == entry.name.as_str())
+        name == SERVICE_HEADER || (name.ends_with("service") && value == entry.name.as_str())
     });
     found.map(|(name, _)| name.as_str())
 }

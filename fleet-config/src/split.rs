@@ -57,16 +57,13 @@ pub(crate) fn show(shares: &Shares) -> Option<Shown> {
 
 /// Checks the `split` and `mirror` settings of all routes. Each target must be a service other than
 /// the route's own, and sending requests to the target must not bypass the target's `access`
-/// checks. Also checks that every service can receive requests, either through its own routes or as
-/// the target of a split or mirror.
+/// checks.
 pub(crate) fn check(services: &Services<'_>) {
-    let mut targets = std::collections::BTreeSet::new();
     for (name, service) in services {
         for (at, route) in &service.routes {
             let splits = route.split.iter().map(|(target, _)| ("split", target));
             let mirrors = route.mirror.iter().map(|(target, _)| ("mirror", target));
             for (key, target) in splits.chain(mirrors) {
-                targets.insert(target);
                 check_target(at, key, [name, target], route, services);
             }
             let settings = &service.settings;
@@ -77,22 +74,6 @@ pub(crate) fn check(services: &Services<'_>) {
                      users: set priority.shed_key or affinity to keep users on one version",
                 );
             }
-        }
-    }
-    let has_errors = services.values().any(|service| service.has_wrong_route());
-    for (name, service) in services {
-        if service
-            .at
-            .value
-            .get("routes")
-            .is_none_or(|routes| routes.is_null())
-            && !targets.contains(name)
-            && !has_errors
-            && !service.at.report.is_partial
-        {
-            service.at.error(
-                "routes is missing: give at least one route, for example [{path_prefix: /}]",
-            );
         }
     }
 }

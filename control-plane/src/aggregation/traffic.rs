@@ -5,6 +5,7 @@
 //! versions contribute nothing, so a missing entry means unknown, not healthy.
 
 pub(crate) mod calls;
+pub(crate) mod priorities;
 mod totals;
 pub(crate) mod traced;
 
@@ -24,7 +25,12 @@ use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
 use tokio::sync::Notify;
 
 pub(crate) use self::totals::Total;
-use self::{calls::Calls, totals::Totals, traced::Traced};
+use self::{
+    calls::Calls,
+    priorities::{Outcomes, Priorities},
+    totals::Totals,
+    traced::Traced,
+};
 use crate::{
     state::{config::ActiveConfig, forwarding::Forwarding},
     store::ReplicaId,
@@ -52,6 +58,7 @@ struct State {
     /// The backends with urgent reports that [`FleetTraffic::take_changed`] has not returned yet.
     changed: BTreeSet<BackendName>,
     calls: Calls,
+    priorities: Priorities,
     forwarding: Forwarding,
     totals: Totals,
     traced: BTreeMap<BackendName, Traced>,
@@ -117,6 +124,9 @@ impl FleetTraffic {
         }
         state.totals.retain(fleet);
         state.calls.record(fleet, report, origin.at);
+        if let Some(priorities) = &report.priorities {
+            state.priorities.add(service, priorities, origin.at);
+        }
         let rows = report.rows.iter().take(MAX_SUBJECTS);
         for row in rows.filter_map(|row| attempts::from_row(row, origin.agent, origin.at)) {
             let table = match (row.subject, &backend) {
@@ -168,6 +178,11 @@ impl FleetTraffic {
         read(&self.state.lock().calls)
     }
 
+    /// Returns a service's requests per second by outcome and priority, if it has several priorities.
+    pub(crate) fn priorities(&self, service: &str, now: Timestamp) -> Option<Outcomes> {
+        self.state.lock().priorities.rates(service, now)
+    }
+
     /// Returns each route's responses since this replica started.
     pub(crate) fn totals(&self) -> totals::ByService {
         self.state.lock().totals.services.clone()
@@ -200,6 +215,7 @@ impl FleetTraffic {
         if now.since(state.expired) >= EXPIRED_EVERY {
             state.expired = now;
             state.calls.expire(now);
+            state.priorities.expire(now);
             let is_left = |table: &mut Table| {
                 table.expire(now);
                 !table.is_empty()

@@ -15,7 +15,7 @@ mod tracker;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, ids::ServiceName};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::v1::Incident;
 
@@ -65,6 +65,11 @@ impl Incidents {
         let mut all = Vec::from_iter(all.filter_map(|one| Some((one.incident()?, one.line()?))));
         all.sort_by_key(|(incident, _)| Reverse(incident.severity));
         all.into_iter().map(|(_, line)| line.to_owned()).collect()
+    }
+
+    /// Returns the time since which a backend has been slow, if it is.
+    pub(crate) fn slow_since(&self, name: &BackendName) -> Option<Timestamp> {
+        self.0.lock().get(name.service())?.slow_since(name)
     }
 
     /// Describes the causes that concern a backend, in sentences that each begin with a space.

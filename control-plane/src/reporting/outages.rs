@@ -25,7 +25,7 @@ use rampmeter_api::{
 use self::situation::Situation;
 use super::ReportingContext;
 use crate::{
-    aggregation::{AggregationContext, snapshots::Snapshots},
+    aggregation::{AggregationContext, snapshots::Snapshots, traffic::priorities::Outcomes},
     state::{
         StateContext,
         config::{self, ActiveConfig},
@@ -213,6 +213,8 @@ pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
     ] = [record.failed, record.refused, record.moved].map(|count| count.round() as u64);
     outage.uncounted =
         (record.uncounted_ms > 0).then(|| duration(Duration::from_millis(record.uncounted_ms)));
+    outage.priorities = Outcomes::from_stored(&record.priorities).map(|sums| sums.wire(f64::round));
+    outage.last_failure_time = last_failure(record).map(timestamp);
     outage.pops = record.pops.clone();
     outage.shadow = record.shadow;
     outage.drill_id.clone_from(&record.drill_id);
@@ -227,6 +229,10 @@ pub(crate) fn start(outage: &OutageRecord) -> Timestamp {
 
 fn end(outage: &OutageRecord) -> Option<Timestamp> {
     (outage.end_ms > 0).then(|| Timestamp::from_millis(outage.end_ms))
+}
+
+fn last_failure(outage: &OutageRecord) -> Option<Timestamp> {
+    (outage.failure_ms > 0).then(|| Timestamp::from_millis(outage.failure_ms))
 }
 
 pub(crate) fn failed_trials(outage: &OutageRecord) -> u64 {

@@ -17,7 +17,7 @@ use std::{
 };
 
 use breaker_core::{
-    Mode,
+    BackendName, Mode,
     health::Availability,
     ids::{RegionName, ServiceName},
     plan::{PlanInput, RegionInput},
@@ -31,6 +31,7 @@ use rampmeter_api::v1::{self, Fate};
 use self::demand::{Demand, MeanDemand};
 use super::ReportingContext;
 use crate::{
+    aggregation::statistics::SPAN,
     decisions::DecisionContext,
     state::{
         config::{self, ActiveConfig},
@@ -212,8 +213,28 @@ pub(crate) fn service_loss(
     loss.service = name.to_string();
     let current = loss.now.insert(predict(&now));
     ctx.standbys().annotate(current, service, region);
+    for (other, backend) in &service.backends {
+        let is_used = current
+            .destinations
+            .iter()
+            .any(|to| to.region == other.as_str());
+        if is_used && serves_slowly(ctx, &backend.name) {
+            current.summary = format!("{}; {other} is slow", current.summary);
+        }
+    }
     loss.peak = Some(predict(peak.as_ref().unwrap_or(&now)));
     Some(loss)
+}
+
+/// Returns whether a backend is slow, but still serves most of its requests. Agents use such a region
+/// if they have no other.
+fn serves_slowly(ctx: &dyn DecisionContext, name: &BackendName) -> bool {
+    let now = ctx.clock().now();
+    ctx.snapshots().get(name).is_some_and(|seen| {
+        let lately = seen.figures.seen_since(now - SPAN).counts;
+        let lost = lately.failures + lately.overloads + seen.figures.failures().abandoned;
+        2 * lost < lately.requests && ctx.snapshots().is_slow(name, &seen, now)
+    })
 }
 
 /// Builds the failover planner's input from a service's current state and the given demand. A
@@ -246,7 +267,8 @@ fn input(
             ctx.snapshots()
                 .get(&backend.name)
                 .map_or(1.0, |seen| match seen.sign(now) {
-                    Sign::Down | Sign::Failing => 0.0,
+                    Sign::Down => 0.0,
+                    Sign::Failing if !serves_slowly(ctx, &backend.name) => 0.0,
                     _ if ctx.standbys().is_unreachable(&backend.name) => 0.0,
                     _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now)
                         .admission(),

@@ -25,7 +25,7 @@ use crate::admit::{
     backpressure::{bulkhead::Tracked, endpoint_slots::EndpointSlot, learned_slots::Ending},
     counts::{
         diversion::{DiversionReason, MovedFrom},
-        recorder::{Counts, Tally},
+        recorder::Tally,
     },
     latency::{
         long_polls::{Handling, WaitingPoll},
@@ -245,7 +245,7 @@ impl Permit {
     /// Ends a request that could not be sent because of a problem on this host. It counts as a
     /// rejection by the agent, not as a failure of the backend.
     pub fn withdraw(self, reason: RejectionReason) {
-        self.counts().count(Tally::Refused);
+        self.count_fate(Tally::Refused);
         let cause = DiversionReason::of_refusal(reason, false, &self.shard.shared);
         self.shard.count_refused(cause);
         self.end(Tally::of_refusal(reason));
@@ -260,7 +260,7 @@ impl Permit {
     /// Ends a request whose response cannot be forwarded. The client gets an error, which does not
     /// count against the backend.
     pub fn unfit_answer(self) {
-        self.counts().count(Tally::Failed);
+        self.count_fate(Tally::Failed);
         self.end(Tally::Unfit);
     }
 
@@ -277,8 +277,9 @@ impl Permit {
         }
     }
 
-    fn counts(&self) -> &Counts {
-        &self.served.counts
+    #[inline]
+    fn count_fate(&self, fate: Tally) {
+        self.served.count_fate(fate, self.info.priority);
     }
 
     /// Returns whether the breaker has opened since the request was admitted. Such a request may
@@ -297,9 +298,9 @@ impl Permit {
 
     fn count_outcome(&mut self, class: OutcomeClass) {
         match class {
-            OutcomeClass::Success => self.counts().count(Tally::Success),
+            OutcomeClass::Success => self.count_fate(Tally::Success),
             OutcomeClass::Failure(_) | OutcomeClass::Overload if !self.tentative => {
-                self.counts().count(Tally::Failed);
+                self.count_fate(Tally::Failed);
             }
             OutcomeClass::Failure(_) | OutcomeClass::Overload | OutcomeClass::ClientGone => {}
         }
@@ -315,7 +316,7 @@ impl Permit {
             OutcomeClass::ClientGone => {
                 let abandoned = self.is_abandoned();
                 if abandoned || (!self.has_header && !self.queued.is_zero()) {
-                    self.counts().count(Tally::Abandoned);
+                    self.count_fate(Tally::Abandoned);
                     self.shard
                         .shared
                         .queue

@@ -14,6 +14,10 @@ use breaker_core::{
 #[cfg(feature = "cache")]
 use response_cache::{kept::ServiceCache, store::Store};
 
+use super::counts::{
+    priorities::{ByFate, PriorityCounts},
+    recorder::Tally,
+};
 use crate::admit::{
     backend::Backend,
     counts::{
@@ -117,6 +121,16 @@ impl Service {
         sum
     }
 
+    /// Returns what the service's clients have got since the agent started, by priority.
+    #[doc(hidden)]
+    pub fn fates_by_priority(&self) -> ByFate<u64> {
+        let mut sums = ByFate::default();
+        for shard in &*self.shards {
+            shard.by_priority.add_to(&mut sums);
+        }
+        sums
+    }
+
     /// Counts an error response that the agent itself generated for one of this service's requests.
     pub fn count_error(&self, core: usize, reason: &'static str, detail: &'static str) {
         let errors = self.shards[core].errors.get_or_init(Box::default);
@@ -140,6 +154,7 @@ impl Service {
 #[repr(align(128))]
 pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
+    by_priority: PriorityCounts,
     /// Generates a number in `[0, 1)` for each request that has no load-shedding key. The number
     /// replaces the key's hash in deciding whether the request is shed.
     pub(crate) shed_positions: ByPriority,
@@ -154,6 +169,13 @@ pub(crate) struct ServiceShard {
 }
 
 impl ServiceShard {
+    /// Counts what the client of a request got.
+    #[inline]
+    pub(crate) fn count_fate(&self, fate: Tally, priority: Priority) {
+        self.counts.count(fate);
+        self.by_priority.count(fate, priority);
+    }
+
     fn marking(mark: Mark) -> Self {
         Self {
             counts: Counts::marking(mark),

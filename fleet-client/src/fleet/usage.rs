@@ -8,6 +8,7 @@
 //! * the requests still in flight at drained backends
 
 mod clients;
+mod priorities;
 mod slots;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -55,6 +56,7 @@ pub(super) struct Usage {
     keyed: Vec<Arc<Service>>,
     /// The services that have trusted callers, and when their calls were last reported.
     chained: (Vec<Arc<Service>>, Timestamp),
+    priorities: priorities::PriorityReports,
     /// When each of three kinds of usage report was last due, in this order: concurrency slots,
     /// busy clients together with backend load, and requests at drained backends.
     looked: [Timestamp; 3],
@@ -101,6 +103,7 @@ impl Usage {
         self.keyed =
             having(|one| one.priority.shed_key.is_some() || !one.trusted_callers.is_empty());
         self.chained.0 = having(|one| !one.trusted_callers.is_empty());
+        self.priorities.configure(table);
     }
 
     fn loads(&mut self, covers: Duration) -> Vec<v1::LoadReport> {
@@ -203,6 +206,7 @@ impl Control {
                 .filter_map(|one| crate::chain::calls::report(one));
             link.rows(calls.collect());
         }
+        link.rows(usage.priorities.take(now));
         if slots.is_some() {
             report.slots = usage.slots();
         }

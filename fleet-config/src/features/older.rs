@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    EDGE_LEVEL, JWT_LISTS, LEVEL, has_cookie_affinity, has_jwt_lists, has_origin_pattern, implied,
-    lacks,
+    BEHIND_GATEWAY, EDGE_LEVEL, JWT_LISTS, LEVEL, has_cookie_affinity, has_jwt_lists,
+    has_origin_pattern, implied, lacks,
 };
 use crate::{rewrite, tree::Value};
 
@@ -15,27 +15,6 @@ const NOWHERE: &str = "needs-newer-agent";
 
 /// The placeholder backend for services that older agents must not serve.
 const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
-
-/// Substrings that suggest that a fleet file uses a feature that older agents lack. A file without
-/// any of them needs no rewriting, so it is not parsed again. The backslash is included because
-/// YAML escapes could hide a key from this search.
-const SIGNS: [&str; 15] = [
-    "requires",
-    "client_address",
-    "\\",
-    "access",
-    "cookie:",
-    "cors",
-    "credential_headers",
-    "mirror",
-    "path_re",
-    "query",
-    "redirect",
-    "request_headers",
-    "respond",
-    "scheme",
-    "split",
-];
 
 /// The keys of a route that decide which requests it matches. Agents below the feature level
 /// [`EDGE_LEVEL`] do not know the last two.
@@ -53,28 +32,35 @@ const CONDITIONS: [&str; 7] = [
 /// serve services that need newer features. Returns `None` if those agents can use the file
 /// unchanged, or if `text` is not a fleet file.
 pub fn file_for(level: usize, text: &str) -> Option<String> {
-    reduced(level, &read(text)?)
+    reduced(level, &rewrite::read(text)?)
 }
 
 /// Returns the fleet file as `file_for` rewrites it for older agents, with one entry per feature
 /// level up to the current one. The file is parsed only once.
 pub fn files_by_level(text: &str) -> Vec<Option<String>> {
-    let whole = read(text);
+    let whole = rewrite::read(text);
     (0..=LEVEL)
         .map(|level| reduced(level, whole.as_ref()?))
         .collect()
 }
 
-fn read(text: &str) -> Option<Value> {
-    SIGNS
+/// Returns the names of the services that get split or mirrored traffic.
+fn targets(file: &Value) -> BTreeSet<&str> {
+    let services = file.get("services").map_or(&[][..], Value::entries);
+    let routes = services
         .iter()
-        .any(|sign| text.contains(sign))
-        .then(|| rewrite::read(text))?
+        .filter_map(|one| one.node.value.get("routes"));
+    let shares = routes
+        .flat_map(Value::items)
+        .flat_map(|route| ["split", "mirror"].map(|key| route.value.get(key)));
+    let shares = shares.flatten().flat_map(Value::entries);
+    shares.map(|share| share.key.as_str()).collect()
 }
 
 fn reduced(level: usize, whole: &Value) -> Option<String> {
     let mut file = whole.clone();
     let mut closed = 0;
+    let targets = targets(whole);
     for (nth, entry) in file
         .get_mut("services")?
         .entries_mut()
@@ -83,10 +69,13 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
     {
         let service = &mut entry.node.value;
         let lacks = |feature: &str| lacks(level, feature);
+        let has_no_routes = service.get("routes").is_none_or(Value::is_null);
+        let needs_gateway = has_no_routes && !targets.contains(entry.key.as_str());
         if service
             .get("requires")
             .is_some_and(|all| all.texts().any(lacks))
             || implied(service, whole.get("defaults")).any(lacks)
+            || (needs_gateway && lacks(BEHIND_GATEWAY))
         {
             closed += 1;
             // Rename the service that is being disabled, so that older agents do not keep serving
@@ -94,7 +83,7 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
             let name: String = entry.key.chars().take(36).collect();
             entry.key = format!("{name}-{NOWHERE}-{closed}");
             *service = unserved(readable_routes(service, level, nth)?, [NOWHERE].into())?;
-        } else if level < EDGE_LEVEL && service.get("routes").is_none_or(Value::is_null) {
+        } else if level < EDGE_LEVEL && has_no_routes {
             service.remove("routes");
             service.push("routes", unused_routes(nth)?);
         }

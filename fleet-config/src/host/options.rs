@@ -8,6 +8,7 @@ use std::{
 
 use breaker_core::ids::RegionName;
 
+use super::AddressRange;
 use crate::{
     access::{http_url, is_private},
     diff::{branch, given, leaf, list, list_settings},
@@ -19,7 +20,7 @@ use crate::{
 /// The directory in which Kubernetes mounts a pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The host settings for discovering endpoints and for rejecting requests.
+/// The host settings for discovering endpoints, and for running behind a gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostOptions {
@@ -29,6 +30,9 @@ pub struct HostOptions {
     pub dns_servers: Vec<SocketAddr>,
     /// The status with which the agent rejects requests that a service cannot take.
     pub rejection_status: RejectionStatus,
+    /// The addresses of the gateways in front of the agent. They are trusted proxies that choose the
+    /// service, and whose requests reach it unchanged.
+    pub behind_gateway: Vec<AddressRange>,
 }
 
 /// The status with which an agent rejects requests that a service cannot take.
@@ -74,7 +78,14 @@ impl HostOptions {
         let dns = (!servers.is_empty()).then(|| branch([("servers", leaf(list(servers)))]));
         let status = self.rejection_status;
         let status = (status != RejectionStatus::default()).then(|| leaf(status as u16));
+        let gateways = self.behind_gateway.iter();
+        let gateways =
+            Vec::from_iter(gateways.map(|one| format!("{}/{}", one.address, one.prefix)));
         list_settings(&given([
+            (
+                "behind_gateway",
+                (!gateways.is_empty()).then(|| leaf(list(&gateways))),
+            ),
             ("kubernetes", kubernetes),
             ("dns", dns),
             ("rejection_status", status),
@@ -93,6 +104,11 @@ impl HostOptions {
             "rejection_status",
             &mut options.rejection_status,
             rejection_status,
+        );
+        fields.read(
+            "behind_gateway",
+            &mut options.behind_gateway,
+            super::proxies,
         );
         options
     }

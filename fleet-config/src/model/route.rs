@@ -73,6 +73,9 @@ pub struct Route {
     pub repeatable: Repeatable,
     /// Whether the route's requests are long polls. If `None`, agents decide for each request.
     pub long_poll: Option<bool>,
+    /// Whether this route stands for a missing `routes` key. It takes the requests for which a gateway
+    /// has named the service.
+    pub is_implied: bool,
 }
 
 impl Route {

@@ -131,6 +131,13 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns whether the service's requests can have different priorities.
+    pub fn has_priorities(&self) -> bool {
+        self.priority.header.is_some()
+            || !self.trusted_callers.is_empty()
+            || self.routes.iter().any(|route| route.priority.is_some())
+    }
+
     /// Returns the filters (access checks, header changes and so on) of the service and of each of
     /// its routes.
     pub fn all_filters(&self) -> impl Iterator<Item = &Filters> {

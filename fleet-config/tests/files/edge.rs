@@ -53,9 +53,12 @@ fn each_mistake_is_named_with_its_cause() {
 }
 
 #[test]
-fn a_service_without_routes_must_be_a_target() {
-    let error = FleetFile::parse(&file("gzip: true"), "f").expect_err("nothing leads to it");
-    assert!(error.to_string().contains("routes is missing"), "{error}");
+fn a_service_without_routes_is_closed_to_agents_that_know_no_gateway() {
+    let text = file("gzip: true");
+    FleetFile::parse(&text, "f").unwrap();
+    assert_eq!(fleet_config::features::file_for(8, &text), None);
+    let older = fleet_config::features::file_for(7, &text).unwrap();
+    assert!(older.contains("needs-newer-agent"), "{older}");
 }
 
 #[test]

@@ -86,7 +86,13 @@ impl Host {
     /// are accepted.
     pub(crate) fn trusts(&self, client: std::net::IpAddr) -> bool {
         let mut trusted = self.config.trusted_proxies.iter();
-        trusted.any(|range| range.contains(client))
+        trusted.any(|range| range.contains(client)) || self.is_gateway(client)
+    }
+
+    /// Returns whether `client` is listed under `behind_gateway`.
+    pub(crate) fn is_gateway(&self, client: std::net::IpAddr) -> bool {
+        let mut gateways = self.options.behind_gateway.iter();
+        gateways.any(|range| range.contains(client))
     }
 
     fn load(

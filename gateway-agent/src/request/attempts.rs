@@ -270,7 +270,9 @@ fn build_request(
     let (host, is_sent) = client_host(&parts, pool);
     let scheme = trip.client.scheme_of(&parts.headers);
     let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
-    trip.core.via.add_to(&mut parts.headers, parts.version);
+    if !trip.client.is_gateway {
+        trip.core.via.add_to(&mut parts.headers, parts.version);
+    }
     if upstream.keeps_case {
         // hyper stores the original case of header names in a private extension, so the extensions
         // cannot all be cleared.
@@ -330,7 +332,7 @@ fn upload(trip: &Trip<'_>, body: ClientBody, retention: Option<Retention>) -> Up
 /// the timeouts are capped at it, and the deadline is passed on to the backend.
 #[inline]
 fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> Timeouts {
-    let timeouts = patience(trip.destination.timeouts, trip.grpc, permit);
+    let timeouts = patience(trip.timeouts(), trip.grpc, permit);
     let Some(deadline) = trip.deadline else {
         return timeouts;
     };

@@ -27,6 +27,8 @@ pub(crate) struct Client {
     /// Whether the client is a trusted proxy, whose `Forwarded` and `X-Forwarded-*` headers are
     /// accepted.
     pub(crate) trusted: bool,
+    /// Whether the client is a [gateway](super::gateway). A gateway is a trusted proxy too.
+    pub(crate) is_gateway: bool,
     /// The settings from the agent's host file that were active when the client connected. Later
     /// reloads do not affect this connection.
     pub(crate) host: Arc<Host>,

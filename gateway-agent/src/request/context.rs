@@ -42,6 +42,16 @@ impl Context {
         &self.client.host.limits
     }
 
+    /// Returns the timeouts for the request's attempts.
+    #[inline]
+    pub(crate) fn timeouts(&self) -> fleet_config::Timeouts {
+        if self.client.is_gateway {
+            super::gateway::timeouts(self.destination.timeouts)
+        } else {
+            self.destination.timeouts
+        }
+    }
+
     /// Awaits `work` for a request that has not been forwarded yet. The wait ends early if the
     /// client disconnects or the agent shuts down.
     pub(crate) async fn wait_unsent<T>(

@@ -79,7 +79,8 @@ impl Counting {
             let query = parts.uri.query().unwrap_or_default();
             let request =
                 RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
-                    .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
+                    .detect_preflight(|name| parts.headers.get(name)?.to_str().ok())
+                    .named_by_gateway(super::gateway::named_service(client, &parts.headers).ok()?);
             route = router
                 .route(&request, &paths::merged(&target.path))
                 .copied();

@@ -12,6 +12,7 @@ use crate::{
     request::{
         client_request::Client,
         field_lists::{Group, NEVER, group, strip_hop_by_hop},
+        gateway,
         header_aliases::{describes_url, is_disguised},
         path_headers::overrides_path,
     },
@@ -112,12 +113,38 @@ fn codings_of_content(headers: &HeaderMap) -> Option<HeaderValue> {
     (!plain).then(|| codings.clone())
 }
 
-/// Prepares a client's request headers for a backend. Returns whether any header had to be removed
-/// or rewritten.
+/// Prepares a client's request headers for a backend. Returns whether `Host` may have been removed.
+pub(crate) fn prepare_request(
+    headers: &mut HeaderMap,
+    client: &Client,
+    host: &HeaderValue,
+) -> bool {
+    if !client.is_gateway {
+        return describe_client(headers, client, host);
+    }
+    for name in &gateway::FOR_AGENT {
+        headers.remove(name);
+    }
+    let is_of_hop = |name: &HeaderName| matches!(group(name), Group::HopByHop(_));
+    if headers
+        .keys()
+        .any(|name| is_of_hop(name) || name == header::EXPECT)
+    {
+        // A gateway that forwards its client's `Connection` has left the headers that it names in place.
+        headers.remove(header::CONNECTION);
+        headers.remove(header::EXPECT);
+        end_hop(headers);
+    }
+    write_length_anew(headers);
+    false
+}
+
+/// Removes the headers that `client` may not send, and adds those that describe it. Returns whether
+/// any header had to be removed or rewritten.
 ///
 /// The `Forwarded` and `X-Forwarded-*` headers of an ordinary client are replaced. If the client is
 /// a trusted proxy, its values are kept and its own address is appended.
-pub(crate) fn prepare_request(
+pub(crate) fn describe_client(
     headers: &mut HeaderMap,
     client: &Client,
     host: &HeaderValue,
@@ -179,8 +206,8 @@ fn write_length_anew(headers: &mut HeaderMap) {
     }
 }
 
-/// Removes or rewrites the headers that must not reach a backend as they are.
-fn clean(headers: &mut HeaderMap, trusted: bool) {
+/// Replaces the hop-by-hop headers with those that the next hop needs.
+fn end_hop(headers: &mut HeaderMap) {
     let trailers = accepts_trailers(headers);
     let codings = codings_of_content(headers);
     strip_hop_by_hop(headers);
@@ -195,6 +222,11 @@ fn clean(headers: &mut HeaderMap, trusted: bool) {
         // `TE` is a hop-by-hop header, so it must be listed in `Connection` (RFC 9110 §10.1.4).
         headers.append(header::CONNECTION, HeaderValue::from_static("te"));
     }
+}
+
+/// Removes or rewrites the headers that must not reach a backend as they are.
+fn clean(headers: &mut HeaderMap, trusted: bool) {
+    end_hop(headers);
     write_length_anew(headers);
     let forged = headers.keys().filter(|name| is_forged(name, trusted));
     let forged: Vec<_> = forged.cloned().collect();
@@ -284,6 +316,7 @@ mod tests {
             key: breaker_core::shed::ShedKey::of(b"192.0.2.7"),
             scheme: HeaderValue::from_static("https"),
             trusted,
+            is_gateway: false,
             host: std::sync::Arc::default(),
             ties: Default::default(),
             has_certificate: false,
@@ -437,6 +470,28 @@ mod tests {
         prepare_request(&mut none, &client(true), &host);
         assert_eq!(none["x-forwarded-for"], "192.0.2.7");
         assert_eq!(none["x-forwarded-proto"], "https");
+    }
+
+    #[test]
+    fn a_gateways_request_loses_only_the_headers_for_this_hop() {
+        let kept = [
+            ("x-forwarded-for", "192.0.2.1"),
+            ("x-forwarded-client-cert", "Subject=\"CN=shop\""),
+            ("x_real_ip", "192.0.2.1"),
+            ("x-original-url", "/a"),
+        ];
+        let for_hop = [
+            ("connection", "x-forwarded-for"),
+            ("keep-alive", "5"),
+            ("x-service", "shop"),
+        ];
+        let mut fields = headers(&[&kept[..], &for_hop].concat());
+        let gateway = Client {
+            is_gateway: true,
+            ..client(true)
+        };
+        prepare_request(&mut fields, &gateway, &HeaderValue::from_static("a"));
+        assert_eq!(fields, headers(&kept));
     }
 
     #[test]

@@ -23,6 +23,7 @@ pub(crate) mod field_lists;
 pub(crate) mod filter;
 mod forwarded_path;
 pub(crate) mod framed;
+mod gateway;
 pub(crate) mod hanging;
 mod header_aliases;
 pub(crate) mod headers;

@@ -17,7 +17,7 @@ use crate::{
     core::{Core, Table},
     request::{
         affinity::pins::NewPins,
-        agent_error::AgentError,
+        agent_error::{AgentError, OURS},
         attempts, body,
         body::BoxedResponse,
         cached, chain,
@@ -27,7 +27,7 @@ use crate::{
         deadline::{Deadline, bound_pushback},
         destination::Destination,
         filter::{Notes, Stop},
-        max_forwards, path_headers,
+        gateway, max_forwards, path_headers,
         rejection::Rejection,
         routing::{self, Checked},
         upgrade,
@@ -136,6 +136,7 @@ async fn handle(
     let table = core.table();
     let grpc = asked.grpc;
     let (destination, mut checked, counted) = route(core, &table, &client, &mut asked, record)?;
+    let has_error_pages = gateway::has_error_pages(&client, &asked.parts.headers);
     let mut context = Context {
         core: core.clone(),
         table: table.clone(),
@@ -174,6 +175,9 @@ async fn handle(
         Err(rejection) => respond_to_rejection(&context, &rejection, grpc, deadline, record),
     };
 
+    if has_error_pages && source != Source::Backend && response.headers().contains_key(OURS) {
+        gateway::redirect_to_error_page(&mut response);
+    }
     count_response(&context, counted, &response, source, grpc);
     if let Some(hop) = &context.hop {
         hop.responded(grpc, &*response);
@@ -332,7 +336,7 @@ async fn filter_response(
     record: &mut RequestRecord,
 ) {
     match source {
-        Source::Backend => mark_as_passed_on(&context.core, response),
+        Source::Backend => mark_as_passed_on(context, response),
         Source::Agent(_) | Source::Admission(_) => record.ours(),
     }
     if context.destination.affinity.is_some()
@@ -352,9 +356,11 @@ async fn filter_response(
 }
 
 #[inline]
-fn mark_as_passed_on(core: &Core, response: &mut BoxedResponse) {
+fn mark_as_passed_on(context: &Context, response: &mut BoxedResponse) {
     let version = response.version();
-    core.via.add_to(response.headers_mut(), version);
+    if !context.client.is_gateway {
+        context.core.via.add_to(response.headers_mut(), version);
+    }
     // Relabel a backend's HTTP/1.0 response as HTTP/1.1, because a proxy must send its own HTTP
     // version (RFC 9112 §2.3). hyper then adapts the response to the client's version.
     if version == Version::HTTP_10 {

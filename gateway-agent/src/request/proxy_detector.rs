@@ -105,7 +105,7 @@ fn warning(sample: &Sample, current: Option<String>) -> Option<String> {
     Some(format!(
         "nearly all requests come from a few addresses that send X-Forwarded-For, such as \
          {busiest}, so the clients' own addresses and schemes are lost; if these addresses are \
-         your proxies, add them to trusted_proxies in the host file"
+         your proxies, add them to behind_gateway or trusted_proxies in the host file"
     ))
 }
 

@@ -131,7 +131,7 @@ impl<'a> Attempts<'a> {
             upstream.count(&trip.core, Tally::Retry);
             self.here += 1;
             self.tried.push(pool.clone());
-            let timeouts = trip.destination.timeouts.within(self.spent);
+            let timeouts = trip.timeouts().within(self.spent);
             let mut timeouts = patience(timeouts, trip.grpc, &permit);
             if let Some(deadline) = trip.deadline {
                 timeouts = deadline.bound(timeouts);
@@ -356,7 +356,7 @@ impl<'a> Attempts<'a> {
             retry::backoff(&retries.settings, self.retries + 1, roll)
         };
         let given_up = self.trip.deadline.is_some_and(|d| d.left() <= wait);
-        (!given_up && self.spent + wait < self.trip.destination.timeouts.total).then_some(wait)
+        (!given_up && self.spent + wait < self.trip.timeouts().total).then_some(wait)
     }
 
     /// Charges one retry to the backend's retry budget. Returns the clock second in which the retry

@@ -23,7 +23,7 @@ use crate::{
         context::Context,
         destination::Destination,
         filter::{Notes, Stop, identity_headers},
-        forwarded_path,
+        forwarded_path, gateway,
         upgrade::Offer,
         validate::{self, Invalid},
     },
@@ -222,7 +222,8 @@ fn find(
     };
     let query = parts.uri.query().unwrap_or_default();
     let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
-        .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
+        .detect_preflight(|name| parts.headers.get(name)?.to_str().ok())
+        .named_by_gateway(gateway::named_service(client, &parts.headers)?);
     let router = &table.router;
     let merged = paths::merged(&target.path);
     let destination = router.route(&request, &merged).ok_or_else(|| {

@@ -119,6 +119,7 @@ pub(crate) fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io:
         address,
         scheme: HeaderValue::from_static(scheme),
         trusted: host.trusts(peer),
+        is_gateway: host.is_gateway(peer),
         host,
         ties: Ties::default(),
         has_certificate: false,

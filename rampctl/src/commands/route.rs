@@ -3,7 +3,7 @@
 
 use breaker_core::text::escape_json;
 use fleet_config::{
-    Location, PathMatcher, RouteRequest, Router, Scheme,
+    Location, PathMatcher, RouteRequest, Router, SERVICE_HEADER, Scheme,
     files::Files,
     model::{Fleet, RouteEntry},
     paths,
@@ -159,6 +159,10 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
         let header = request.headers.iter().find(|own| own.0 == name)?;
         Some(header.1.as_str())
     });
+    // Only a file that leaves the choice to a gateway shows that the agents run behind one.
+    let named = request.headers.iter().find(|own| own.0 == SERVICE_HEADER);
+    let named = named.filter(|_| file.routes().any(|entry| entry.route.is_implied));
+    let routed = routed.named_by_gateway(named.map(|own| own.1.as_str()));
     let router = Router::of(file, Some);
     let merged = paths::merged(&path);
     let entry = router.route(&routed, &merged);

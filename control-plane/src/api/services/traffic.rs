@@ -60,6 +60,12 @@ impl TrafficService for Traffic {
         let mut response = v1::ListRoutesResponse::default();
         response.total_size = rows.len() as u32;
         response.coverage = Some(reader.route_coverage(&services));
+        let priorities = crate::reporting::priorities::rates(
+            self.0.as_ref(),
+            &request.service,
+            crate::state::StateContext::clock(self.0.as_ref()).now(),
+        );
+        response.priorities = priorities.map(|rates| rates.wire(std::convert::identity));
         (response.routes, response.next_page_token) =
             page(rows, request.page_size, &request.page_token)?;
         Ok(Response::new(response))

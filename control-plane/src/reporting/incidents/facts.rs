@@ -12,8 +12,10 @@ use crate::{
     aggregation::{
         snapshots::{BackendSnapshot, services::ServiceSnapshot},
         statistics::SPAN,
+        traffic::priorities::Outcomes,
     },
     decisions::DecisionContext,
+    reporting::priorities,
     state::config,
     store::CallerView,
 };
@@ -33,6 +35,8 @@ const EXPLAINS_FOR: Duration = Duration::from_mins(1);
 pub(super) struct Facts {
     /// The outcomes of the service's requests, per second over the last [`SPAN`].
     pub(super) rates: CallerView,
+    /// The same by priority, while requests are not served.
+    pub(super) priorities: Option<Outcomes>,
     pub(super) backends: Vec<BackendFacts>,
     pub(super) awaits_approval: bool,
     /// Whether a limit in the fleet file causes most of the rejections.
@@ -50,7 +54,7 @@ pub(super) struct BackendFacts {
     pub(super) name: BackendName,
     pub(super) state: State,
     pub(super) is_slow: bool,
-    /// Whether agents reject requests because the backend is slow.
+    /// Whether requests are lost while the backend is limited for being slow.
     pub(super) is_limited: bool,
     /// Whether the backend's demand is above normal.
     pub(super) is_in_demand: bool,
@@ -83,6 +87,7 @@ impl Facts {
         let snapshots = ctx.snapshots();
         let snapshot = snapshots.services.get(name.as_str()).unwrap_or_default();
         let rates = snapshot.figures.rates;
+        let is_losing = rates.refused > 0.0 || rates.failed > NOTABLE * rates.succeeded;
         let names = || service.backends.values().map(|backend| &backend.name);
         let backends = names().filter_map(|name| {
             let seen = snapshots.get(name)?;
@@ -95,13 +100,16 @@ impl Facts {
                 name: name.clone(),
                 state,
                 is_slow: is_full || (is_used && snapshots.is_slow(name, &seen, now)),
-                is_limited: is_throttled || (is_full && rates.refused > 0.0),
+                is_limited: is_throttled || (is_full && is_losing),
                 is_in_demand: snapshots.queue(name).is_in_demand,
             })
         });
         let at_limit = names().map(|name| ctx.statistics().diversions.refused_at_limit(name, now));
         Self {
             rates,
+            priorities: is_losing
+                .then(|| priorities::rates(ctx, name.as_str(), now))
+                .flatten(),
             backends: backends.collect(),
             awaits_approval: snapshot.steering.proposed.is_some(),
             is_at_limit: rates.refused > 0.0 && at_limit.sum::<f64>() > rates.refused / 2.0,

@@ -18,7 +18,9 @@ use super::{
     facts::{Facts, State},
 };
 use crate::{
-    aggregation::statistics::SPAN, reporting::outages::describe::clock, state::journal::time,
+    aggregation::statistics::SPAN,
+    reporting::{outages::describe::clock, priorities::served_shares},
+    state::journal::time,
 };
 
 /// An incident stays open for this long after clients were last affected.
@@ -46,6 +48,7 @@ pub(super) struct Tracker {
 
 #[derive(Debug, Default)]
 struct Slowness {
+    first_seen: Timestamp,
     last_seen: Timestamp,
     evaluations: u8,
     was_limited: bool,
@@ -78,6 +81,11 @@ impl Tracker {
 
     pub(super) fn is_overloaded(&self, name: &BackendName) -> bool {
         self.slow.get(name).is_some_and(|slow| slow.was_limited)
+    }
+
+    /// Returns the time since which a backend has been slow, if it is.
+    pub(super) fn slow_since(&self, name: &BackendName) -> Option<Timestamp> {
+        Some(self.slow.get(name)?.first_seen)
     }
 
     /// Opens, updates or closes the service's incident.
@@ -121,6 +129,13 @@ impl Tracker {
         incident.start_time = Some(timestamp(start));
         incident.severity = severity(harm, facts);
         incident.slow_backends = slow.iter().map(ToString::to_string).collect();
+        let priorities = facts.priorities.filter(|_| harm == Harm::Unserved);
+        incident.priorities =
+            priorities.map(|rates| rates.wire(|rate| (10.0 * rate).round() / 10.0));
+        let overall = overall.map(|overall| match &priorities {
+            Some(rates) => format!("{overall}; {} are served", served_shares(rates)),
+            None => overall,
+        });
         self.line = line(incident, overall, &facts.causes, now);
     }
 
@@ -130,6 +145,9 @@ impl Tracker {
         for backend in &facts.backends {
             if backend.is_slow {
                 let slow = self.slow.entry(backend.name.clone()).or_default();
+                if slow.evaluations == 0 {
+                    slow.first_seen = now;
+                }
                 slow.last_seen = now;
                 slow.evaluations = slow.evaluations.saturating_add(1);
                 slow.was_limited |= backend.is_limited;

@@ -11,8 +11,15 @@ use rampmeter_api::{
     v1::{self, EventKind, OutageCause, OutageState},
 };
 
-use super::{end, failed_trials, start, state};
-use crate::state::journal::{Record, records::date_and_time, time};
+use super::{end, failed_trials, last_failure, start, state};
+use crate::{
+    aggregation::traffic::priorities::Outcomes,
+    reporting::priorities::served_shares,
+    state::journal::{Record, records::date_and_time, time},
+};
+
+/// A shorter time between an outage's last failure and its end is not shown separately.
+const NOTABLE_RECOVERY: Duration = Duration::from_secs(10);
 
 /// Describes an outage in one sentence, such as "payments/us-east is down since 18:30 UTC (11 min):
 /// …".
@@ -34,7 +41,11 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         _ => "down".to_owned(),
     };
     let when = match (end(outage), state(outage.state)) {
-        (Some(_), _) => format!("{} for {took} from {began}", what(outage.worst_state)),
+        (Some(end), _) => {
+            let failure = last_failure(outage).filter(|_| !is_drill);
+            let period = period(start(outage), failure, end, &began);
+            format!("{} {period}", what(outage.worst_state))
+        }
         (None, OutageState::Recovering) => {
             format!(
                 "recovering, after being {} since {began} ({took})",
@@ -60,6 +71,9 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         trials => parts.push(format!("{} trials failed", whole(trials as f64))),
     }
     parts.push(cost(outage));
+    if let Some(sums) = Outcomes::from_stored(&outage.priorities) {
+        parts.push(format!("{} were served", served_shares(&sums)));
+    }
     if outage.revision > 0 {
         let after =
             Duration::from_millis(outage.start_ms.saturating_sub(outage.revision_ms).max(1000));
@@ -79,6 +93,24 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         ));
     }
     format!("{when}: {}", parts.join("; "))
+}
+
+/// Describes when an outage that has ended took place, such as "for 5 min from 18:30 UTC". An open breaker
+/// hides the moment of the repair, so its wait for the next trial does not count as downtime.
+pub(super) fn period(
+    start: Timestamp,
+    last_failure: Option<Timestamp>,
+    end: Timestamp,
+    began: &str,
+) -> String {
+    let whole = span(end.since(start));
+    match last_failure.filter(|at| end.since(*at) >= NOTABLE_RECOVERY) {
+        Some(at) => format!(
+            "for at least {} from {began}, and in use again after {whole}",
+            span(at.since(start).max(Duration::from_secs(1)))
+        ),
+        None => format!("for {whole} from {began}"),
+    }
 }
 
 /// Returns the description of an outage cause, worded to follow a colon.
@@ -191,11 +223,14 @@ pub(crate) fn markdown(
         plain(&sentence(outage, now))
     );
     let ended = end(outage).map_or_else(|| "not yet".to_owned(), |at| date_and_time(at) + " UTC");
+    let failed = last_failure(outage)
+        .map_or_else(|| "not known".to_owned(), |at| date_and_time(at) + " UTC");
     let service = outage.backend.split('/').next().unwrap_or_default();
     for (name, value) in [
         ("Began", began + " UTC"),
+        ("Last failure", failed),
         ("Ended", ended),
-        ("Lasted", lasted(outage, now)),
+        ("Lasted, with the recovery", lasted(outage, now)),
         (
             "First cause",
             cause(super::cause(outage.first_cause)).to_owned(),
@@ -214,6 +249,13 @@ pub(crate) fn markdown(
         ("Id", outage.key()),
     ] {
         let _ = writeln!(text, "| {name} | {value} |");
+    }
+    if let Some(Outcomes(fates)) = Outcomes::from_stored(&outage.priorities) {
+        text += "\n| Priority | Served | Failed | Rejected |\n|---|---|---|---|\n";
+        for (priority, ..) in Outcomes(fates).unserved() {
+            let counts = fates.map(|fate| whole(fate[priority])).join(" | ");
+            let _ = writeln!(text, "| {} | {counts} |", priority.as_str());
+        }
     }
     with_timeline(text, events)
 }

@@ -11,7 +11,7 @@ use rampmeter_api::{
 
 use super::{end, situation::Situation, start};
 use crate::{
-    aggregation::statistics::SPAN,
+    aggregation::{statistics::SPAN, traffic::priorities::Outcomes},
     state::journal::{Record, records::trials_of},
 };
 
@@ -87,6 +87,9 @@ pub(super) fn advance(
         if trials > 0 {
             *trials_of(&mut outage, replica) += trials;
         }
+        if situation.is_failing || trials > 0 {
+            outage.failure_ms = now.as_millis();
+        }
         let last_look = outage.time();
         follow(&mut outage, situation, last_look, now);
         count(&mut outage, situation, now);
@@ -110,7 +113,14 @@ fn begin(
     let mut outage = OutageRecord::default();
     backend.clone_into(&mut outage.backend);
     outage.start_ms = start.as_millis();
-    outage.update_ms = start.as_millis();
+    // An overload is dated back to its onset, in which no request was lost.
+    let is_overload = situation.state == Some(OutageState::Throttled);
+    let observed = if is_overload {
+        start.max(now - SPAN)
+    } else {
+        start
+    };
+    outage.update_ms = observed.as_millis();
     outage.counted_ms = (start - ONSET).max(now - SPAN).as_millis();
     [outage.drill_id, outage.drill_actor, outage.drill_reason] =
         situation.drill.clone().unwrap_or_default();
@@ -134,7 +144,13 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
         outage.refused_counted = outage.refused;
         open = SPAN;
     }
-    outage.moved += situation.moved * if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
+    let covered = if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
+    outage.moved += situation.moved * covered;
+    if let Some(rates) = &situation.priorities {
+        let mut sums = Outcomes::from_stored(&outage.priorities).unwrap_or_default();
+        sums.add(rates, covered);
+        outage.priorities = sums.stored();
+    }
     let seconds = match open {
         // The outage has just started, so count all failures of the last measuring period (`SPAN`)
         // as part of it.
@@ -167,8 +183,12 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
         if !situation.is_returning || waited >= RETURNS_WITHIN {
             // End the outage now, but at most `LONGEST_STEP` after the record's last update,
             // because the real end time is unknown after a long gap between updates.
-            let end = now.min(last_look + LONGEST_STEP).max(start(outage));
-            outage.end_ms = end.as_millis();
+            let mut end = now.min(last_look + LONGEST_STEP);
+            // An overload is over with its last fault, although its limit and its averages linger.
+            if !has_been_down(outage) && outage.failure_ms > 0 {
+                end = end.min(Timestamp::from_millis(outage.failure_ms));
+            }
+            outage.end_ms = end.max(start(outage)).as_millis();
             outage.state = OutageState::Ended.into();
         }
         return;

@@ -167,6 +167,9 @@ async fn advance(
         .iter()
         .filter(|(_, sign)| *sign == Sign::Serving)
         .count() as u32;
+    let failures = records.iter().filter_map(super::last_failure);
+    let known = outage.last_failure_time.map(|at| time(Some(at)));
+    outage.last_failure_time = failures.chain(known).max().map(timestamp);
     outage.end_time = None;
     outage.drill = is_drill;
     outage
@@ -311,11 +314,11 @@ fn headline_and_details(outage: &RegionOutage, now: Timestamp) -> (String, Strin
     };
     let counts = in_words(fates, true);
     let headline = if has_ended {
-        format!(
-            "{region} was {what} for {} from {} UTC",
-            describe::span(now.since(began)),
-            records::date_and_time(began)
-        )
+        let failure = outage.last_failure_time.filter(|_| !outage.drill);
+        let failure = failure.map(|at| time(Some(at)));
+        let from = format!("{} UTC", records::date_and_time(began));
+        let period = describe::period(began, failure, now, &from);
+        format!("{region} was {what} {period}")
     } else {
         format!("{region} is {what} since {}", describe::clock(began, now))
     };

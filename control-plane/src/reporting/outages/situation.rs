@@ -9,9 +9,12 @@ use rampmeter_api::{
 };
 
 use crate::{
-    aggregation::{AggregationContext, snapshots::BackendSnapshot, statistics::SPAN},
+    aggregation::{
+        AggregationContext, snapshots::BackendSnapshot, statistics::SPAN,
+        traffic::priorities::Outcomes,
+    },
     decisions::health_checks,
-    reporting::ReportingContext,
+    reporting::{ReportingContext, priorities},
     state::config::ActiveConfig,
 };
 
@@ -22,6 +25,12 @@ const AFTER_DRILL: Duration = Duration::from_secs(10);
 /// If a limit set in the fleet file rejects at least this fraction of a service's requests, the
 /// rejections count as an outage.
 const REFUSED_AT_LIMIT: f64 = 0.1;
+
+/// A fault is current if it was reported within this time.
+const JUST_NOW: Duration = Duration::from_secs(2);
+
+/// An overload begins when its backend becomes slow, but at most this long before requests are lost.
+const LONGEST_ONSET: Duration = Duration::from_mins(1);
 
 /// The state of a backend at one moment, as input for its outage record.
 #[derive(Debug, Clone, Default)]
@@ -45,6 +54,10 @@ pub(super) struct Situation {
     pub(super) moved: f64,
     /// Whether the failover plan is still moving traffic back to the backend.
     pub(super) is_returning: bool,
+    /// Whether a request or a health check has just shown the fault.
+    pub(super) is_failing: bool,
+    /// The service's requests per second by priority, while some are not served.
+    pub(super) priorities: Option<Outcomes>,
 }
 
 /// Cheaply checks whether a backend might be in an outage, which is the case if its breaker
@@ -136,12 +149,22 @@ impl Situation {
         let worst = states
             .into_iter()
             .find_map(|(state, since)| Some((state, since?)));
+        let slow_since = ctx.incidents().slow_since(name);
+        let since = match (worst, slow_since) {
+            (Some((OutageState::Throttled, since)), Some(slow)) => {
+                since.min(slow.max(now - LONGEST_ONSET))
+            }
+            _ => worst.map_or(now, |(_, since)| since),
+        };
+        let rates = service.figures.rates;
+        let is_rejecting = worst.is_some_and(|(state, _)| state == OutageState::Throttled)
+            && service.figures.recent.refused > 0.0;
         let (planned_away, _) = service.moved_and_shed(name.region());
         let is_held_away =
             steering.proposed.is_some() || steering.drains.contains_key(name.region());
         Some(Self {
             state: worst.map(|(state, _)| state),
-            since: worst.map_or(now, |(_, since)| since.min(now)),
+            since: since.min(now),
             cause: match drill {
                 Some(_) => OutageCause::Drill,
                 None if is_at_limit && !may_be_in_trouble(&seen) => OutageCause::Limit,
@@ -153,12 +176,24 @@ impl Situation {
             pops: open_pops.map(|(pop, _)| pop.to_string()).collect(),
             is_shadow: breaker.mode(policy) == Mode::Shadow,
             drill: drill.map(|drill| [drill.id.clone(), drill.actor.clone(), drill.reason.clone()]),
-            failed: service.figures.rates.failed,
-            refused: service.figures.rates.refused,
+            failed: rates.failed,
+            refused: rates.refused,
             moved: planned_away + ctx.statistics().diversions.moved(name, now),
             is_returning: planned_away > 0.01 && !is_held_away,
+            is_failing: is_unhealthy || is_rejecting || are_many_bad(&seen, now),
+            priorities: (rates.failed + rates.refused > 0.0)
+                .then(|| priorities::rates(ctx, name.service(), now))
+                .flatten(),
         })
     }
+}
+
+/// Returns whether a quarter of the backend's latest requests have failed or were slow. Fewer may be its
+/// ordinary errors.
+fn are_many_bad(seen: &BackendSnapshot, now: Timestamp) -> bool {
+    let lately = seen.figures.seen_since(now - JUST_NOW).as_slow();
+    let bad = lately.failures + lately.overloads + lately.slow;
+    bad > 0 && 4 * bad >= lately.requests
 }
 
 /// Returns the most common cause of the backend's failed or slow requests in the last few seconds.

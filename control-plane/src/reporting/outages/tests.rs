@@ -237,3 +237,48 @@ fn a_reason_is_not_rendered_as_markdown_formatting() {
         r"\_\_init\_\_ \~\~old\~\~ \&lt; \`x\` FORCED_OPEN é\_"
     );
 }
+
+#[test]
+fn the_wait_for_a_trial_is_not_counted_as_downtime() {
+    let mut watcher = Watcher::default();
+    let open = down(OutageCause::Connect, 0);
+    let failing = Situation {
+        is_failing: true,
+        ..open.clone()
+    };
+    watcher.watch(0..41, &failing);
+    watcher.watch(41..100, &open);
+    watcher.watch(100..101, &Situation::default());
+    let said = watcher.said(101).concat();
+    let expected = "was down for at least 40 s from 18:30 UTC, and in use again after 100 s:";
+    assert!(said.contains(expected), "{said}");
+}
+
+#[test]
+fn an_overload_lasts_from_its_onset_to_its_last_fault_and_names_the_served_priorities() {
+    use breaker_core::ByPriority;
+
+    use crate::aggregation::traffic::priorities::Outcomes;
+
+    let lingering = Situation {
+        state: Some(OutageState::Throttled),
+        ..down(OutageCause::Slow, 0)
+    };
+    let rates = [[5.0, 0.0, 0.0, 1.0], [0.0; 4], [0.0, 0.0, 0.0, 9.0]];
+    let overloaded = Situation {
+        is_failing: true,
+        priorities: Some(Outcomes(rates.map(ByPriority))),
+        ..lingering.clone()
+    };
+    let mut watcher = Watcher::default();
+    watcher.watch(20..41, &overloaded);
+    watcher.watch(41..60, &lingering);
+    watcher.watch(60..61, &Situation::default());
+    assert_eq!(
+        watcher.said(61),
+        [
+            "pay/east was throttled for 40 s from 18:30 UTC: the backend responds slowly; no request failed; \
+          100% of CRITICAL and 10% of LOW requests were served"
+        ]
+    );
+}

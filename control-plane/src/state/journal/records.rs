@@ -326,6 +326,10 @@ impl Record for OutageRecord {
         self.failed = self.failed.max(other.failed);
         self.refused = self.refused.max(other.refused);
         self.moved = self.moved.max(other.moved);
+        self.failure_ms = self.failure_ms.max(other.failure_ms);
+        if self.priorities.iter().sum::<f64>() < other.priorities.iter().sum() {
+            self.priorities = other.priorities;
+        }
         for theirs in other.failed_trials {
             let ours = trials_of(self, &theirs.replica);
             *ours = theirs.count.max(*ours);

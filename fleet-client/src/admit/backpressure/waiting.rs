@@ -150,7 +150,7 @@ impl CoreGate {
                 &shard.shared,
             ));
         }
-        service.shards[self.core()].counts.count(Tally::Refused);
+        service.shards[self.core()].count_fate(Tally::Refused, waiter.info.priority);
         Err(Denied::Refused(full))
     }
 }
@@ -415,8 +415,7 @@ impl Drop for Queued<'_> {
         if !self.has_ended {
             shared.queue.client_left(now);
             self.waiter.service.shards[self.gate.core()]
-                .counts
-                .count(Tally::Abandoned);
+                .count_fate(Tally::Abandoned, self.waiter.info.priority);
             let waited = now.since(self.entry.arrived);
             if waited >= NOTICED {
                 self.backend.shards[self.gate.core()].count_unanswered(self.waiter.info, waited);

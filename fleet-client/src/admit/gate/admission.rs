@@ -79,11 +79,11 @@ impl Admission<'_> {
             // The request may still wait in the queue, so it does not count as rejected yet.
             Denied::Full(_) => {}
             Denied::Shed(_) => {
-                self.served.counts.count(Tally::Refused);
+                self.served.count_fate(Tally::Refused, self.info.priority);
                 self.served.counts.count(Tally::Shed);
             }
             Denied::OverQuota(_) | Denied::Refused(_) | Denied::NoRegion => {
-                self.served.counts.count(Tally::Refused);
+                self.served.count_fate(Tally::Refused, self.info.priority);
             }
         })
     }

@@ -2,7 +2,7 @@
 
 use breaker_core::Priority;
 use fleet_client::{
-    admit::counts::recorder::fates,
+    admit::counts::{priorities::FATES, recorder::fates},
     clock::nanos,
     fleet::{control::Control, service_state::ServiceState},
 };
@@ -43,6 +43,7 @@ pub(super) fn add(control: &Control, lists_all: bool, all: &mut Families) {
             .collect(),
     );
     demand(&listed, all);
+    priorities(control, &listed, all);
     plans(control, &listed, all);
     quotas(control, &listed, all);
     cache(control, &listed, all);
@@ -65,6 +66,29 @@ fn demand(listed: &Listed<'_>, all: &mut Families) {
          failed, and shadowed is part of the first three outcomes.";
     all.counter("rampmeter_agent_service_requests_total", help)
         .by(&["service", "fate"], served);
+}
+
+fn priorities(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    let mut samples = Vec::new();
+    let snapshot = control.table.load();
+    for (labels, state) in &listed.0 {
+        if snapshot
+            .fleet()
+            .service(state.service.name.as_str())
+            .has_priorities()
+        {
+            for ((fate, _), counts) in FATES.into_iter().zip(state.service.fates_by_priority()) {
+                let counts = Priority::ALL.into_iter().zip(counts);
+                samples.extend(
+                    counts
+                        .map(|(priority, count)| (labels.and(priority.as_str()).and(fate), count)),
+                );
+            }
+        }
+    }
+    let help = "Requests for a service that uses priorities, by the outcome that the client saw.";
+    all.counter("rampmeter_agent_priority_requests_total", help)
+        .by(&["service", "priority", "fate"], samples);
 }
 
 fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {

@@ -6,7 +6,7 @@ import { fleet, now } from './live.js';
 import {
   avoided, backendsOf, badge, clients, condition, drillAt, isOf, isUnreachable, linksOf, mayChange, next, shape, standby, toBackend, toService, withCommands,
 } from './parts.js';
-import { byName, count, drilled, regionOf, sentence, since } from './words.js';
+import { byName, count, drilled, percent, rate, regionOf, sentence, since } from './words.js';
 
 /** @typedef {Record<string, any>} Message */
 
@@ -71,6 +71,21 @@ const adviceFor = ({ name }) => (isUnreachable(name)
   ? `Start ${name} or correct its endpoints in the fleet file, because it could not take over now.`
   : `Select Explain to check the requests and endpoints of ${name}.`);
 
+/**
+ * Draws one bar for each priority, which shows the share of its requests that are served.
+ * @param {Record<string, Record<string, number> | undefined>} outcomes the requests per second
+ */
+function byPriority({ served, failed, refused }) {
+  const rows = ['critical', 'high', 'normal', 'low'].map((priority) => {
+    const [good, ...lost] = [served, failed, refused].map((rates) => rates?.[priority] ?? 0);
+    const all = good + lost[0] + lost[1];
+    return all > 0 && h('li', { key: priority }, h('b', {}, priority.toUpperCase()),
+      h('svg', { viewBox: '0 0 100 1', preserveAspectRatio: 'none', 'aria-hidden': 'true' }, h('rect', { width: (100 * good) / all, height: 1 })),
+      h('span', {}, `${percent(good / all)} of ${rate(all)}/s served`));
+  });
+  return h('ul', { class: 'priorities', 'aria-label': 'Requests served, by priority' }, rows);
+}
+
 /** @param {string} service */
 export function card(service) {
   const [incident, backends] = [fleet.incidents[service], unhealthy(service)];
@@ -84,6 +99,7 @@ export function card(service) {
   return h('article', { key: `card ${service}`, class: `card ${tone}` },
     h('header', {}, h('h2', {}, h('a', { href: toService(service) }, service)),
       incident && [h('b', { class: 'hurt' }, incident.summary), h('span', { class: 'faint' }, `began ${since(incident.startTime, now())} ago`)]),
+    incident?.priorities && byPriority(incident.priorities),
     causes.length > 0 && h('ul', { class: 'causes' }, causes.map(({ summary }) => h('li', {}, sentence(summary)))),
     incident?.mitigation && h('p', { class: 'mitigation' }, withCommands(incident.mitigation)),
     h('p', { class: 'advice' }, withCommands(incident?.advice ?? adviceFor(worst))),

@@ -240,7 +240,7 @@ fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, Stri
     );
     let mut fields = parts.headers.clone();
     let host = HeaderValue::from_str(asked.authority()).ok()?;
-    headers::prepare_request(&mut fields, client, &host);
+    headers::describe_client(&mut fields, client, &host);
     headers::join_cookies(&mut fields);
     for name in &LEFT_OUT {
         fields.remove(name);
