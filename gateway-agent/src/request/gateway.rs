@@ -33,13 +33,18 @@ pub(super) fn named_service<'h>(
     if !client.is_gateway {
         return Ok(None);
     }
+    only_service(headers)
+}
+
+/// Returns the value of `X-Service`. A gateway may repeat it, but a second name could be the client's.
+fn only_service(headers: &HeaderMap) -> Result<Option<&str>, AgentError> {
     let mut values = headers.get_all(SERVICE).iter();
-    let named = values.next().map(|name| name.to_str().unwrap_or_default());
-    if values.next().is_some() {
-        let why = "X-Service is sent more than once: make the gateway replace that header";
+    let named = values.next();
+    if values.any(|other| Some(other) != named) {
+        let why = "X-Service names several services: make the gateway replace that header";
         return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
     }
-    Ok(named)
+    Ok(named.map(|name| name.to_str().unwrap_or_default()))
 }
 
 /// Returns the timeouts for a gateway's requests. Unless the fleet file sets one, the gateway's own applies.
@@ -82,6 +87,17 @@ pub(super) fn redirect_to_error_page(response: &mut Response<Body>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_gateway_may_repeat_the_service_but_not_name_two() {
+        let mut headers = HeaderMap::new();
+        for name in ["chat", "chat"] {
+            headers.append(SERVICE, HeaderValue::from_static(name));
+            assert!(matches!(only_service(&headers), Ok(Some("chat"))));
+        }
+        headers.append(SERVICE, HeaderValue::from_static("admin"));
+        assert!(only_service(&headers).is_err());
+    }
 
     #[test]
     fn only_default_timeouts_give_way_to_the_gateways() {
