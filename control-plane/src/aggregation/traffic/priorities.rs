@@ -45,6 +45,23 @@ impl Outcomes {
         self.0.iter().flat_map(|fate| fate.0).collect()
     }
 
+    /// Returns whole numbers for the priorities that have requests.
+    pub(crate) fn counts(&self) -> Vec<v1::PriorityCount> {
+        let counts = self.unserved().map(|(priority, ..)| {
+            let mut count = v1::PriorityCount::default();
+            count.set_priority(match priority {
+                Priority::Critical => v1::Priority::Critical,
+                Priority::High => v1::Priority::High,
+                Priority::Normal => v1::Priority::Normal,
+                Priority::Low => v1::Priority::Low,
+            });
+            [count.served, count.failed, count.refused] =
+                self.0.map(|fate| fate[priority].round() as u64);
+            count
+        });
+        counts.collect()
+    }
+
     /// Returns the API message, with every value passed through `round`.
     pub(crate) fn wire(&self, round: fn(f64) -> f64) -> v1::PriorityOutcomes {
         let mut wire = v1::PriorityOutcomes::default();
