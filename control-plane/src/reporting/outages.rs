@@ -213,8 +213,7 @@ pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
     ] = [record.failed, record.refused, record.moved].map(|count| count.round() as u64);
     outage.uncounted =
         (record.uncounted_ms > 0).then(|| duration(Duration::from_millis(record.uncounted_ms)));
-    outage.priorities =
-        Outcomes::from_stored(&record.priorities).map_or_else(Vec::new, |sums| sums.counts());
+    outage.priorities = Outcomes::from_stored(&record.priorities).map(|sums| sums.counts());
     outage.last_failure_time = last_failure(record).map(timestamp);
     outage.pops = record.pops.clone();
     outage.shadow = record.shadow;

@@ -45,21 +45,16 @@ impl Outcomes {
         self.0.iter().flat_map(|fate| fate.0).collect()
     }
 
-    /// Returns whole numbers for the priorities that have requests.
-    pub(crate) fn counts(&self) -> Vec<v1::PriorityCount> {
-        let counts = self.unserved().map(|(priority, ..)| {
+    /// Returns the API message with whole numbers.
+    pub(crate) fn counts(&self) -> v1::PriorityCounts {
+        let mut counts = v1::PriorityCounts::default();
+        [counts.critical, counts.high, counts.normal, counts.low] = Priority::ALL.map(|priority| {
             let mut count = v1::PriorityCount::default();
-            count.set_priority(match priority {
-                Priority::Critical => v1::Priority::Critical,
-                Priority::High => v1::Priority::High,
-                Priority::Normal => v1::Priority::Normal,
-                Priority::Low => v1::Priority::Low,
-            });
             [count.served, count.failed, count.refused] =
                 self.0.map(|fate| fate[priority].round() as u64);
-            count
+            Some(count)
         });
-        counts.collect()
+        counts
     }
 
     /// Returns the API message, with every value passed through `round`.
