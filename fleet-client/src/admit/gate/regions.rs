@@ -287,10 +287,14 @@ impl Admission<'_> {
             return Err(Denied::NoRegion);
         };
         let rule = home.shared.stance.load();
-        if rule.shadow {
+        // SHADOW mode ignores the plan, but not an operator's drain.
+        let mut regions = self.regions.iter();
+        if rule.shadow
+            && let Some(first) = regions.find(|region| !region.shared.departure.is_drained())
+        {
             self.served.counts.count(Tally::Shadowed);
-            let asked = self.ask(home, true);
-            return asked.map_err(|refused| self.refuse(home, refused));
+            let asked = self.ask(first, true);
+            return asked.map_err(|refused| self.refuse(first, refused));
         }
         // Traffic that moves as a whole tests only the regions to which it would return.
         let used = bands.regions().iter().position(|band| band.share > 0.0);

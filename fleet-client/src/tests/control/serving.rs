@@ -93,6 +93,28 @@ fn shadow_serves_what_it_would_have_shed_and_counts_it() {
 }
 
 #[test]
+fn shadow_sends_nothing_to_a_drained_region() {
+    let yaml = three_regions("").replace("breaker: {", "breaker: {mode: SHADOW, ");
+    for (drained, share, expected) in [
+        (&["a"][..], 0.25, [0, 100, 0, 0]),
+        (&["a", "b", "c"], 0.0, [0, 0, 0, 100]),
+    ] {
+        let mut rig = Rig::of(yaml.clone());
+        rig.connect();
+        let drains = drained.iter().map(|region| v1::DrainOrder {
+            region: (*region).to_owned(),
+            expires_in: Some(prost(secs(60))),
+            ..v1::DrainOrder::default()
+        });
+        rig.steer(v1::ServiceDecision {
+            drains: drains.collect(),
+            ..plan([(0.0, 0.0), (share, 0.0), (0.0, 0.0)])
+        });
+        assert_eq!(rig.send(100, &RequestInfo::default()), expected);
+    }
+}
+
+#[test]
 fn a_throttle_holds_as_long_as_somebody_stands_by_it_and_is_reported() {
     let mut rig = Rig::connected();
     let throttled = v1::Decision {
