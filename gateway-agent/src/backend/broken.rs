@@ -33,10 +33,7 @@ pub(super) fn copy_to_resend(
     let breaks = trip.breaks.get() + 1;
     trip.breaks.set(breaks);
     let upstream = sending.with(|permit| trip.table.upstream(permit.backend()))?;
-    let retries = upstream.retries.as_ref();
-    if breaks <= retries.map_or(RESENDS, |retries| retries.after_breaks)
-        || !Exception::BrokenTwice.decides()
-    {
+    if breaks <= upstream.retries.as_ref()?.after_breaks || !Exception::BrokenTwice.decides() {
         return copy;
     }
     let suspects = &upstream.state().suspects;

@@ -96,6 +96,8 @@ async fn an_explicit_number_of_retries_also_applies_to_broken_connections() {
     for has_idle_connections in [false, true] {
         let crashed = crashes("retry: {max_retries: 3}", has_idle_connections).await;
         assert_eq!(crashed, 4, "{has_idle_connections}");
+        let crashed = crashes("retry: {max_retries: 0}", has_idle_connections).await;
+        assert_eq!(crashed, 1, "{has_idle_connections}");
     }
 }
 
