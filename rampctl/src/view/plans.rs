@@ -106,6 +106,10 @@ pub(crate) fn capacity(region: &RegionFigures) -> String {
     match region.capacity_per_second {
         None => "not known".to_owned(),
         Some(rate) if region.capacity_configured => words::rate(rate),
-        Some(rate) => format!("{} (learned)", words::rate(rate)),
+        Some(rate) => learned(rate),
     }
+}
+
+pub(crate) fn learned(capacity: f64) -> String {
+    format!("{} (learned)", words::rate(capacity))
 }

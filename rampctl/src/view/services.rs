@@ -198,15 +198,19 @@ fn states(answer: &GetServiceResponse, eye: Eye) -> Table {
         let figures = planned.iter().find(|figures| figures.region == region);
         let traffic = backend.traffic.unwrap_or_default();
         let rate = figures.map(|figures| words::rate(figures.planned_per_second));
+        // The plan does not know a capacity that an overload has shown.
+        let capacity = match (figures, backend.capacity_per_second) {
+            (Some(figures), Some(rate)) if !figures.capacity_configured => plans::learned(rate),
+            (Some(figures), _) => plans::capacity(figures),
+            (None, _) => "-".to_owned(),
+        };
         table.row([
             Word::plain(region),
             words::state(backend.state()),
             backends::admission(backend),
             words::rate(traffic.requests_per_second).into(),
             rate.unwrap_or("-".to_owned()).into(),
-            figures
-                .map_or("-".to_owned(), |figures| plans::capacity(figures))
-                .into(),
+            capacity.into(),
             backends::note(backend, eye).into(),
         ]);
     }

@@ -32,8 +32,10 @@ pub(super) fn predict(
     let mut sources = BTreeMap::new();
     for (name, figures) in input.regions.iter_mut().filter(|(_, one)| !one.configured) {
         if let Some(capacity) = measured.get(name) {
-            (figures.capacity, figures.configured) = (Some(capacity.rate), true);
-            sources.insert(name.to_string(), measurement(capacity));
+            // The real plan does not know this capacity, so it leaves no part of it unused.
+            figures.capacity = Some(capacity.rate / input.target_utilization);
+            figures.configured = true;
+            sources.insert(name.to_string(), capacity);
         }
     }
     let [with, without] = [1.0, 0.0].map(|admission| {
@@ -69,7 +71,10 @@ pub(super) fn predict(
     let mut unserved = shed(&without);
     prediction.destinations = destinations(&with, &without);
     for to in &mut prediction.destinations {
-        to.capacity_measured = sources.remove(&to.region).unwrap_or_default();
+        if let Some(capacity) = sources.get(&to.region) {
+            to.capacity_per_second = Some(capacity.rate);
+            to.capacity_measured = measurement(capacity);
+        }
     }
     let fate = match obstacle {
         _ if affected.clone().next().is_none() => Fate::Unaffected,
@@ -326,7 +331,7 @@ mod tests {
     #[test]
     fn a_measured_capacity_applies_with_its_source_unless_one_is_configured() {
         let (name, mut capacity) = (RegionName::new("west").unwrap(), Capacity::default());
-        (capacity.rate, capacity.in_drill) = (60.0, true);
+        (capacity.rate, capacity.in_drill) = (42.0, true);
         capacity.time = Timestamp::from_millis(90_000_000);
         let measured = BTreeMap::from([(&name, capacity)]);
         let configured = RegionInput {
@@ -347,7 +352,7 @@ mod tests {
         assert_eq!(
             summaries,
             [
-                "west gets 40/s, capacity 60 as measured in a drill on 1970-01-02 at 01:00 UTC",
+                "west gets 40/s, capacity 42 as measured in a drill on 1970-01-02 at 01:00 UTC",
                 "west gets 40/s, capacity 50"
             ]
         );
