@@ -125,4 +125,14 @@ mod tests {
         assert_eq!(Vec::from_iter(rates.unserved()), expected);
         assert_eq!(Outcomes::from_stored(&rates.stored()), Some(rates));
     }
+
+    #[test]
+    fn an_outage_has_whole_counts_for_each_priority() {
+        let stored = Vec::from_iter((0..12).map(|nth| f64::from(nth) + 0.6));
+        let all = Outcomes::from_stored(&stored).unwrap().counts();
+        let counts = [all.critical, all.high, all.normal, all.low]
+            .map(Option::unwrap)
+            .map(|count| (count.served, count.failed, count.refused));
+        assert_eq!(counts, [(1, 5, 9), (2, 6, 10), (3, 7, 11), (4, 8, 12)]);
+    }
 }

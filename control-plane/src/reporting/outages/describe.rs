@@ -72,7 +72,8 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
     }
     parts.push(cost(outage));
     if let Some(sums) = Outcomes::from_stored(&outage.priorities) {
-        parts.push(format!("{} were served", served_shares(&sums)));
+        let shares = served_shares(&sums);
+        parts.push(format!("while requests were lost, {shares} were served"));
     }
     if outage.revision > 0 {
         let after =
@@ -251,7 +252,8 @@ pub(crate) fn markdown(
         let _ = writeln!(text, "| {name} | {value} |");
     }
     if let Some(Outcomes(fates)) = Outcomes::from_stored(&outage.priorities) {
-        text += "\n| Priority | Served | Failed | Rejected |\n|---|---|---|---|\n";
+        text += "\nThis table covers only the time in which requests were lost.\n\n\
+                 | Priority | Served | Failed | Rejected |\n|---|---|---|---|\n";
         for (priority, ..) in Outcomes(fates).unserved() {
             let counts = fates.map(|fate| whole(fate[priority])).join(" | ");
             let _ = writeln!(text, "| {} | {counts} |", priority.as_str());

@@ -278,7 +278,7 @@ fn an_overload_lasts_from_its_onset_to_its_last_fault_and_names_the_served_prior
         watcher.said(61),
         [
             "pay/east was throttled for 40 s from 18:30 UTC: the backend responds slowly; no request failed; \
-          100% of CRITICAL and 10% of LOW requests were served"
+          while requests were lost, 100% of CRITICAL and 10% of LOW requests were served"
         ]
     );
 }
