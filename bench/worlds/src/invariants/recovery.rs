@@ -179,8 +179,15 @@ impl Status {
             ));
         }
         let fault = lasting_fault(world)?;
+        // A region that fails its health checks gets no requests, so its breaker has no reason to open.
+        let mut problems = fleet.problems.iter();
+        let is_avoided = problems.any(|problem| problem.contains("health checks"));
+        let fits = match fault.scope {
+            Scope::Region => !is_closed || is_avoided,
+            _ => is_closed,
+        };
         // A popular URL can fail enough of a region's requests to open its breaker.
-        if fault.urls == 0 && (fault.scope == Scope::Region) == is_closed {
+        if fault.urls == 0 && !fits {
             return Some(format!(
                 "the breakers do not fit the fault: {:?}",
                 self.decisions
