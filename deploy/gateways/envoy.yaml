@@ -13,6 +13,29 @@ static_resources:
                 normalize_path: true
                 upgrade_configs: [{upgrade_type: websocket}]
                 http_filters:
+                  # Replace the agents' own errors with a 503 from Envoy, to which `local_reply_config` applies.
+                  - name: agent_errors  # +
+                    typed_config:  # +
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.custom_response.v3.CustomResponse  # +
+                      custom_response_matcher:  # +
+                        matcher_list:  # +
+                          matchers:  # +
+                            - predicate:  # +
+                                and_matcher:  # +
+                                  predicate:  # +
+                                    - single_predicate:  # +
+                                        input: {name: reason, typed_config: {"@type": type.googleapis.com/envoy.type.matcher.v3.HttpResponseHeaderMatchInput, header_name: x-rampmeter}}  # +
+                                        value_match: {prefix: reason=}  # +
+                                    - single_predicate:  # +
+                                        input: {name: status, typed_config: {"@type": type.googleapis.com/envoy.type.matcher.v3.HttpResponseStatusCodeMatchInput}}  # +
+                                        value_match: {prefix: "5"}  # +
+                              on_match:  # +
+                                action:  # +
+                                  name: unavailable  # +
+                                  typed_config:  # +
+                                    "@type": type.googleapis.com/envoy.extensions.http.custom_response.local_response_policy.v3.LocalResponsePolicy  # +
+                                    status_code: 503  # +
+                                    body: {inline_string: no healthy upstream}  # +
                   - name: router
                     typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router}
                 route_config:

@@ -204,7 +204,7 @@ impl Scene {
         // No rejection and no response of a backend makes the gateway eject or bypass the agents.
         let open = "override payments/us-east --mode FORCED_OPEN --for 9m --reason x --break-glass";
         self.rampctl(open).expect(open);
-        self.until_all("/payments", "reason=override").await;
+        self.until_all("/payments", "HTTP/1.1 503").await;
         assert_eq!(self.count("/search/error", "HTTP/1.1 503"), 10);
         assert_eq!(self.count("/search/large", "HTTP/1.1 200"), 10);
         assert_eq!(self.count("/search/draining", "x-envoy-immediate"), 0);
@@ -215,7 +215,7 @@ impl Scene {
         self.agents.pop();
         self.until_all("/search", "service=search.").await;
         self.start_agent("127.0.0.11").await;
-        self.until_all("/payments", "reason=override").await;
+        self.until_all("/payments", "HTTP/1.1 503").await;
     }
 }
 

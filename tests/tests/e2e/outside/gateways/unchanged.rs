@@ -126,7 +126,15 @@ impl Scene {
             let config = config.replace("location /search ", pages);
             self.site.nginx(self.ports[0], &config).await
         } else {
-            self.site.write(file, config);
+            let page =
+                "local_reply_config: {body_format: {text_format_source: {inline_string: sorry}}}";
+            self.site.write(
+                file,
+                config.replace(
+                    "stat_prefix: clients",
+                    &format!("stat_prefix: clients\n                {page}"),
+                ),
+            );
             self.site
                 .spawn(&command.replace("PORT", &self.ports[0].to_string()))
         };
@@ -179,9 +187,10 @@ async fn nothing_changes_behind_haproxy_and_an_outage_shows_its_error_page() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn nothing_changes_behind_envoy() {
-    let [_, after] = compare("envoy.yaml", &envoy()).await;
-    assert!(after.concat().contains("x-rampmeter"), "{after:?}");
+async fn nothing_changes_behind_envoy_and_an_outage_shows_its_error_page() {
+    let [before, after] = compare("envoy.yaml", &envoy()).await;
+    assert!(before.concat().contains("sorry"), "{before:?}");
+    assert_eq!(before, after);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
