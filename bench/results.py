@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measures the results in the README, and prints them as a Markdown table. It takes about seven minutes.
+"""Measures the results in the README, and prints them as a Markdown table. It takes about ten minutes.
 
     cargo build --profile dist && cargo build --profile dist -p worlds && bench/results.py
 
-It needs an otherwise idle machine with two cores, and wrk, nginx, haproxy and Envoy. Set ENVOY to the path of Envoy,
-AGENT to measure another agent, such as the one that bench/pgo.sh builds, and RAMPMETER_BIN to take Rampmeter's
+It needs an otherwise idle machine with two cores, and wrk, Redis, nginx, haproxy and Envoy. Set ENVOY to the path of
+Envoy, AGENT to measure another agent, such as the one that bench/pgo.sh builds, and RAMPMETER_BIN to take Rampmeter's
 programs from another directory. bench/figures/gateways.py has the settings of every gateway.
 """
 
@@ -38,7 +38,7 @@ BAD_ENDPOINT = Incident(
     gateways=2, endpoints=6, workers=(), calm_rate=300, calm_seconds=15, rate=300, seconds=20, breaks=True
 )
 OVERLOAD = Incident(
-    gateways=4, endpoints=1, workers=(20,), calm_rate=100, calm_seconds=30, rate=400, seconds=40, breaks=False
+    gateways=4, endpoints=1, workers=(20,), calm_rate=100, calm_seconds=30, rate=400, seconds=40, breaks=False, times=3
 )
 OUTAGE = Incident(
     gateways=4,
@@ -73,25 +73,26 @@ class Report:
     def timed(self, incident: Incident) -> Incident:
         return replace(incident, calm_seconds=6, seconds=6) if self.is_quick else incident
 
-    def run(self, name: str, incident: Incident, kinds: list[str]) -> dict[str, Result]:
+    def run(self, name: str, incident: Incident, kinds: list[str]) -> list[dict[str, Result]]:
         print(f"Running {name} with {incident.gateways} gateways.", file=sys.stderr)
         # A collection would delay the clients and the endpoints, and so add to the measured latency.
         gc.collect()
         gc.disable()
-        results = asyncio.run(incidents.run(incident, kinds))
-        lag = incidents.p99([outcome.lag for result in results.values() for outcome in result.outcomes])
+        repetitions = asyncio.run(incidents.run(incident, kinds))
+        results = [result for repetition in repetitions for result in repetition.items()]
+        lag = incidents.p99([outcome.lag for _, result in results for outcome in result.outcomes])
         if lag > MOST_LAG:
             where = f"{name} with {incident.gateways} gateways"
             self.remarks.append(f"**Do not publish {where}: requests were sent {lag * 1e3:.0f} ms late.**")
-        for kind, result in results.items():
+        for kind, result in results:
             if lost := sum(not outcome.is_served for outcome in result.calm):
                 self.remarks.append(f"{kind} failed {lost} of {len(result.calm):,} requests before {name}.")
-        return results
+        return repetitions
 
     def endpoint(self) -> None:
         incident, kinds = self.timed(BAD_ENDPOINT), ["Rampmeter", "Envoy"]
         sizes = REAL_SIZES[:2] if self.is_quick else REAL_SIZES
-        runs = {size: self.run("the broken endpoint", replace(incident, gateways=size), kinds) for size in sizes}
+        runs = {size: self.run("the broken endpoint", replace(incident, gateways=size), kinds)[0] for size in sizes}
         real = {kind: {size: run[kind].reached_broken for size, run in runs.items()} for kind in kinds}
         fleets = SIMULATED_SIZES[::3] if self.is_quick else SIMULATED_SIZES
         simulated = {kind: incidents.simulate(incident, kind, fleets) for kind in kinds}
@@ -113,11 +114,18 @@ class Report:
         print(f"Wrote {self.plot_file}.\nReal: {real}\nSimulated: {simulated}", file=sys.stderr)
 
     def shortage(self, name: str, incident: Incident, title: str) -> None:
-        results = self.run(name, incident, ["Rampmeter", "Envoy", "HAProxy"])
+        first, *later = self.run(name, incident, ["Rampmeter", "Envoy", "HAProxy"])
+        self.service(title, first)
+        if later:
+            self.service(f"The last of {incident.times} such overloads, {incident.calm_seconds} s apart", later[-1])
+
+    def service(self, title: str, results: dict[str, Result]) -> None:
         self.heading(title)
         self.row("Requests served", results, lambda run: f"{run.share_served():.0%}")
         self.row("Critical requests served", results, lambda run: f"{run.share_served('CRITICAL'):.0%}")
-        self.row("p99 latency of served requests", results, lambda run: f"{run.p99_seconds() * 1e3:,.0f} ms")
+        self.row("p99 latency of served requests", results, lambda run: milliseconds(run.p99_seconds()))
+        self.row("p99 latency of critical requests", results, lambda run: milliseconds(run.p99_seconds("CRITICAL")))
+        self.row("Mean wait for a 503", results, lambda run: milliseconds(run.mean_wait_for_503()))
 
     def overload(self) -> None:
         incident = self.timed(OVERLOAD)
@@ -144,6 +152,10 @@ class Report:
 
 
 PARTS = {"endpoint": Report.endpoint, "overload": Report.overload, "outage": Report.outage, "cpu": Report.cpu}
+
+
+def milliseconds(seconds: float) -> str:
+    return f"{seconds * 1e3:,.0f} ms"
 
 
 def output_of(*command: str) -> str:
@@ -178,7 +190,7 @@ def main() -> None:
 
     os.environ["PATH"] += ":/usr/sbin"
     named = ["control-plane", "gateway-agent", "envoy", *(["worlds"] if "endpoint" in parts else [])]
-    needed = [*map(gateways.program, named), "haproxy", "nginx", "wrk", "taskset"]
+    needed = [*map(gateways.program, named), "redis-server", "haproxy", "nginx", "wrk", "taskset"]
     if missing := [name for name in needed if not shutil.which(name)]:
         sys.exit(f"These programs are missing: {', '.join(missing)}. See --help.")
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -14,6 +14,7 @@ from .processes import HOST, Processes, Server
 TIMEOUT_SECONDS = 2
 RETRIES = 2
 POPS = 4
+REPLICAS = 3
 
 Json = dict[str, Any]
 
@@ -39,7 +40,7 @@ def program(name: str) -> str:
 
 
 def rampmeter(processes: Processes, setup: Setup) -> list[Server]:
-    """Starts a control plane and agents. They get the peers' timeout and retries, and defaults otherwise."""
+    """Starts Redis, replicas and agents. They get the peers' timeout and retries, and defaults otherwise."""
     backends = {
         f"region{nth}": {"endpoints": [f"http://{HOST}:{port}" for port in ports]}
         for nth, ports in enumerate(setup.regions)
@@ -54,14 +55,19 @@ def rampmeter(processes: Processes, setup: Setup) -> list[Server]:
     if setup.has_health_check:
         service["health_check"] = {"path": "/health"}
     pops = {f"pop{nth}": {"region_order": list(backends)} for nth in range(min(POPS, setup.gateways))}
-    grpc = processes.free_port()
-    file = processes.write(f"{grpc}.json", json.dumps({"pops": pops, "services": {"shop": service}}))
-    plane = [program("control-plane"), "--config", file, "--listen", f"{HOST}:{grpc}", "--http", f"{HOST}:0"]
-    processes.start(plane, grpc).await_port()
+    redis = processes.free_port()
+    processes.start(["redis-server", "--bind", HOST, "--port", redis, "--dir", processes.folder], redis).await_port()
+    file = processes.write(f"{redis}.json", json.dumps({"pops": pops, "services": {"shop": service}}))
+    plane = [program("control-plane"), "--config", file, "--store", f"redis://{HOST}:{redis}/0", "--http", f"{HOST}:0"]
+    urls = []
+    for grpc in [processes.free_port() for _ in range(REPLICAS)]:
+        processes.start([*plane, "--listen", f"{HOST}:{grpc}"], grpc).await_port()
+        urls.append(f"http://{HOST}:{grpc}")
 
     def agent(nth: int) -> Server:
-        port = processes.free_port()
-        command = [program("gateway-agent"), "--control-plane", f"http://{HOST}:{grpc}", "--pop", f"pop{nth % POPS}"]
+        port, first = processes.free_port(), nth % REPLICAS
+        nearest_first = ",".join(urls[first:] + urls[:first])
+        command = [program("gateway-agent"), "--control-plane", nearest_first, "--pop", f"pop{nth % POPS}"]
         flags = ["--listen", f"{HOST}:{port}", "--admin", f"{HOST}:0", "--cores", setup.threads]
         return processes.start([*command, *flags], port, setup.cores)
 

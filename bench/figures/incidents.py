@@ -1,8 +1,10 @@
 """Runs an incident through several kinds of gateway at once, each with real processes and its own backends."""
 
 import asyncio
+import statistics
 import subprocess
 from dataclasses import dataclass
+from http import HTTPStatus
 
 from . import gateways
 from .processes import Processes
@@ -27,6 +29,8 @@ class Incident:
     seconds: float
     breaks: bool
     has_health_check: bool = False
+    times: int = 1
+    """How often the calm period and the incident happen."""
 
     def capacity(self, region: int) -> float:
         return self.endpoints * self.workers[region] / WORK_SECONDS
@@ -47,15 +51,20 @@ class Result:
         served = [outcome.is_served for outcome in self.outcomes if priority in ("", outcome.priority)]
         return sum(served) / max(len(served), 1)
 
-    def p99_seconds(self) -> float:
-        return p99([outcome.seconds for outcome in self.outcomes if outcome.is_served])
+    def p99_seconds(self, priority: str = "") -> float:
+        return p99([one.seconds for one in self.outcomes if one.is_served and priority in ("", one.priority)])
+
+    def mean_wait_for_503(self) -> float:
+        waits = [outcome.seconds for outcome in self.outcomes if outcome.status == HTTPStatus.SERVICE_UNAVAILABLE]
+        return statistics.fmean(waits) if waits else float("nan")
 
 
 def p99(values: list[float]) -> float:
     return sorted(values)[len(values) * 99 // 100] if values else float("nan")
 
 
-async def run(incident: Incident, kinds: list[str]) -> dict[str, Result]:
+async def run(incident: Incident, kinds: list[str]) -> list[dict[str, Result]]:
+    """Returns the results of each repetition of the incident."""
     with Processes() as processes:
 
         async def prepare(kind: str) -> tuple[Clients, Endpoint]:
@@ -72,13 +81,17 @@ async def run(incident: Incident, kinds: list[str]) -> dict[str, Result]:
             return clients, regions[0][0]
 
         async def play(clients: Clients, first: Endpoint) -> Result:
+            first.is_broken, first.errors = False, 0
             calm = await clients.send(incident.calm_rate, incident.calm_seconds)
             first.is_broken = incident.breaks
             calls = await clients.send(incident.rate, incident.seconds)
             return Result(await asyncio.gather(*calls), first.errors, await asyncio.gather(*calm))
 
         sides = [await prepare(kind) for kind in kinds]
-        return dict(zip(kinds, await asyncio.gather(*(play(*side) for side in sides)), strict=True))
+        return [
+            dict(zip(kinds, await asyncio.gather(*(play(*side) for side in sides)), strict=True))
+            for _ in range(incident.times)
+        ]
 
 
 def simulate(incident: Incident, kind: str, sizes: list[int]) -> dict[int, float]:

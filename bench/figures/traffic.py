@@ -7,6 +7,7 @@ import re
 import time
 from collections import defaultdict
 from dataclasses import dataclass
+from http import HTTPStatus
 
 from .gateways import TIMEOUT_SECONDS
 from .processes import HOST
@@ -49,10 +50,15 @@ class Endpoint:
 @dataclass
 class Outcome:
     priority: str
-    is_served: bool
+    status: int
+    """The response's status, or 0 if none arrived in time."""
     seconds: float
     lag: float
     """How late the request was sent, in seconds, because this machine was busy."""
+
+    @property
+    def is_served(self) -> bool:
+        return self.status == HTTPStatus.OK
 
 
 class Clients:
@@ -63,7 +69,7 @@ class Clients:
         self.idle: defaultdict[int, list[Connection]] = defaultdict(list)
         self.dice = random.Random(1)
 
-    async def is_served(self, port: int, request: str) -> bool:
+    async def status(self, port: int, request: str) -> int:
         idle = self.idle[port]
         while idle and idle[-1][0].at_eof():
             idle.pop()[1].close()
@@ -76,16 +82,16 @@ class Clients:
                 await reader.readexactly(int(length[1]))
                 idle.append((reader, writer))
                 unfinished.pop_all()
-        return head.startswith(b"http/1.1 200")
+        return int(head.split()[1])
 
     async def call(self, port: int, method: str, priority: str, due: float) -> Outcome:
         request = f"{method} /cart HTTP/1.1\r\nhost: shop\r\nx-priority: {priority}\r\n"
         request += "content-length: 0\r\n\r\n" if method == "POST" else "\r\n"
-        began, is_served = time.monotonic(), False
+        began, status = time.monotonic(), 0
         with contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                is_served = await self.is_served(port, request)
-        return Outcome(priority, is_served, time.monotonic() - began, began - due)
+                status = await self.status(port, request)
+        return Outcome(priority, status, time.monotonic() - began, began - due)
 
     async def send(self, rate: float, seconds: float) -> list[asyncio.Task[Outcome]]:
         """Sends requests for `seconds`. It returns before the last ones end, so that the next phase has no gap."""
