@@ -44,6 +44,11 @@ fn a_moved_url_that_the_senior_replica_has_missed_reaches_all_replicas() {
 }
 
 #[test]
+fn a_url_that_a_replica_has_adopted_does_not_move_a_second_time() {
+    simulate("production:8200056", None);
+}
+
+#[test]
 fn the_limit_of_three_replicas_is_that_of_one() {
     let one = score_after_event(&format!("cold {OVERLOAD}"));
     for event in ["replicas", "failover", "roll"] {

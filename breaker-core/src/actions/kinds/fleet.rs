@@ -161,7 +161,10 @@ impl Kinds {
             fleet: Some(now - context.delay),
         };
         let room = MAX_MOVED - self.moves.len();
-        for failing in self.evidence.take_failing(&rule).into_iter().take(room) {
+        let mut found = self.evidence.take_failing(&rule);
+        // The evidence can be complete for a kind that has just been adopted from another replica.
+        found.retain(|failing| self.moves.iter().all(|one| one.kind != failing.kind));
+        for failing in found.into_iter().take(room) {
             self.moves.push(Move {
                 kind: failing.kind,
                 group: failing.group,
