@@ -11,6 +11,7 @@ programs from another directory. bench/figures/gateways.py has the settings of e
 import argparse
 import asyncio
 import gc
+import math
 import os
 import re
 import resource
@@ -155,7 +156,7 @@ PARTS = {"endpoint": Report.endpoint, "overload": Report.overload, "outage": Rep
 
 
 def milliseconds(seconds: float) -> str:
-    return f"{seconds * 1e3:,.0f} ms"
+    return "none" if math.isnan(seconds) else f"{seconds * 1e3:,.0f} ms"
 
 
 def output_of(*command: str) -> str:
