@@ -283,10 +283,7 @@ mod tests {
         };
         lines.arrivals += 1;
         let entry = Arc::new(Entry {
-            key: (
-                lines.weights.add(&info, path, Some(takes), Some(0.05)),
-                lines.arrivals,
-            ),
+            key: (lines.weights.add(&info, path, Some(takes)), lines.arrivals),
             arrived,
             bytes: 0,
             luck: 0.5,
