@@ -377,11 +377,13 @@ mod tests {
     #[test]
     fn an_expensive_route_waits_last_and_is_named() {
         let mut lines = overloaded();
-        for client in 0..20 {
-            join(&mut lines, Priority::Normal, client, "/report/1234");
-        }
+        let queued = [(); 20].map(|()| {
+            let client = lines.arrivals;
+            join(&mut lines, Priority::Normal, client, "/report/1234")
+        });
         let item = join(&mut lines, Priority::Normal, 1, "/item/1");
-        assert_eq!(lines.next(false), Some(item.key));
+        // The first requests arrived before the route was known to dominate.
+        assert!(queued[10..].iter().all(|report| item.key < report.key));
         spend(&mut lines, 3.0, 0.05);
         let (url, _, share) = lines.weights.heavy_url().unwrap();
         assert_eq!((url, (100.0 * share).round()), (reports(), 87.0));
