@@ -57,6 +57,7 @@ rules! {
 
     Queue = "queue.wait", "lets requests wait for a free slot";
     HeavyClients = "queue.heavy-last", "serves the requests of heavy clients and URLs last";
+    LongRequests = "queue.long-last", "serves long requests last";
     NewestFirst = "queue.newest-first", "serves the newest requests first once clients give up";
 
     Plan = "move.plan", "divides traffic among regions by the failover plan";

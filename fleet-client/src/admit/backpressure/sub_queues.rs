@@ -283,7 +283,10 @@ mod tests {
         };
         lines.arrivals += 1;
         let entry = Arc::new(Entry {
-            key: (lines.weights.add(&info, path, Some(takes)), lines.arrivals),
+            key: (
+                lines.weights.add(&info, path, Some(takes), Some(0.05)),
+                lines.arrivals,
+            ),
             arrived,
             bytes: 0,
             luck: 0.5,
@@ -377,13 +380,11 @@ mod tests {
     #[test]
     fn an_expensive_route_waits_last_and_is_named() {
         let mut lines = overloaded();
-        let queued = [(); 20].map(|()| {
-            let client = lines.arrivals;
-            join(&mut lines, Priority::Normal, client, "/report/1234")
-        });
+        for client in 0..20 {
+            join(&mut lines, Priority::Normal, client, "/report/1234");
+        }
         let item = join(&mut lines, Priority::Normal, 1, "/item/1");
-        // The first requests arrived before the route was known to dominate.
-        assert!(queued[10..].iter().all(|report| item.key < report.key));
+        assert_eq!(lines.next(false), Some(item.key));
         spend(&mut lines, 3.0, 0.05);
         let (url, _, share) = lines.weights.heavy_url().unwrap();
         assert_eq!((url, (100.0 * share).round()), (reports(), 87.0));

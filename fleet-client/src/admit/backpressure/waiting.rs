@@ -206,10 +206,12 @@ impl<'a> Queued<'a> {
                 .unwrap_or(settings.limits.max_concurrency)
         };
         let mut sub_queues = shared.queue.lock();
+        let base = sub_queues.grant.map(|grant| grant.base);
         let line = sub_queues.weights.add(
             info,
             waiter.path,
             usual.map(|usual| (usual + streaming).as_secs_f32()),
+            base,
         );
         while sub_queues.len() >= most || sub_queues.bytes + bytes > MOST_BYTES {
             sub_queues.displace(line).then_some(())?;

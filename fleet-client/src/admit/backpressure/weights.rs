@@ -22,8 +22,15 @@ const DOUBT: f32 = 8.0;
 /// kind dominates, and one if its resource is hot. Requests with a higher weight are served later.
 const DOMINANT: f32 = 0.5;
 
-/// The number of different weights that a request can have.
-const WEIGHTS: usize = 5;
+/// The penalty (weight) that puts a long-running request behind all other queued requests of the
+/// same priority. Requests with a higher weight are served later, and this weight exceeds the sum
+/// of all other weights.
+const LONG: usize = 5;
+
+/// The latency multiple that identifies long-running kinds of request, which are served last in the
+/// queue. A kind is long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where `base` is
+/// the backend's baseline latency. For a `base` of 100 ms, the threshold is 1.4 s.
+const TIMES_BASE: f32 = 4.0;
 
 /// Identifies a sub-queue, which holds the requests of one priority and one weight. A request's
 /// weight is higher if its client or its kind of request demands more of the backend's time.
@@ -45,7 +52,7 @@ pub(super) struct Weights {
     kinds: [f32; COUNTERS],
     /// The time per path with an identifier, such as `/orders/1234`.
     resources: [f32; COUNTERS],
-    lines: [[f32; WEIGHTS]; Priority::ALL.len()],
+    lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
     heavy: Option<HeavyKind>,
@@ -101,7 +108,13 @@ impl Weights {
     /// Adds a request's expected use of backend time to the counts, and returns the sub-queue in
     /// which the request should wait. `takes` is the baseline latency of this kind of request, in
     /// seconds.
-    pub(super) fn add(&mut self, info: &RequestInfo, path: &str, takes: Option<f32>) -> SubQueueId {
+    pub(super) fn add(
+        &mut self,
+        info: &RequestInfo,
+        path: &str,
+        takes: Option<f32>,
+        base: Option<f64>,
+    ) -> SubQueueId {
         if self.requests == 2 * HALVED_AFTER {
             self.requests = HALVED_AFTER;
             let counts = self
@@ -115,6 +128,9 @@ impl Weights {
                 .for_each(|count| *count /= 2.0);
         }
         let mean = (self.all / self.requests as f32).max(1e-3);
+        let is_long = takes
+            .zip(base)
+            .is_some_and(|(takes, base)| takes > TIMES_BASE * base as f32 + 1.0);
         let takes = takes.unwrap_or(mean);
         let [caller, kind] = [info.client, info.kind.url].map(index);
         let resource = resource(path).map(index);
@@ -131,7 +147,8 @@ impl Weights {
             + usize::from(is_hot)
             + usize::from(dominates(self.clients[caller]))
             + usize::from(is_heavy_kind);
-        let weight = heaviness * usize::from(heaviness > 0 && Mechanism::HeavyClients.decides());
+        let weight = heaviness * usize::from(heaviness > 0 && Mechanism::HeavyClients.decides())
+            + LONG * usize::from(is_long && Mechanism::LongRequests.decides());
         if is_heavy_kind
             && self
                 .heavy
