@@ -6,7 +6,7 @@
 //! knows what is normal. Requests are judged by a read-only [`Table`].
 //!
 //! A kind without a baseline borrows that of similar requests. A rare export exceeds a borrowed
-//! baseline too, so that counts only once a [`Suspicion`] is confirmed.
+//! baseline too, so that counts against a backend only once a [`Suspicion`] is confirmed.
 
 mod history;
 mod keys;

@@ -86,11 +86,16 @@ impl Permit {
             return Some(threshold.slow_from);
         }
         let now = self.admitted + clock::elapsed(self.started).max(owed);
-        if self.exceeded(threshold.source, now)? {
+        let is_confirmed = self.exceeded(threshold.source, now);
+        if is_confirmed == Some(true) {
             self.count_overdue();
             return None;
         }
-        (owed < threshold.slow_from + CONFIRM_WITHIN).then(|| owed + CONFIRM_EVERY)
+        // An endpoint is compared with its siblings, which get the same kinds of request. Its statistics
+        // therefore need no confirmation, for which an agent of a large fleet sees too few requests.
+        self.sample_overdue(Seen::default());
+        let may_confirm = is_confirmed.is_some() && owed < threshold.slow_from + CONFIRM_WITHIN;
+        may_confirm.then(|| owed + CONFIRM_EVERY)
     }
 
     /// Counts an overdue request as a slow call while it is still in flight, so that the breaker
@@ -100,7 +105,6 @@ impl Permit {
         self.shard.recorder.count(Tally::Overdue);
         self.shard.note(self, OVERDUE);
         self.sample_overdue(OVERDUE);
-        self.shard.shared.wake.notify_one();
     }
 
     /// Returns whether a client that is disconnecting has waited long enough for the request to

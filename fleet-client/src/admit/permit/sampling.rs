@@ -82,15 +82,19 @@ impl Permit {
         (self.route.0, self.route.1)
     }
 
-    /// Samples a request whose response has become overdue.
+    /// Samples a request whose response has become overdue. Its attempt is sampled as overdue only once.
     pub(crate) fn sample_overdue(&self, seen: Seen) {
         let sending = self.sending.get();
         self.sending.set(sending.map(|sending| Sending {
             was_overdue: true,
             ..sending
         }));
-        let counted = Counted { seen, slow: false };
-        self.sample(sending.map(|sending| (sending, End::Overdue)), counted);
+        let new = sending.filter(|sending| !sending.was_overdue);
+        if new.is_some() || seen != Seen::default() {
+            let counted = Counted { seen, slow: false };
+            self.sample(new.map(|sending| (sending, End::Overdue)), counted);
+            self.shard.shared.wake.notify_one();
+        }
     }
 
     /// Samples the end of the current attempt, if there is one, and what the backend counted.

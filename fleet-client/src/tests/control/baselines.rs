@@ -2,7 +2,7 @@
 
 use breaker_core::{
     latency::{Learner, Response},
-    traffic::Method,
+    traffic::{End, Method},
 };
 
 use super::*;
@@ -64,6 +64,23 @@ fn new_paths_are_overdue_once_three_of_them_wait_and_nothing_is_served() {
         assert_eq!(permit.hangs(millis(1250)), Some(true));
     }
     assert_eq!(overdue(&rig), 3);
+}
+
+#[test]
+fn one_new_path_that_waits_counts_once_against_its_endpoint_but_not_against_the_backend() {
+    let mut rig = with_pages();
+    let mut permit = get(&mut rig, "/wiki/Paris");
+    let backend = rig.backend_state().backend.clone();
+    let target = &backend.shared.addresses.targets()[0];
+    permit.sending(target, 0, Method::Get, permit.started);
+    for waited in [1000, 1250] {
+        permit.owed_for(millis(waited));
+    }
+    let mut samples = Vec::new();
+    backend.shards[0].samples.take(&mut samples);
+    let ends = samples.iter().map(|sample| Some(sample.attempt?.end));
+    assert_eq!(Vec::from_iter(ends), [Some(End::Overdue)]);
+    assert_eq!(overdue(&rig), 0);
 }
 
 #[test]
