@@ -95,6 +95,7 @@ pub struct Control {
     /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
+    row_pace: Pace,
     pub(super) agenda: Agenda,
     results: VecDeque<v1::TrialResult>,
     pub source: ConfigSource,
@@ -178,6 +179,7 @@ impl Control {
             backup: ReceivedBackup::default(),
             discovery: BTreeMap::new(),
             pace: Pace::default(),
+            row_pace: Pace::default(),
             agenda: Agenda::new(clock.now()),
             results: VecDeque::new(),
             source: ConfigSource::None,

@@ -55,14 +55,17 @@ impl Control {
         }
     }
 
+    /// Reports only the rows. The backend's own counts would add the successes from just before a fault to
+    /// its first failures, and so delay the breaker.
     fn report_suspected(&mut self, backends: &[String], now: Timestamp) {
         for name in backends {
             if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
+                backend_state.drain(now);
                 backend_state.hurry_attempts(now);
+                self.agenda.awake.insert(backend_state.backend.name.clone());
             }
         }
-        let backends = backends.to_vec();
-        self.report_now(&v1::ReportNow { backends }, now);
+        self.flush(now);
     }
 
     /// Passes the ejections to the backends of a new configuration.

@@ -18,6 +18,7 @@ use super::{Attempt, End, MAX_SUBJECTS, Row, Subject};
 use crate::{
     Timestamp,
     reporting::{HOT, MAX_AGE},
+    window::SLOT,
 };
 
 /// The approximate maximum size of one backend's rows in one report, in bytes.
@@ -45,6 +46,9 @@ const SIBLINGS_WITHIN: Duration = Duration::from_secs(10);
 /// would delay the breaker decision for which the control plane usually asks.
 const ASKED_WITHIN: Duration = Duration::from_secs(2);
 
+/// After the control plane's question about a suspect, new rows are reported every [`SLOT`] for this long.
+const ANSWERED_FOR: Duration = Duration::from_secs(1);
+
 /// Slow calls are urgent if they are at least one in this many of a row's attempts. A few calls are
 /// always slow by chance.
 const SLOW_ONE_IN: u32 = 5;
@@ -58,6 +62,7 @@ pub struct Unreported {
     watched_until: Timestamp,
     /// When a row last got a fault or was asked for, unless all such rows have been reported.
     urgent_at: Option<Timestamp>,
+    answers_until: Timestamp,
     /// Whether a watched endpoint has a row.
     has_watched: bool,
     /// When urgent or watched rows were last taken.
@@ -141,10 +146,22 @@ impl Unreported {
         self.hurry(ASKED_WITHIN, now);
     }
 
-    /// Makes all rows urgent, because the control plane suspects an endpoint and must not overlook
-    /// any of its successes.
+    /// Makes all rows due for a second, because the control plane suspects an endpoint and must not
+    /// overlook any of its successes.
     pub fn suspected(&mut self, now: Timestamp) {
         self.hurry(Duration::MAX, now);
+        self.answers_until = now + ANSWERED_FOR;
+        self.hurried_at = Timestamp::default();
+    }
+
+    /// Returns whether the control plane has just asked about a suspect.
+    pub fn is_answering(&self, now: Timestamp) -> bool {
+        now < self.answers_until
+    }
+
+    /// Returns whether that question needs another report now.
+    pub fn owes_answer(&self, now: Timestamp) -> bool {
+        self.is_answering(now) && !self.rows.is_empty() && now >= self.hurried_at + SLOT
     }
 
     fn hurry(&mut self, within: Duration, now: Timestamp) {
@@ -164,7 +181,8 @@ impl Unreported {
     /// Returns whether some rows must be reported soon, even if the backend has no other news.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         let watched = self.has_watched && now < self.watched_until;
-        watched || self.urgent_at.is_some_and(|at| now.since(at) < MAX_AGE)
+        let is_urgent = self.urgent_at.is_some_and(|at| now.since(at) < MAX_AGE);
+        watched || is_urgent || self.is_answering(now)
     }
 
     /// Returns whether some rows must be reported now. `hot` is the fleet's short report interval.
@@ -186,6 +204,9 @@ impl Unreported {
         self.budget = (self.budget + beside / BUDGET_DIVISOR).min(MAX_BYTES);
         if now.since(self.used) >= SELDOM {
             self.budget = MAX_BYTES;
+        }
+        if self.is_answering(now) {
+            self.hurry(Duration::MAX, now);
         }
         let mut rows = Vec::new();
         if self.is_urgent(now, hot) {

@@ -105,7 +105,7 @@ impl BackendState {
         if self.pending.is_prompt(now) {
             self.unreported.asked(now);
         }
-        let urgent = self.unreported.is_urgent(now, hot);
+        let urgent = self.unreported.is_urgent(now, hot) || self.unreported.is_answering(now);
         let mut rows = self.unreported.take(now, hot, beside);
         if rows.is_empty() {
             return None;

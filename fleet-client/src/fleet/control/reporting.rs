@@ -52,7 +52,7 @@ impl Control {
 
     /// Sends buffered trial results and due reports to the control plane, until the outgoing
     /// message queue is full.
-    pub(super) fn flush(&mut self, now: Timestamp) {
+    pub(in crate::fleet) fn flush(&mut self, now: Timestamp) {
         let Some(link) = &mut self.link else {
             return;
         };
@@ -79,10 +79,15 @@ impl Control {
         let hot = link.hot;
         let has_urgent_rows =
             |backend_state: &BackendState| backend_state.unreported.is_urgent(now, hot);
-        let urgent = awake().any(|backend_state| {
-            backend_state.pending.is_urgent() || has_urgent_rows(backend_state)
-        }) || awake_services().any(|service_state| service_state.is_urgent());
-        let urgent = urgent && self.pace.allow(now);
+        let has_urgent_outcomes = awake().any(|backend_state| backend_state.pending.is_urgent())
+            || awake_services().any(|service_state| service_state.is_urgent());
+        let urgent = has_urgent_outcomes && self.pace.allow(now);
+        // Rows that are sent alone have their own budget, so that they never delay a failure's report.
+        let hurries_rows = if has_urgent_outcomes {
+            urgent
+        } else {
+            awake().any(|state| has_urgent_rows(state)) && self.row_pace.allow(now)
+        };
         // Backends and services without problems all report at the same moment, so that their
         // reports fit into one message.
         let calm = if link.steady_schedule.due_at() <= now {
@@ -121,7 +126,8 @@ impl Control {
             link.steady_schedule.told(now, link.calm);
         }
         let with_rows = awake().filter(|backend_state| {
-            (urgent && has_urgent_rows(backend_state))
+            (hurries_rows && has_urgent_rows(backend_state))
+                || backend_state.unreported.owes_answer(now)
                 || backend_state.unreported.is_left_over(now, hot)
         });
         let with_rows =

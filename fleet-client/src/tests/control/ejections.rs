@@ -138,3 +138,33 @@ fn the_fleet_s_ejections_count_towards_the_agent_s_limit() {
     (0..9).for_each(|_| shared.count_failure(&shared.addresses.targets()[2]));
     assert_eq!(ejected(&shared.addresses, clock::instant()), [0, 1]);
 }
+
+#[test]
+fn the_answer_about_a_suspected_endpoint_does_not_delay_the_report_of_a_failure() {
+    let mut rig = Rig::connected();
+    let targets = rig.backend_state().backend.shared.addresses.targets();
+    let send = |rig: &mut Rig, class| {
+        let mut permit = rig.ask(true).expect("admitted");
+        permit.sending(&targets[0], 0, Method::Get, permit.started);
+        permit.finish(class, None);
+        rig.pass(millis(2));
+    };
+    for _ in 0..5 {
+        send(&mut rig, OutcomeClass::Success);
+    }
+    rig.sent();
+    let bytes = rig.control.status.report_bytes;
+    let mut question = v1::Ejections::default();
+    question.valid_for = Some(duration(secs(30)));
+    question.suspected = vec![BACKEND.to_owned()];
+    let now = rig.now();
+    rig.control.take_ejections(&question, now);
+    rig.pass(millis(2));
+    // The rig does not receive a message that has only rows.
+    assert!(rig.control.status.report_bytes > bytes && rig.sent().is_empty());
+
+    send(&mut rig, FAILED);
+    let reports = rig.reports();
+    let slots = reports.iter().flat_map(|report| &report.slots);
+    assert_eq!(slots.map(|slot| slot.failures).sum::<u32>(), 1);
+}
