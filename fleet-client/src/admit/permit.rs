@@ -188,6 +188,7 @@ impl Permit {
     fn end_wait(&mut self) {
         self.release_learned_slot(|| clock::elapsed(self.started), Ending::Unserved);
         if let Some(poll) = self.waiting_poll.take() {
+            self.tracked.take();
             self.shard.shared.long_polls.end(poll);
         }
         self.stop_waiting();

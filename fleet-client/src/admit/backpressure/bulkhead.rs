@@ -62,6 +62,7 @@ struct Request {
     keys: [u64; 3],
     priority: Priority,
     sent: Timestamp,
+    has_slot: bool,
 }
 
 /// Tracks one request until it is dropped.
@@ -69,7 +70,12 @@ struct Request {
 pub(crate) struct Tracked(Arc<Shard>, u64);
 
 impl Tracked {
-    pub(crate) fn new(shard: &Arc<Shard>, info: &RequestInfo, sent: Timestamp) -> Self {
+    pub(crate) fn new(
+        shard: &Arc<Shard>,
+        info: &RequestInfo,
+        sent: Timestamp,
+        has_slot: bool,
+    ) -> Self {
         let mut requests = shard.tracked.0.lock();
         let number = requests.last_key_value().map_or(0, |(last, _)| last + 1);
         let (keys, priority) = (keys(info), info.priority);
@@ -79,6 +85,7 @@ impl Tracked {
                 keys,
                 priority,
                 sent,
+                has_slot,
             },
         );
         Self(shard.clone(), number)
@@ -103,6 +110,7 @@ impl Backend {
                 keys,
                 priority,
                 sent,
+                has_slot,
             } in shard.tracked.0.lock().values()
             {
                 let held = Held::new(1.0, now.since(*sent).as_secs_f64());
@@ -113,7 +121,8 @@ impl Backend {
                 for key in keys.iter().filter(|key| **key != 0) {
                     *holders.by_key.entry(*key).or_default() += held;
                 }
-                exempt[*priority as usize] += u32::from(capped != 0 && keys.contains(&capped));
+                let is_capped = capped != 0 && keys.contains(&capped);
+                exempt[*priority as usize] += u32::from(*has_slot && is_capped);
             }
         }
         self.shared.learned_slots.set_exempt(exempt);
@@ -158,7 +167,7 @@ mod tests {
         ];
         let _tracked = Vec::from_iter((0..).zip(&requests).map(|(nth, info)| {
             let sent = Timestamp::from_millis(nth);
-            Tracked::new(&backend.shards[nth as usize % 2], info, sent)
+            Tracked::new(&backend.shards[nth as usize % 2], info, sent, true)
         }));
         let described = |key| {
             let mut cap = Cap::default();

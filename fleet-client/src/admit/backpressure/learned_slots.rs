@@ -27,7 +27,10 @@ use parking_lot::Mutex;
 
 use crate::{
     admit::{
-        backend::Shard, backpressure::bulkhead::Tracked, latency::overdue::NOTICED, permit::Permit,
+        backend::Shard,
+        backpressure::bulkhead::Tracked,
+        latency::{long_polls::Handling, overdue::NOTICED},
+        permit::Permit,
         service::RequestInfo,
     },
     clock,
@@ -381,11 +384,14 @@ impl Permit {
         self.release_learned_slot(|| latency, Ending::Unserved);
     }
 
-    /// Tracks the request's client and route for as long as it holds its slot.
+    /// Tracks the request's client and route for as long as it holds its slot, or waits as a
+    /// [`Handling::TrackedPoll`].
     pub(crate) fn track(&self) {
-        if let Some(sent) = self.slot_taken_at.get() {
-            let mut tracked = self.tracked.borrow_mut();
-            tracked.get_or_insert_with(|| Tracked::new(&self.shard, &self.info, sent));
+        let slot = self.slot_taken_at.get();
+        let is_polling = self.handling == Handling::TrackedPoll && self.waiting_poll.is_some();
+        if let Some(sent) = slot.or(is_polling.then_some(self.admitted)) {
+            let track = || Tracked::new(&self.shard, &self.info, sent, slot.is_some());
+            self.tracked.borrow_mut().get_or_insert_with(track);
         }
     }
 

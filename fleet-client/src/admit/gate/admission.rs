@@ -192,7 +192,7 @@ impl Admission<'_> {
         } else {
             shard.shared.is_at_limit()
         };
-        if is_full && shard.shared.handling(&self.info.kind) != Handling::LongPoll {
+        if is_full && shard.shared.handling(&self.info.kind).takes_slot() {
             shard.shared.queue.note_wanted();
             return Err((RejectionReason::Throttle, None));
         }
@@ -307,11 +307,11 @@ impl Admission<'_> {
     ) -> Permit {
         let is_capped = shard.shared.cap.share_for(self.info).is_some();
         let handling = match shard.shared.handling(&self.info.kind) {
-            Handling::LongPoll if is_capped => Handling::ExcessPoll,
+            Handling::LongPoll | Handling::TrackedPoll if is_capped => Handling::ExcessPoll,
             handling => handling,
         };
         let waits = handling == Handling::Ordinary;
-        let takes_slot = handling != Handling::LongPoll;
+        let takes_slot = handling.takes_slot();
         if waits {
             shard.start_wait(self.now);
         }

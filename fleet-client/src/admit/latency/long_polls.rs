@@ -4,9 +4,10 @@
 //! The weaker a request's [hint](WaitHint), the more evidence is needed. A request that does not
 //! ask to wait is a long poll only beside ordinary requests, which still reveal a hang or a queue.
 //!
-//! Any client can give a hint, so only about the usual number of undeclared long polls go without a slot.
-//! The limit and the bulkhead see the others. While requests accumulate, the usual number grows only slowly,
-//! and no ordinary kind of request becomes a long poll.
+//! Any client can give a hint, so only about the usual number of undeclared long polls are trusted. The
+//! bulkhead sees the others, and an active limit applies to them. They never start a limit, because only
+//! ordinary requests show whether they occupy workers. While requests accumulate, the usual number grows
+//! only slowly, and no ordinary kind of request becomes a long poll.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
@@ -43,9 +44,17 @@ const FADES: f32 = 63.0 / 64.0;
 pub(crate) enum Handling {
     Ordinary,
     LongPoll,
+    /// A long poll beyond the usual number, while there is no limit. Only the bulkhead sees it.
+    TrackedPoll,
     /// A long poll in excess of those that may pass the limit. It takes a slot like an ordinary
     /// request, but is not timed.
     ExcessPoll,
+}
+
+impl Handling {
+    pub(crate) const fn takes_slot(self) -> bool {
+        matches!(self, Self::Ordinary | Self::ExcessPoll)
+    }
 }
 
 /// What all requests to one backend share about its long polls.
@@ -64,7 +73,7 @@ pub(crate) struct WaitingPoll(());
 
 impl LongPolls {
     pub(crate) fn begin(&self, handling: Handling, priority: Priority) -> Option<WaitingPoll> {
-        if handling == Handling::LongPoll {
+        if !handling.takes_slot() {
             self.admitted[priority as usize].fetch_add(1, Relaxed);
         }
         (handling != Handling::Ordinary).then(|| {
@@ -164,7 +173,13 @@ impl SharedState {
             _ if !is_long_poll || !Exception::LongPolls.decides() => Handling::Ordinary,
             WaitHint::Declared => Handling::LongPoll,
             _ if self.long_polls.has_room() => Handling::LongPoll,
-            WaitHint::Asks if Mechanism::ExcessPolls.decides() => Handling::ExcessPoll,
+            WaitHint::Asks if Mechanism::ExcessPolls.decides() => {
+                if self.has_learned_limit() {
+                    Handling::ExcessPoll
+                } else {
+                    Handling::TrackedPoll
+                }
+            }
             _ if self.has_learned_limit() && Mechanism::ExcessPolls.decides() => Handling::Ordinary,
             _ => Handling::LongPoll,
         }

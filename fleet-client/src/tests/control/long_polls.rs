@@ -108,7 +108,7 @@ fn a_quick_get_does_not_become_a_long_poll_while_requests_accumulate() {
 }
 
 #[test]
-fn a_sudden_flood_of_long_polls_is_seen_by_the_bulkhead() {
+fn a_sudden_flood_of_long_polls_is_seen_by_the_bulkhead_but_starts_no_limit() {
     let mut rig = Rig::new();
     rig.serve(1, OutcomeClass::Success);
     let poll = get("/export?wait=true");
@@ -117,7 +117,11 @@ fn a_sudden_flood_of_long_polls_is_seen_by_the_bulkhead() {
         assert_eq!(poll.owed_for(secs(60)), None);
     }
     let backend = rig.backend_state().backend.clone();
-    assert_eq!(backend.holders(Timestamp::default()).all.requests, 36.0);
+    let held = || backend.holders(Timestamp::default()).all.requests;
+    assert_eq!(held(), 36.0);
+    assert_eq!(backend.shared.learned_slots.in_flight(), 0);
+    drop(polls);
+    assert_eq!(held(), 0.0);
 }
 
 #[test]
