@@ -198,7 +198,8 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
     if let Some(at) = fields.get("listeners") {
         config.listeners = listeners(&at);
     }
-    section(&mut fields, "limits", |f| config.limits.read(f));
+    let mut written = Vec::new();
+    section(&mut fields, "limits", |f| written = config.limits.read(f));
     section(&mut fields, "upstream", |f| config.upstream.read(f));
     fields.read("trusted_proxies", &mut config.trusted_proxies, proxies);
     section(&mut fields, "access_log", |f| {
@@ -209,6 +210,9 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
         f.read("max_bytes", &mut config.cache_bytes.0, bytes(0..=1 << 40));
     });
     let options = HostOptions::read(&mut fields);
+    if !options.behind_gateway.is_empty() {
+        config.limits.leave_pauses_to_gateway(&written);
+    }
     fields.finish();
     (config, options)
 }

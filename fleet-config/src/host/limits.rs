@@ -73,9 +73,11 @@ impl HostLimits {
         max_streams: 100,
     };
 
-    pub(super) fn read(&mut self, fields: &mut Fields<'_>) {
+    /// Reads the `limits` section, and returns the keys of the durations that it sets.
+    pub(super) fn read(&mut self, fields: &mut Fields<'_>) -> Vec<&'static str> {
         let many = || count(1..=1_000_000);
         let hour = secs(3600);
+        let mut written = Vec::new();
         fields.read("max_connections", &mut self.max_connections, many());
         let per_address = &mut self.max_connections_per_address;
         fields.read("max_connections_per_address", per_address, many());
@@ -103,9 +105,9 @@ impl HostLimits {
             ("drain_delay", &mut self.drain_delay, ms(0)..=secs(600)),
             ("drain_timeout", &mut self.drain_timeout, ms(0)..=hour),
         ] {
-            let written = fields.read(key, into, duration(range));
-            self.body_idle_ends_streams |= written && key == "body_idle_timeout";
+            written.extend(fields.read(key, into, duration(range)).then_some(key));
         }
+        self.body_idle_ends_streams = written.contains(&"body_idle_timeout");
         for (key, into, range) in [
             (
                 "max_target_bytes",
@@ -123,6 +125,20 @@ impl HostLimits {
         }
         fields.read("max_headers", &mut self.max_headers, count(10..=1000));
         fields.read("max_streams", &mut self.max_streams, count(1..=1000));
+        written
+    }
+
+    /// Lets bodies and streams pause for an hour, so that the timeouts of a gateway in front of the
+    /// agent apply. The `written` keys keep their values.
+    pub(super) fn leave_pauses_to_gateway(&mut self, written: &[&str]) {
+        for (key, timeout) in [
+            ("body_idle_timeout", &mut self.body_idle_timeout),
+            ("stream_idle_timeout", &mut self.stream_idle_timeout),
+        ] {
+            if !written.contains(&key) {
+                *timeout = secs(3600);
+            }
+        }
     }
 }
 

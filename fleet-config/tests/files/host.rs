@@ -167,3 +167,17 @@ fn rejection_status_is_429_or_503() {
         assert!(error.contains("use 429 or 503"), "{error}");
     }
 }
+
+#[test]
+fn behind_a_gateway_bodies_and_streams_may_pause_for_an_hour_unless_the_file_says_otherwise() {
+    let pauses = |text: &str| {
+        let limits = HostConfig::parse(text, "host.yaml")
+            .expect("it is right")
+            .limits;
+        [limits.body_idle_timeout, limits.stream_idle_timeout].map(|time| time.as_secs())
+    };
+    assert_eq!(pauses("trusted_proxies: [10.0.0.1]"), [30, 300]);
+    assert_eq!(pauses("behind_gateway: [10.0.0.1]"), [3600, 3600]);
+    let text = "behind_gateway: [10.0.0.1]\nlimits: {stream_idle_timeout: 300s}";
+    assert_eq!(pauses(text), [3600, 300]);
+}

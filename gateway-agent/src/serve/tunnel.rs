@@ -130,7 +130,7 @@ impl<C: Io, B: Io> Joined<C, B> {
         let mut departure = pin!(departure);
         let mut close = pin!(None);
         let limits = self.limits();
-        let mut look = pin!(sleep_until(Instant::now() + limits.body_idle_timeout));
+        let mut look = pin!(sleep_until(self.look_again(Instant::now())));
         let mut leave = pin!(goodbye_is_due(drain, limits.drain_timeout));
         let mut insist = pin!(None);
         let (excluded, mut pinged) = (self.excluded.clone(), Instant::now());
