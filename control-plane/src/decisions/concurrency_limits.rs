@@ -146,6 +146,12 @@ impl ConcurrencyLimits {
         describe::capacity(self.0.lock().pools.get(name)?)
     }
 
+    /// Returns whether the bulkhead caps a client or route of a backend.
+    pub(crate) fn is_capped(&self, name: &BackendName) -> bool {
+        let state = self.0.lock();
+        state.pools.get(name).is_some_and(|pool| pool.cap.is_some())
+    }
+
     /// Describes the cap on a client or route of a backend, if there is one.
     pub(crate) fn explain_cap(&self, fleet: &ActiveConfig, name: &BackendName) -> Option<String> {
         describe::cap(self.0.lock().pools.get(name)?, fleet)

@@ -52,7 +52,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
         for (name, seen) in ctx.snapshots().all() {
             if situation::may_be_in_trouble(&seen)
                 || situation::is_at_limit(ctx.as_ref(), &name)
-                || ctx.incidents().is_overloaded(&name)
+                || situation::is_overloaded(ctx.as_ref(), &name)
             {
                 names.insert(name);
             }

@@ -144,3 +144,14 @@ fn explain_names_a_capped_client_and_a_backend_with_room_caps_nobody() {
     assert!(!text.contains("127.0.1.41"), "{text}");
     assert!(!replay(0).contains("bulkhead"));
 }
+
+#[test]
+fn an_outage_lasts_for_as_long_as_the_bulkhead_rejects_requests() {
+    let text = output(&format!("replay {SLOW_CLIENT} agents=2 replicas=2 cap=213"));
+    let capped = Vec::from_iter(text.lines().filter(|line| line.contains("has a bulkhead")));
+    let is_in_outage = |line: &&str| line.contains("shop/east is throttled since");
+    assert!(
+        capped.len() >= 2 && capped.iter().all(is_in_outage),
+        "{text}"
+    );
+}

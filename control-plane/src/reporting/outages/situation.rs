@@ -84,6 +84,16 @@ pub(super) fn is_at_limit(ctx: &dyn AggregationContext, name: &BackendName) -> b
         })
 }
 
+/// Returns whether the learned limit or the bulkhead costs the backend's clients requests.
+pub(super) fn is_overloaded(ctx: &dyn ReportingContext, name: &BackendName) -> bool {
+    let is_rejecting = || {
+        let service = ctx.snapshots().services.get(name.service());
+        service.is_some_and(|service| service.figures.rates.refused > 0.0)
+    };
+    ctx.incidents().is_overloaded(name)
+        || (ctx.concurrency_limits().is_capped(name) && is_rejecting())
+}
+
 impl Situation {
     /// Returns a backend's current state, or `None` if this replica has not evaluated the backend
     /// yet. A backend that was removed from the fleet file counts as healthy.
@@ -116,7 +126,7 @@ impl Situation {
         let is_open = |circuit: &Circuit| !matches!(circuit, Circuit::Closed { .. });
         let open_pops = breaker.pops.iter().filter(|(_, circuit)| is_open(circuit));
         let is_at_limit = is_at_limit(ctx, name);
-        let is_overloaded = ctx.incidents().is_overloaded(name);
+        let is_overloaded = is_overloaded(ctx, name);
         let states = [
             (
                 OutageState::Down,
