@@ -1,6 +1,6 @@
 //! Tests that the number of agents and cores does not change what clients get.
 
-use crate::{gateways::Side, sizes::Harm};
+use crate::{gateways::Side, sizes::Harm, world::World};
 
 const SMALL: &str = "2x1";
 const LARGE: &str = "12x16";
@@ -9,8 +9,12 @@ const HUGE: &str = "100x16";
 /// The settings of a large site. The rate gives each endpoint four requests per second.
 const LARGE_SITE: &str = "endpoints=50 paths=3000 names=0.3 rate=200 warm=20 end=40";
 
+/// A slow region that writes may leave too. Otherwise they are hurt in a fleet of any size.
+const SLOW_REGION: &str = "on=region how=slow yaml=failover: {interchangeable: true}";
+
 fn harm(words: &str, size: &str, seeds: u32) -> Harm {
-    let worlds = crate::with_seeds(&Vec::from_iter(words.split(' ')), seeds).unwrap();
+    let world = |seed: u32| World::parse_line(words, seed.into()).unwrap();
+    let worlds = Vec::from_iter((1..=seeds).map(world));
     Harm::of(&worlds, size.parse().unwrap(), Side::Rampmeter).unwrap()
 }
 
@@ -19,8 +23,8 @@ fn harm(words: &str, size: &str, seeds: u32) -> Harm {
 fn assert_like_a_small_fleet(names: &str, size: &str, settings: &str, faults: &[&str], seeds: u32) {
     let mut worse = Vec::new();
     for fault in faults {
-        let small = harm(&format!("site {fault} {settings}"), SMALL, seeds);
-        let words = format!("{names} {fault} {settings}");
+        let small = harm(&format!("site {settings} {fault}"), SMALL, seeds);
+        let words = format!("{names} {settings} {fault}");
         let large = harm(&words, size, seeds);
         if large.hurt > (small.hurt * 3 / 2 + 5 * seeds as usize).min(large.requests / 10) {
             worse.push(format!(
@@ -61,7 +65,7 @@ fn no_fault_of_a_region_hurts_a_large_fleet_more() {
     let faults = [
         "how=errors",
         "how=hang",
-        "how=slow",
+        SLOW_REGION,
         // A stalled body counts only when its client leaves, so the timeout sets the harm.
         "how=stall deadline=3",
         "how=hang names=1",
@@ -75,7 +79,7 @@ fn no_fault_of_a_region_hurts_a_large_fleet_more() {
 #[test]
 #[ignore = "slow: .ci/slow runs this test"]
 fn agents_that_have_just_started_know_what_the_fleet_knows() {
-    let faults = ["how=hang", "on=region how=slow"];
+    let faults = ["how=hang", SLOW_REGION];
     assert_like_a_small_fleet("site+fresh", LARGE, "warm=45", &faults, 1);
 }
 
