@@ -3,7 +3,7 @@
 # `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes longer, but builds the
 # agent with profile-guided optimisation, so that it uses less CPU. See bench/pgo.sh.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 ARG PROFILED=
@@ -11,8 +11,9 @@ ARG PROFILED=
 ARG RAMPMETER_COMMIT=
 RUN if [ -n "$PROFILED" ]; then \
         apt-get update \
-        && apt-get install --yes --no-install-recommends wrk nghttp2-client bolt-19 llvm-19 \
+        && apt-get install --yes --no-install-recommends wrk nghttp2-client bolt-19 \
             nginx-light haproxy python3 openssl \
+        && rustup component add llvm-tools \
         && bench/pgo.sh --check; \
     fi
 RUN --mount=type=cache,target=/usr/local/cargo/registry \

@@ -6,8 +6,8 @@
 #   bench/pgo.sh --test     also treats the agent's unit tests like that, and runs them: ten minutes more
 #   bench/pgo.sh --check    only says what is missing
 #
-# Needs Debian's wrk, nghttp2-client, bolt-19 and llvm-19. LLVM_BOLT names another folder of LLVM's programs, and
-# LLVM_PROFDATA another llvm-profdata, of version 19 or later. That of `rustup component add llvm-tools` is taken first.
+# Needs Debian's wrk, nghttp2-client and bolt-19, and rustup's llvm-tools. LLVM_BOLT names another folder of BOLT's
+# programs, and LLVM_PROFDATA another llvm-profdata, which must be as new as the compiler's LLVM to read its profiles.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -15,14 +15,13 @@ PATH=$PATH:/usr/sbin
 host=$(rustc --version --verbose | sed -n 's/^host: //p')
 bolt=${LLVM_BOLT:-/usr/lib/llvm-19/bin}
 profdata=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
-[ -x "$profdata" ] || profdata=$bolt/llvm-profdata
 profdata=${LLVM_PROFDATA:-$profdata}
 missing=
 for tool in wrk h2load "$bolt/llvm-bolt" "$bolt/merge-fdata" "$profdata"; do
     command -v "$tool" >/dev/null || missing+=" $tool"
 done
 if [ -n "$missing" ]; then
-    echo "bench/pgo.sh lacks$missing: apt install wrk nghttp2-client bolt-19 llvm-19" >&2
+    echo "bench/pgo.sh lacks$missing: apt install wrk nghttp2-client bolt-19; rustup component add llvm-tools" >&2
     exit 1
 fi
 if ! taskset --cpu-list 0 taskset --cpu-list 1 true 2>/dev/null; then

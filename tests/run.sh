@@ -63,7 +63,7 @@ install_nextest() {
   cargo-nextest nextest show-config version >/dev/null 2>&1 && return
   say "installing cargo-nextest into $root"
   CARGO_PROFILE_DEV_DEBUG=false cargo install --locked --debug --root "$root" \
-    --no-default-features --features default-no-update cargo-nextest@0.9.143
+    --no-default-features --features default-no-update cargo-nextest@0.9.155
   hash -r
 }
 

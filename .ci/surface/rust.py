@@ -14,7 +14,7 @@ from pathlib import Path
 from facts import NEEDS, Surface
 from rust_types import Json, Writer, tagged
 
-FORMAT = 57
+FORMAT = 61
 # Other projects may depend on these crates. All other crates are internal.
 API_CRATES = ("rampmeter_api", "rampmeter_tower")
 HIDDEN = {"other": "#[doc(hidden)]"}
@@ -94,7 +94,7 @@ class Workspace:
         def rename(path: re.Match[str]) -> str:
             return names[self._items[path[0]]] if path[0] in self._items else path[0]
 
-        return {PATH.sub(rename, fact) for fact in facts}
+        return {_one_spelling(PATH.sub(rename, fact)) for fact in facts}
 
     def _exposed(self, paths: set[str], api_crates: Collection[str]) -> dict[Item, set[str]]:
         """Returns the facts of the items at `paths`, and of every item that users can reach from the API crates."""
@@ -206,7 +206,7 @@ class Workspace:
             facts.add(f"parameters: {write.generics(of['generics']) or 'none'}")
         for impl in filter(include, self._impls[item]):
             facts.update(self._implemented(impl, self._names[item], include))
-        return facts
+        return set(map(_one_spelling, facts))
 
     def _fields(self, item: Item, prefix: str) -> Iterator[str]:
         """Yields the facts about the fields of a struct or an enum variant."""
@@ -239,6 +239,11 @@ class Workspace:
             for member in members:
                 if "assoc_type" in member["inner"]:
                     yield from _member(write, f"{trait}{where} {member['name']}", member)
+
+
+def _one_spelling(fact: str) -> str:
+    """Removes the differences in how the versions of rustdoc write the same type."""
+    return re.sub(r"\bInfallible\b", "!", fact).replace("Sync + Send", "Send + Sync")
 
 
 def _member(write: Writer, name: str, item: Json) -> Iterator[str]:

@@ -19,7 +19,7 @@ class Writer:
         kind, of = tagged(value)
         match kind:
             case "generic" | "primitive":
-                return str(of)
+                return "!" if of == "never" else str(of)
             case "resolved_path":
                 return self.path(of)
             case "tuple":

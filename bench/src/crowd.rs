@@ -20,7 +20,6 @@ use tokio_rustls::{
     rustls::{
         ClientConfig, RootCertStore,
         client::Resumption,
-        crypto::ring,
         pki_types::{CertificateDer, ServerName},
     },
 };
@@ -59,7 +58,7 @@ impl Identity {
         std::fs::write(&file, cert.pem() + &signing_key.serialize_pem())?;
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from(cert))?;
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(network::tls::provider()));
         let mut config = builder
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

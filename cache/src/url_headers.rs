@@ -85,7 +85,7 @@ fn keyed_bytes<'a>(
                 [pair, &[]]
             }
         });
-        kept.flatten().copied().chain([b'\n'])
+        kept.flatten().copied().chain(*b"\n")
     })
 }
 

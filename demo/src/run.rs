@@ -340,7 +340,7 @@ fn to_try(stage: &Stage) -> String {
 /// Generates traffic indefinitely. Each load is replaced when it finishes, so that its records do
 /// not accumulate.
 async fn traffic(agents: Vec<(String, SocketAddr)>, service: &'static str, rate: f64) {
-    for seed in 3.. {
+    for seed in 3..u64::MAX {
         scene::load(&agents, service, rate, seed)
             .start()
             .finish()

@@ -182,7 +182,7 @@ impl TargetAddress {
             _ => all - all / 64,
         };
         let more = |open| (open < most).then_some(open + 1);
-        let counted = self.connections.fetch_update(Relaxed, Relaxed, more);
+        let counted = self.connections.try_update(Relaxed, Relaxed, more);
         counted.is_ok().then(|| TargetConnection(self.clone()))
     }
 }

@@ -351,13 +351,15 @@ impl HealthCheck {
     }
 }
 
+const SUCCESS_OR_REDIRECT: RangeInclusive<u16> = 200..=399;
+
 impl Default for HealthCheck {
     fn default() -> Self {
         Self {
             probe: Probe::default(),
             host: None,
             headers: Vec::new(),
-            expected_status: vec![200..=399],
+            expected_status: vec![SUCCESS_OR_REDIRECT],
             interval: Duration::from_secs(5),
             timeout: Duration::from_secs(1),
             rise: 2,

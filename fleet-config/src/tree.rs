@@ -3,11 +3,14 @@
 //! The file is not deserialised directly into typed structs, because that would stop at the first
 //! error.
 
+mod earlier;
+
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{
-    DuplicateKeyPolicy, Error, Location, NonFiniteFloatPolicy, Spanned, UserMessageFormatter,
+    DuplicateKeyPolicy, Error, Location, NonFiniteFloatPolicy, Spanned, TagPolicy,
+    UserMessageFormatter,
 };
 
 use crate::{error::ConfigErrors, read::misleading_note, secrets, spelling::Span};
@@ -87,6 +90,15 @@ pub(crate) fn read(text: &str, source: &str) -> Result<Node, ConfigErrors> {
         );
         return Err(ConfigErrors::single(source, 0, message));
     }
+    let mut file = parse(text, false).or_else(|error| {
+        earlier::parse_tags(text, &error).ok_or_else(|| syntax_error(&error, text, source))
+    })?;
+    earlier::narrow_integers(&mut file, text);
+    Ok(file)
+}
+
+/// Runs the YAML parser. Unless `underscores` is set, `1_000` is text.
+fn parse(text: &str, underscores: bool) -> Result<Node, Error> {
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_nodes: MAX_NODES,
@@ -106,17 +118,16 @@ pub(crate) fn read(text: &str, source: &str) -> Result<Node, ConfigErrors> {
         non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
         strict_booleans: true,
         leading_zero_numbers_as_strings: true,
-        underscored_numbers_as_strings: true,
-        reject_unsupported_tags: true,
+        allow_numeric_underscores: underscores,
+        tag_policy: TagPolicy::RejectUnsupported,
         with_snippet: false,
     };
     serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| syntax_error(&error, text, source))
 }
 
 fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> ConfigErrors {
     let place = error.location().map(|at| (at.line(), at.column()));
-    let text = match root_cause(error) {
+    let text = match error.original_error() {
         Error::Budget { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasReplayStackDepthExceeded { .. } => format!(
@@ -152,13 +163,6 @@ fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> Config
     let typed = typed.and_then(|index| file.lines().nth(index));
     let character = typed.map(misleading_note).unwrap_or_default();
     ConfigErrors::single(source, line, format!("column {column}: {text}{character}"))
-}
-
-fn root_cause(error: &Error) -> &Error {
-    match error {
-        Error::AliasError { error, .. } => root_cause(error),
-        error => error,
-    }
 }
 
 impl<'de> Deserialize<'de> for Node {
@@ -219,6 +223,11 @@ impl<'de> Visitor<'de> for ValueVisitor {
 
     fn visit_i128<E>(self, value: i128) -> Result<Value, E> {
         Ok(Value::Integer(value))
+    }
+
+    /// `earlier::narrow_integers` replaces a value of this size, so it need not be exact.
+    fn visit_u128<E>(self, value: u128) -> Result<Value, E> {
+        Ok(Value::Integer(value.try_into().unwrap_or(i128::MAX)))
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Value, E> {

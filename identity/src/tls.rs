@@ -17,7 +17,7 @@ use rustls::{
         Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, ring::default_provider},
+    crypto::CryptoProvider,
     pki_types::{
         CertificateDer, PrivateKeyDer, ServerName, UnixTime,
         pem::{self, PemObject},
@@ -76,7 +76,7 @@ impl Own {
 /// # Errors
 /// Fails if the client's own certificate or key is unusable.
 pub fn client(trust: Trust, own: Option<&Own>) -> Result<Arc<ClientConfig>, AuthorityError> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(network::tls::provider());
     let verifier = ControlPlanes {
         trust,
         provider: provider.clone(),
@@ -109,7 +109,7 @@ pub fn server(
     own: &Own,
     protocol: &str,
 ) -> Result<Arc<ServerConfig>, AuthorityError> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(network::tls::provider());
     let mut chain = own.chain()?;
     // Send the CA certificates too, because a joining client knows only the CA's fingerprint.
     chain.extend(roots.der().iter().cloned());

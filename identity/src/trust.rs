@@ -2,10 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustls::{
-    crypto::ring::default_provider,
-    pki_types::{CertificateDer, TrustAnchor, UnixTime, pem::PemObject},
-};
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime, pem::PemObject};
 use webpki::{EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert};
 
 use crate::{
@@ -251,7 +248,9 @@ impl Roots {
             Use::Client => KeyUsage::client_auth(),
             Use::Server => KeyUsage::server_auth(),
         };
-        let algorithms = default_provider().signature_verification_algorithms.all;
+        let algorithms = network::tls::provider()
+            .signature_verification_algorithms
+            .all;
         let certificate = EndEntityCert::try_from(certificate)?;
         let verified =
             certificate.verify_for_usage(algorithms, &anchors, others, at, usage, None, None);

@@ -6,7 +6,6 @@ use std::{error::Error, iter::successors, path::Path, sync::Arc, time::Duration}
 use reqwest::{StatusCode, Url, header::ACCEPT, redirect::Policy};
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, pem::PemObject},
 };
 
@@ -141,7 +140,7 @@ pub fn direct(authorities: &Authorities) -> Result<reqwest::Client, String> {
 }
 
 fn trusting(roots: RootCertStore) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(crate::tls::provider()));
     let builder = builder.with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())

@@ -13,6 +13,8 @@ pub mod last_good;
 mod local;
 mod lookup;
 mod race;
+#[cfg(feature = "tls")]
+pub mod tls;
 
 pub use self::{
     connect::{connect, connect_plain, connect_then, connect_verified, host_of},

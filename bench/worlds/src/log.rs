@@ -84,7 +84,7 @@ impl Log {
         spawn_local(async move {
             clock.reach(0.0).await;
             let mut before = simulation::decisions();
-            for step in 1_u32.. {
+            for step in 1..u32::MAX {
                 clock.reach(f64::from(step) * STEP).await;
                 let all = simulation::decisions();
                 let new = all

@@ -348,8 +348,8 @@ fn a_broken_path_of_one_agent_or_pop_meters_nobody_else() {
                 overloads: true,
                 ..Setup::even(seed, 20, 4, 400.0)
             };
-            for agent in 0..20 {
-                setup.weights[agent] = if broken.contains(&agent) {
+            for (agent, share) in setup.weights.iter_mut().enumerate() {
+                *share = if broken.contains(&agent) {
                     weight / broken.len() as f64
                 } else {
                     (1.0 - weight) / (20 - broken.len()) as f64

@@ -216,7 +216,7 @@ impl Balance {
 #[inline]
 fn update(value: &AtomicU64, change: impl Fn(u64) -> u64) {
     let changed = |before| Some(change(before)).filter(|after| *after != before);
-    let _ = value.fetch_update(Relaxed, Relaxed, changed);
+    let _ = value.try_update(Relaxed, Relaxed, changed);
 }
 
 /// A guard that counts one tunnel to an address until it is dropped.

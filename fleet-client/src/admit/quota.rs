@@ -338,7 +338,7 @@ impl Bucket {
         }
         let one = nanos(1.0 / rate);
         let latest = now + nanos(size(rate, quota) / rate).max(one);
-        let taken = self.full_at.fetch_update(Relaxed, Relaxed, |full_at| {
+        let taken = self.full_at.try_update(Relaxed, Relaxed, |full_at| {
             let next = full_at.max(now).saturating_add(one);
             (next <= latest).then_some(next)
         });

@@ -154,7 +154,7 @@ impl WatchedSplit {
         self.taken_own = own;
         self.taken_target = target;
         self.taken_at = now;
-        Some(new).filter(|_| !self.state.is_rolled_back())
+        (!self.state.is_rolled_back()).then_some(new)
     }
 
     /// Decides from this agent's own requests whether the traffic split must be rolled back, and

@@ -117,8 +117,9 @@ fn health_checks_have_a_host_fields_and_statuses() {
         let config = parse("", PLAIN, &format!("health_check: {{{keys}}}"));
         service(&config).health_check.clone().expect("there is one")
     };
-    assert_eq!(check("").expected_status, [200..=399]);
-    assert_eq!(check("expected_status: 401").expected_status, [401..=401]);
+    for (keys, statuses) in [("", 200..=399), ("expected_status: 401", 401..=401)] {
+        assert_eq!(check(keys).expected_status, [statuses]);
+    }
     let all =
         check("host: Shop.example, headers: {X-Probe: a}, expected_status: [200, 401, 500-503]");
     assert_eq!(all.expected_status, [200..=200, 401..=401, 500..=503]);

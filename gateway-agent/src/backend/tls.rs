@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
     client::{Resumption, WebPkiServerVerifier},
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio::net::TcpStream;
@@ -260,7 +259,7 @@ fn load(settings: &UpstreamTls) -> Result<Loaded, String> {
         Some(path) => Arc::new(authorities(path)?),
         None => own_authorities()?,
     };
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(network::tls::provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots.clone());

@@ -86,10 +86,8 @@ impl OpenedStreams {
     /// HPACK header table. After such a change, the next header block must announce the new table
     /// size, and the header blocks of interim responses do not do that.
     fn set(&mut self, settings: &[u8]) {
-        for setting in settings.chunks_exact(6) {
-            if let [a, b, c, d, e, f] = *setting
-                && [a, b] == TABLE_SIZE
-            {
+        for &[a, b, c, d, e, f] in settings.as_chunks().0 {
+            if [a, b] == TABLE_SIZE {
                 let size = u32::from_be_bytes([c, d, e, f]);
                 self.lost |= size < std::mem::replace(&mut self.table_size, size);
             }

@@ -33,7 +33,7 @@ pub(crate) fn load<'f>(
     settings: &ListenerTls,
     bytes: impl Fn(&Path) -> Result<&'f [u8], String>,
 ) -> Result<ServerTls, String> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(network::tls::provider());
     let verifier = verifier(settings, &provider, &bytes)?;
     let certificates = certificates(&settings.certificates, &provider, &bytes)?;
     let builder = ServerConfig::builder_with_provider(provider)

@@ -288,7 +288,7 @@ fn logins(
 fn certificates(tls: &StoreTls) -> TlsCertificates {
     // The client library uses the process-wide crypto provider. Installing it fails harmlessly if
     // one is already set.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = network::tls::provider().install_default();
     let client = tls.client.clone();
     TlsCertificates {
         client_tls: client.map(|(client_cert, client_key)| ClientTlsConfig {

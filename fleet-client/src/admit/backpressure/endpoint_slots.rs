@@ -183,7 +183,7 @@ impl Permit {
         let shared = &self.shard.shared;
         let each = shared.endpoint_slots.each().unwrap_or(u32::MAX);
         let more = |requests| (requests < each).then_some(requests + 1);
-        let is_free = target.requests.fetch_update(SeqCst, SeqCst, more).is_ok();
+        let is_free = target.requests.try_update(SeqCst, SeqCst, more).is_ok();
         if is_free {
             shared.endpoint_slots.taken.fetch_add(1, SeqCst);
             self.endpoint_slot.replace(Some(EndpointSlot {

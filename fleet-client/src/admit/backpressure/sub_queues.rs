@@ -202,7 +202,7 @@ impl SubQueues {
             return false;
         };
         let last = if self.fits(line) && !self.clients_leave {
-            Some(newest).filter(|_| new < line)
+            (new < line).then_some(newest)
         } else {
             self.asleep
                 .range((line, 0)..)

@@ -77,7 +77,7 @@ impl ControlPlane {
     #[must_use]
     pub fn with_credentials(self, credentials: Arc<Credentials>) -> Self {
         Self {
-            credentials: Some(credentials).filter(|_| self.is_tls()),
+            credentials: self.is_tls().then_some(credentials),
             ..self
         }
     }

@@ -45,7 +45,7 @@ const SURVEY_EVERY: Duration = Duration::from_secs(3);
 /// together with the connected replica.
 pub(super) async fn keep_resolved(planes: Vec<ControlPlane>) -> std::convert::Infallible {
     if crate::simulation::network().is_some() {
-        return std::future::pending().await;
+        std::future::pending::<()>().await;
     }
     loop {
         for plane in &planes {

@@ -185,7 +185,6 @@ async fn close(mut stream: Stream) -> Option<Alert> {
 mod tests {
     use rustls::{
         RootCertStore, ServerConfig,
-        crypto::ring,
         pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
         server::WebPkiClientVerifier,
     };
@@ -202,7 +201,7 @@ mod tests {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_file(authority.path("ca.pem")).expect("a CA");
         roots.add(root).expect("a CA");
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(network::tls::provider());
         let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

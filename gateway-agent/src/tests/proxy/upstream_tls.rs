@@ -17,7 +17,6 @@ use hyper_util::{
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::{
     RootCertStore, ServerConfig,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer},
     server::WebPkiClientVerifier,
 };
@@ -68,7 +67,7 @@ impl Authority {
     /// Starts a TLS server with a certificate from this CA. Its responses describe the request that
     /// it received.
     async fn server(&self, name: &str, clients: Option<&Self>, alpn: &[&[u8]]) -> SocketAddr {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(network::tls::provider());
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .expect("versions");

@@ -11,7 +11,7 @@ use std::{
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SerialNumber};
 use tempfile::TempDir;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::CertificateDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, pki_types::CertificateDer};
 
 /// The certificate's host name.
 pub(crate) const NAME: &str = "shop.example";
@@ -160,7 +160,7 @@ impl Files {
         roots
             .add(self.authority.der().clone())
             .expect("an authority");
-        let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let mut config = ClientConfig::builder_with_provider(Arc::new(network::tls::provider()))
             .with_safe_default_protocol_versions()
             .expect("known versions")
             .with_root_certificates(roots)
