@@ -59,9 +59,19 @@ need_python() {
     PATH=$venv/bin:$PATH
 }
 
-# Installs the packages of package.json into $tools/node.
+# Fails unless Node.js is new enough. It is not installed with apt, because Debian's version is too old.
 need_node() {
-    has npm || apt_install nodejs npm
+    local required=26 found
+    found=$(node --print 'parseInt(process.versions.node)' 2>/dev/null) || found=0
+    if [ "$found" -lt "$required" ] || ! has npm; then
+        say "install Node.js $required or later, with npm"
+        exit 1
+    fi
+}
+
+# Installs the packages of package.json into $tools/node.
+need_node_packages() {
+    need_node
     if ! cmp -s .ci/package.json "$tools/node/installed"; then
         say "installing .ci/package.json into $tools/node"
         install -D -m 644 -t "$tools/node" .ci/package.json

@@ -17,11 +17,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       # The scripts would otherwise compile these two tools.
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest@0.9.143,cargo-deny@0.19.0
+          tool: cargo-nextest@0.9.155,cargo-deny@0.19.0
       - run: .ci/run
 
   # The slow checks run weekly, for each tag and on request.
@@ -30,9 +33,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-nextest@0.9.143
-      - uses: mamba-org/setup-micromamba@v2
+          tool: cargo-nextest@0.9.155
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/slow
