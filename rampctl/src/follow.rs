@@ -179,7 +179,7 @@ pub(crate) async fn follow_one(
     client: &Client,
     wanted: &Wanted,
     print: &mut impl FnMut(Event) -> Result<(), Failure>,
-) -> Result<std::convert::Infallible, Failure> {
+) -> Result<!, Failure> {
     // Subscribe before listing past events, so that no event is missed in between.
     let request = WatchEventsRequest {
         backend: wanted.backend.clone(),

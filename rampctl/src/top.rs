@@ -87,7 +87,7 @@ pub(crate) async fn show(
     let mut next = Instant::now();
     loop {
         tokio::select! {
-            never = &mut feed => match never {},
+            never = &mut feed => never,
             () = &mut ended => return Ok(()),
             () = &mut io.interrupt => return Ok(()),
             Some(first) = heard.recv() => {

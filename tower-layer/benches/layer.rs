@@ -1,6 +1,6 @@
 //! Measures the overhead of the tower layer, by calling a trivial client with and without it.
 
-use std::{convert::Infallible, hint::black_box, task::Poll, time::Instant};
+use std::{hint::black_box, task::Poll, time::Instant};
 
 use breaker_core::{AgentId, PopId};
 use criterion::{Criterion, criterion_group, criterion_main};
@@ -25,7 +25,7 @@ services:
 
 /// Responds after returning `Pending` once, as every real call does, so that the layer starts its
 /// timer.
-async fn answer(request: Request<String>) -> Result<Response<String>, Infallible> {
+async fn answer(request: Request<String>) -> Result<Response<String>, !> {
     black_box(request);
     let mut is_first = true;
     std::future::poll_fn(|context| {

@@ -3,7 +3,7 @@
 //!
 //! `cargo build --profile dist && cargo run --profile dist -p bench --bin envoys`
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context;
 use bench::usage::{counter, cpu_time, resident};
@@ -139,7 +139,7 @@ fn clusters(service: usize, covered: Duration) -> [ClusterStats; 2] {
     })
 }
 
-fn framed(message: &impl Message) -> Result<Frame<Bytes>, Infallible> {
+fn framed(message: &impl Message) -> Result<Frame<Bytes>, !> {
     let mut bytes = vec![0];
     bytes.put_u32(message.encoded_len() as u32);
     bytes.extend(message.encode_to_vec());

@@ -5,7 +5,6 @@
 mod requests;
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     sync::Arc,
     task::{self, ready},
@@ -232,12 +231,12 @@ struct Answer<S> {
 
 impl<S: Stream<Item = Outbound> + Unpin> Body for Answer<S> {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut task::Context<'_>,
-    ) -> task::Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> task::Poll<Option<Result<Frame<Bytes>, !>>> {
         if let Some(rest) = self.rest.take() {
             return task::Poll::Ready(Some(Ok(Frame::data(rest))));
         }

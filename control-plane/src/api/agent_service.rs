@@ -1,6 +1,6 @@
 //! Routes calls of the gRPC `AgentService` to the agent streams.
 
-use std::{convert::Infallible, sync::Arc, task};
+use std::{sync::Arc, task};
 
 use futures_util::future::BoxFuture;
 use tonic::{Status, server::NamedService};
@@ -17,10 +17,10 @@ impl NamedService for AgentServer {
 
 impl tower::Service<http::Request<tonic::body::Body>> for AgentServer {
     type Response = http::Response<tonic::body::Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> task::Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> task::Poll<Result<(), !>> {
         task::Poll::Ready(Ok(()))
     }
 

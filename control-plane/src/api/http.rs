@@ -3,7 +3,6 @@
 mod lease;
 
 use std::{
-    convert::Infallible,
     pin::pin,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -97,7 +96,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             let of = &lease;
             let service = service_fn(move |request: Request<Incoming>| async move {
                 plane.access().learn_key(request.headers()).await;
-                Ok::<_, Infallible>(if dashboard.takes(&request) {
+                Ok::<_, !>(if dashboard.takes(&request) {
                     dashboard.answer(request, peer, of).await
                 } else {
                     answer(plane, peer, &request).map(Body::new)

@@ -168,7 +168,7 @@ impl Answering {
 
     fn status(&self, code: u16, retry_after: Option<Duration>) -> Reply {
         let text = Full::from(format!("{} responded with {code}\n", self.name));
-        let mut response = Response::new(text.map_err(|never| match never {}).boxed_unsync());
+        let mut response = Response::new(text.map_err(|never| never).boxed_unsync());
         *response.status_mut() =
             StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         if let Some(after) = retry_after {
@@ -235,11 +235,7 @@ fn control(remote: &Arc<watch::Sender<Behaviour>>, word: &str) -> Reply {
         }
         Err(error) => (StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
-    let mut response = Response::new(
-        Full::from(text)
-            .map_err(|never| match never {})
-            .boxed_unsync(),
-    );
+    let mut response = Response::new(Full::from(text).map_err(|never| never).boxed_unsync());
     *response.status_mut() = code;
     response
 }
@@ -256,9 +252,7 @@ fn grpc_ok() -> Reply {
 }
 
 fn grpc_error(http: u16, retry_after: Option<Duration>) -> Reply {
-    let body = Full::default()
-        .map_err(|never| match never {})
-        .boxed_unsync();
+    let body = Full::default().map_err(|never| never).boxed_unsync();
     let mut response = grpc_head(body);
     response
         .headers_mut()

@@ -388,7 +388,7 @@ impl Credentials {
     }
 
     /// Renews the certificate over `channel` whenever renewal is due.
-    pub(crate) async fn keep_valid(&self, channel: Channel) -> std::convert::Infallible {
+    pub(crate) async fn keep_valid(&self, channel: Channel) -> ! {
         let _connected = self.admin.ask_over(channel.clone());
         while Joined::read(&self.folder).is_none() {
             // This certificate comes from an external CA, so the agent does not renew it. Reread

@@ -12,7 +12,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     io,
     sync::Arc,
     time::Duration,
@@ -58,7 +57,7 @@ struct Suspect {
 }
 
 /// Keeps the lost regions and the avoided backends current. Runs until the future is dropped.
-pub(super) async fn run(control: &Shared) -> Infallible {
+pub(super) async fn run(control: &Shared) -> ! {
     let mut was_guided = false;
     let mut suspects = Vec::new();
     let mut chosen_at = None::<Instant>;

@@ -104,8 +104,8 @@ impl Dialer {
         tokio::select! {
             biased;
             () = self.keep_connected(stop) => {}
-            never = reachability::run(&control) => match never {},
-            never = resolving => match never {},
+            never = reachability::run(&control) => never,
+            never = resolving => never,
         }
     }
 
@@ -191,7 +191,7 @@ impl Dialer {
                 let ended = tokio::select! {
                     biased;
                     ended = session.run(down, stop, self.addresses.len() > 1) => ended,
-                    never = to.keep_valid(connection) => match never {},
+                    never = to.keep_valid(connection) => never,
                     place = replicas::better(&self.control, &self.addresses, place) => End::Move(place),
                     place = own => End::Spread(place),
                 };

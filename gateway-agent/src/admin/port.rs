@@ -151,7 +151,7 @@ pub(crate) async fn serve_with(
                 let own = credentials.as_deref();
                 let host = host.as_ref();
                 let answer = answer(request.method(), path, &control, draining, host, own);
-                Ok::<_, std::convert::Infallible>(answer)
+                Ok::<_, !>(answer)
             });
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())

@@ -1,7 +1,7 @@
 //! Runs one health check against one endpoint. Each check uses a new connection, to prove that the
 //! endpoint still accepts connections.
 
-use std::{convert::Infallible, net::SocketAddr};
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use fleet_client::{
@@ -199,7 +199,7 @@ async fn http2_exchange<B>(
     limits: &UpstreamLimits,
 ) -> Result<(StatusCode, Answer), String>
 where
-    B: Body<Data = Bytes, Error = Infallible> + Unpin + 'static,
+    B: Body<Data = Bytes, Error = !> + Unpin + 'static,
 {
     let (mut sender, connection) = http2::Builder::new(LocalExecutor)
         .max_header_list_size(response_list_bytes(limits))

@@ -6,7 +6,6 @@
 mod driver;
 
 use std::{
-    convert::Infallible,
     future::ready,
     io,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -145,7 +144,7 @@ impl ConnectionState {
         self: &Rc<Self>,
         activity: &Rc<Activity>,
         request: Request<Incoming>,
-    ) -> impl Future<Output = Result<Response<Tracked>, Infallible>> + use<> {
+    ) -> impl Future<Output = Result<Response<Tracked>, !>> + use<> {
         let runs = RunningRequest::new(activity);
         let mut asked = ClientRequest::new(request);
         asked.caller = Caller::on(activity);

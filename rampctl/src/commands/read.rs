@@ -1,8 +1,6 @@
 //! Implements the read-only commands that show the state of the fleet. Also provides the paginated
 //! queries that these commands share with `rampctl top`.
 
-use std::convert::Infallible;
-
 use rampmeter_api::v1::{
     Backend, BreakerState, ExplainBackendRequest, GetFleetRequest, GetFleetResponse,
     GetServiceRequest, ListAgentsRequest, ListAgentsResponse, ListBackendsRequest,
@@ -362,7 +360,7 @@ async fn watch_one(
     io: &mut Io<'_>,
     service: &str,
     shown: &mut Option<changes::Shown>,
-) -> Result<Infallible, Failure> {
+) -> Result<!, Failure> {
     let request = WatchBackendsRequest {
         service: service.to_owned(),
     };

@@ -3,7 +3,7 @@
 //! State changes and events arrive on streams. The different kinds of statistics are polled in
 //! turn, at about one request per second. A large fleet needs a higher request rate.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use rampmeter_api::v1::{
     ListServicesRequest, WatchBackendsRequest, watch_backends_response::Change,
@@ -67,7 +67,7 @@ pub(super) struct Feed {
 impl Feed {
     /// Fetches fleet data from the control plane and passes it to the user interface indefinitely,
     /// reconnecting after each failure.
-    pub(super) async fn follow(self) -> Infallible {
+    pub(super) async fn follow(self) -> ! {
         let mut pause = FIRST_PAUSE;
         loop {
             let client = self.client.borrow().clone();
@@ -90,13 +90,13 @@ impl Feed {
 
     /// Reads the stream of backend changes and the stream of events, and polls the statistics.
     /// Returns as soon as any of the three fails.
-    async fn read(&self, client: &Client) -> Result<Infallible, Failure> {
+    async fn read(&self, client: &Client) -> Result<!, Failure> {
         let (never, ..) = tokio::try_join!(
             self.changes(client),
             self.events(client),
             self.figures(client)
         )?;
-        match never {}
+        never
     }
 
     fn fail(&self, failure: Failure) {
@@ -113,7 +113,7 @@ impl Feed {
 
     /// Reads backend state changes from the control plane's stream, and forwards them to the user
     /// interface.
-    async fn changes(&self, client: &Client) -> Result<Infallible, Failure> {
+    async fn changes(&self, client: &Client) -> Result<!, Failure> {
         let all = WatchBackendsRequest::default();
         let mut stream = client.answer(client.fleet().watch_backends(all).await)?;
         loop {
@@ -127,7 +127,7 @@ impl Feed {
         }
     }
 
-    async fn events(&self, client: &Client) -> Result<Infallible, Failure> {
+    async fn events(&self, client: &Client) -> Result<!, Failure> {
         let latest = Wanted {
             backend: String::new(),
             service: String::new(),
@@ -142,7 +142,7 @@ impl Feed {
         follow::follow_one(client, &latest, tell).await
     }
 
-    async fn figures(&self, client: &Client) -> Result<Infallible, Failure> {
+    async fn figures(&self, client: &Client) -> Result<!, Failure> {
         for part in [Part::Backends, Part::Fleet, Part::Services] {
             self.ask(client, part).await?;
         }

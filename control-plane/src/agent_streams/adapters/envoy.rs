@@ -14,7 +14,6 @@ pub(crate) mod runtime;
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Weak,
@@ -205,7 +204,7 @@ fn spawn<F>(
     run: impl FnOnce(mpsc::Sender<Outbound>) -> F,
 ) -> ReceiverStream<Outbound>
 where
-    F: Future<Output = Result<Infallible, Status>> + Send + 'static,
+    F: Future<Output = Result<!, Status>> + Send + 'static,
 {
     let (outbound, receiver) = mpsc::channel(WAITING);
     let running = run(outbound.clone());
@@ -245,10 +244,10 @@ impl<const IS_RUNTIME: bool> NamedService for EnvoyServer<IS_RUNTIME> {
 
 impl<const IS_RUNTIME: bool> tower::Service<http::Request<Body>> for EnvoyServer<IS_RUNTIME> {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -3,7 +3,7 @@
 //! Each update is computed and serialised once for all readers, and not at all while there are
 //! none.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -131,7 +131,7 @@ impl Feed {
             // was sent, which shows that the client is still reading.
             lease.extend(READ_WITHIN);
             let _ = &place;
-            Ok::<_, Infallible>(Frame::data(message))
+            Ok::<_, !>(Frame::data(message))
         });
         Ok(Body::new(StreamBody::new(all)))
     }

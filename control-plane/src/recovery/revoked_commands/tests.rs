@@ -42,7 +42,7 @@ services:
     backends: {east: {endpoints: ['http://d']}, west: {endpoints: ['http://e']}}
 ";
 
-type Channel = BoxCloneService<http::Request<Body>, http::Response<Body>, std::convert::Infallible>;
+type Channel = BoxCloneService<http::Request<Body>, http::Response<Body>, !>;
 
 /// Two replicas that share a store and a CA.
 struct Fleet {

@@ -1,6 +1,6 @@
 //! A stub that replaces `credentials.rs` when the `tls` feature is disabled.
 
-use std::{convert::Infallible, path::Path};
+use std::path::Path;
 
 use breaker_core::{AgentId, PopId};
 use tonic::transport::{Channel, Endpoint};
@@ -41,7 +41,7 @@ impl Credentials {
         match *self {}
     }
 
-    pub(crate) async fn keep_valid(&self, _: Channel) -> Infallible {
+    pub(crate) async fn keep_valid(&self, _: Channel) -> ! {
         match *self {}
     }
 }

@@ -125,7 +125,7 @@ impl ControlPlane {
 
     /// Keeps renewing the agent's certificate over this connection to the control plane. The future
     /// never completes, and does nothing on a connection without TLS.
-    pub(super) async fn keep_valid(&self, connection: Connection) -> std::convert::Infallible {
+    pub(super) async fn keep_valid(&self, connection: Connection) -> ! {
         match (&self.credentials, &connection) {
             (Some(credentials), Connection::Grpc(channel)) => {
                 credentials.keep_valid(channel.clone()).await

@@ -43,7 +43,7 @@ const SURVEY_EVERY: Duration = Duration::from_secs(3);
 
 /// Regularly resolves the names of all replicas, so that their addresses are known if DNS fails
 /// together with the connected replica.
-pub(super) async fn keep_resolved(planes: Vec<ControlPlane>) -> std::convert::Infallible {
+pub(super) async fn keep_resolved(planes: Vec<ControlPlane>) -> ! {
     if crate::simulation::network().is_some() {
         std::future::pending::<()>().await;
     }

@@ -1,6 +1,6 @@
 //! Tests of gRPC retries, deadlines and cancellation.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use fleet_client::admit::counts::recorder::Tally;
@@ -123,7 +123,7 @@ async fn a_call_that_may_have_been_done_is_not_made_again() {
             let service = service_fn(move |_| {
                 count.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
                 cutting.notify_one();
-                std::future::pending::<Result<Response<Sent>, Infallible>>()
+                std::future::pending::<Result<Response<Sent>, !>>()
             });
             let http2 = server::conn::http2::Builder::new(TokioExecutor::new());
             let serving = http2.serve_connection(TokioIo::new(stream), service);

@@ -1,6 +1,6 @@
 //! Tests of HTTP/2 from clients, and of HTTP/2 to gRPC backends.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
@@ -20,7 +20,7 @@ use super::{
     rig::{Rig, Scripted, within},
 };
 
-pub(super) type Sent = BoxBody<Bytes, Infallible>;
+pub(super) type Sent = BoxBody<Bytes, !>;
 
 pub(super) fn full(text: &'static str) -> Sent {
     Full::new(Bytes::from_static(text.as_bytes())).boxed()
@@ -66,7 +66,7 @@ where
             let answer = answer.clone();
             let service = service_fn(move |request| {
                 let answered = answer(request);
-                async move { Ok::<_, Infallible>(answered.await) }
+                async move { Ok::<_, !>(answered.await) }
             });
             let http2 = server::conn::http2::Builder::new(TokioExecutor::new());
             tokio::spawn(http2.serve_connection(TokioIo::new(stream), service));
@@ -348,7 +348,7 @@ async fn streams_share_one_upstream_connection() {
             async move {
                 meet.wait().await;
                 let body = with_trailers("x", &[("grpc-status", "0")]);
-                Ok::<_, Infallible>(Response::new(body))
+                Ok::<_, !>(Response::new(body))
             }
         });
         let http2 = server::conn::http2::Builder::new(TokioExecutor::new());

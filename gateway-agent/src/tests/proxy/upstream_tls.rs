@@ -1,7 +1,7 @@
 //! Tests of TLS to endpoints: the agent connects only to trusted servers, and uses HTTP/2 where
 //! configured.
 
-use std::{convert::Infallible, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use fleet_client::{admit::counts::recorder::Tally, health::findings::Job};
@@ -109,9 +109,7 @@ impl Authority {
 }
 
 /// Responds with the request's HTTP version and scheme, followed by a trailer.
-async fn answer(
-    request: Request<Incoming>,
-) -> Result<Response<BoxBody<Bytes, Infallible>>, Infallible> {
+async fn answer(request: Request<Incoming>) -> Result<Response<BoxBody<Bytes, !>>, !> {
     let version = match request.version() {
         Version::HTTP_2 => "h2",
         _ => "h1",
@@ -133,7 +131,7 @@ async fn answer(
 }
 
 /// Accepts an upgrade, and then echoes everything that it receives.
-fn echo(request: Request<Incoming>) -> Response<BoxBody<Bytes, Infallible>> {
+fn echo(request: Request<Incoming>) -> Response<BoxBody<Bytes, !>> {
     tokio::spawn(async move {
         let stream = hyper::upgrade::on(request).await.expect("a stream");
         let (mut from, mut to) = tokio::io::split(TokioIo::new(stream));

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     fs,
     net::SocketAddr,
     path::PathBuf,
@@ -69,7 +68,7 @@ async fn answer(
     name: String,
     bodies: Arc<Mutex<Vec<Bytes>>>,
     mut request: Request<Incoming>,
-) -> Result<Response<BoxBody<Bytes, Infallible>>, Infallible> {
+) -> Result<Response<BoxBody<Bytes, !>>, !> {
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let (mut from, mut to) = io::split(TokioIo::new(upgrade.await.ok()?));

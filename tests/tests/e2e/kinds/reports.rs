@@ -1,7 +1,5 @@
 //! Tests how the control plane handles invalid load reports, which a real Envoy would not send.
 
-use std::convert::Infallible;
-
 use bytes::{BufMut, Bytes};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
@@ -32,7 +30,7 @@ async fn send(site: &Site, messages: Vec<Vec<u8>>) -> Status {
         all.put_u32(message.len() as u32);
         all.extend(message);
     }
-    let all = tokio_stream::once(Ok::<_, Infallible>(Frame::data(Bytes::from(all))));
+    let all = tokio_stream::once(Ok::<_, !>(Frame::data(Bytes::from(all))));
     let body = StreamBody::new(all.chain(tokio_stream::pending()));
     let request = http::Request::post(STREAM_LOAD_STATS).header("content-type", "application/grpc");
     let channel = tonic::transport::Endpoint::from_shared(site.control_plane.url())

@@ -2,7 +2,6 @@
 //! the Envoy's runtime layer up to date.
 
 use std::{
-    convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -168,7 +167,7 @@ impl Envoy {
         mut self,
         caller: &Caller,
         mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
-    ) -> Result<Infallible, Status> {
+    ) -> Result<!, Status> {
         let ctx = self.proxy.ctx.clone();
         let proof = Vec::from_iter(node::proof(caller, &self.proxy.session.who));
         let revoked = auth::until_ended(ctx.access(), &proof);

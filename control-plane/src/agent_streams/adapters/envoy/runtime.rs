@@ -1,7 +1,7 @@
 //! Implements `StreamRuntime`: sends an Envoy its runtime layer whenever the layer changes, and
 //! again before it expires.
 
-use std::{convert::Infallible, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::Stream;
@@ -44,7 +44,7 @@ async fn run(
     caller: Caller,
     mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
     outbound: mpsc::Sender<Outbound>,
-) -> Result<Infallible, Status> {
+) -> Result<!, Status> {
     let first = timeout(SILENCE, inbound.next::<DiscoveryRequest>()).await;
     let first = first
         .map_err(|_| Status::deadline_exceeded("no discovery request was received in time"))??;

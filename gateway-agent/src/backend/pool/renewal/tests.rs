@@ -1,7 +1,6 @@
 //! Tests against an address at which each connection leads to another server.
 
 use std::{
-    convert::Infallible,
     future::ready,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
@@ -54,7 +53,7 @@ async fn balanced(servers: u32) -> (Rc<Pool>, Connection) {
             let service = service_fn(move |_| {
                 let mut response = Response::new(Empty::<Bytes>::new());
                 response.headers_mut().insert("server", server.into());
-                ready(Ok::<_, Infallible>(response))
+                ready(Ok::<_, !>(response))
             });
             let http2 = http2::Builder::new(TokioExecutor::new());
             tokio::spawn(http2.serve_connection(TokioIo::new(stream), service));

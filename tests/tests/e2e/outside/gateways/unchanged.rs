@@ -1,7 +1,7 @@
 //! Sends the same requests through each example with and without its lines for the agents, and compares
 //! everything that the client and the service see.
 
-use std::{convert::Infallible, fmt::Write};
+use std::fmt::Write;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -60,7 +60,7 @@ const VARYING: [&str; 5] = [
 ];
 
 /// Responds with the whole request, and with the status that ends its path.
-async fn echo(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn echo(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, !> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.expect("a body").to_bytes();
     let mut seen = format!("{} {} {body:?}\n", head.method, head.uri);
