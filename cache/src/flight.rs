@@ -116,6 +116,8 @@ impl Drop for Leading {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn key() -> Key {
@@ -138,7 +140,7 @@ mod tests {
         };
         tokio::join!(follow(done), ends);
         assert_eq!(started.elapsed(), Duration::from_secs(1));
-        assert!(matches!(flights.join(&key()), Role::Lead(_)));
+        assert_matches!(flights.join(&key()), Role::Lead(_));
     }
 
     #[tokio::test(start_paused = true)]
@@ -157,8 +159,8 @@ mod tests {
     async fn requests_do_not_wait_for_an_answer_that_cannot_be_kept() {
         let flights = Rc::new(Flights::default());
         flights.pass(&key());
-        assert!(matches!(flights.join(&key()), Role::Alone));
+        assert_matches!(flights.join(&key()), Role::Alone);
         tokio::time::advance(REMEMBER).await;
-        assert!(matches!(flights.join(&key()), Role::Lead(_)));
+        assert_matches!(flights.join(&key()), Role::Lead(_));
     }
 }

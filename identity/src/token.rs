@@ -372,6 +372,8 @@ impl Claims for OwnerToken {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -391,12 +393,9 @@ mod tests {
 
         let check = |text: &str, now| JoinToken::check(text, &roots(&ours), now);
         assert_eq!(check(&text, now), Ok(signed.token.clone()));
-        assert!(matches!(
-            check(&text, until),
-            Err(TokenError::Expired { .. })
-        ));
+        assert_matches!(check(&text, until), Err(TokenError::Expired { .. }));
         let foreign = JoinToken::check(&text, &roots(&theirs), now);
-        assert!(matches!(foreign, Err(TokenError::Foreign { .. })));
+        assert_matches!(foreign, Err(TokenError::Foreign { .. }));
 
         let parts: Vec<_> = text.split('.').collect();
         let longer = JoinToken {
@@ -408,10 +407,7 @@ mod tests {
         assert_eq!(check(&forged, now), Err(TokenError::Forged));
         for none in ["", "rmj1", "rmj1.a.b", "rmj2.a.b.c", &text[1..]] {
             let checked = check(none, now);
-            assert!(
-                matches!(checked, Err(TokenError::Malformed { .. })),
-                "{none}"
-            );
+            assert_matches!(checked, Err(TokenError::Malformed { .. }), "{none}");
         }
     }
 

@@ -264,6 +264,8 @@ fn since_epoch(time: SystemTime) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use breaker_core::{AgentId, PopId};
 
     use super::*;
@@ -296,29 +298,23 @@ mod tests {
         let check = |der, at| roots.check(&[der], Use::Client, at);
         let elsewhere = roots.clone().within("staging.example");
         let staging = elsewhere.check(&[signed(&old, now)], Use::Client, now);
-        assert!(
-            matches!(staging, Err(Refusal::OtherDomain { .. })),
-            "{staging:?}"
-        );
+        assert_matches!(staging, Err(Refusal::OtherDomain { .. }));
         for authority in [&old, &new] {
             let certificate = check(signed(authority, now), now).expect("ours");
             assert_eq!(certificate.holder, agent());
             assert!(roots.first_signed(&signed(authority, now)) == std::ptr::eq(authority, &new));
         }
         let late = check(signed(&old, now), now + 80 * DAY);
-        assert!(matches!(&late, Err(Refusal::Expired(by)) if by.as_secs() / 86_400 == 73));
+        assert_matches!(&late, Err(Refusal::Expired(by)) if by.as_secs() / 86_400 == 73);
         assert_eq!(
             late.expect_err("late").to_string(),
             "the certificate expired 73 days ago"
         );
         let early = check(signed(&old, now), now - DAY);
-        assert!(matches!(early, Err(Refusal::Early(_))), "{early:?}");
+        assert_matches!(early, Err(Refusal::Early(_)));
         for at in [now, now + 80 * DAY] {
             let foreign = check(signed(&other, now), at);
-            assert!(
-                matches!(foreign, Err(Refusal::Foreign { .. })),
-                "{foreign:?}"
-            );
+            assert_matches!(foreign, Err(Refusal::Foreign { .. }));
         }
         assert_eq!(roots.check(&[], Use::Client, now), Err(Refusal::Missing));
     }

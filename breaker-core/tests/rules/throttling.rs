@@ -1,5 +1,6 @@
 //! Tests how one backend's throttle and priority mix change, step by step.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use breaker_core::{
@@ -94,10 +95,7 @@ fn a_tenth_more_than_it_takes_is_let_through() {
         accepted: 200.0,
         wanted: 400.0,
     };
-    assert!(
-        matches!(&happened[..], [one] if *one == expected),
-        "{happened:?}"
-    );
+    assert_matches!(&happened[..], [one] if *one == expected, "{happened:?}");
     assert_eq!(
         scene.breaker.admission(&scene.policy, None, scene.now),
         0.55
@@ -148,10 +146,7 @@ fn it_falls_at_once_and_rises_by_a_tenth_with_each_look_while_nothing_is_refused
 fn it_ends_when_everything_passes_and_says_for_how_long_it_was() {
     let mut scene = Scene::metered(0.99);
     let (happened, _) = scene.look(ms(0), &load(400, 396, 396));
-    assert!(
-        matches!(&happened[..], [BreakerEvent::ThrottleEnded(lasted)] if *lasted == Duration::from_mins(1)),
-        "{happened:?}"
-    );
+    assert_matches!(&happened[..], [BreakerEvent::ThrottleEnded(lasted)] if *lasted == Duration::from_mins(1), "{happened:?}");
     assert_eq!(scene.breaker.throttle, None);
 }
 
@@ -239,8 +234,9 @@ fn only_a_closed_circuit_is_metered_and_only_where_decisions_are_made() {
         assert_eq!(scene.breaker.throttle, None, "{what}");
         match what {
             "open" | "forced open" => assert!(happened.is_empty(), "{what}: {happened:?}"),
-            _ => assert!(
-                matches!(&happened[..], [BreakerEvent::ThrottleEnded(_)]),
+            _ => assert_matches!(
+                &happened[..],
+                [BreakerEvent::ThrottleEnded(_)],
                 "{what}: {happened:?}"
             ),
         }

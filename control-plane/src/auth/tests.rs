@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Duration;
 
 use breaker_core::{AgentId, PopId};
@@ -155,13 +156,10 @@ fn a_role_may_do_what_those_below_it_may() {
             "{role}: {allowed:?}"
         );
         let as_agent = fleet.ask(CONNECT, &nobody, Some(&token));
-        assert!(matches!(as_agent, Err((Code::PermissionDenied, _))));
+        assert_matches!(as_agent, Err((Code::PermissionDenied, _)));
     }
     let wrong = fleet.ask(STATUS, &plain(HERE), Some("rmt1.a.b.c"));
-    assert!(
-        matches!(wrong, Err((Code::Unauthenticated, _))),
-        "{wrong:?}"
-    );
+    assert_matches!(wrong, Err((Code::Unauthenticated, _)));
 }
 
 #[test]

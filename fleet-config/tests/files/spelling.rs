@@ -1,6 +1,7 @@
 //! Tests that the different ways in which people, templates and editors write the same value are
 //! parsed alike.
 
+use std::assert_matches;
 use std::borrow::Cow;
 
 use fleet_config::{FleetConfig, HostConfig, decode, parse_duration};
@@ -30,7 +31,7 @@ fn otherwise(typed: &str, as_typed: &str) -> (FleetConfig, String) {
 #[test]
 fn other_spellings_mean_the_same_and_travel_as_every_version_reads_them() {
     let (plain, text) = FleetConfig::parse_respelled(FILE, "f").expect("good");
-    assert!(matches!(text, Cow::Borrowed(FILE)));
+    assert_matches!(text, Cow::Borrowed(FILE));
     for (typed, as_typed) in [
         ("volume: 20", "volume: 20.0"),
         ("volume: 20", "volume: 2e+01"),

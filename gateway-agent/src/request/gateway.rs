@@ -86,6 +86,8 @@ pub(super) fn redirect_to_error_page(response: &mut Response<Body>) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -93,7 +95,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         for name in ["chat", "chat"] {
             headers.append(SERVICE, HeaderValue::from_static(name));
-            assert!(matches!(only_service(&headers), Ok(Some("chat"))));
+            assert_matches!(only_service(&headers), Ok(Some("chat")));
         }
         headers.append(SERVICE, HeaderValue::from_static("admin"));
         assert!(only_service(&headers).is_err());

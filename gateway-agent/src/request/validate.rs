@@ -248,6 +248,8 @@ fn host(authority: &str) -> Result<Cow<'_, str>, Invalid> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use http::Request;
 
@@ -321,10 +323,7 @@ mod tests {
         ] {
             let request = parts(uri, fields);
             let refused = inspect(&request, &HostLimits::default());
-            assert!(
-                matches!(refused, Err(Invalid::Ambiguous(_))),
-                "{uri} {fields:?}"
-            );
+            assert_matches!(refused, Err(Invalid::Ambiguous(_)), "{uri} {fields:?}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tests of a complete agent, using only its listeners and admin port.
 
+use std::assert_matches;
 use std::{
     fs,
     net::{SocketAddr, TcpListener},
@@ -275,7 +276,7 @@ async fn a_wrong_start_says_what_is_wrong() {
         assert!(error.contains(named), "{error}");
     }
     let nowhere = start("fra1", Source::File(path.clone()), Some(path)).expect_err("a file");
-    assert!(matches!(nowhere, StartError::StateDir { .. }), "{nowhere}");
+    assert_matches!(nowhere, StartError::StateDir { .. });
 }
 
 #[tokio::test]

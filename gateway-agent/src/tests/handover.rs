@@ -1,5 +1,6 @@
 //! Tests of a new agent taking over the listening sockets of a running one.
 
+use std::assert_matches;
 use std::{
     fs,
     net::SocketAddr,
@@ -70,7 +71,7 @@ async fn serves(address: SocketAddr) {
         // The endpoint's port is closed, so the agent responds with 502, and with 503 once its
         // breaker has opened.
         let (status, body) = get(address, "GET", "/x").await;
-        assert!(matches!(status, 502 | 503), "{body}");
+        assert_matches!(status, 502 | 503, "{body}");
     }
 }
 
@@ -146,7 +147,7 @@ async fn a_successor_without_a_configuration_does_not_take_over() {
     };
     let taken = sockets(&[local()], 1, dir.path().join("handover")).await;
     let error = Agent::start(settings, taken).expect_err("it cannot serve");
-    assert!(matches!(error, StartError::Config(_)), "{error}");
+    assert_matches!(error, StartError::Config(_));
     serves(old.listen).await;
     old.stop().await;
 }

@@ -1,5 +1,6 @@
 //! Tests the access log of a complete agent, as configured in its host file.
 
+use std::assert_matches;
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
 use breaker_core::{AgentId, PopId};
@@ -48,7 +49,7 @@ fn lines(dir: &Path, name: &str) -> usize {
 /// Sends a request, which fails because the endpoint's port is closed.
 async fn ask(agent: &Agent, path: &str) {
     let (status, _) = get(agent.listen, "GET", path).await;
-    assert!(matches!(status, 502 | 503), "{status}");
+    assert_matches!(status, 502 | 503);
 }
 
 /// Sends requests until the condition `holds` is true.

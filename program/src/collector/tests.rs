@@ -1,5 +1,6 @@
 //! Tests the export against a collector that decodes it with OpenTelemetry's own types.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use opentelemetry_proto::tonic::{
@@ -135,7 +136,7 @@ async fn a_collector_gets_the_page_again_and_again() {
     assert!(0 < first.start_time_unix_nano && first.start_time_unix_nano < first.time_unix_nano);
     let labels = [("region", "us-east"), ("path", "a\"b\\c")];
     assert_eq!(texts(&first.attributes), labels);
-    assert!(matches!(&agents.data, Some(Data::Gauge(gauge)) if gauge.data_points.len() == 1));
+    assert_matches!(&agents.data, Some(Data::Gauge(gauge)) if gauge.data_points.len() == 1);
 
     assert_eq!(took.unit, "s");
     let Some(Data::Histogram(histogram)) = &took.data else {

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::{
     fleet::{Change, Context, Kinds, turn},
     *,
@@ -146,7 +148,7 @@ fn the_fleet_moves_a_url_tests_it_after_each_pause_and_lets_it_return() {
         let traced = kinds.is_traced().then_some(outcome);
         changes.extend(update(&mut kinds, nth, failed, traced.as_slice()));
     }
-    assert!(matches!(changes[..], [Change::Moved(_), Change::Served(_)]));
+    assert_matches!(changes[..], [Change::Moved(_), Change::Served(_)]);
     assert_eq!(failures, 3 + 5 + 1);
     assert!(!kinds.is_traced());
 }

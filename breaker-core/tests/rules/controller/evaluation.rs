@@ -1,6 +1,7 @@
 //! Tests how the controller evaluates evidence, learns the baseline, and schedules the next
 //! evaluation.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use breaker_core::{
@@ -47,10 +48,10 @@ fn the_blast_radius_limit_turns_a_trip_into_an_event() {
     scene.around.at_blast_limit = true;
     let conclusion = scene.tick(FAILED);
     assert_eq!(scene.state(), StateName::Closed);
-    assert!(matches!(
+    assert_matches!(
         scene.happenings[..],
         [BreakerEvent::ShadowTrip { limited: true, .. }]
-    ));
+    );
     assert_eq!(conclusion.next_look, HOT);
 }
 

@@ -194,6 +194,8 @@ impl Counts {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rampmeter_api::store::UsageRegister;
 
     use super::*;
@@ -235,9 +237,6 @@ mod tests {
         report(&mut callers, 200, 8, f64::NAN);
         callers.learn(&[]);
         let heavy = report(&mut callers, 0, 8, 0.0);
-        assert!(
-            matches!(heavy[..], [(7, share)] if share < 0.51),
-            "{heavy:?}"
-        );
+        assert_matches!(heavy[..], [(7, share)] if share < 0.51, "{heavy:?}");
     }
 }

@@ -1,6 +1,8 @@
 //! Tests commands that a replica without the store accepts from a credential that is revoked
 //! elsewhere. Each command passes the access checks, as it does on a connection.
 
+use std::assert_matches;
+
 use breaker_core::{BackendName, Circuit, Timestamp};
 use http::header::AUTHORIZATION;
 use identity::{Claims, PersonToken, Role};
@@ -432,7 +434,7 @@ async fn the_breaker_that_a_dropped_override_opened_is_forgotten_at_the_merge() 
     fleet.rejoin().await;
     let name = BackendName::parse("s/east").unwrap();
     let seen = fleet.cut_off.board.get(&name).unwrap();
-    assert!(matches!(seen.breaker.fleet, Circuit::Closed { .. }));
+    assert_matches!(seen.breaker.fleet, Circuit::Closed { .. });
 }
 
 #[tokio::test(start_paused = true)]

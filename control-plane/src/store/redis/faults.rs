@@ -112,6 +112,8 @@ pub(super) fn too_old(found: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -133,6 +135,6 @@ mod tests {
         }
         let demoted = "@user_script: 14: -READONLY You can't write against a read only replica.";
         let trouble = Fault::of_code("ERR", demoted.to_owned());
-        assert!(matches!(trouble, Fault::Link(_)), "{trouble:?}");
+        assert_matches!(trouble, Fault::Link(_));
     }
 }

@@ -324,6 +324,8 @@ fn without_password(url: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse(url: &str) -> Result<Target, OpenError> {
@@ -368,7 +370,7 @@ mod tests {
         let target = parse("rediss+sentinel://:secret@a,b:7001/main/2").unwrap();
         let info = target.at(&("10.0.0.7".to_owned(), 6390));
         assert_eq!(info.addr().to_string(), "10.0.0.7:6390");
-        assert!(matches!(info.addr(), ConnectionAddr::TcpTls { .. }));
+        assert_matches!(info.addr(), ConnectionAddr::TcpTls { .. });
         assert_eq!(info.redis_settings().password(), Some("secret"));
         assert_eq!(info.redis_settings().db(), 2);
     }

@@ -6,6 +6,7 @@ mod identity;
 mod journal;
 mod records;
 
+use std::assert_matches;
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, PopId, Timestamp, Version, ids::ServiceName};
@@ -261,9 +262,9 @@ pub(in crate::store) async fn backends_and_services_share_a_sync(place: &impl Pl
     let of_backend = backend("pay/us");
     let of_service = ServiceName::called("pay");
     let done = of_backend.commit(&*a, None, marked::<BackendName>(1), vec![]);
-    assert!(matches!(done.await, Ok(Commit::Done(_))));
+    assert_matches!(done.await, Ok(Commit::Done(_)));
     let done = of_service.commit(&*a, None, marked::<ServiceName>(2), vec![]);
-    assert!(matches!(done.await, Ok(Commit::Done(_))));
+    assert_matches!(done.await, Ok(Commit::Done(_)));
     let request = |requests| SyncRequest {
         registers: vec![(of_backend.clone(), BackendName::view(requests))],
         services: vec![(of_service.clone(), Some(ServiceName::view(requests + 1)))],

@@ -1,5 +1,6 @@
 //! Tests the admission gate: concurrency slots, counters, and which requests are rejected.
 
+use std::assert_matches;
 use std::cell::Cell;
 
 use super::*;
@@ -45,9 +46,7 @@ fn somebody_makes_room_for_a_trial_and_not_for_a_refusal() {
         rig.gate.admit_at(&rig.service(), &info, now, &make_room)
     };
     let refused = ask(&rig).expect_err("it has no lease");
-    assert!(
-        matches!(refused, Denied::Refused(refusal) if refusal.reason == RejectionReason::HalfOpen)
-    );
+    assert_matches!(refused, Denied::Refused(refusal) if refusal.reason == RejectionReason::HalfOpen);
     rig.grant("l1");
     assert!(ask(&rig).expect("a lease, and a place").is_trial());
     assert!(standing.take().is_none(), "it made room");

@@ -1,5 +1,7 @@
 //! Tests what it takes for a request to leave its region.
 
+use std::assert_matches;
+
 use breaker_core::backpressure::Grant;
 
 use super::{plans::about, *};
@@ -104,7 +106,7 @@ fn a_write_waits_at_the_limit_however_long_the_overload_lasts() {
             let now = rig.now() + secs(second);
             home(&rig).queue.follow(Some(grant), now);
             let write = rig.info(&RequestInfo::default());
-            assert!(matches!(write, Err(Denied::Full(_))), "{second}");
+            assert_matches!(write, Err(Denied::Full(_)), "{second}");
         }
     }
 }

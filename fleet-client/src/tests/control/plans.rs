@@ -1,5 +1,7 @@
 //! Tests how regions are chosen under a failover plan.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{admit::routing::Strategy, config::state_dir::Saved};
 
@@ -207,10 +209,10 @@ fn of_a_plan_nobody_stands_by_home_comes_first_and_others_take_no_more_than_it_s
     let mut rig = planned([(0.5, 0.1), (0.3, 0.1), (0.1, 0.0)]);
     rig.control.disconnected(None);
     rig.pass(secs(31));
-    assert!(matches!(
+    assert_matches!(
         rig.service().way.load().course,
         Strategy::Stale { home: 0, .. }
-    ));
+    );
     assert_eq!(rig.send(100, &RequestInfo::default()), [100, 0, 0, 0]);
     // Fail requests until the home region's local breaker opens.
     while rig.ask(false).is_ok_and(|permit| {

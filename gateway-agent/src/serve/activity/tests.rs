@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::{
     limits::{BODY_IDLE, HEADER_READ_TIMEOUT, KEEP_ALIVE_IDLE},
@@ -84,12 +86,9 @@ async fn a_connection_whose_body_is_not_passed_on_yet_does_not_rest() {
     let activity = activity(false);
     drop(RunningRequest::new(&activity));
     activity.holds_body(true);
-    assert!(matches!(
-        after(&activity, 2 * REST_AFTER).await,
-        Health::Fine(_)
-    ));
+    assert_matches!(after(&activity, 2 * REST_AFTER).await, Health::Fine(_));
     activity.holds_body(false);
-    assert!(matches!(after(&activity, SECOND).await, Health::Resting(_)));
+    assert_matches!(after(&activity, SECOND).await, Health::Resting(_));
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,10 +186,7 @@ async fn half_a_header_behind_a_request_has_its_time_from_the_answer_on() {
 #[tokio::test(start_paused = true)]
 async fn a_connection_without_requests_rests_until_it_idles_for_too_long() {
     let activity = activity(false);
-    assert!(matches!(
-        after(&activity, REST_AFTER).await,
-        Health::Fine(_)
-    ));
+    assert_matches!(after(&activity, REST_AFTER).await, Health::Fine(_));
     drop(RunningRequest::new(&activity));
     let answered = Instant::now();
     assert_eq!(
@@ -202,7 +198,7 @@ async fn a_connection_without_requests_rests_until_it_idles_for_too_long() {
     assert_eq!(after(&activity, REST_AFTER).await, until);
     activity.wrote(None);
     let unread = after(&activity, REST_AFTER).await;
-    assert!(matches!(unread, Health::Fine(_)), "it has bytes to take");
+    assert_matches!(unread, Health::Fine(_), "it has bytes to take");
 }
 
 /// Simple clients update both flow-control windows after every frame, and may add a PING to measure

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::{future::poll_fn, sync::Arc};
 
 use fleet_client::fleet::control::Control;
@@ -72,7 +73,7 @@ async fn a_header_that_does_not_end_in_time_is_answered_with_a_408() {
 fn a_body_that_panics_is_a_broken_body_and_nothing_more() {
     let bug = || -> Poll<Option<Result<(), Broken>>> { panic!("a bug") };
     let polled = contained(bug);
-    assert!(matches!(polled, Poll::Ready(Some(Err(Broken::Panicked)))));
+    assert_matches!(polled, Poll::Ready(Some(Err(Broken::Panicked))));
 }
 
 #[tokio::test(start_paused = true)]

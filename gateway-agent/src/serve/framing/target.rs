@@ -82,6 +82,8 @@ fn escape(bytes: &[u8], out: &mut String) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -117,11 +119,11 @@ mod tests {
         ] {
             let found = checked(given, &HostLimits::default());
             let text = String::from_utf8_lossy(given);
-            assert!(matches!(found, Err(Invalid::Ambiguous(_))), "{text}");
+            assert_matches!(found, Err(Invalid::Ambiguous(_)), "{text}");
         }
         let limits = HostLimits::default();
         let long = "/?".to_owned() + &"\"".repeat(limits.max_target_bytes as usize - 2);
         let found = checked(long.as_bytes(), &limits);
-        assert!(matches!(found, Err(Invalid::TooLarge(_))), "{found:?}");
+        assert_matches!(found, Err(Invalid::TooLarge(_)));
     }
 }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use proptest::prelude::*;
 
@@ -85,7 +87,7 @@ fn nothing_of_a_refused_header_passes() {
         for pieces in [&[][..], &[1], &[3, 2]] {
             let (out, end) = passed(header.as_bytes(), pieces);
             assert_eq!(String::from_utf8_lossy(&out), "", "{header:?}");
-            assert!(matches!(end, Some(Next::Refuse(_))), "{header:?}: {end:?}");
+            assert_matches!(end, Some(Next::Refuse(_)), "{header:?}: {end:?}");
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Tests that when the agent diverts or rejects requests on its own, the reason appears in
 //! `/state`, in `/metrics` and in reports to the control plane.
 
+use std::assert_matches;
+
 use fleet_client::admit::{backend::SharedState, counts::diversion::DiversionReason};
 use rampmeter_api::v1::DiversionReason as Reason;
 use serde_json::{Value, json};
@@ -250,8 +252,9 @@ fn what_was_moved_long_before_a_control_plane_came_is_not_reported() {
     rig.connect();
     rig.send(5, &RequestInfo::default());
     let reported = reported(&mut rig);
-    assert!(
-        matches!(reported[..], [(Reason::Unhealthy, 5..=6, 0)]),
+    assert_matches!(
+        reported[..],
+        [(Reason::Unhealthy, 5..=6, 0)],
         "{reported:?}"
     );
 }

@@ -1,6 +1,7 @@
 //! Tests that slow requests, and requests whose client gave up, are counted immediately and exactly
 //! once.
 
+use std::assert_matches;
 use std::rc::Rc;
 
 use fleet_client::admit::latency::request_class::RequestClass;
@@ -246,7 +247,7 @@ async fn an_answer_that_came_while_the_agent_was_stopped_is_no_time_out() {
     assert!(futures_util::poll!(waiting.as_mut()).is_pending());
     answer.send(()).expect("it is waited for");
     let (answered, alarm) = waiting.await;
-    assert!(matches!(answered, Some(Ok(()))));
+    assert_matches!(answered, Some(Ok(())));
     assert!(
         alarm.overslept(Tick::now()),
         "its 40 s are not the backend's"

@@ -1,5 +1,7 @@
 //! Tests that no replica goes back to an older version when Redis loses or changes its data.
 
+use std::assert_matches;
+
 use breaker_core::{BackendName, Version, ids::ServiceName};
 use test_support::soon;
 
@@ -93,7 +95,7 @@ async fn a_new_group_needs_no_grace() {
     let server = RedisServer::start(&[]);
     let store = join(&server, "a").await;
     let first = store.commit(backend("pay/us"), None, open_until(1), vec![]);
-    assert!(matches!(first.await, Ok(Commit::Done(_))));
+    assert_matches!(first.await, Ok(Commit::Done(_)));
 }
 
 /// Starts a Redis master and a Redis replica, and waits until they are in sync.

@@ -1,5 +1,6 @@
 //! Tests that calls time out promptly and the connection recovers when Redis or the network fails.
 
+use std::assert_matches;
 use std::{
     sync::{
         Arc,
@@ -57,7 +58,7 @@ async fn a_server_that_was_killed_and_started_again_is_found_again() {
     server.kill();
     for _ in 0..3 {
         let error = fails_in_time(&store).await;
-        assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
+        assert_matches!(error, StoreError::Unavailable(_));
     }
     let said = goes_down(&store).await.to_string();
     assert!(said.contains(&server.url()), "{said}");
@@ -98,7 +99,7 @@ async fn a_frozen_server_delays_no_call_and_is_used_again_when_it_thaws() {
     server.freeze();
     for _ in 0..5 {
         let error = fails_in_time(&store).await;
-        assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
+        assert_matches!(error, StoreError::Unavailable(_));
     }
     server.thaw();
     comes_back(&store).await;

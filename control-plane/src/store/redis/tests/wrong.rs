@@ -1,6 +1,7 @@
 //! Tests that a server that responds but is not a usable Redis is reported immediately with a clear
 //! error.
 
+use std::assert_matches;
 use std::{
     io::{Read, Write},
     net::TcpListener,
@@ -152,7 +153,7 @@ async fn keys_of_another_program_are_named() {
     let key = crate::store::redis::Group::of(&backend("pay/us").into()).key("records");
     let _: String = server.run(&["SET", &key, "mine"]);
     let error = try_read(&*store, &backend("pay/us")).await;
-    assert!(matches!(error, Err(StoreError::Wrong(_))), "{error:?}");
+    assert_matches!(error, Err(StoreError::Wrong(_)));
 }
 
 #[tokio::test]

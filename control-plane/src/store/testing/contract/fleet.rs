@@ -1,5 +1,6 @@
 //! Contract tests for events, the fleet file and change notifications.
 
+use std::assert_matches;
 use std::time::{Duration, SystemTime};
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName};
@@ -226,12 +227,12 @@ pub(in crate::store) async fn hints_name_what_changed(place: &impl Place) {
     let service = ServiceName::called("pay");
     let mut hints = [a.hints(), b.hints()];
     let done = name.commit(&*a, None, marked::<BackendName>(1), vec![]);
-    assert!(matches!(done.await, Ok(Commit::Done(_))));
+    assert_matches!(done.await, Ok(Commit::Done(_)));
     for hints in &mut hints {
         wait_for(hints, &Hint::Backend(name.clone())).await;
     }
     let done = service.commit(&*a, None, marked::<ServiceName>(1), vec![]);
-    assert!(matches!(done.await, Ok(Commit::Done(_))));
+    assert_matches!(done.await, Ok(Commit::Done(_)));
     for hints in &mut hints {
         wait_for(hints, &Hint::Service(service.clone())).await;
     }

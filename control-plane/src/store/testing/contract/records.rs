@@ -1,5 +1,6 @@
 //! Contract tests for the committed records and replica snapshots of backends and services.
 
+use std::assert_matches;
 use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::Version;
@@ -86,9 +87,9 @@ pub(in crate::store) async fn a_first_commit_fails_where_there_is_a_record<S: Sa
     let b = place.join("b").await;
     let name = S::called("us");
     let first = name.commit(&*a, None, marked::<S>(1), vec![]).await;
-    assert!(matches!(first, Ok(Commit::Done(_))), "{first:?}");
+    assert_matches!(first, Ok(Commit::Done(_)));
     let again = name.commit(&*b, None, marked::<S>(2), vec![]).await;
-    assert!(matches!(again, Ok(Commit::Lost(Some(_)))), "{again:?}");
+    assert_matches!(again, Ok(Commit::Lost(Some(_))));
 }
 
 pub(in crate::store) async fn of_many_commits_at_once_one_wins<S: Sample>(place: &impl Place) {
@@ -137,14 +138,11 @@ pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(place: 
     let events = || vec![Bytes::from("opened")];
     let first = name.commit(&*a, None, marked::<S>(1), events()).await;
     let again = name.commit(&*a, None, marked::<S>(1), events()).await;
-    assert!(matches!(first, Ok(Commit::Done(_))), "{first:?}");
+    assert_matches!(first, Ok(Commit::Done(_)));
     assert_eq!(again, first);
 
     let other = name.commit(&*b, None, marked::<S>(1), events()).await;
-    assert!(
-        matches!(other, Ok(Commit::Lost(_))),
-        "not another's: {other:?}"
-    );
+    assert_matches!(other, Ok(Commit::Lost(_)), "not another's: {other:?}");
     let query = EventQuery {
         limit: 10,
         ..EventQuery::default()
@@ -252,7 +250,7 @@ pub(in crate::store) async fn what_agents_hold_is_not_adopted_after_a_decision<S
     let adopted = brought::<S>(&*store, vec![S::held(old(7), 70)]).await;
     let version = adopted.version;
     let done = name.commit(&*store, version, marked::<S>(1), vec![]).await;
-    assert!(matches!(done, Ok(Commit::Done(_))), "{done:?}");
+    assert_matches!(done, Ok(Commit::Done(_)));
 
     let state = brought::<S>(&*store, vec![S::held(old(100), 100)]).await;
 
