@@ -43,11 +43,11 @@ pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
         return Ok(path.into());
     }
     let this = env::current_exe().context("where is this executable?")?;
-    // Search two directories, because test executables are in `PROFILE/deps` and other executables
-    // are in `PROFILE`.
-    let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name));
-    found
-        .into_iter()
+    // Programs are in `PROFILE`, and test executables are in `PROFILE/build/PACKAGE/HASH/out`.
+    this.ancestors()
+        .skip(1)
+        .take(5)
+        .map(|directory| directory.join(name))
         .find(|path| path.is_file())
         .with_context(|| format!("{name} is not built: run the tests with tests/run.sh"))
 }
