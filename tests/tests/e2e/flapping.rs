@@ -17,7 +17,7 @@ const FIRST_PERIOD: f64 = 2.0;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flapping_backend_is_left_alone_for_longer_the_second_time() {
-    flap(2, 100.0, 1).await;
+    flap(2, 100.0, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,9 +26,12 @@ async fn a_flapping_backend_is_left_alone_for_longer_each_time() {
     flap(3, 200.0, 30).await;
 }
 
-/// Alternates between one second of failing and one second of health, for at least `least_cycles`
-/// cycles and until the open period has grown.
-async fn flap(pops: usize, rate: f64, least_cycles: u32) {
+/// Alternates between one second of failing and one second of health for `timed_cycles` cycles.
+/// The backend then fails whenever the breaker closes, until the open period has grown.
+///
+/// Without another region, only a relapse after closing lengthens the period. Timed cycles cannot
+/// guarantee one, because every trial request may fall into a failing second.
+async fn flap(pops: usize, rate: f64, timed_cycles: u32) {
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");
@@ -46,17 +49,18 @@ async fn flap(pops: usize, rate: f64, least_cycles: u32) {
     .await;
 
     let start = Instant::now();
-    let cycle = async || {
+    for _ in 0..timed_cycles {
         for behaviour in [Behaviour::status(500), Behaviour::ok()] {
             backend.behave(behaviour);
             tokio::time::sleep(SECOND).await;
         }
-    };
-    for _ in 1..least_cycles {
-        cycle().await;
     }
     let openings = eventually("the open period grows", 60 * SECOND, async || {
-        cycle().await;
+        let state = api.breaker("pay/us-east").await.expect("a state");
+        backend.behave(match state {
+            BreakerState::Closed => Behaviour::status(500),
+            _ => Behaviour::ok(),
+        });
         let openings = openings(&api).await;
         let has_grown = openings.iter().any(|one| one.period > 1.5 * FIRST_PERIOD);
         has_grown.then_some(openings)
