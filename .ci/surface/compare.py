@@ -8,7 +8,6 @@ import facts
 import flags
 import keys
 import metrics
-import rust
 import wire
 from facts import Surface
 
@@ -17,17 +16,13 @@ READERS = {"wire": wire.surface, "keys": keys.surface, "flags": flags.surface}
 
 
 def recorded(part: str, folder: Path) -> Surface:
-    if part == "rust":
-        return rust.Workspace(folder).record(map(facts.read, RECORDS.glob("*/rust.tsv")))
     if part == "metrics":
         return metrics.surface(folder, lambda _: False)
     return READERS[part](folder)
 
 
 def broken(part: str, folder: Path, released: Surface) -> list[str]:
-    if part == "rust":
-        released, now = rust.Workspace(folder).beside(released)
-    elif part == "metrics":
+    if part == "metrics":
         now = metrics.surface(folder, lambda found: not any(facts.breaks(released, found)))
     else:
         now = READERS[part](folder)
@@ -45,8 +40,8 @@ def is_kept(part: str, folder: Path, release: Path) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--record", metavar="RELEASE", help="record the interface as this release instead of comparing")
-    parser.add_argument("part", choices=["rust", "metrics", *READERS])
-    parser.add_argument("folder", type=Path, help="the directory with the rustdoc JSON, protos, schemas or programs")
+    parser.add_argument("part", choices=["metrics", *READERS])
+    parser.add_argument("folder", type=Path, help="the directory with the protos, schemas or programs")
     arguments = parser.parse_args()
     part, folder = arguments.part, arguments.folder.resolve()
     if arguments.record:

@@ -1,8 +1,8 @@
 """Represents the public interface as facts about named items, and detects breaking changes.
 
-An item (`thing`) is a Rust item, a protobuf message, a flag, a configuration key or a metric. Removing a released item
-or one of its facts is a breaking change. A fact that starts with `needs` is a requirement on users, so the opposite
-applies: removing it is allowed, and adding one is a breaking change.
+An item (`thing`) is a protobuf message, a flag, a configuration key or a metric. Removing a released item or one of
+its facts is a breaking change. A fact that starts with `needs` is a requirement on users, so the opposite applies:
+removing it is allowed, and adding one is a breaking change.
 """
 
 from collections.abc import Iterator

@@ -26,7 +26,7 @@ use crate::{
 /// The feature level of this Rampmeter version, a number that tells which fleet file features it
 /// supports. Each feature has the level at which it was added, and an agent supports all features
 /// up to its own level. The release at commit e8bd73a has level 0. Every release raises the level.
-pub const LEVEL: usize = 8;
+pub const LEVEL: usize = 9;
 
 /// The feature level at which agents gained support for request and response filters, traffic
 /// splits and service discovery.

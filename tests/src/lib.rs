@@ -22,7 +22,7 @@ pub use control_plane::ControlPlane;
 pub use fleet::Fleet;
 pub use fleet_file::FleetFile;
 pub use grpcurl::grpcurl;
-pub use measuring::{alone, median};
+pub use measuring::median;
 pub use process::{Process, binary};
 pub use rampmeter_demo::http::{Reply, get, send};
 pub use test_support::{RedisCluster, RedisServer, Sentinels, eventually, settled};

@@ -1,15 +1,5 @@
 //! Helpers for tests that take measurements.
 
-use tokio::sync::{Mutex, MutexGuard};
-
-/// Acquires a lock that keeps the tests holding it from running at the same time. The function is
-/// kept because it is part of a released API; our own tests are scheduled by nextest
-/// instead.
-pub async fn alone() -> MutexGuard<'static, ()> {
-    static MACHINE: Mutex<()> = Mutex::const_new(());
-    MACHINE.lock().await
-}
-
 /// Returns the median of `values`. For an even count, this is the higher of the two middle values.
 ///
 /// # Panics

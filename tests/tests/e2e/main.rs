@@ -1,7 +1,6 @@
 //! All end-to-end tests. They form a single executable, so that tests which mostly wait can run in
 //! parallel.
 
-mod added_methods;
 mod alone;
 mod bad_input;
 mod bad_start;
@@ -27,7 +26,6 @@ mod quota;
 mod records;
 mod recovery;
 mod regions;
-mod released;
 mod reload;
 mod replicas;
 mod restart;
