@@ -22,10 +22,12 @@ const MAX_ENDPOINTS: usize = 1000;
 
 /// Parses a service's backends, and returns a map from each region to the backend's location in the
 /// file and the parsed backend. An invalid backend keeps its entry, with the value `None`, so that
-/// later checks still know that the service has a backend in that region.
+/// later checks still know that the service has a backend in that region. `role_port` is the
+/// port of the service's role check.
 pub(crate) fn read<'a>(
     at: &At<'a>,
     service: &ServiceName,
+    role_port: Option<u16>,
 ) -> BTreeMap<RegionName, (At<'a>, Option<Backend>)> {
     let entries = at.fields().into_iter().flat_map(|fields| fields.named());
     let mut backends = BTreeMap::new();
@@ -33,7 +35,7 @@ pub(crate) fn read<'a>(
         match RegionName::new(name) {
             Ok(region) => {
                 let name = BackendName::of(service, &region);
-                let backend = backend(&at, name);
+                let backend = backend(&at, name, role_port);
                 backends.insert(region, (at, backend));
             }
             Err(error) => at.error(error),
@@ -43,12 +45,14 @@ pub(crate) fn read<'a>(
     backends
 }
 
-fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
+fn backend(at: &At<'_>, name: BackendName, role_port: Option<u16>) -> Option<Backend> {
     let mut fields = at.fields()?;
     let mut backend = Backend::new(name);
-    if !fields.read("endpoints", &mut backend.endpoints, list) {
+    if !fields.read("endpoints", &mut backend.endpoints, |at| list(at, None)) {
         at.error("endpoints is missing: give a list, for example [\"http://10.0.0.10:8080\"]");
     }
+    let of_role = &mut backend.role_check_endpoints;
+    fields.read("role_check_endpoints", of_role, |at| list(at, role_port));
     backend.capacity_rps = fields.optional("capacity_rps", positive_number(1e9));
     backend.host_header = fields.optional("host_header", host_header);
     fields.read("path", &mut backend.path, path_in_front);
@@ -65,7 +69,8 @@ fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
     (!backend.endpoints.is_empty()).then_some(backend)
 }
 
-fn list(at: &At<'_>) -> Option<Vec<Endpoint>> {
+/// Parses a list of endpoints. One without a port gets `port`, or else that of its scheme.
+fn list(at: &At<'_>, port: Option<u16>) -> Option<Vec<Endpoint>> {
     let items = at.items()?;
     if items.is_empty() || items.len() > MAX_ENDPOINTS {
         at.error(format_args!(
@@ -76,7 +81,7 @@ fn list(at: &At<'_>) -> Option<Vec<Endpoint>> {
     }
     let mut seen = HashSet::new();
     for item in &items {
-        let Some(endpoint) = endpoint(item) else {
+        let Some(endpoint) = endpoint(item, port) else {
             continue;
         };
         if !seen.insert(endpoint.clone()) {
@@ -88,7 +93,7 @@ fn list(at: &At<'_>) -> Option<Vec<Endpoint>> {
     Some(list)
 }
 
-fn endpoint(at: &At<'_>) -> Option<Endpoint> {
+fn endpoint(at: &At<'_>, port: Option<u16>) -> Option<Endpoint> {
     let text = at.text()?;
     let Some((scheme, rest)) = text.split_once("://") else {
         return at.refuse("an endpoint", SHAPE);
@@ -103,7 +108,7 @@ fn endpoint(at: &At<'_>) -> Option<Endpoint> {
         let shape = format_args!("use http://HOST:PORT, and set path: /{path} on the backend");
         return at.refuse("an endpoint", shape);
     }
-    let Some((host, port)) = host_and_port(&authority, default_port) else {
+    let Some((host, port)) = host_and_port(&authority, port.unwrap_or(default_port)) else {
         return at.refuse("an endpoint", SHAPE);
     };
     slips::port(at, scheme, port);

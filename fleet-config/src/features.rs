@@ -17,10 +17,13 @@ pub use self::{
     older::{file_for, files_by_level},
 };
 use crate::{
-    ConfigErrors, cors,
+    ConfigErrors,
+    access::is_none,
+    cors,
     read::At,
     tree::Value,
     values::{is_word, list},
+    write_region,
 };
 
 /// The feature level of this Rampmeter version, a number that tells which fleet file features it
@@ -34,7 +37,7 @@ const EDGE_LEVEL: usize = 4;
 
 /// The name of each feature that a service can require of agents, with the lowest feature level
 /// that supports it.
-const FEATURES: [(&str, usize); 24] = [
+const FEATURES: [(&str, usize); 25] = [
     ("access", EDGE_LEVEL),
     (BEHIND_GATEWAY, 8),
     ("cookie_affinity", EDGE_LEVEL),
@@ -59,6 +62,7 @@ const FEATURES: [(&str, usize); 24] = [
     (SPLIT, EDGE_LEVEL),
     ("srv_scheme", 6),
     ("wait_for_endpoint", 1),
+    (WRITE_REGION, 9),
 ];
 
 /// The feature that lets a gateway name a service that has no routes.
@@ -74,6 +78,9 @@ pub const SPLIT: &str = "split";
 /// The name of the feature that lets gateway agents take part in a staged rollout, in which a new
 /// configuration reaches the fleet step by step.
 pub const ROLLOUT: &str = "rollout";
+
+/// The name of the feature that lets agents keep writes in a write region, and take part in a switch.
+pub const WRITE_REGION: &str = "write_region";
 
 /// The name of the feature that lets a `jwt` access check have several issuers or audiences, or set
 /// `audience_claim`.
@@ -158,7 +165,15 @@ pub(crate) fn implied<'v>(
     let tokens = routes
         .iter()
         .filter_map(|route| route.value.get("access")?.get("jwt"));
+    let is_interchangeable = at(&["failover", "interchangeable"]).is_some_and(is_true);
+    let names_write_region = write_region::KEYS
+        .iter()
+        .any(|key| at(&["failover", key]).is_some_and(|value| !value.is_null() && !is_none(value)));
     let all = [
+        (
+            WRITE_REGION,
+            names_write_region && backends.len() > 1 && !is_interchangeable,
+        ),
         (
             JWT_LISTS,
             tokens
@@ -204,6 +219,14 @@ fn is_on(value: &Value) -> bool {
             .iter()
             .any(|word| is_word(text, word)),
         _ => true,
+    }
+}
+
+fn is_true(value: &Value) -> bool {
+    match value {
+        Value::Bool(value) => *value,
+        Value::Text(text) => ["true", "yes", "on"].iter().any(|word| is_word(text, word)),
+        _ => false,
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{
     settings::UpstreamProtocol,
     slips,
     spelling::{Respelled, plain_spaces, respell},
-    split, ties, tree,
+    split, ties, tree, write_region,
 };
 
 /// The maximum numbers of services and POPs. More would not fit into one agent's memory or one
@@ -114,6 +114,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     check_routes(&services);
     split::check(&services);
     check_regions(&pops, &services);
+    write_region::settle(&mut services, &pops, defaults.written);
     slips::misspelt_owners(&services, owners.keys().chain(&defaults.owner));
     slips::srv_targets(&services);
     slips::catch_all_regexes(&services);
@@ -310,8 +311,9 @@ fn service<'a>(
     let routes = routes
         .map(|at| routes::read(&at, &settings))
         .unwrap_or_default();
+    let role_port = settings.role_check.as_ref().and_then(|check| check.port);
     let backends = backends
-        .map(|at| backends::read(&at, name))
+        .map(|at| backends::read(&at, name, role_port))
         .unwrap_or_default();
     let requires = &mut settings.requires;
     fields.read("requires", requires, features::read);
@@ -322,7 +324,10 @@ fn service<'a>(
         .optional("owner", owners::name)
         .or(defaults.owner.clone());
     fields.finish();
-    if backends.len() == 1 && settings.failover != defaults.settings.service.failover {
+    let inherited = &defaults.settings.service;
+    let has_own_failover = settings.failover != inherited.failover
+        || (settings.role_check.is_some() && settings.role_check != inherited.role_check);
+    if backends.len() == 1 && has_own_failover {
         at.report.warn(format!(
             "{}.failover has no effect: there is no other region than {}",
             at.path,

@@ -1,4 +1,4 @@
-//! Parses `failover.interchangeable`, which says what it takes to move a request to another region.
+//! Parses `failover.interchangeable`, which says which requests may leave the write region.
 
 use breaker_core::moves::Interchangeable;
 
@@ -17,11 +17,12 @@ pub(crate) fn read(at: &At<'_>) -> Option<Interchangeable> {
     })
 }
 
-/// Returns the text that selects this setting in a fleet file.
+/// Returns the text that selects this setting in a fleet file, or `not set`.
 pub(crate) const fn written(setting: Interchangeable) -> &'static str {
     match setting {
         Interchangeable::Always => "true",
         Interchangeable::Never => "false",
-        _ => FOR_REPEATABLE,
+        Interchangeable::ForRepeatable => FOR_REPEATABLE,
+        _ => "not set",
     }
 }

@@ -60,6 +60,7 @@ mod tree;
 mod trusted_callers;
 mod units;
 mod values;
+mod write_region;
 
 pub use access::{Access, ForwardAuth, Jwt};
 pub use cors::{Cors, CorsOptions};

@@ -94,6 +94,7 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     });
     fields.read("split", &mut route.split, split::read);
     fields.read("mirror", &mut route.mirror, split::shares);
+    fields.read("mirror_writes", &mut route.mirror_writes, boolean);
     fields.read("repeatable", &mut route.repeatable, Repeatable::read);
     route.long_poll = fields.optional("long_poll", boolean);
     route.filters = service.filters.clone();

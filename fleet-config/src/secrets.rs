@@ -1,9 +1,9 @@
 //! Keeps a fleet file's secrets out of diffs, error messages, and API responses to users with the
 //! viewer role.
 //!
-//! All values of `health_check.headers` and `request_headers` count as secrets. A value in a
-//! route's `headers` or `query` conditions counts as one if its name suggests a secret, such as
-//! `x-api-key`.
+//! All values of `health_check.headers`, `role_check.headers` and `request_headers` count as
+//! secrets. A value in a route's `headers` or `query` conditions counts as one if its name suggests
+//! a secret, such as `x-api-key`.
 
 use std::{
     cmp::Reverse,
@@ -36,6 +36,10 @@ const SECRET_NAMES: [&str; 9] = [
     "token",
 ];
 
+fn names_check_headers(text: &str) -> bool {
+    text.contains(PROBE_HEADERS) || text.contains("role_check.headers")
+}
+
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     SECRET_NAMES.iter().any(|part| name.contains(part))
@@ -56,7 +60,7 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
     let is_value = |key: &str| !key.starts_with(".remove") && !key.ends_with(".file");
     path.split_once(".request_headers")
         .is_some_and(|(_, key)| is_value(key))
-        || path.contains(PROBE_HEADERS)
+        || names_check_headers(path)
         || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
@@ -70,7 +74,7 @@ pub(crate) fn may_be_secret_at(path: &str) -> bool {
 /// Returns whether the mapping at `path` may have secrets among its values.
 fn holds_secrets(path: &str) -> bool {
     path.contains(".request_headers")
-        || path.contains(PROBE_HEADERS)
+        || names_check_headers(path)
         || path.ends_with("].headers")
         || path.ends_with("].query")
 }
@@ -188,7 +192,8 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
         .iter()
         .flat_map(|fleet| fleet.services.values().chain([&fleet.defaults]))
     {
-        for (name, value) in service.health_check.iter().flat_map(|check| &check.headers) {
+        let checks = service.health_check.iter().chain(&service.role_check);
+        for (name, value) in checks.flat_map(|check| &check.headers) {
             add(format!("{name}: "), value);
         }
         let headers = service
@@ -201,7 +206,7 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     }
     for line in lines
         .iter_mut()
-        .filter(|line| line.contains(PROBE_HEADERS) || line.contains(".routes."))
+        .filter(|line| names_check_headers(line) || line.contains(".routes."))
     {
         for (_, shown, hidden) in &secrets {
             if line.contains(shown) {

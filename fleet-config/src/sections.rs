@@ -5,8 +5,9 @@ mod health_check;
 
 use std::time::Duration;
 
-use self::health_check::health_check;
+use self::health_check::{health_check, role_check};
 use crate::{
+    access::or_none,
     cors, interchangeable,
     model::{LoadReport, SameSite, Service},
     naming::host_header,
@@ -22,6 +23,7 @@ use crate::{
         affinity, boolean, bytes, count, duration, file, grpc_code, header_name, list, load_metric,
         one_of, positive_number, positive_share, quota_key, request_key, server_name, token,
     },
+    write_region,
 };
 
 pub(crate) const fn ms(millis: u64) -> Duration {
@@ -157,6 +159,17 @@ impl Settings {
                 "interchangeable",
                 &mut self.service.interchangeable,
                 interchangeable::read,
+            );
+            f.read(
+                "primary",
+                &mut self.service.primary,
+                or_none(|at| write_region::primary(at).map(Some)),
+            );
+            let inherited = self.service.role_check.clone();
+            f.read(
+                "role_check",
+                &mut self.service.role_check,
+                or_none(|at| role_check(at, inherited.clone()).map(Some)),
             );
         });
         section(fields, "health_check", |f| {

@@ -307,11 +307,14 @@ impl Default for Probe {
     }
 }
 
-/// The settings for active health checks.
+/// The settings for active health checks. A role check has the same settings, except for `rise` and
+/// `probers_per_pop`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The HTTP request or gRPC call that each health check sends.
     pub probe: Probe,
+    /// The port to which checks are sent. If `None`, they go to the endpoint's own port.
+    pub port: Option<u16>,
     /// The `Host` or `:authority` value that health checks send. If `None`, they send the fixed
     /// name in the backend's `host_header` setting, or the endpoint's own host if no fixed name is
     /// set.
@@ -323,7 +326,7 @@ pub struct HealthCheck {
     pub expected_status: Vec<RangeInclusive<u16>>,
     /// The time between health checks, from 100 ms to 1 h.
     pub interval: Duration,
-    /// The timeout of each health check, at most `interval`.
+    /// The timeout of each check. That of a health check is at most `interval`.
     pub timeout: Duration,
     /// The number of consecutive successes that make an endpoint healthy, from 1 to 100.
     pub rise: u32,
@@ -357,6 +360,7 @@ impl Default for HealthCheck {
     fn default() -> Self {
         Self {
             probe: Probe::default(),
+            port: None,
             host: None,
             headers: Vec::new(),
             expected_status: vec![SUCCESS_OR_REDIRECT],

@@ -66,6 +66,7 @@ pub(crate) fn check(services: &Services<'_>) {
             for (key, target) in splits.chain(mirrors) {
                 check_target(at, key, [name, target], route, services);
             }
+            warn_of_idle_mirror(at, route);
             let settings = &service.settings;
             let knows_users = settings.priority.shed_key.is_some() || settings.affinity.is_some();
             if !route.split.is_empty() && !knows_users {
@@ -75,6 +76,19 @@ pub(crate) fn check(services: &Services<'_>) {
                 );
             }
         }
+    }
+}
+
+fn warn_of_idle_mirror(at: &At<'_>, route: &Route) {
+    let is_read = |method: &String| ["GET", "HEAD", "OPTIONS"].contains(&method.as_str());
+    let has_reads = route.methods.is_empty() || route.methods.iter().any(is_read);
+    match (route.mirror.is_empty(), route.mirror_writes) {
+        (true, true) => at.warn("mirror_writes has no effect without mirror"),
+        (false, false) if !has_reads => at.warn(
+            "mirror copies nothing, because the route matches only writes: set mirror_writes: \
+             true if the target has its own data",
+        ),
+        _ => {}
     }
 }
 

@@ -233,6 +233,13 @@ pub(super) fn failover(failover: &Failover, interchangeable: Interchangeable) ->
 }
 
 pub(super) fn health_check(check: &HealthCheck) -> Shown {
+    role_check(check).with([
+        ("rise", leaf(check.rise)),
+        ("probers_per_pop", leaf(check.probers_per_pop)),
+    ])
+}
+
+pub(super) fn role_check(check: &HealthCheck) -> Shown {
     let (protocol, asked) = match &check.probe {
         Probe::Http { path } => ("http", ("path", leaf(path))),
         Probe::Grpc { service } => ("grpc", ("grpc_service", leaf(service))),
@@ -247,11 +254,9 @@ pub(super) fn health_check(check: &HealthCheck) -> Shown {
         ("expected_status", leaf(statuses(&check.expected_status))),
         ("interval", leaf(show_duration(check.interval))),
         ("timeout", leaf(show_duration(check.timeout))),
-        ("rise", leaf(check.rise)),
         ("fall", leaf(check.fall)),
-        ("probers_per_pop", leaf(check.probers_per_pop)),
     ];
-    branch(always.into_iter().chain(host))
+    branch(always.into_iter().chain(host)).and("port", check.port.map(leaf))
 }
 
 fn statuses(ranges: &[RangeInclusive<u16>]) -> String {

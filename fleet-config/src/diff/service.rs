@@ -55,6 +55,8 @@ pub(super) fn show(service: &Service) -> Shown {
         cors_answers,
         failover,
         interchangeable,
+        primary,
+        role_check,
         health_check,
         skips_connection_checks,
         requires,
@@ -138,9 +140,11 @@ pub(super) fn show(service: &Service) -> Shown {
     .and("cors", cors)
     .and(
         "failover",
-        failover
-            .as_ref()
-            .map(|failover| sections::failover(failover, *interchangeable)),
+        failover.as_ref().map(|failover| {
+            sections::failover(failover, *interchangeable)
+                .and("primary", primary.as_ref().map(leaf))
+                .and("role_check", role_check.as_ref().map(sections::role_check))
+        }),
     )
     .and(
         "health_check",
@@ -224,6 +228,7 @@ fn actions(route: &Route, inherited: &Filters) -> Shown {
         ("timeouts", timeouts),
         ("split", split::show(&route.split)),
         ("mirror", split::show(&route.mirror)),
+        ("mirror_writes", route.mirror_writes.then(|| leaf(true))),
         ("repeatable", route.repeatable.written().map(leaf)),
         ("long_poll", route.long_poll.map(leaf)),
     ])
@@ -233,6 +238,7 @@ fn actions(route: &Route, inherited: &Filters) -> Shown {
 fn show_backend(backend: &Backend) -> Shown {
     given(backend.show_discovery())
         .and("endpoints", any(&backend.endpoints))
+        .and("role_check_endpoints", any(&backend.role_check_endpoints))
         .and("capacity_rps", backend.capacity_rps.map(leaf))
         .and("host_header", backend.host_header.as_ref().map(leaf))
         .and("path", backend.path.as_ref().map(leaf))

@@ -142,6 +142,28 @@ pub(crate) fn addresses(backend: &Backend) -> impl Iterator<Item = Address<'_>> 
     addresses_with_ports(backend).map(|(address, _)| address)
 }
 
+/// Returns the addresses that a backend's health checks and role checks reach in place of its
+/// endpoints.
+pub(crate) fn checked_addresses<'f>(service: &Service, backend: &'f Backend) -> Vec<Address<'f>> {
+    let address = |endpoint: &'f Endpoint, port| Address::Endpoint {
+        host: without_final_dot(&endpoint.host),
+        port,
+    };
+    let of_role = &backend.role_check_endpoints;
+    let mut all = Vec::from_iter(of_role.iter().map(|one| address(one, one.port)));
+    all.extend(
+        of_role
+            .iter()
+            .filter_map(|one| Some(service_by_dns_name(one)?.0)),
+    );
+    let role_check = service.role_check.iter().filter(|_| of_role.is_empty());
+    let checks = service.health_check.iter().chain(role_check);
+    for port in checks.filter_map(|check| check.port) {
+        all.extend(backend.endpoints.iter().map(|one| address(one, port)));
+    }
+    all
+}
+
 fn addresses_with_ports(backend: &Backend) -> impl Iterator<Item = (Address<'_>, Port<'_>)> {
     let endpoints = backend.endpoints.iter().map(|endpoint| {
         let address = Address::Endpoint {

@@ -14,6 +14,8 @@ pub struct Backend {
     pub name: BackendName,
     /// The backend's endpoints. There is at least one, and no duplicates.
     pub endpoints: Vec<Endpoint>,
+    /// The servers that the role check asks. If empty, it asks the backend's endpoints.
+    pub role_check_endpoints: Vec<Endpoint>,
     /// The backend's capacity in requests per second. If `None`, the capacity is learned from
     /// traffic.
     pub capacity_rps: Option<f64>,
@@ -46,6 +48,7 @@ impl Backend {
         Self {
             name,
             endpoints: Vec::new(),
+            role_check_endpoints: Vec::new(),
             capacity_rps: None,
             host_header: None,
             path: None,

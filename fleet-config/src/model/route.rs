@@ -69,6 +69,8 @@ pub struct Route {
     /// The services to which the route's requests are also copied, each with the share of the
     /// requests that it receives.
     pub mirror: Shares,
+    /// Whether `mirror` also copies requests other than GET, HEAD and OPTIONS.
+    pub mirror_writes: bool,
     /// Which of the route's requests may safely be sent to backends twice.
     pub repeatable: Repeatable,
     /// Whether the route's requests are long polls. If `None`, agents decide for each request.

@@ -7,7 +7,9 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Tuning, ids::RegionName, moves::Interchangeable, policy::BreakerPolicy};
+use breaker_core::{
+    Tuning, ids::RegionName, moves::Interchangeable, policy::BreakerPolicy, steering::FailoverMode,
+};
 
 use super::{Backend, Route};
 use crate::{
@@ -115,6 +117,10 @@ pub struct Service {
     pub failover: Option<Failover>,
     /// The `failover.interchangeable` setting, which says what it takes to move a request.
     pub interchangeable: Interchangeable,
+    /// The `failover.primary` setting: the write region of all POPs, until it is moved.
+    pub primary: Option<RegionName>,
+    /// The `failover.role_check` setting, which asks each region whether it accepts writes.
+    pub role_check: Option<HealthCheck>,
     /// The settings for active health checks.
     pub health_check: Option<HealthCheck>,
     /// Whether the file sets `check_connections: false`, so that agents do not connect to idle or new
@@ -131,6 +137,22 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns whether the service's writes may use only one of several regions.
+    pub fn has_write_region(&self) -> bool {
+        self.backends.len() > 1 && self.interchangeable != Interchangeable::Always
+    }
+
+    /// Returns which requests may leave the write region without an approval. In failover mode
+    /// `manual`, that does not include the reads of a region that is down.
+    pub fn interchangeable_unasked(&self) -> Interchangeable {
+        let mode = self.failover.map(|failover| failover.mode);
+        match (self.interchangeable, mode) {
+            _ if !self.has_write_region() => Interchangeable::Always,
+            (Interchangeable::WhileDown, Some(FailoverMode::Manual)) => Interchangeable::Never,
+            (setting, _) => setting,
+        }
+    }
+
     /// Returns whether the service's requests can have different priorities.
     pub fn has_priorities(&self) -> bool {
         self.priority.header.is_some()

@@ -16,7 +16,7 @@ use super::{Change, whose};
 use crate::{
     guard::{
         Guard,
-        servers::{Address, Servers, addresses},
+        servers::{Address, Servers, addresses, checked_addresses},
     },
     matcher::PathMatcher,
     model::{Backend, Fleet, Route, RouteEntry},
@@ -75,6 +75,9 @@ enum Conflict {
     /// One of the team's routes, identified by this [`fingerprint`], reaches paths that the other
     /// team's service protects with an access rule.
     Bypasses(String),
+    /// The team's health checks or role checks go to this address, at which the other team's service
+    /// has an access rule.
+    Checks(String),
 }
 
 /// Returns a string that identifies a route when the old and the new fleet file are compared. It
@@ -114,6 +117,7 @@ impl Change<'_> {
                 Conflict::Shared => "one of them restricts access",
                 Conflict::Blocks(_) => "restricts paths that the other service may use",
                 Conflict::Bypasses(_) => "may reach paths that the other service restricts",
+                Conflict::Checks(_) => "its checks would bypass that service's access rules",
             };
             objections.entry((name, other_name)).or_insert_with(|| {
                 let other = whose(other_name, other);
@@ -163,6 +167,14 @@ impl Change<'_> {
 
         let mut conflicts = Conflicts::new();
         for own in own_backends {
+            for server in checked_addresses(fleet.service(own.name.service()), own) {
+                for &other in others_at.get(&server).into_iter().flatten() {
+                    if inbound(other).iter().any(|route| route.guard.is_some()) {
+                        let kind = Conflict::Checks(server.to_string());
+                        conflicts.insert((&other.name, kind), (own.name.service(), server));
+                    }
+                }
+            }
             let mut neighbours = BTreeMap::new();
             for server in addresses(own) {
                 for &other in others_at.get(&server).into_iter().flatten() {

@@ -1,6 +1,6 @@
-//! Parses a service's `health_check` section.
+//! Parses a service's `health_check` and `failover.role_check` sections.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use super::{ms, secs};
 use crate::{
@@ -12,10 +12,42 @@ use crate::{
     values::{count, duration, grpc_service, one_of, path},
 };
 
-pub(super) fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
-    probe(fields, &mut out.probe);
+/// The path that a role check requests by default, which is Patroni's.
+const ROLE_PATH: &str = "/primary";
+
+/// The statuses that claim the role by default. A redirect does not, because a replica may redirect
+/// to the primary.
+const SUCCESS: RangeInclusive<u16> = 200..=299;
+
+/// Parses a role check. Keys that it omits keep their `inherited` values.
+pub(super) fn role_check(at: &At<'_>, inherited: Option<HealthCheck>) -> Option<HealthCheck> {
+    let mut fields = at.fields()?;
+    let http = Probe::Http {
+        path: ROLE_PATH.to_owned(),
+    };
+    let mut out = inherited.unwrap_or_else(|| HealthCheck {
+        probe: http.clone(),
+        expected_status: vec![SUCCESS],
+        interval: ms(500),
+        ..HealthCheck::default()
+    });
+    request(&mut fields, &mut out, "role_check", http);
+    fields.read("interval", &mut out.interval, duration(ms(100)..=secs(60)));
+    fields.read("timeout", &mut out.timeout, duration(ms(1)..=secs(60)));
+    fields.read("fall", &mut out.fall, count(1..=100));
+    fields.finish();
+    Some(out)
+}
+
+/// Parses the keys that say what a check sends, and which responses pass. `http` is the probe that
+/// replaces an inherited gRPC probe if the protocol changes.
+fn request(fields: &mut Fields<'_>, out: &mut HealthCheck, section: &str, http: Probe) {
+    probe(fields, &mut out.probe, http);
+    fields.read("port", &mut out.port, |at| {
+        count(1..=65_535)(at).map(|port| Some(port as u16))
+    });
     fields.read("host", &mut out.host, |at| host_with_port(at).map(Some));
-    fields.read("headers", &mut out.headers, probe_headers);
+    fields.read("headers", &mut out.headers, |at| probe_headers(at, section));
     let grpc = matches!(out.probe, Probe::Grpc { .. });
     fields.read("expected_status", &mut out.expected_status, |at| {
         if grpc {
@@ -26,6 +58,10 @@ pub(super) fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
         }
         statuses(at)
     });
+}
+
+pub(super) fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
+    request(fields, out, "health_check", Probe::default());
     fields.read(
         "interval",
         &mut out.interval,
@@ -46,7 +82,7 @@ pub(super) fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
 
 /// Parses the extra request headers of a health check. `host` is rejected because it has its own
 /// setting, and headers such as `connection` are rejected because the agent manages them.
-fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
+fn probe_headers(at: &At<'_>, section: &str) -> Option<Vec<(String, String)>> {
     const OURS: [&str; 9] = [
         "connection",
         "content-length",
@@ -66,7 +102,7 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     match fields.iter().find(|(name, _)| wrong(name)) {
         None => Some(fields),
         Some((name, _)) if name == "host" => {
-            at.error("host cannot be set here: use health_check.host");
+            at.error(format_args!("host cannot be set here: use {section}.host"));
             None
         }
         Some((name, _)) => {
@@ -81,7 +117,7 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
 /// Parses a health check's protocol (HTTP or gRPC) and the path or gRPC service to check. Setting a
 /// key that does not belong to the chosen protocol, such as `path` for gRPC, is an error. If such a
 /// key is only inherited from `defaults`, it is ignored.
-fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
+fn probe(fields: &mut Fields<'_>, out: &mut Probe, http: Probe) {
     let grpc = matches!(out, Probe::Grpc { .. });
     let protocols = [("http", false), ("grpc", true)];
     let mut now_grpc = grpc;
@@ -115,7 +151,7 @@ fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
                 service: String::new(),
             }
         } else {
-            Probe::default()
+            http
         };
     }
     match (out, http_path, service) {

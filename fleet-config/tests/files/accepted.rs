@@ -32,7 +32,7 @@ services:
     throttle: {rate: 500, burst: 1000, key: "header:x-api-key"}
     priority: {header: x-priority, default: NORMAL, shed_key: "header:x-user-id"}
     fallback: {stale_if_error: 300s, max_entry_bytes: 1MiB}
-    failover: {mode: automatic, target_utilization: 0.8, failback_percent_per_second: 10}
+    failover: {mode: automatic, primary: us-east, target_utilization: 0.8, failback_percent_per_second: 10}
     health_check: {path: /healthz, interval: 5s, timeout: 1s, rise: 2, fall: 3, probers_per_pop: 1}
 "#;
 

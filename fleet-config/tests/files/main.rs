@@ -22,3 +22,4 @@ mod service_header;
 mod slips;
 mod spelling;
 mod teams;
+mod write_region;

@@ -66,6 +66,10 @@ fn the_fleet_schema_and_the_reader_know_the_same_keys() {
             "/$defs/route_timeouts",
             "services: {s: {routes: [{path: /, timeouts: {HERE}}]}}",
         ),
+        (
+            "/$defs/role_check",
+            "defaults: {failover: {role_check: {HERE}}}",
+        ),
         ("/$defs/jwt", "defaults: {access: {jwt: {HERE}}}"),
         (
             "/$defs/forward_auth",

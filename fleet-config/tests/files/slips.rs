@@ -116,6 +116,7 @@ owners: {payments: {}, team-a: {}}
 services:
   web:
     routes: [{path_prefix: /}]
+    failover: {interchangeable: true}
     backends: {eu-west-1: {endpoints: ['http://a']}, us-east: {endpoints: ['http://b']}}
 ";
 
