@@ -9,6 +9,7 @@ mod drill;
 mod groups;
 mod identity;
 mod moment;
+mod primary;
 mod steer;
 mod traffic;
 
@@ -32,6 +33,7 @@ pub(crate) use drill::{Drill, Failover, Fault};
 pub use identity::Proof;
 pub(crate) use identity::{Authority, Join, Revoke, Token};
 use moment::moment;
+pub(crate) use primary::Primary;
 pub(crate) use steer::{Approve, Drain, Mode, Override, Plan, PlanAction, Undrain};
 pub(crate) use traffic::Rows;
 

@@ -20,6 +20,7 @@ use rampmeter_api::v1::{
     rollout_service_client::RolloutServiceClient, shadow_service_client::ShadowServiceClient,
     split_service_client::SplitServiceClient, token_service_client::TokenServiceClient,
     traffic_service_client::TrafficServiceClient,
+    write_region_service_client::WriteRegionServiceClient,
 };
 use rustls::ClientConfig;
 use tonic::{
@@ -47,6 +48,10 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 /// When a stream breaks, rampctl reconnects to the same address only if the connection lasted at
 /// least this long. This prevents a tight reconnect loop against a server that fails immediately.
 const HAS_WORKED: Duration = Duration::from_secs(1);
+
+/// The time that a call gets in addition to `--timeout` if it may wait for agents to confirm a
+/// switch of a write region.
+const SWITCH_TIME: Duration = Duration::from_secs(10);
 
 /// The maximum size of the response headers. The limit is high because gRPC sends error details in
 /// headers.
@@ -208,6 +213,11 @@ impl Client {
         SplitServiceClient::new(self.channel.clone())
     }
 
+    pub(crate) fn write_regions(&self) -> WriteRegionServiceClient<Wire> {
+        WriteRegionServiceClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
     pub(crate) fn tokens(&self) -> TokenServiceClient<Wire> {
         TokenServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
@@ -233,6 +243,13 @@ impl Client {
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
+        request
+    }
+
+    /// Wraps `message` in a request for a call that may switch a write region.
+    pub(crate) fn switching_request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.timeout + SWITCH_TIME);
         request
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod drill;
 mod endpoint;
 pub(crate) mod history;
 mod identity;
+mod primary;
 pub(crate) mod read;
 mod region;
 mod revoke;
@@ -161,6 +162,7 @@ impl Invocation {
                 strict,
             } => region::survive(client, cli.output, io, region, service, strict).await,
             Added::Shadow { last } => region::shadow(client, cli.output, io, last).await,
+            Added::Primary(asked) => primary::run(client, cli.output, io, asked).await,
             Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
             Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
             Added::Split(command) => split::run(client, cli.output, io, command).await,

@@ -34,6 +34,7 @@ named! {
     ListEndpointsResponse ListRoutesResponse
     ListSplitsResponse ResumeSplitResponse RollBackSplitResponse
     GetShadowReportResponse ListRegionsResponse PredictLossResponse
+    ListWriteRegionsResponse MoveWriteRegionResponse
 }
 
 /// Formats `message` as JSON, on one line unless `pretty` is set. Fields appear in the order of the

@@ -23,6 +23,7 @@ pub(crate) mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod traffic;
+pub(crate) mod write_regions;
 
 use std::time::SystemTime;
 

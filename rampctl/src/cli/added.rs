@@ -7,7 +7,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Subcommand, builder::BoolishValueParser};
 use fleet_config::owners;
 
-use super::{By, Rows, Why, duration};
+use super::{By, Primary, Rows, Why, duration};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Added {
@@ -74,7 +74,7 @@ pub(crate) enum Added {
     /// Predict whether all requests would still be served without a region
     ///
     /// The prediction changes nothing. Exits with code 6 if some of the current requests would not
-    /// be served.
+    /// be served. Writes that would only wait to be moved are reported, but are not a failure.
     #[command(
         display_order = 2,
         after_help = "Examples:\n  rampctl survive us-east\n  rampctl survive us-east --service payments --strict"
@@ -100,6 +100,20 @@ pub(crate) enum Added {
         #[arg(long, env = "RAMPMETER_CTL_LAST", default_value = "1d", value_name = "DURATION", value_parser = duration)]
         last: Duration,
     },
+    /// Show or move the region that gets a service's writes
+    ///
+    /// During a move, agents hold new writes and finish those in flight, so that two regions never
+    /// get writes at once. With a role check, they hold the writes until the new region passes it.
+    /// The writes never return by themselves. Exits with code 5 if the switch is cancelled.
+    #[command(
+        display_order = 14,
+        after_help = "Examples:
+  rampctl primary
+  rampctl primary orders us-west --reason 'INC-42: us-west was promoted'
+  rampctl primary orders us-west --reason 'CHG-7' --run 'patronictl switchover --force'
+  rampctl primary orders --home --reason 'CHG-7 is done'"
+    )]
+    Primary(Primary),
     /// Drain or undrain a single endpoint, for example during a deployment
     #[command(subcommand, display_order = 14)]
     Endpoint(Endpoint),

@@ -121,6 +121,9 @@ pub struct Failover {
         value_parser = positive_share
     )]
     pub success: f64,
+    /// Drill the service's write region, although its writes are then rejected
+    #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
+    pub break_glass: bool,
     /// The person who starts the drill, and the reason.
     #[command(flatten)]
     pub why: Why,

@@ -33,7 +33,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Respond to an incident",
         &[
-            "override", "drain", "undrain", "endpoint", "plan", "split", "revert",
+            "primary", "override", "drain", "undrain", "endpoint", "plan", "split", "revert",
         ],
     ),
     (

@@ -32,7 +32,8 @@ pub struct Override {
     /// The author of the change and the reason for it.
     #[command(flatten)]
     pub why: Why,
-    /// Force the breaker open even if no other region of the service admits requests
+    /// Force the breaker open even if the region is the service's write region, or no other region
+    /// admits requests
     #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", conflicts_with = "clear", value_parser = BoolishValueParser::new())]
     pub break_glass: bool,
     /// Clear the backend's override now
@@ -76,7 +77,8 @@ pub struct Drain {
     /// The author of the change and the reason for it.
     #[command(flatten)]
     pub why: Why,
-    /// Drain the region even if a service has no other region that admits requests
+    /// Drain the region even if a service has no other region that admits requests, or some agents
+    /// do not confirm the move of its writes
     #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
     pub break_glass: bool,
 }
@@ -109,7 +111,7 @@ pub struct Plan {
 /// The subcommands of `rampctl plan`.
 #[derive(Debug, Subcommand)]
 pub enum PlanAction {
-    /// Approve the pending failover plan of a service whose failover mode is manual
+    /// Approve the pending failover plan of a service, which may move its writes
     Approve(Approve),
 }
 

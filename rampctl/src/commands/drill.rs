@@ -110,6 +110,7 @@ fn start_request(client: &Client, args: Failover) -> Result<StartDrillRequest, F
             grace: args.grace.try_into().ok(),
         }),
         success_rate: args.success,
+        break_glass: args.break_glass,
         reason: args.why.reason,
         actor: client.actor(args.why.actor),
     })

@@ -8,7 +8,7 @@ use rampmeter_api::v1::{
     ListRegionsRequest, ListServicesRequest, RegionOutage, WatchBackendsRequest,
 };
 
-use super::{Io, history, traffic};
+use super::{Io, history, primary, traffic};
 use crate::{
     cli::{Output, Rows, State},
     client::Client,
@@ -134,8 +134,12 @@ pub(crate) async fn show_service(
             .ok(),
         Output::Json => None,
     };
+    let writes = match output {
+        Output::Table => primary::of_services(client, std::slice::from_ref(&name)).await,
+        Output::Json => Vec::new(),
+    };
     io.answer(output, &answer, |answer, eye| {
-        let mut text = services::render(answer, eye);
+        let mut text = services::render(answer, writes.first(), eye);
         if let Some(routes) = routes.filter(|list| !list.routes.is_empty()) {
             let more = format!("run `rampctl routes {name}` for more");
             text += "\nRoutes, worst first\n";

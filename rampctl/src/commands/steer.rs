@@ -7,12 +7,12 @@ use rampmeter_api::v1::{
 };
 use tonic_types::StatusExt;
 
-use super::Io;
+use super::{Io, primary};
 use crate::{
     cli::{Approve, Drain, Mode as Forced, Output, Override, Undrain},
     client::Client,
     failure::Failure,
-    view::plans,
+    view::{plans, write_regions},
     words,
 };
 
@@ -85,7 +85,7 @@ pub(crate) async fn drain(
     drain: Drain,
     only_movable: bool,
 ) -> Result<(), Failure> {
-    let request = client.request(DrainRegionRequest {
+    let request = client.switching_request(DrainRegionRequest {
         region: drain.region.clone(),
         service: drain.service.unwrap_or_default(),
         reason: drain.why.reason,
@@ -110,7 +110,22 @@ pub(crate) async fn drain(
             text += &format!("warning: {}\n", breaker_core::text::escape(warning));
         }
         text
-    })
+    })?;
+    show_writes(client, output, io, &answer.services).await
+}
+
+/// Says where the writes go, for those of `services` that have a write region.
+async fn show_writes(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    services: &[String],
+) -> Result<(), Failure> {
+    if output == Output::Json {
+        return Ok(());
+    }
+    let writes = primary::of_services(client, services).await;
+    io.print(&write_regions::summaries(&writes, io.eye()))
 }
 
 pub(crate) async fn undrain(
@@ -119,7 +134,7 @@ pub(crate) async fn undrain(
     io: &mut Io<'_>,
     undrain: Undrain,
 ) -> Result<(), Failure> {
-    let request = client.request(ClearDrainRequest {
+    let request = client.switching_request(ClearDrainRequest {
         region: undrain.region.clone(),
         service: undrain.service.unwrap_or_default(),
         reason: undrain.why.reason,
@@ -129,7 +144,8 @@ pub(crate) async fn undrain(
     io.answer(output, &answer, |answer, _| {
         let services = answer.services.join(", ");
         format!("{} receives traffic for {services} again\n", undrain.region)
-    })
+    })?;
+    show_writes(client, output, io, &answer.services).await
 }
 
 pub(super) async fn show_plan(
@@ -138,7 +154,8 @@ pub(super) async fn show_plan(
     io: &mut Io<'_>,
     service: String,
 ) -> Result<(), Failure> {
-    let answer = service_of(client, service).await?;
+    let answer = service_of(client, service.clone()).await?;
+    show_writes(client, output, io, &[service]).await?;
     io.answer(output, &answer, plans::render)
 }
 
@@ -171,7 +188,7 @@ pub(super) async fn approve(
         }
         let result = client
             .operator()
-            .approve_plan(client.request(request.clone()))
+            .approve_plan(client.switching_request(request.clone()))
             .await;
         attempts += 1;
         let info = result
@@ -184,7 +201,9 @@ pub(super) async fn approve(
         }
     };
     io.answer(output, &answer, |answer, eye| {
-        let plan = answer.plan.clone().unwrap_or_default();
-        plans::one(&format!("{service}: active"), &plan, eye)
-    })
+        let title = format!("{service}: active");
+        let plan = answer.plan.as_ref();
+        plan.map_or_else(String::new, |plan| plans::one(&title, plan, eye))
+    })?;
+    show_writes(client, output, io, &[service]).await
 }

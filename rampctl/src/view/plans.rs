@@ -14,10 +14,7 @@ pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     let service = answer.service.as_ref().map_or("", |s| s.name.as_str());
     let mut out = match &answer.plan {
         Some(plan) => one("active", plan, eye),
-        None => format!(
-            "{service} has no active failover plan: each POP tries the regions in its configured \
-             order\n"
-        ),
+        None => format!("{service} has no active failover plan: each POP uses its home region\n"),
     };
     if let Some(plan) = &answer.proposed_plan {
         out += "\n";

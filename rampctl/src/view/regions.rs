@@ -125,7 +125,7 @@ fn total(total: Option<&LossTotal>) -> Word {
             Word::new(
                 &total.summary,
                 match total.survival() {
-                    Survival::Yes => Tone::Good,
+                    Survival::Yes if total.services_with_waiting_writes == 0 => Tone::Good,
                     Survival::No => Tone::Bad,
                     _ => Tone::Warn,
                 },
@@ -155,8 +155,8 @@ pub(crate) fn services(answer: &PredictLossResponse, eye: Eye) -> String {
         Word::new(
             &prediction.summary,
             match prediction.fate() {
-                Fate::Unaffected | Fate::Moved => Tone::Plain,
-                Fate::Unknown => Tone::Warn,
+                Fate::Unaffected | Fate::Moved if !prediction.writes_wait => Tone::Plain,
+                Fate::Unaffected | Fate::Moved | Fate::Unknown => Tone::Warn,
                 _ => Tone::Bad,
             },
         )

@@ -1,11 +1,13 @@
 //! Renders the table of services, and the details of a single service.
 
-use rampmeter_api::v1::{Backend, Drain, GetServiceResponse, QuotaStatus, Service, ServiceTraffic};
+use rampmeter_api::v1::{
+    Backend, Drain, GetServiceResponse, QuotaStatus, Service, ServiceTraffic, WriteRegionStatus,
+};
 
 use crate::{
     style::{Tone, Word},
     table::Table,
-    view::{Eye, backends, drills, plans},
+    view::{Eye, backends, drills, plans, write_regions},
     words,
 };
 
@@ -88,13 +90,17 @@ fn region(backend: &Backend) -> &str {
 }
 
 /// Renders the details of one service, including where its traffic goes and why.
-pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
+pub(crate) fn render(
+    answer: &GetServiceResponse,
+    writes: Option<&WriteRegionStatus>,
+    eye: Eye,
+) -> String {
     let mut out = String::new();
     if !answer.summary.is_empty() {
         Word::plain(&answer.summary).write(&mut out, 0, eye.colour);
         out += "\n\n";
     }
-    facts(answer).write(&mut out, "", eye.colour);
+    facts(answer, writes).write(&mut out, "", eye.colour);
     out += "\nRegions\n";
     states(answer, eye).write(&mut out, "  ", eye.colour);
     if let Some(plan) = &answer.plan {
@@ -116,12 +122,15 @@ pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     out
 }
 
-fn facts(answer: &GetServiceResponse) -> Table {
+fn facts(answer: &GetServiceResponse, writes: Option<&WriteRegionStatus>) -> Table {
     let mut table = Table::plain();
     let mut fact = |name: &str, value: Word| table.row([Word::new(name, Tone::Faint), value]);
     if let Some(service) = &answer.service {
         fact("service", Word::plain(&service.name));
         fact("routes", Word::plain(service.routes.join(" | ")));
+    }
+    if let Some(writes) = writes {
+        fact("writes", write_regions::brief(writes));
     }
     if let Some(traffic) = &answer.traffic {
         let demand = traffic.demand.unwrap_or_default();

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use rampmeter_api::v1::{
     fleet_service_server::{FleetService, FleetServiceServer},
     operator_service_server::{OperatorService, OperatorServiceServer},
+    write_region_service_server::WriteRegionServiceServer,
     *,
 };
 use tokio::net::TcpListener;
@@ -41,6 +42,7 @@ pub(crate) struct Asked {
     pub(crate) hollow: bool,
     /// Whether requests to list the backends fail.
     pub(crate) lists_no_backends: bool,
+    pub(crate) writes: crate::primary::Writes,
 }
 
 #[derive(Clone, Default)]
@@ -56,7 +58,8 @@ impl Fake {
         let address = listener.local_addr().expect("it is bound");
         let router = tonic::transport::Server::builder()
             .add_service(FleetServiceServer::new(fake.clone()))
-            .add_service(OperatorServiceServer::new(fake.clone()));
+            .add_service(OperatorServiceServer::new(fake.clone()))
+            .add_service(WriteRegionServiceServer::new(fake.clone()));
         tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
         (fake, address)
     }

@@ -4,6 +4,7 @@
 mod drill;
 mod fake;
 mod pages;
+mod primary;
 mod slips;
 mod steer;
 mod top;

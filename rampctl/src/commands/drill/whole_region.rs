@@ -83,7 +83,12 @@ async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<D
     for loss in predict(client, &region, None, None).await?.services {
         let service = loss.service;
         let prediction = loss.peak.unwrap_or_default();
-        if prediction.fate() > Fate::Shed {
+        if prediction.writes_wait && !template.break_glass {
+            io.warn(&format!(
+                "skipping {service}: {region} is its write region, so a drill would reject its \
+                 writes; to drill it anyway, add --break-glass"
+            ))?;
+        } else if prediction.fate() > Fate::Shed {
             io.warn(&format!("skipping {service}: {}", prediction.summary))?;
         } else if prediction.fate() != Fate::Unaffected && prediction.demand_per_second > 0.0 {
             let request = client.request(StartDrillRequest {

@@ -64,6 +64,7 @@ fn plan(revision: u64, created: i64, west: f64) -> Plan {
             regions: vec![region("us-east", 0.0, 0.0), region("us-west", west, 0.05)],
             demand_per_second: 400.0,
             mix: None,
+            home: 0,
         }],
         regions: vec![
             figures("us-east", 500.0, 0.0),
@@ -164,7 +165,7 @@ fn service() -> GetServiceResponse {
 
 #[test]
 fn a_service_shows_where_its_traffic_goes_and_why() {
-    insta::assert_snapshot!(services::render(&service(), eye()), @r"
+    insta::assert_snapshot!(services::render(&service(), None, eye()), @r"
     us-east is OPEN; us-west takes 320 of 400 requests a second.
 
     service   payments
@@ -207,7 +208,7 @@ fn a_service_of_which_little_is_known_shows_that() {
         }),
         ..GetServiceResponse::default()
     };
-    insta::assert_snapshot!(services::render(&answer, eye()), @r"
+    insta::assert_snapshot!(services::render(&answer, None, eye()), @r"
     service  search
     routes
 
@@ -242,7 +243,7 @@ fn plans_show_shares_room_and_what_they_were_made_from() {
         proposed_plan: None,
         ..service()
     };
-    insta::assert_snapshot!(plans::render(&none, eye()), @"payments has no active failover plan: each POP tries the regions in its configured order");
+    insta::assert_snapshot!(plans::render(&none, eye()), @"payments has no active failover plan: each POP uses its home region");
 }
 
 #[test]
