@@ -235,6 +235,32 @@ groups:
           summary: '{{ printf "%.0f" $value }} requests/s match no route and get a 404, and services receive less traffic than 30 minutes ago'
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-route"
 
+      - record: service_state:rampmeter_writes:info
+        expr: group by (service, state) (label_replace(rampmeter_control_write_state, "service", "$1", "exported_service", "(.+)") == 1)
+      - record: service:rampmeter_writes_wait:info
+        expr: group by (service) (service_state:rampmeter_writes:info{state=~"down|no_role"})
+
+      - alert: RampmeterWritesWait
+        expr: |
+          service:rampmeter_writes_wait:info
+            unless on (service) label_replace(rampmeter_control_drill_running, "service", "$1", "exported_service", "(.+)") == 1
+        for: 1m
+        labels: {severity: critical, owner: *owner, down_region: *down_region}
+        annotations:
+          summary: >-
+            The writes of {{ $labels.service }} get 503, because its write region
+            {{ if printf "service_state:rampmeter_writes:info{service=%q,state='down'}" $labels.service | query }}is down{{ else }}fails its role check{{ end }}
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#writes-wait"
+
+      - alert: RampmeterSeveralPrimaries
+        # A regional outage does not inhibit this alert, because the database can diverge.
+        expr: group by (service) (service_state:rampmeter_writes:info{state="several_roles"})
+        for: 15s
+        labels: {severity: critical, owner: *owner}
+        annotations:
+          summary: "Several regions of {{ $labels.service }} say that they accept writes"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#several-primaries"
+
       - alert: RampmeterNoRoomElsewhere
         # Rejections come in bursts and a breaker may close briefly, so both conditions cover the last two minutes.
         # `for` is longer than that window, so that a single burst of rejections does not page anyone.
@@ -242,6 +268,7 @@ groups:
           max_over_time(backend:rampmeter_out:bool[2m]) == 1
             and on (service) service_fate:rampmeter_requests:rate2m{fate="refused"} > 0.1
             unless on (service) service:rampmeter_recovered:info
+            unless on (service) max_over_time(service:rampmeter_writes_wait:info[2m])
         for: 150s
         labels: {severity: critical, owner: *owner, down_region: *down_region}
         annotations:
@@ -260,6 +287,7 @@ groups:
           service:rampmeter_plan_proposed:bool == 1
             and service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
             unless on (service) service:rampmeter_recovered:info
+            unless on (service) service:rampmeter_writes_wait:info
         for: 1m
         labels: {severity: critical, owner: *owner, down_region: *down_region}
         annotations:

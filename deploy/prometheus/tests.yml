@@ -247,6 +247,49 @@ tests:
               summary: A failover plan for pay has been waiting for approval for 15 minutes
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
 
+  - name: writes wait for a region that is down, then for a role check, and then two regions claim the role
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_write_state{service="pay",state="down",instance="c"}', values: "1x19 0x60"}
+      - {series: 'rampmeter_control_write_state{service="pay",state="no_role",instance="c"}', values: "0x19 1x19 0x40"}
+      - {series: 'rampmeter_control_write_state{service="pay",state="several_roles",instance="c"}', values: "0x39 1x19 0x20"}
+      - {series: 'rampmeter_control_write_state{service="pay",state="serving",instance="c"}', values: "0x59 1x20"}
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-east",state="CLOSED",instance="c"}', values: "0x19 1x60"}
+      - {series: 'rampmeter_control_plan_proposed{service="pay",instance="c"}', values: "1x19 0x60"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+100x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0+50x40 2000x40"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0x80"}
+      # A drill and a planned switch page nobody.
+      - {series: 'rampmeter_control_write_state{service="cart",state="down",instance="c"}', values: "1x80"}
+      - {series: 'rampmeter_control_drill_running{service="cart",instance="c"}', values: "1x80"}
+      - {series: 'rampmeter_control_write_state{service="mail",state="awaiting_role",instance="c"}', values: "1x80"}
+    alert_rule_test:
+      - alertname: RampmeterWritesWait
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
+            exp_annotations:
+              summary: The writes of pay get 503, because its write region is down
+              runbook_url: /consoles/rampmeter-runbook.html#writes-wait
+      - {alertname: RampmeterNoRoomElsewhere, eval_time: 4m, exp_alerts: []}
+      - {alertname: RampmeterPlanWaits, eval_time: 4m, exp_alerts: []}
+      - alertname: RampmeterWritesWait
+        eval_time: 5m30s
+        exp_alerts:
+          - exp_labels: {severity: critical, service: pay, owner: none, down_region: none}
+            exp_annotations:
+              summary: The writes of pay get 503, because its write region fails its role check
+              runbook_url: /consoles/rampmeter-runbook.html#writes-wait
+      - {alertname: RampmeterWritesWait, eval_time: 11m, exp_alerts: []}
+      - alertname: RampmeterSeveralPrimaries
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: critical, service: pay, owner: none}
+            exp_annotations:
+              summary: Several regions of pay say that they accept writes
+              runbook_url: /consoles/rampmeter-runbook.html#several-primaries
+      - {alertname: RampmeterSeveralPrimaries, eval_time: 16m, exp_alerts: []}
+
   - name: the only agent of a POP is gone
     interval: 15s
     input_series:
