@@ -8,13 +8,14 @@ use std::{env, error::Error, fs, path::Path};
 
 use prost::Message;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "rampmeter/v1/types.proto",
     "rampmeter/v1/decision.proto",
     "rampmeter/v1/agent_service.proto",
     "rampmeter/v1/fleet_service.proto",
     "rampmeter/v1/operator_service.proto",
     "rampmeter/v1/identity_service.proto",
+    "rampmeter/v1/write_region.proto",
     "rampmeter/store/v1/store.proto",
 ];
 
@@ -79,7 +80,9 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 /// The fields that were added to released messages, as (message, field). They exist on the wire and
 /// in reflection, but are left out of the generated structs, where they would break struct
 /// literals. `AgentMessage` and `PlaneMessage` have these fields instead.
-const NOT_IN_RUST: [(&str, &str); 14] = [
+const NOT_IN_RUST: [(&str, &str); 16] = [
+    ("ConnectRequest", "write_regions"),
+    ("ConnectResponse", "write_regions"),
     ("ConnectResponse", "replica_status"),
     ("ConnectResponse", "stage"),
     ("ConnectResponse", "ejections"),

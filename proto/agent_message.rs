@@ -43,6 +43,9 @@ pub struct AgentMessage {
     /// The statistics by endpoint, and by route and method.
     #[prost(message, repeated, tag = "12")]
     pub attempts: Vec<v1::AttemptsReport>,
+    /// The agent's confirmations of switches, and its role checks.
+    #[prost(message, optional, boxed, tag = "13")]
+    pub write_regions: Option<Box<v1::WriteRegionsReport>>,
 }
 
 /// A message from the control plane to an agent, encoded as a `ConnectResponse`. It adds newer
@@ -85,6 +88,9 @@ pub struct PlaneMessage {
     /// The endpoints that the fleet has ejected, as far as they concern this agent.
     #[prost(message, optional, tag = "17")]
     pub ejections: Option<v1::Ejections>,
+    /// Where writes go.
+    #[prost(message, optional, boxed, tag = "18")]
+    pub write_regions: Option<Box<v1::WriteRegions>>,
 }
 
 impl AgentMessage {
@@ -138,7 +144,7 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 12);
+        assert_eq!(request.field.len(), 13);
         for field in &request.field {
             // Encode a message in which only this field is present, with a length of zero.
             let bytes = [(field.number() as u8) << 3 | 2, 0];

@@ -88,6 +88,7 @@ fn plan(control: &mut Control) {
                 regions: vec![share],
                 demand_per_second: 100.0,
                 mix: None,
+                home: 0,
             }],
             ..v1::ServiceDecision::default()
         }],

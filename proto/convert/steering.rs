@@ -97,6 +97,7 @@ fn origin(order: &RegionOrder, plan: &OriginPlan) -> v1::OriginPlan {
             .collect(),
         demand_per_second: plan.demand,
         mix: Some(plan.mix.shares().into()),
+        home: plan.home as u32,
     }
 }
 
@@ -191,6 +192,7 @@ fn from_origins(wire: &v1::ServiceDecision, now: Timestamp) -> Result<Option<Pla
             to.headrooms
                 .push(share("origin.headroom", region.headroom)?);
         }
+        to.home = (origin.home as usize).min(order.len().saturating_sub(1));
         plan.origins.insert(order, to);
     }
     Ok(Some(plan))

@@ -286,6 +286,7 @@ fn an_origin_has_the_mix_of_its_plan_or_that_of_its_service() {
         mix: Mix::of(ByPriority([1.0, 0.0, 0.0, 3.0])),
         shares: vec![0.5],
         headrooms: vec![0.0],
+        home: 0,
     };
     let sent = Steering {
         plan: Some(Plan {

@@ -16,6 +16,8 @@ pub enum Interchangeable {
     /// serve them.
     #[default]
     ForRepeatable,
+    /// Reads leave the write region only while it is down.
+    WhileDown,
     /// Only the failover plan moves traffic, and it never divides a POP's traffic among regions.
     Never,
 }
@@ -35,7 +37,7 @@ impl Interchangeable {
     pub const fn allows(self, grounds: Grounds, is_read: bool) -> bool {
         match self {
             Self::Always => true,
-            Self::ForRepeatable => is_read || matches!(grounds, Grounds::Proof),
+            Self::ForRepeatable | Self::WhileDown => is_read || matches!(grounds, Grounds::Proof),
             Self::Never => false,
         }
     }

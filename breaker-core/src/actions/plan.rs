@@ -108,6 +108,9 @@ pub struct OriginPlan {
     pub shares: Vec<f64>,
     /// The additional share of the demand that each region could accept, from 0 to 1.
     pub headrooms: Vec<f64>,
+    /// The index of the region that gets the traffic while all is well. It is 0, unless the requests
+    /// follow a write region that these POPs do not list first.
+    pub home: usize,
 }
 
 /// A region's capacity, state and assigned load in a failover plan.

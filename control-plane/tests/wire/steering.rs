@@ -386,6 +386,7 @@ fn held() -> v1::ServiceDecision {
             regions: order.into_iter().zip([0.0, 0.5]).map(share).collect(),
             demand_per_second: 100.0,
             mix: None,
+            home: 0,
         }],
         mix: Some(normal(1.0)),
         drains: ["us-east", "gone"]

@@ -182,6 +182,7 @@ impl<'a> Waterfall<'a> {
                 mix: flow.mix,
                 shares: flow.outlets.iter().map(|outlet| outlet.share).collect(),
                 headrooms,
+                home: 0,
             };
             (flow.order.clone(), origin)
         });

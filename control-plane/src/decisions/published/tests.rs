@@ -221,6 +221,7 @@ fn planned(revision: u64, demand: f64, home: f64) -> Steering {
         mix: Mix::default(),
         shares: vec![home, 1.0 - home],
         headrooms: vec![0.0, 0.0],
+        home: 0,
     };
     let plan = Plan {
         origins: [(regions.into(), origin)].into(),

@@ -61,6 +61,7 @@ fn plan(plan: &Plan) -> stored::Plan {
         headrooms: to.headrooms.clone(),
         demand_rps: to.demand,
         mix: mix(&to.mix),
+        home: to.home as u32,
     };
     let region = |(region, figures): (&RegionName, &RegionStatistics)| stored::RegionFigures {
         region: region.to_string(),
@@ -103,6 +104,7 @@ fn read_origin(origin: stored::OriginPlan) -> Decoded<(RegionOrder, OriginPlan)>
         mix: read_mix(&origin.mix)?,
         shares: shares("a POP group's share", origin.shares)?,
         headrooms: shares("a POP group's headroom", origin.headrooms)?,
+        home: (origin.home as usize).min(order.len().saturating_sub(1)),
     };
     Ok((order, to))
 }

@@ -100,6 +100,7 @@ services:
             mix: Mix::of(ByPriority([10.0, 0.0, 0.0, 40.0])),
             shares: vec![1.0, 0.0],
             headrooms: vec![0.0, 0.04],
+            home: 0,
         };
         let origins = [["east", "west"], ["west", "east"]].map(|order| {
             (

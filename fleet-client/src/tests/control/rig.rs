@@ -374,6 +374,7 @@ fn plan(parts: [(f64, f64); 3]) -> v1::ServiceDecision {
             region_order: order.to_vec(),
             demand_per_second: 100.0,
             mix: None,
+            home: 0,
         }],
         ..v1::ServiceDecision::default()
     }

@@ -45,6 +45,7 @@ fn origin() -> impl Strategy<Value = (RegionOrder, OriginPlan)> {
             mix,
             shares,
             headrooms,
+            home: 0,
         };
         (order, to)
     })
