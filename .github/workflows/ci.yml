@@ -31,9 +31,12 @@ jobs:
   slow:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
+      # .ci/upgrade builds the last release from the history.
       - uses: actions/checkout@v7
+        with:
+          fetch-depth: 0
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest@0.9.155

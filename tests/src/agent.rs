@@ -75,12 +75,19 @@ impl AgentStart {
     /// # Errors
     /// Fails if the agent is not built or does not start. The error includes the agent's output.
     pub async fn launch(self) -> anyhow::Result<Agent> {
-        self.launch_on("127.0.0.1:0").await
+        self.launch_as(Command::new(binary("gateway-agent")?)).await
     }
 
-    async fn launch_on(self, listen: &str) -> anyhow::Result<Agent> {
+    /// Like `launch`, but `command` supplies the program and its environment.
+    ///
+    /// # Errors
+    /// Fails if the agent does not start. The error includes the agent's output.
+    pub async fn launch_as(self, command: Command) -> anyhow::Result<Agent> {
+        self.launch_on(command, "127.0.0.1:0").await
+    }
+
+    async fn launch_on(self, mut command: Command, listen: &str) -> anyhow::Result<Agent> {
         std::fs::create_dir_all(&self.state_dir)?;
-        let mut command = Command::new(binary("gateway-agent")?);
         command.args([
             "--id",
             &self.id,
@@ -130,11 +137,9 @@ impl Agent {
     /// Fails if the agent does not start. The error includes the agent's output.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.process.kill();
-        *self = self
-            .start
-            .clone()
-            .launch_on(&self.address.to_string())
-            .await?;
+        let command = Command::new(binary("gateway-agent")?);
+        let listen = self.address.to_string();
+        *self = self.start.clone().launch_on(command, &listen).await?;
         Ok(())
     }
 

@@ -43,17 +43,27 @@ impl ControlPlane {
         let mut start = Command::new(binary("control-plane")?);
         start.arg("--config").arg(config).args(["--store", store]);
         start.args(flags);
-        // Reserve the ports, so that no other test takes them while this replica is killed and
-        // restarted.
-        let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", test_support::free_port()));
-        let running = launch(&start, &listen, &http).await?;
+        let replica = Self::start_as(start).await?;
         if store == "memory" {
             soon("the control plane has a configuration", async || {
-                let reply = get(running.http, "/readyz").await.ok()?;
+                let reply = get(replica.http, "/readyz").await.ok()?;
                 reply.body.contains("config: ok").then_some(())
             })
             .await;
         }
+        Ok(replica)
+    }
+
+    /// Starts a replica on free ports and waits until it listens. `start` supplies the program, its
+    /// environment and all other flags.
+    ///
+    /// # Errors
+    /// Fails if the replica does not start. The error includes its output.
+    pub async fn start_as(start: Command) -> anyhow::Result<Self> {
+        // Reserve the ports, so that no other test takes them while this replica is killed and
+        // restarted.
+        let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", test_support::free_port()));
+        let running = launch(&start, &listen, &http).await?;
         Ok(Self {
             name: running.name,
             process: running.process,
@@ -77,6 +87,15 @@ impl ControlPlane {
         Ok(())
     }
 
+    /// Restarts the replica like `restart`, but as another program with the same flags.
+    ///
+    /// # Errors
+    /// Fails if the replica does not start. The error includes its output.
+    pub async fn restart_as(&mut self, program: &Path) -> anyhow::Result<()> {
+        self.start = copy_of(&self.start, program.as_os_str());
+        self.restart().await
+    }
+
     /// Returns the URL that agents connect to: `http://127.0.0.1:PORT`.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
@@ -98,11 +117,18 @@ struct Launched {
     http: SocketAddr,
 }
 
-async fn launch(start: &Command, listen: &str, http: &str) -> anyhow::Result<Launched> {
-    let mut command = Command::new(start.get_program());
+/// Returns a command that runs `program` with the arguments and variables of `start`.
+fn copy_of(start: &Command, program: &OsStr) -> Command {
+    let mut command = Command::new(program);
+    let variables = start.get_envs();
+    command.envs(variables.filter_map(|(name, value)| Some((name, value?))));
+    command.args(start.get_args());
     command
-        .args(start.get_args())
-        .args(["--listen", listen, "--http", http]);
+}
+
+async fn launch(start: &Command, listen: &str, http: &str) -> anyhow::Result<Launched> {
+    let mut command = copy_of(start, start.get_program());
+    command.args(["--listen", listen, "--http", http]);
     let mut process = Process::start("control-plane", &mut command)?;
     let line = process.line(" listening on ").await?;
     let (program, addresses) = line.split_once(" listening on ").unwrap_or_default();

@@ -14,6 +14,7 @@ mod fleet_file;
 mod grpcurl;
 mod measuring;
 mod process;
+mod rampctl;
 
 pub use agent::{Agent, AgentStart, applied_version};
 pub use api::Api;
@@ -24,5 +25,6 @@ pub use fleet_file::FleetFile;
 pub use grpcurl::grpcurl;
 pub use measuring::median;
 pub use process::{Process, binary};
+pub use rampctl::Rampctl;
 pub use rampmeter_demo::http::{Reply, get, send};
 pub use test_support::{RedisCluster, RedisServer, Sentinels, eventually, settled};

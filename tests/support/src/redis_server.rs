@@ -16,22 +16,29 @@ pub struct RedisServer {
     child: Child,
     port: u16,
     args: Vec<String>,
+    variables: Vec<(String, String)>,
     dir: TempDir,
 }
 
 impl RedisServer {
     /// Starts an empty server without persistence, passing it the additional `args`.
     pub fn start(args: &[&str]) -> Self {
+        Self::start_with_variables(args, Vec::new())
+    }
+
+    /// Starts a server like `start`, with additional environment variables.
+    pub fn start_with_variables(args: &[&str], variables: Vec<(String, String)>) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let args: Vec<_> = args.iter().map(|arg| (*arg).to_owned()).collect();
         for _ in 0..5 {
             let port = free_port();
-            let mut child = spawn(port, &args, &dir);
+            let mut child = spawn(port, &args, &variables, &dir);
             if listens(&mut child, port) {
                 return Self {
                     child,
                     port,
                     args,
+                    variables,
                     dir,
                 };
             }
@@ -59,7 +66,7 @@ impl RedisServer {
     /// lost.
     pub fn restart(&mut self) {
         self.kill();
-        self.child = spawn(self.port, &self.args, &self.dir);
+        self.child = spawn(self.port, &self.args, &self.variables, &self.dir);
         assert!(listens(&mut self.child, self.port), "redis-server is back");
     }
 
@@ -115,11 +122,12 @@ pub(crate) fn run<T: FromRedisValue>(port: u16, command: &[&str]) -> T {
         .unwrap_or_else(|error| panic!("{command:?}: {error}"))
 }
 
-fn spawn(port: u16, args: &[String], dir: &TempDir) -> Child {
+fn spawn(port: u16, args: &[String], variables: &[(String, String)], dir: &TempDir) -> Child {
     Command::new("redis-server")
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
         .args(["--save", "", "--appendonly", "no", "--loglevel", "warning"])
         .args(args)
+        .envs(variables.iter().cloned())
         .current_dir(dir)
         .stdout(Stdio::null())
         .spawn()
