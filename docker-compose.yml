@@ -15,6 +15,7 @@
 #   rampctl login --control-plane https://127.0.0.1:7700 --token "$TOKEN"
 #   curl -k --oauth2-bearer "$TOKEN" https://localhost:9901/state      # show the state of fra1's agent
 #
+# The demo service stores nothing, so deploy/fleet.yaml declares `interchangeable: true`, and all requests fail over.
 # Changes to deploy/fleet.yaml apply as soon as you save it. Ports are published on loopback only.
 
 x-rampmeter: &rampmeter

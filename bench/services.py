@@ -28,7 +28,12 @@ SECONDS = 60
 def fleet_file(services):
     # No request is sent, so nobody needs to listen.
     backend = '{endpoints: ["http://127.0.0.1:9"]}'
-    lines = ["pops: {fra1: {region_order: [us-east, us-west]}}", "services:"]
+    lines = [
+        "pops: {fra1: {region_order: [us-east, us-west]}}",
+        # The services have no data, so they need no write region.
+        "defaults: {failover: {interchangeable: true}}",
+        "services:",
+    ]
     for number in range(services):
         lines += [
             f"  service-{number:04}:",

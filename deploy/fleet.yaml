@@ -9,4 +9,6 @@ services:
     backends:
       us-east: {endpoints: ["http://pay-us-east:8080"]}
       us-west: {endpoints: ["http://pay-us-west:8080"]}
+    # The demo service stores nothing, so any region can serve any request. Without this key, writes stay in one region.
+    failover: {interchangeable: true}
     breaker: {open_duration: 5s, ramp_duration: 10s}

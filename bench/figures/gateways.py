@@ -52,6 +52,9 @@ def rampmeter(processes: Processes, setup: Setup) -> list[Server]:
         "retry": {"max_retries": RETRIES, "statuses": [500, 502, 504]},
         "priority": {"header": "x-priority"},
     }
+    if len(backends) > 1:
+        # The backends store nothing, and the peers also send any request to any region.
+        service["failover"] = {"interchangeable": True}
     if setup.has_health_check:
         service["health_check"] = {"path": "/health"}
     pops = {f"pop{nth}": {"region_order": list(backends)} for nth in range(min(POPS, setup.gateways))}

@@ -158,6 +158,8 @@ fn fleet_file(backends: &Backends) -> String {
         },
         "services": { "payments": {
             "routes": [{ "path_prefix": "/payments" }],
+            // The demo's backends store nothing, so any region can serve any request.
+            "failover": { "interchangeable": true },
             "priority": { "header": "x-priority" },
             "breaker": { "open_duration": "2s", "max_open_duration": "2s", "ramp_duration": "1s" },
             "backends": {

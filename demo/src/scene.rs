@@ -85,6 +85,8 @@ impl Backends {
             "services": {
                 "payments": {
                     "routes": [{ "path_prefix": "/payments" }],
+                    // The demo's backends store nothing, so any region can serve any request.
+                    "failover": { "interchangeable": true },
                     "backends": { "us-east": endpoint(&self.east), "us-west": endpoint(&self.west) },
                 },
                 "search": {

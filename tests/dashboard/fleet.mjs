@@ -59,6 +59,8 @@ export async function startFleet() {
     pops: Object.fromEntries(Object.entries(POPS).map(([pop, order]) => [pop, { region_order: [...order, 'standby'] }])),
     services: Object.fromEntries(SERVICES.map((service) => [service, {
       routes: [{ path_prefix: `/${service}` }],
+      // The backends store nothing, so any region can serve any request. Only `login` has a write region.
+      failover: service === 'login' ? { primary: 'us-west' } : { interchangeable: true },
       breaker: { open_duration: '2m', slow_call_factor: 0, ramp_duration: '10s' },
       backends: regionsOf(service),
     }])),

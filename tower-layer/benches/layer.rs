@@ -18,6 +18,7 @@ pops: {fra1: {region_order: [east, west]}}
 services:
   pay:
     routes: [{path_prefix: /}]
+    failover: {interchangeable: true} # The backend stores nothing.
     backends:
       east: {endpoints: ["http://10.0.0.1:8080", "http://10.0.0.2:8080", "http://10.0.0.3:8080"]}
       west: {endpoints: ["http://10.0.1.1:8080"]}

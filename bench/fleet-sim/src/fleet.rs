@@ -66,7 +66,8 @@ impl Names {
         for pop in &self.pops {
             let _ = writeln!(yaml, "  {}: {{region_order: [{order}]}}", pop.as_str());
         }
-        yaml += "services:\n";
+        // The simulated services have no data, so any region can serve any request.
+        yaml += "defaults: {failover: {interchangeable: true}}\nservices:\n";
         for (i, service) in self.services.iter().enumerate() {
             let _ = writeln!(yaml, "  {service}:");
             let _ = writeln!(yaml, "    routes: [{{path_prefix: /{service}}}]");

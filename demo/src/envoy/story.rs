@@ -41,6 +41,8 @@ pub fn fleet_file(backends: &Backends) -> String {
         "pops": Value::from_iter(POPS.map(|pop| (pop, json!({ "region_order": ["us-east", "us-west"] })))),
         "services": { SERVICE: {
             "routes": [{ "path_prefix": "/" }],
+            // The demo's backends store nothing, so any region can serve any request.
+            "failover": { "interchangeable": true },
             "backends": { "us-east": endpoints(backends.east.address()), "us-west": endpoints(backends.west.address()) },
             "breaker": { "open_duration": seconds(OPEN), "max_open_duration": seconds(OPEN), "ramp_duration": seconds(RAMP) },
         } },

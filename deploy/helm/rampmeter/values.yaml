@@ -114,6 +114,9 @@ publicMetrics: false
 # The fleet file. docs/guides/install.md has an example, and docs/reference/keys.md lists every key. A change becomes active within a
 # minute of `helm upgrade`. If this is empty, use `rampctl apply` to configure the fleet.
 #
+# A service's writes stay in one region until you move them with `rampctl primary`. If every region accepts writes to the
+# same data, give the service `failover: {interchangeable: true}`, so that all requests fail over by themselves.
+#
 # Helm sorts the services by name, so that order decides between routes that match equally well. A `helm rollback` that
 # replaces the pods does not restore an earlier fleet file; use `rampctl apply --revision` for that.
 #

@@ -8,3 +8,6 @@ services:
     backends:
       us-east: {endpoints: ["http://127.0.0.1:9001"]}
       us-west: {endpoints: ["http://127.0.0.1:9002"]}
+    # Writes stay in us-east until you move them with `rampctl primary`, and us-west serves reads only while us-east is down.
+    # If every region accepts writes to the same data, let all requests fail over by themselves:
+    # failover: {interchangeable: true}
