@@ -6,6 +6,7 @@ mod limits;
 mod regions;
 mod services;
 mod traffic;
+mod writes;
 
 use program::metrics::{Families, Labels};
 
@@ -38,6 +39,7 @@ pub fn all(plane: &Plane) -> Families {
     regions::add(plane, &mut all);
     services::add(plane, &mut all);
     traffic::add(plane, &mut all);
+    writes::add(plane, &mut all);
     quotas::add_metrics(plane, &mut all);
     adapters::add_metrics(plane, &mut all);
     plane.metrics().add_to(&mut all);

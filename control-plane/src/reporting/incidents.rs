@@ -12,6 +12,7 @@ mod facts;
 mod routes;
 mod statuses;
 mod tracker;
+mod writes;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -120,7 +121,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
             let known = causes.entry(name.clone()).or_default();
             let (found, news) = known.update(ctx.as_ref(), &fleet, (name, service), totals);
             let now = ctx.clock().now();
-            let mut facts = Facts::of(ctx.as_ref(), name, service, now).with_causes(found);
+            let mut facts = Facts::of(ctx.as_ref(), &fleet, name, service, now).with_causes(found);
             if !service.trusted_callers.is_empty() {
                 facts.culprit = culprit(ctx.as_ref(), &fleet, name);
             }

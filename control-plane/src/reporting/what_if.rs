@@ -5,10 +5,12 @@
 //! * `demand.rs` tracks each service's current and peak demand.
 //! * `prediction.rs` predicts the loss of one region for one service, without any I/O.
 //! * `shadow.rs` estimates the requests that ENFORCE mode would have saved and rejected.
+//! * `writes.rs` adds what happens to the writes of a service that has a write region.
 
 mod demand;
 pub(crate) mod prediction;
 pub(crate) mod shadow;
+mod writes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +22,7 @@ use breaker_core::{
     BackendName, Mode,
     health::Availability,
     ids::{RegionName, ServiceName},
-    plan::{PlanInput, RegionInput},
+    plan::{PlanInput, RegionInput, whole::WriteRegions},
     region::Sign,
     steering::FailoverMode,
 };
@@ -28,11 +30,14 @@ use fleet_config::model::Service;
 use parking_lot::Mutex;
 use rampmeter_api::v1::{self, Fate};
 
-use self::demand::{Demand, MeanDemand};
+use self::{
+    demand::{Demand, MeanDemand},
+    writes::{Mover, Writes},
+};
 use super::ReportingContext;
 use crate::{
     aggregation::statistics::SPAN,
-    decisions::DecisionContext,
+    decisions::{DecisionContext, write_regions},
     state::{
         config::{self, ActiveConfig},
         isolation::is_deciding,
@@ -205,9 +210,23 @@ pub(crate) fn service_loss(
     let measured = BTreeMap::from_iter(measured.filter_map(|(region, backend)| {
         Some((region, ctx.concurrency_limits().capacity(&backend.name)?))
     }));
+    let (regions, _) = write_regions::for_plan(ctx, fleet, name, 0.0);
+    let writes = regions.map(|regions| Writes {
+        // Writes need as much capacity as reads, so the prediction plans all requests alike.
+        regions: WriteRegions {
+            share: 0.0,
+            ..regions
+        },
+        mover: match (question, service.role_check.is_some()) {
+            (Question::Drain, false) => Mover::Drain,
+            (Question::Drain, true) => Mover::RoleCheckDuringDrain,
+            (_, true) if !service.moves_only_by_approval() => Mover::RoleCheck,
+            _ => Mover::Operator,
+        },
+    });
     let predict = |demand: &Demand| {
         let input = input(ctx, fleet, name, service, demand);
-        prediction::predict(input, &measured, service.interchangeable, region, obstacle)
+        prediction::predict(input, &measured, writes.as_ref(), region, obstacle)
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();

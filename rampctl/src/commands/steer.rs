@@ -102,16 +102,15 @@ pub(crate) async fn drain(
         let set = answer.drain.clone().unwrap_or_default();
         let until = words::clock(set.expire_time);
         let services = answer.services.join(", ");
-        let mut text = format!(
-            "{} is drained for {services} until {until} UTC\n",
-            drain.region
-        );
-        for warning in &answer.warnings {
-            text += &format!("warning: {}\n", breaker_core::text::escape(warning));
-        }
-        text
+        let region = &drain.region;
+        format!("{region} is drained for {services} until {until} UTC\n") + &lines(&answer.warnings)
     })?;
     show_writes(client, output, io, &answer.services).await
+}
+
+fn lines(warnings: &[String]) -> String {
+    let line = |warning: &String| format!("warning: {}\n", breaker_core::text::escape(warning));
+    warnings.iter().map(line).collect()
 }
 
 /// Says where the writes go, for those of `services` that have a write region.
@@ -144,6 +143,7 @@ pub(crate) async fn undrain(
     io.answer(output, &answer, |answer, _| {
         let services = answer.services.join(", ");
         format!("{} receives traffic for {services} again\n", undrain.region)
+            + &lines(&answer.warnings)
     })?;
     show_writes(client, output, io, &answer.services).await
 }

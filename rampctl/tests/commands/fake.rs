@@ -423,6 +423,7 @@ impl OperatorService for Fake {
     async fn clear_drain(&self, request: Request<ClearDrainRequest>) -> Answer<ClearDrainResponse> {
         self.asked.lock().undrained.push(request.into_inner());
         Ok(Response::new(ClearDrainResponse {
+            warnings: Vec::new(),
             services: vec!["pay".into()],
         }))
     }

@@ -22,16 +22,24 @@ pub struct ServiceSnapshot {
 }
 
 impl ServiceSnapshot {
-    /// Returns two rates, in requests per second, for the requests whose first-choice region is
+    /// Returns two rates, in requests per second, for the requests whose home region is
     /// `region`. The first is the rate that the failover plan moves to other regions, and the
     /// second is the rate that the plan sheds (rejects).
     pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
         let mut moved = 0.0;
         let mut shed = 0.0;
         for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {
-            if order.first().is_some_and(|first| first.as_str() == region) {
+            if order
+                .get(origin.home)
+                .is_some_and(|home| home.as_str() == region)
+            {
                 let demand = self.figures.origins.get(order).map_or(0.0, |d| d.total());
-                moved += demand * origin.shares.iter().skip(1).sum::<f64>();
+                let away = origin
+                    .shares
+                    .iter()
+                    .enumerate()
+                    .filter(|(at, _)| *at != origin.home);
+                moved += demand * away.map(|(_, share)| share).sum::<f64>();
                 shed += demand * (1.0 - origin.shares.iter().sum::<f64>()).max(0.0);
             }
         }

@@ -42,6 +42,7 @@ static SOURCES: &[(&str, &str)] = sources![
     "service.js",
     "timeline.js",
     "words.js",
+    "writes.js",
 ];
 
 struct File {

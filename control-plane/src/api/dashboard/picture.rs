@@ -18,7 +18,7 @@ use crate::{
         configs,
         fleet::{Overview, Reader},
     },
-    decisions::{DecisionContext, rollouts, splits},
+    decisions::{DecisionContext, rollouts, splits, write_regions},
     plane::Plane,
     reporting::{
         ReportingContext,
@@ -160,6 +160,8 @@ impl DashboardState {
         compare("endpointDrains", "EndpointDrain", named(drains, drained));
         let standbys = named(standbys(plane), |one| one.backend.clone());
         compare("standbys", "Standby", standbys);
+        let writes = named(writes(plane), |one| one.service.clone());
+        compare("writeRegions", "WriteRegionStatus", writes);
         let rollouts = [
             rollouts::problems(plane),
             rollouts::watched(plane),
@@ -263,6 +265,16 @@ fn standbys(plane: &Plane) -> Vec<v1::Standby> {
         }
     }
     all
+}
+
+fn writes(plane: &Plane) -> Vec<v1::WriteRegionStatus> {
+    let Some(fleet) = plane.config() else {
+        return Vec::new();
+    };
+    let names = fleet.file.services.keys();
+    names
+        .filter_map(|name| write_regions::status(plane, &fleet, name))
+        .collect()
 }
 
 /// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard

@@ -27,9 +27,15 @@ pub(super) fn advice(
     if let Some(culprit) = facts.culprit.as_ref().filter(|_| harm >= Harm::Slow) {
         return format!("Look at {culprit} first, because this service's calls lead there.");
     }
-    if let Some(backend) = facts.find(State::DownUnprotected) {
+    if let Some(backend) = facts.find_used(State::DownUnprotected) {
+        // A drain would move the writes to a database that may not have been promoted.
+        let verb = if facts.is_write_region(backend) {
+            "Repair"
+        } else {
+            "Repair or drain"
+        };
         return format!(
-            "Repair or drain {backend}, because its breaker is not in ENFORCE mode and moves no traffic."
+            "{verb} {backend}, because its breaker is not in ENFORCE mode and moves no traffic."
         );
     }
     let action = match (harm, main) {
@@ -53,9 +59,9 @@ fn against_harm(facts: &Facts, slow: &[BackendName]) -> String {
     let lacks_capacity = facts.is_rejecting() || !slow.is_empty();
     if facts.is_at_limit && facts.is_rejecting() {
         "Raise the service's `limits` if its backends can take more, or add instances".into()
-    } else if lacks_capacity && let Some(backend) = facts.find(State::TakenOut) {
+    } else if lacks_capacity && let Some(backend) = facts.find_used(State::TakenOut) {
         format!("End the drain or override of {backend}, or add capacity in another region")
-    } else if let Some(backend) = facts.find(State::Down) {
+    } else if let Some(backend) = facts.find_used(State::Down) {
         if facts.has_no_region() {
             format!(
                 "Restore {backend} or add a backend elsewhere, because no other region is available"
@@ -67,20 +73,21 @@ fn against_harm(facts: &Facts, slow: &[BackendName]) -> String {
         } else {
             format!("Restore {backend}, and check the other regions if requests keep failing")
         }
-    } else if let Some(backend) = facts.find(State::DownAtPops) {
+    } else if let Some(backend) = facts.find_used(State::DownAtPops) {
         check_network(backend)
     } else if !slow.is_empty() {
         against_slowness(facts, slow)
-    } else if let Some(backend) = facts.find(State::Throttled) {
+    } else if let Some(backend) = facts.find_used(State::Throttled) {
         format!(
             "Add instances to {backend} or raise its own limits, because it responds with 503 or 429"
         )
-    } else if let Some(backend) = facts.find(State::Recovering) {
+    } else if let Some(backend) = facts.find_used(State::Recovering) {
         wait_for(backend)
     } else if facts.rates.shed > facts.rates.failed {
         "Add instances and raise `capacity_rps`, because demand exceeds the capacity".into()
-    } else if let Some(backend) = facts.find(State::Failing)
+    } else if let Some(backend) = facts.find_used(State::Failing)
         && facts.find(State::Up).is_some()
+        && !facts.is_write_region(backend)
     {
         format!("Check the logs of {backend}, and drain it if the other regions are healthy")
     } else {
@@ -100,7 +107,11 @@ fn against_slowness(facts: &Facts, slow: &[BackendName]) -> String {
 
 fn without_harm(facts: &Facts) -> String {
     if let Some(backend) = facts.find(State::Down) {
-        format!("Repair {backend}; its traffic then returns automatically")
+        if facts.is_idle_standby(backend) {
+            format!("Repair {backend}, because it could not take over now")
+        } else {
+            format!("Repair {backend}; its traffic then returns automatically")
+        }
     } else if let Some(backend) = facts.find(State::DownAtPops) {
         check_network(backend)
     } else if let Some(backend) = facts.find(State::TakenOut) {

@@ -7,16 +7,19 @@ use breaker_core::{
 };
 use fleet_config::model::Service;
 
-use super::causes::{Cause, Effect};
+use super::{
+    causes::{Cause, Effect},
+    writes::Writes,
+};
 use crate::{
     aggregation::{
         snapshots::{BackendSnapshot, services::ServiceSnapshot},
         statistics::SPAN,
         traffic::priorities::Outcomes,
     },
-    decisions::DecisionContext,
+    decisions::{DecisionContext, write_regions},
     reporting::priorities,
-    state::config,
+    state::config::{self, ActiveConfig},
     store::CallerView,
 };
 
@@ -47,6 +50,8 @@ pub(super) struct Facts {
     pub(super) causes: Vec<Cause>,
     /// The service further down a chain of calls that makes this one fail or wait.
     pub(super) culprit: Option<ServiceName>,
+    /// Where the writes go, if the service has a write region.
+    pub(super) writes: Option<Writes>,
 }
 
 #[derive(Debug)]
@@ -77,9 +82,20 @@ pub(super) enum State {
     Drill,
 }
 
+impl State {
+    /// Returns whether the backend cannot serve requests, whatever its endpoints and routes do.
+    pub(super) fn is_out(self) -> bool {
+        matches!(
+            self,
+            Self::Down | Self::DownUnprotected | Self::TakenOut | Self::Drill
+        )
+    }
+}
+
 impl Facts {
     pub(super) fn of(
         ctx: &dyn DecisionContext,
+        fleet: &ActiveConfig,
         name: &ServiceName,
         service: &Service,
         now: Timestamp,
@@ -116,6 +132,12 @@ impl Facts {
             last_change: config::last_change(ctx.config_locks(), name.as_str()),
             causes: Vec::new(),
             culprit: None,
+            writes: write_regions::status(ctx, fleet, name).map(|status| Writes {
+                status,
+                follow_role_check: service.role_check.is_some()
+                    && !service.moves_only_by_approval(),
+                has_idle_standbys: service.interchangeable.reads_follow_writes(),
+            }),
         }
     }
 
@@ -123,13 +145,10 @@ impl Facts {
     pub(super) fn with_causes(mut self, mut causes: Vec<Cause>) -> Self {
         causes.retain(|Cause { named, .. }| {
             let is_route = named.status == 0 && !named.method.is_empty();
-            let is_out = self.backends.iter().any(|one| {
-                one.name.as_str() == named.backend
-                    && matches!(
-                        one.state,
-                        State::Down | State::DownUnprotected | State::TakenOut | State::Drill
-                    )
-            });
+            let is_out = self
+                .backends
+                .iter()
+                .any(|one| one.name.as_str() == named.backend && one.state.is_out());
             !(is_out || (is_route && self.is_rejecting()))
         });
         self.causes = causes;
@@ -179,6 +198,28 @@ impl Facts {
     pub(super) fn find(&self, state: State) -> Option<&BackendName> {
         let found = self.backends.iter().find(|one| one.state == state);
         found.map(|one| &one.name)
+    }
+
+    /// Returns the first backend in `state` whose state can affect clients.
+    pub(super) fn find_used(&self, state: State) -> Option<&BackendName> {
+        let found = self.backends.iter().filter(|one| one.state == state);
+        found
+            .map(|one| &one.name)
+            .find(|name| !self.is_idle_standby(name))
+    }
+
+    pub(super) fn is_write_region(&self, name: &BackendName) -> bool {
+        self.writes
+            .as_ref()
+            .is_some_and(|writes| writes.go_to(name.region()))
+    }
+
+    /// Returns whether a backend would get no requests even if it were healthy.
+    pub(super) fn is_idle_standby(&self, name: &BackendName) -> bool {
+        self.writes
+            .as_ref()
+            .is_some_and(|writes| writes.has_idle_standbys)
+            && !self.is_write_region(name)
     }
 
     /// Returns whether a backend is down and no other backend can take its requests.

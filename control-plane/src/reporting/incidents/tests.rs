@@ -1,6 +1,7 @@
 //! Tests the life cycle, order and advice of incidents, in virtual time.
 
 mod causes;
+mod writes;
 
 use breaker_core::{BackendName, Timestamp};
 use rampmeter_api::{

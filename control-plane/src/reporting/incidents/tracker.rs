@@ -16,6 +16,7 @@ use super::{
     advice::advice,
     causes::{Cause, Effect, percent},
     facts::{Facts, State},
+    writes::{Fault, Kind},
 };
 use crate::{
     aggregation::statistics::SPAN,
@@ -30,6 +31,13 @@ const HOLD: Duration = Duration::from_secs(30);
 /// not an incident.
 const SLOW_EVALUATIONS: u8 = 3;
 
+/// A role check must go without a result for this long before it is reported, so that agents have
+/// time to connect and to start it.
+const UNCHECKED_FOR: Duration = Duration::from_secs(10);
+
+/// The highest severity within one kind of harm.
+const WORST: u32 = 99;
+
 /// The maximum number of causes that an incident lists.
 const CAUSES: usize = 5;
 
@@ -41,6 +49,7 @@ pub(super) struct Tracker {
     line: Option<String>,
     causes: Vec<Cause>,
     last_harm: Option<Timestamp>,
+    unchecked_since: Option<Timestamp>,
     pub(super) culprit: Option<ServiceName>,
     /// The backends that were slow within the last [`SPAN`].
     slow: BTreeMap<BackendName, Slowness>,
@@ -96,7 +105,16 @@ impl Tracker {
         self.culprit.clone_from(&facts.culprit);
         self.causes = facts.causes.iter().take(CAUSES).cloned().collect();
         let was_harmed = self.last_harm.is_some_and(|at| now.since(at) < HOLD);
-        let Some(harm) = harm(facts, !slow.is_empty(), was_harmed) else {
+        let harm = harm(facts, !slow.is_empty(), was_harmed);
+        // A missing role check must not hide a problem that clients have now.
+        let of_writes = self.fault_of_writes(facts, now);
+        let of_writes =
+            of_writes.filter(|fault| fault.kind != Kind::Unchecked || harm <= Some(Harm::Recent));
+        let harm = harm.max(of_writes.as_ref().map(|fault| match fault.kind {
+            Kind::Unchecked => Harm::None,
+            Kind::Waiting | Kind::Contested => Harm::Unserved,
+        }));
+        let Some(harm) = harm else {
             return;
         };
         // New harm starts a new incident, even if a backend has been down or drained for hours.
@@ -136,7 +154,20 @@ impl Tracker {
             Some(rates) => format!("{overall}; {} are served", served_shares(rates)),
             None => overall,
         });
-        self.line = line(incident, overall, &facts.causes, now);
+        self.line = match of_writes {
+            Some(fault) => Some(lead_with(incident, fault, facts, now)),
+            None => line(incident, overall, &facts.causes, now),
+        };
+    }
+
+    fn fault_of_writes(&mut self, facts: &Facts, now: Timestamp) -> Option<Fault> {
+        let since = self.unchecked_since.take().unwrap_or(now);
+        let fault = facts.writes.as_ref()?.fault(&facts.backends)?;
+        if fault.kind != Kind::Unchecked {
+            return Some(fault);
+        }
+        self.unchecked_since = Some(since);
+        (now.since(since) >= UNCHECKED_FOR).then_some(fault)
     }
 
     /// Records which backends are slow now, and returns those that are reported as slow.
@@ -179,7 +210,10 @@ fn harm(facts: &Facts, is_slow: bool, was_harmed: bool) -> Option<Harm> {
         ),
         (Harm::Slow, is_slow),
         (Harm::OverQuota, facts.is_notable(facts.rates.over_quota)),
-        (Harm::Moved, has(State::Down) && !needs_operator),
+        (
+            Harm::Moved,
+            facts.find_used(State::Down).is_some() && !needs_operator,
+        ),
         (Harm::Recent, was_harmed),
         (Harm::None, facts.is_abnormal() || needs_operator),
     ]
@@ -194,7 +228,7 @@ fn severity(harm: Harm, facts: &Facts) -> u32 {
     let uncounted: f64 = facts.causes.iter().map(|cause| cause.uncounted).sum();
     let lost = facts.rates.failed + facts.rates.refused + uncounted;
     let weight = lost * SPAN.as_secs_f64() * facts.share(lost).min(1.0);
-    100 * harm as u32 + (1.0 + weight).log2().min(99.0) as u32
+    100 * harm as u32 + (1.0 + weight).log2().min(f64::from(WORST - 1)) as u32
 }
 
 /// Describes what the service's clients get overall, or returns `None` if its worst cause says it all.
@@ -227,6 +261,32 @@ fn summary(harm: Harm, facts: &Facts, is_slow: bool) -> Option<String> {
         Harm::Moved => "other regions serve the clients".to_owned(),
         _ => "no clients are affected".to_owned(),
     })
+}
+
+/// Makes a fault of the service's writes the subject of its incident, and returns the incident's line
+/// in `rampctl status`.
+fn lead_with(incident: &mut Incident, fault: Fault, facts: &Facts, now: Timestamp) -> String {
+    let rates = &facts.rates;
+    let overall =
+        summary(Harm::Unserved, facts, false).filter(|_| rates.failed + rates.refused > 0.0);
+    incident.summary = match overall {
+        Some(overall) => format!("{}; {overall}", fault.summary),
+        None => fault.summary,
+    };
+    incident.advice = fault.advice;
+    let since = clock(time(incident.start_time), now);
+    let state = match fault.kind {
+        Kind::Unchecked => "served, but".to_owned(),
+        Kind::Waiting => format!("affected since {since}:"),
+        Kind::Contested => {
+            incident.severity = 100 * Harm::Unserved as u32 + WORST;
+            format!("at risk of losing data since {since}:")
+        }
+    };
+    format!(
+        "clients of {} are {state} {}. {}",
+        incident.service, incident.summary, incident.advice
+    )
 }
 
 /// Returns an incident's line in `rampctl status`. `overall` is the result of [`summary`].

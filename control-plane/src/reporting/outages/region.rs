@@ -209,7 +209,9 @@ fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, si
                     .is_some_and(|seen| !seen.is_down() && seen.figures.demand_milli > 0)
             })
         });
-    match planned.unwrap_or_default().fate() {
+    let planned = planned.unwrap_or_default();
+    match planned.fate() {
+        _ if planned.writes_wait => Fate::NeedsApproval,
         Fate::Nowhere if !is_served_elsewhere => Fate::Nowhere,
         fate @ (Fate::Shed | Fate::NeedsApproval | Fate::Stays) => fate,
         _ if sign == Sign::Failing

@@ -8,11 +8,11 @@ use breaker_core::{
     ByPriority, Plan, Priority, Timestamp,
     backpressure::Capacity,
     ids::RegionName,
-    moves::Interchangeable,
     plan::{PlanInput, plan, whole},
 };
 use rampmeter_api::v1::{self, Fate, Survival};
 
+use super::writes::Writes;
 use crate::decisions::concurrency_limits::measurement;
 
 /// A predicted change in traffic is ignored as a rounding error if it is smaller than this fraction
@@ -21,11 +21,12 @@ const NOTHING: f64 = 0.005;
 
 /// Predicts the effect of losing `region` by planning with and without it. `obstacle` is the
 /// reason, if any, why the service's traffic would not fail over. A `measured` capacity applies where
-/// none is configured.
+/// none is configured. If the region gets `writes`, the prediction is for the time after they have
+/// been moved.
 pub(super) fn predict(
     mut input: PlanInput,
     measured: &BTreeMap<&RegionName, Capacity>,
-    interchangeable: Interchangeable,
+    writes: Option<&Writes>,
     region: &str,
     obstacle: Option<Fate>,
 ) -> v1::Prediction {
@@ -38,18 +39,20 @@ pub(super) fn predict(
             sources.insert(name.to_string(), capacity);
         }
     }
-    let [with, without] = [1.0, 0.0].map(|admission| {
+    let before = writes.map(|writes| writes.regions.clone());
+    let after = writes.map(|writes| writes.moved_from(region, &input));
+    let [with, without] = [(1.0, before), (0.0, after)].map(|(admission, writes)| {
         input
             .regions
             .get_mut(region)
             .into_iter()
             .for_each(|lost| lost.admission = admission);
-        if interchangeable.moves_whole() {
-            whole::plan(&input, Timestamp::default())
-        } else {
-            plan(&input, None, Timestamp::default())
+        match writes {
+            Some(writes) => whole::plan(&input, &writes, Timestamp::default()),
+            None => plan(&input, None, Timestamp::default()),
         }
     });
+    let writes = writes.filter(|writes| writes.go_to(region));
     let wanted = input
         .origins
         .values()
@@ -77,7 +80,10 @@ pub(super) fn predict(
         }
     }
     let fate = match obstacle {
-        _ if affected.clone().next().is_none() => Fate::Unaffected,
+        _ if affected.clone().next().is_none() => match writes {
+            Some(_) => obstacle.unwrap_or(Fate::Moved),
+            None => Fate::Unaffected,
+        },
         _ if affected.all(|(order, _)| order.iter().all(|name| !without.regions[name].takes())) => {
             Fate::Nowhere
         }
@@ -95,6 +101,14 @@ pub(super) fn predict(
     prediction.demand_per_second = wanted.total();
     prediction.unserved = Some(unserved.into());
     prediction.summary = summary(&prediction, wanted, unserved);
+    if let Some(writes) = writes.filter(|_| !matches!(fate, Fate::Nowhere | Fate::Stays)) {
+        prediction.writes_wait = writes.wait();
+        prediction.summary = if prediction.destinations.is_empty() && fate == Fate::Moved {
+            writes.in_words()
+        } else {
+            format!("{}; {}", writes.in_words(), prediction.summary)
+        };
+    }
     prediction
 }
 
@@ -211,9 +225,17 @@ fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v
     for prediction in predictions.clone() {
         total.demand_per_second += prediction.demand_per_second;
         total.unserved_per_second += unserved(prediction);
+        total.services_with_waiting_writes += u32::from(prediction.writes_wait);
     }
     let fates = predictions.map(v1::Prediction::fate);
     let counts = in_words(fates.clone(), false);
+    let (yes, counts) = match total.services_with_waiting_writes {
+        0 => ("yes", counts),
+        some => (
+            "not at once",
+            format!("{counts}, but the writes of {some} would wait to be moved"),
+        ),
+    };
     let (survival, summary) = match fates.max() {
         None => (
             Survival::Unknown,
@@ -223,7 +245,7 @@ fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v
             Survival::Yes,
             "yes: no requests go to this region".to_owned(),
         ),
-        Some(Fate::Moved) => (Survival::Yes, format!("yes: {counts}")),
+        Some(Fate::Moved) => (Survival::Yes, format!("{yes}: {counts}")),
         Some(Fate::Unknown) => (Survival::Unknown, format!("unknown: {counts}")),
         Some(_) => (
             Survival::No,
@@ -294,9 +316,10 @@ fn rate(per_second: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{ids::RegionName, plan::RegionInput};
+    use breaker_core::{moves::Interchangeable, plan::RegionInput};
 
     use super::*;
+    use crate::reporting::what_if::writes::Mover;
 
     const WELL: RegionInput = RegionInput {
         capacity: None,
@@ -309,13 +332,7 @@ mod tests {
     /// Predicts the loss of `region` for a service with 10 CRITICAL and 30 LOW requests per second
     /// that prefer east.
     fn lose(region: &str, west: RegionInput, obstacle: Option<Fate>) -> v1::Prediction {
-        predict(
-            input(west),
-            &BTreeMap::new(),
-            Interchangeable::default(),
-            region,
-            obstacle,
-        )
+        predict(input(west), &BTreeMap::new(), None, region, obstacle)
     }
 
     fn input(west: RegionInput) -> PlanInput {
@@ -339,16 +356,8 @@ mod tests {
             configured: true,
             ..WELL
         };
-        let summaries = [WELL, configured].map(|west| {
-            predict(
-                input(west),
-                &measured,
-                Interchangeable::default(),
-                "east",
-                None,
-            )
-            .summary
-        });
+        let summaries = [WELL, configured]
+            .map(|west| predict(input(west), &measured, None, "east", None).summary);
         assert_eq!(
             summaries,
             [
@@ -402,6 +411,97 @@ mod tests {
                 (fate, summary)
             );
         }
+    }
+
+    /// Predicts the loss of `region` for a service whose POPs prefer east, and whose write region is
+    /// west.
+    fn lose_with_writes(
+        region: &str,
+        interchangeable: Interchangeable,
+        mover: Mover,
+    ) -> v1::Prediction {
+        let mut input = input(WELL);
+        for figures in input.regions.values_mut() {
+            (figures.capacity, figures.configured) = (Some(100.0), true);
+        }
+        let regions = whole::WriteRegions {
+            interchangeable,
+            of: input
+                .origins
+                .keys()
+                .map(|order| (order.clone(), 1))
+                .collect(),
+            share: 0.0,
+        };
+        predict(
+            input,
+            &BTreeMap::new(),
+            Some(&Writes { regions, mover }),
+            region,
+            None,
+        )
+    }
+
+    #[test]
+    fn it_says_what_the_writes_of_a_lost_region_wait_for() {
+        use Interchangeable::{ForRepeatable, Never, WhileDown};
+        let then = "east gets 40/s, capacity 100";
+        for (setting, mover, wait, summary) in [
+            (
+                WhileDown,
+                Mover::Operator,
+                true,
+                format!("writes get 503 until an operator moves them; {then}"),
+            ),
+            (
+                Never,
+                Mover::RoleCheck,
+                true,
+                format!(
+                    "reads and writes get 503 until another region passes the role check; {then}"
+                ),
+            ),
+            (
+                ForRepeatable,
+                Mover::Operator,
+                true,
+                "writes get 503 until an operator moves them".to_owned(),
+            ),
+            (
+                WhileDown,
+                Mover::Drain,
+                false,
+                format!("the drain moves the writes too; {then}"),
+            ),
+            (
+                WhileDown,
+                Mover::RoleCheckDuringDrain,
+                false,
+                format!("reads and writes stay until another region passes the role check; {then}"),
+            ),
+        ] {
+            let found = lose_with_writes("west", setting, mover);
+            assert_eq!(
+                (found.fate(), found.writes_wait, found.summary),
+                (Fate::Moved, wait, summary)
+            );
+        }
+    }
+
+    #[test]
+    fn waiting_writes_fail_no_prediction_and_a_standby_that_pops_prefer_is_no_loss() {
+        let both = ["east", "west"]
+            .map(|region| lose_with_writes(region, Interchangeable::WhileDown, Mover::Operator));
+        assert_eq!(
+            (both[0].fate(), both[0].writes_wait),
+            (Fate::Unaffected, false)
+        );
+        let total = total(both.iter());
+        assert_eq!(total.survival(), Survival::Yes);
+        assert_eq!(
+            total.summary,
+            "not at once: 1 service would move, but the writes of 1 would wait to be moved"
+        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ use self::{
 };
 use crate::{
     aggregation::{snapshots::BackendSnapshot, statistics::SPAN},
-    decisions::alternatives,
+    decisions::{alternatives, write_regions},
     reporting::ReportingContext,
     state::{StateContext, config::ActiveConfig},
     store::ServiceView,
@@ -64,9 +64,9 @@ impl Estimator {
         let now = ctx.clock().now();
         let of_service = ctx.snapshots().services.get(name.as_str());
         let figures = &of_service.unwrap_or_default().figures;
-        let samples = backends
-            .iter()
-            .map(|(backend, seen)| sample(ctx, fleet, (service, figures), (backend, seen), now));
+        let samples = backends.iter().map(|(backend, seen)| {
+            sample(ctx, fleet, (name, service, figures), (backend, seen), now)
+        });
         let samples = Vec::from_iter(samples);
         let mut second = Second::measure(figures.rates, &samples, now);
 
@@ -96,7 +96,7 @@ impl Estimator {
 fn sample(
     ctx: &dyn ReportingContext,
     fleet: &ActiveConfig,
-    (service, of_service): (&Service, &ServiceView),
+    (name, service, of_service): (&ServiceName, &Service, &ServiceView),
     (backend, seen): (&Backend, &BackendSnapshot),
     now: Timestamp,
 ) -> Sample {
@@ -107,9 +107,12 @@ fn sample(
     let origins = of_service.origins.iter();
     let preferred = origins
         .filter(|(order, _)| {
-            order
-                .first()
-                .is_some_and(|first| first.as_str() == backend.name.region())
+            let home = write_regions::of_order(ctx, name, service, order);
+            let home = home
+                .as_ref()
+                .filter(|_| service.interchangeable.reads_follow_writes());
+            home.or(order.first())
+                .is_some_and(|home| home.as_str() == backend.name.region())
         })
         .map(|(_, rates)| rates.total())
         .reduce(|a, b| a + b);

@@ -2,6 +2,7 @@
 
 import { draw, h } from './draw.js';
 import { call, fleet, link, now } from './live.js';
+import { isWriteRegion } from './parts.js';
 import { clock, regionOf, serviceOf } from './words.js';
 
 const NAME = 'rampmeter-name';
@@ -13,6 +14,19 @@ const elsewhere = (backend) => (fleet.services[serviceOf(backend)]?.service?.bac
   ? 'Other regions take over up to their capacity.'
   : `${serviceOf(backend)} has no other region, so all its requests will be rejected.`);
 
+/** Warns about a service's writes before a backend is taken out. `isMove` says whether that moves them. */
+const ofWrites = (backend, isMove) => {
+  if (!isWriteRegion(backend)) return '';
+  if (!isMove) return ' This is the write region, so the service’s writes will be rejected.';
+  return fleet.writeRegions[serviceOf(backend)].claims ? ' The writes follow only the role check.' : ' The writes will move too, so switch the database first.';
+};
+
+const regionsOf = (service) => fleet.services[service].service.backends.map(regionOf);
+
+/** The proposed write region, or else one that gets no writes now. */
+const nextWriteRegion = (service) => fleet.writeRegions[service]?.proposedRegion
+  ?? regionsOf(service).find((region) => !isWriteRegion(`${service}/${region}`)) ?? regionsOf(service)[0];
+
 const rollout = (verb, effect, isGrave) => ({
   title: ({ id }) => `${verb} rollout ${id}`, effect: () => effect,
   call: ({ id }) => [`${verb}Rollout`, { id }], service: 'RolloutService', button: verb, isGrave,
@@ -22,7 +36,7 @@ const rollout = (verb, effect, isGrave) => ({
 const CHANGES = {
   open: {
     title: ({ backend }) => `Force ${backend} open`,
-    effect: ({ backend }) => `Gateways will send no requests to ${backend}. ${elsewhere(backend)}`,
+    effect: ({ backend }) => `Gateways will send no requests to ${backend}.${ofWrites(backend) || ` ${elsewhere(backend)}`}`,
     call: override('FORCED_OPEN'), lasts: true, button: 'Force open', isGrave: true,
   },
   close: {
@@ -43,14 +57,15 @@ const CHANGES = {
   drain: {
     title: ({ backend }) => `Drain ${regionOf(backend)}`,
     effect: ({ backend }, { everything }) =>
-      `Traffic for ${everything ? 'all services' : serviceOf(backend)} will leave ${regionOf(backend)}. ${elsewhere(backend)}`,
+      `Traffic for ${everything ? 'all services' : serviceOf(backend)} will leave ${regionOf(backend)}. ${elsewhere(backend)}${ofWrites(backend, true)}`,
     call: ({ backend }, { everything }) => ['DrainRegion', { region: regionOf(backend), service: everything ? '' : serviceOf(backend) }],
     lasts: true, button: 'Drain', isGrave: true,
     more: ({ backend }, fields) => check('everything', `All services in ${regionOf(backend)}`, fields),
   },
   undrain: {
     title: ({ backend }) => `End the drain of ${backend}`,
-    effect: ({ backend }) => `${regionOf(backend)} will receive traffic for ${serviceOf(backend)} again.`,
+    effect: ({ backend }) => `${regionOf(backend)} will receive traffic for ${serviceOf(backend)} again.${
+      fleet.writeRegions[serviceOf(backend)] ? ' Writes that the drain moved will return.' : ''}`,
     call: ({ backend }) => ['ClearDrain', { region: regionOf(backend), service: serviceOf(backend) }], button: 'End the drain',
   },
   drainEndpoint: {
@@ -65,7 +80,7 @@ const CHANGES = {
   },
   drill: {
     title: ({ backend }) => `Rehearse a failure of ${backend}`,
-    effect: ({ backend }) => `Gateways will act as if ${backend} had failed, without affecting the backend itself. The drill is aborted if half of the clients’ requests fail.`,
+    effect: ({ backend }) => `Gateways will act as if ${backend} had failed, without affecting the backend itself. The drill is aborted if half of the clients’ requests fail.${ofWrites(backend)}`,
     call: ({ backend }, { fault = 'DEAD', lasting }) => ['StartDrill', {
       backend, fault: `DRILL_FAULT_${fault}`, duration: `${lasting}s`, ...(fault === 'DELAY' && { delay: '2s' }),
     }],
@@ -95,8 +110,22 @@ const CHANGES = {
   },
   approve: {
     title: ({ service }) => `Approve the failover plan for ${service}`,
-    effect: ({ plan }) => plan.summary,
+    effect: ({ service, plan }) => {
+      const region = fleet.writeRegions[service]?.proposedRegion;
+      return region ? `The writes of ${service} will move to ${region}, so promote its database first.` : plan.summary;
+    },
     call: ({ service, plan }) => ['ApprovePlan', { service, version: plan.version }], button: 'Approve',
+  },
+  moveWrites: {
+    title: ({ service }) => `Move the writes of ${service}`,
+    effect: ({ service }, { region }) => `Gateways will hold new writes, finish those in flight, and then send them to ${region}${
+      fleet.writeRegions[service]?.claims ? ' once it passes its role check. Switch the database within 30 seconds' : '. Its database must accept them'
+    }. The writes will not return by themselves.`,
+    defaults: ({ service }) => ({ region: nextWriteRegion(service), force: false }),
+    call: ({ service }, { region, force }) => ['MoveWriteRegion', { service, region, force }],
+    service: 'WriteRegionService', button: 'Move the writes', isGrave: true,
+    more: ({ service }, fields) => [choice('region', 'To', fields, regionsOf(service).map((region) => [region, region])),
+      check('force', 'Go on if some agents do not confirm')],
   },
 };
 
@@ -114,7 +143,7 @@ export function change(kind, target) {
   const times = CHANGES[kind].times ?? TIMES;
   asked = {
     kind, target, error: '', isBusy: false, isLast: false,
-    fields: { reason: '', lasting: times[1], actor: localStorage.getItem(NAME) ?? '' },
+    fields: { reason: '', lasting: times[1], actor: localStorage.getItem(NAME) ?? '', ...CHANGES[kind].defaults?.(target) },
   };
   draw(box, []);
   show();

@@ -2,7 +2,7 @@
 
 import { h } from './draw.js';
 import { fleet } from './live.js';
-import { isOf } from './parts.js';
+import { isOf, isWriteRegion } from './parts.js';
 import { byName, percent, rate, regionOf, serviceOf } from './words.js';
 
 /** POPs that are drawn, those with the most traffic. */
@@ -11,7 +11,7 @@ const DRAWN = 16;
 /** Sizes in the drawing's own units. */
 const [WIDTH, ROW, GAP, BAR, TEXT] = [420, 30, 30, 7, 92];
 
-/** Requests a second by POP and region. They spill where the POP prefers another region. */
+/** Requests a second by POP and region. They spill where the POP's home is another region, and this one gets no writes. */
 function all(owner) {
   const order = Object.fromEntries((fleet.all.pops ?? []).map((pop) => [pop.pop, pop.regionOrder ?? []]));
   const found = new Map();
@@ -19,7 +19,10 @@ function all(owner) {
     const region = regionOf(backend.name);
     for (const { pop, requestsPerSecond } of backend.popTraffic ?? []) {
       const has = (name) => fleet.backends[`${serviceOf(backend.name)}/${name}`];
-      const home = (order[pop] ?? []).find(has) ?? region;
+      const own = (order[pop] ?? []).filter(has);
+      const origin = fleet.services[serviceOf(backend.name)]?.plan?.origins?.find((one) => `${one.regionOrder}` === `${own}`);
+      const isSole = isWriteRegion(backend.name) && fleet.writeRegions[serviceOf(backend.name)].regions.length === 1;
+      const home = isSole ? region : own[origin?.home ?? 0] ?? region;
       const key = `${pop} ${region}`;
       const flow = found.get(key) ?? { key, pop, region, home: 0, spilled: 0 };
       flow[home === region ? 'home' : 'spilled'] += requestsPerSecond;
@@ -97,7 +100,7 @@ function drawing(found) {
       ribbons, [...pops.values()].map(end(from, from - 10, 'end')),
       [...regions.values()].map(end(to - BAR, to + 10, 'start'))),
     h('p', { class: spilled ? 'warn' : 'faint' }, spilled
-      ? `${percent(spilled / sum)} of traffic has failed over from its POP’s preferred region.`
-      : 'All traffic goes to its POP’s preferred region.'),
+      ? `${percent(spilled / sum)} of traffic has failed over from its preferred region.`
+      : 'All traffic goes to its preferred region.'),
   ];
 }

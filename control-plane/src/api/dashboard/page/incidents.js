@@ -4,9 +4,10 @@ import { change } from './change.js';
 import { h } from './draw.js';
 import { fleet, now } from './live.js';
 import {
-  avoided, backendsOf, badge, clients, condition, drillAt, isOf, isUnreachable, linksOf, mayChange, next, shape, standby, toBackend, toService, withCommands,
+  avoided, backendsOf, badge, clients, condition, drillAt, isOf, isUnreachable, isWriteRegion, linksOf, mayChange, next, shape, standby, toBackend, toService, withCommands,
 } from './parts.js';
 import { byName, count, drilled, percent, rate, regionOf, sentence, since } from './words.js';
+import { moveButton } from './writes.js';
 
 /** @typedef {Record<string, any>} Message */
 
@@ -125,11 +126,12 @@ function actions(service, backends) {
   }, `${text}…`);
   // Draining a whole region is the wrong remedy for one endpoint or route.
   const canMove = backends.length < backendsOf(service).length && !fleet.incidents[service]?.causes;
-  return [plan && button('approve', 'Approve'), backends.map((one) => {
+  const doWritesWait = /DOWN|NO_ROLE/.test(fleet.writeRegions[service]?.state ?? '');
+  return [doWritesWait ? moveButton(service, true) : plan && button('approve', 'Approve'), backends.map((one) => {
     const [{ name }, region] = [one, regionOf(one.name)];
     if (drillAt(name)) return button('stop', 'Stop the drill', name);
     if (one.override) return button('clear', `Clear the override of ${region}`, name);
     if (one.drain) return button('undrain', `End the drain of ${region}`, name);
-    return canMove && condition(one).rank === 2 && button('drain', `Drain ${region}`, name);
+    return canMove && !isWriteRegion(name) && condition(one).rank === 2 && button('drain', `Drain ${region}`, name);
   })];
 }

@@ -12,7 +12,7 @@ const SILENCE = 10000;
 const HIDDEN = 30000;
 
 /** What the feed sends by name. */
-const KINDS = ['services', 'backends', 'agents', 'refused', 'incidents', 'outages', 'regionOutages', 'hosts', 'endpointDrains', 'endpointCounts', 'standbys', 'rollouts', 'splits', 'owners', 'unrouted'];
+const KINDS = ['services', 'backends', 'agents', 'refused', 'incidents', 'outages', 'regionOutages', 'hosts', 'endpointDrains', 'endpointCounts', 'standbys', 'rollouts', 'splits', 'owners', 'unrouted', 'writeRegions'];
 
 /** The newest events that are kept. */
 const EVENTS = 5000;
@@ -20,7 +20,7 @@ const EVENTS = 5000;
 /** The fleet as of the last message. Its messages are the API's, by name. */
 export const fleet = {
   all: {}, services: {}, backends: {}, agents: {}, refused: {}, outages: {}, hosts: {}, endpointDrains: {}, events: [], links: [],
-  incidents: {}, regionOutages: {}, rollouts: {}, splits: {}, owners: {}, unrouted: {}, endpointCounts: {}, standbys: {},
+  incidents: {}, regionOutages: {}, rollouts: {}, splits: {}, owners: {}, unrouted: {}, endpointCounts: {}, standbys: {}, writeRegions: {},
 };
 
 /** How this page stands to the control plane. */

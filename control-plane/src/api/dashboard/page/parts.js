@@ -30,6 +30,9 @@ export const isLately = (agent) => parseFloat(agent.lastHeard ?? '0') < 3600;
 
 export const isUnreachable = (name) => fleet.standbys[name]?.reachability === 'REACHABILITY_UNREACHABLE';
 
+/** Returns whether a backend gets writes that no other region may serve. */
+export const isWriteRegion = (name) => Boolean(fleet.writeRegions[serviceOf(name)]?.regions?.includes(regionOf(name)));
+
 /** Says what is known about an idle backend. Returns undefined for a backend with traffic. */
 export function standby(name) {
   const one = fleet.standbys[name];

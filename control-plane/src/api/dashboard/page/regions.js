@@ -53,10 +53,14 @@ function marked(verdict, text) {
   return h('span', { class: 'marked' }, shape(form, tone), h('span', {}, text));
 }
 
+/** Marks a prediction or a total. Writes that wait make a good one amber. @param {Message} one */
+const predicted = ({ survival, fate, summary, writesWait, servicesWithWaitingWrites }) => marked(
+  writesWait || servicesWithWaitingWrites ? (survival ?? fate).replace(/YES|MOVED|UNAFFECTED/, 'UNKNOWN') : survival ?? fate, summary);
+
 /** @param {Message} region */
 const row = ({ name, loss, outage }) => ({
   key: name,
-  cells: [h('a', { href: `#/regions/${name}` }, name), loss && marked(loss.survival, loss.summary),
+  cells: [h('a', { href: `#/regions/${name}` }, name), loss && predicted(loss),
     outage ? h('a', { href: `#/outages/${outage.id}` }, outage.summary) : 'none'],
 });
 
@@ -78,10 +82,10 @@ function down({ region, summary, headline, details, services }) {
  */
 const lost = (region, { now, peak, services }) => panel(`Would all requests be served without ${region}?`,
   table(`Without ${region}`, ['Service', 'Now', 'At the last day’s peak'], [
-    { key: '', tone: 'chosen', cells: ['All', marked(now.survival, now.summary), marked(peak.survival, peak.summary)] },
+    { key: '', tone: 'chosen', cells: ['All', predicted(now), predicted(peak)] },
     ...services.map((/** @type {Message} */ one) => ({
       key: one.service,
-      cells: [h('a', { href: toBackend(`${one.service}/${region}`) }, one.service), marked(one.now.fate, one.now.summary), marked(one.peak.fate, one.peak.summary)],
+      cells: [h('a', { href: toBackend(`${one.service}/${region}`) }, one.service), predicted(one.now), predicted(one.peak)],
     })),
   ]));
 

@@ -6,6 +6,7 @@ import { STATISTICS, listing, statistics } from './listing.js';
 import { call, fleet, link } from './live.js';
 import { avoided, backendsOf, badge, clients, links, standby, table, toBackend } from './parts.js';
 import { count } from './words.js';
+import { writesPanel } from './writes.js';
 
 /** The time before a failed call is repeated, in milliseconds. */
 const RETRY = 3000;
@@ -33,6 +34,7 @@ export function servicePage(redraw, [service = '']) {
       h('a', { href: `#/events?q=${service}` }, 'Events'), links({ service })),
     needsAttention(service) && card(service),
     error && h('p', { key: 'error', class: 'error', role: 'alert' }, error),
+    writesPanel(service),
     panel('Backends', table('Backends', ['Backend', 'State', 'Endpoints'], backendsOf(service).map((one) => (
       { key: one.name, cells: [h('a', { href: toBackend(one.name) }, one.name), [badge(one), ' ', standby(one.name)], endpoints(one.name)] })))),
     // Wait for the settings, because each route's row includes its own.

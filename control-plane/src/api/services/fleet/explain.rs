@@ -131,13 +131,7 @@ pub(super) async fn explain(
         text.push_str(&format!(" The backend has a bulkhead: {cap}."));
     }
     text.push_str(&diverted);
-    text.push_str(&kept_writes::sentence(
-        plane,
-        fleet,
-        name,
-        (breaker, policy),
-        is_slow,
-    ));
+    text.push_str(&kept_writes::sentence(plane, fleet, name, is_slow));
     if let Some(seen) = &seen {
         // Describe the backend's throttle, unless it was set because the backend is slow and the
         // text already describes a concurrency limit. Such a throttle only imitates that limit for

@@ -1,51 +1,58 @@
-//! Explains why requests stay with a slow or full backend although another region has room.
+//! Explains what being a service's write region means for a backend's requests.
 
-use breaker_core::{BackendName, Breaker, BreakerPolicy, Mode, breaker::StateName};
-use rampmeter_api::v1::DiversionReason;
+use breaker_core::{
+    BackendName,
+    moves::{Interchangeable, Usable},
+};
+use rampmeter_api::v1::{DiversionReason, WriteState};
 
 use crate::{
     aggregation::AggregationContext,
-    decisions::alternatives,
+    decisions::write_regions,
     plane::Plane,
     state::{StateContext, config::ActiveConfig},
 };
 
-/// Returns a sentence with a leading space, or an empty string if `failover.interchangeable` keeps no
-/// request from a better region.
+/// Returns sentences with a leading space, or an empty string if the backend is not a write region.
 pub(super) fn sentence(
     plane: &Plane,
     fleet: &ActiveConfig,
     name: &BackendName,
-    (breaker, policy): (&Breaker, &BreakerPolicy),
     is_slow: bool,
 ) -> String {
-    let others = alternatives::of(plane, fleet, name, breaker);
-    let has_room = others.has_standby && others.absorbed.max(others.overflow) > 0.0;
-    let is_in_use =
-        breaker.mode(policy) == Mode::Enforce && breaker.fleet.state() == StateName::Closed;
-    let setting = others.interchangeable.filter(|one| one.keeps_writes());
-    let Some(setting) = setting.filter(|_| has_room && is_in_use) else {
+    let Some((service_name, service)) = fleet.file.services.get_key_value(name.service()) else {
         return String::new();
     };
-    let harm = if is_holding_back(plane, name) {
-        "wait or are rejected"
+    let status = write_regions::status(plane, fleet, service_name);
+    let Some(status) =
+        status.filter(|status| status.regions.iter().any(|own| own == name.region()))
+    else {
+        return String::new();
+    };
+    let setting = service.interchangeable_unasked();
+    if status.state() != WriteState::Serving {
+        format!(" {}", status.summary)
+    } else if is_holding_back(plane, name) {
+        kept(setting, "wait or are rejected")
     } else if is_slow {
-        "stay with the slow backend"
+        kept(setting, "stay with the slow backend")
     } else {
-        return String::new();
-    };
-    if setting.moves_whole() {
-        format!(
-            " Requests {harm} although another region has room, because failover.interchangeable \
-             is false."
-        )
-    } else {
-        format!(
-            " Writes {harm} although another region has room, because only reads leave a region \
-             that still serves. If any region can serve any request, set failover.interchangeable: \
-             true."
-        )
+        " This is the service's write region.".to_owned()
     }
+}
+
+/// Says which requests suffer `harm` instead of going to another region, and why.
+fn kept(setting: Interchangeable, harm: &str) -> String {
+    let (requests, rule) = match [false, true].map(|is_down| setting.usable_regions(true, is_down))
+    {
+        [Usable::All, _] => ("Writes", "only reads may leave it"),
+        [_, Usable::All] => ("Requests", "reads leave it only while it is down"),
+        _ => ("Requests", "no request may leave it"),
+    };
+    format!(
+        " {requests} {harm}, because this is the write region and {rule}. If any region can serve \
+         any request, set failover.interchangeable: true."
+    )
 }
 
 /// Returns whether the learned limit or a throttle makes requests wait, or has just rejected some.
@@ -59,4 +66,21 @@ fn is_holding_back(plane: &Plane, name: &BackendName) -> bool {
             )
     });
     is_rejecting || plane.snapshots().queue(name).held >= 1.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_setting_has_its_own_reason() {
+        for (setting, start, rule) in [
+            (Interchangeable::ForRepeatable, " Writes", "only reads may"),
+            (Interchangeable::WhileDown, " Requests", "while it is down"),
+            (Interchangeable::Never, " Requests", "no request may"),
+        ] {
+            let text = kept(setting, "wait");
+            assert!(text.starts_with(start) && text.contains(rule), "{text}");
+        }
+    }
 }

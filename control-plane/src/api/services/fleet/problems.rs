@@ -3,15 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{explain, incident::rejections_matter};
-use rampmeter_api::v1;
+use breaker_core::{explain, ids::ServiceName, incident::rejections_matter};
+use rampmeter_api::v1::{self, WriteState};
 
 use super::render;
 use crate::{
     aggregation::AggregationContext,
     api::notices,
     auth::{AuthContext, durability},
-    decisions::{DecisionContext, config_changes::required_features, rollouts, splits},
+    decisions::{
+        DecisionContext, config_changes::required_features, rollouts, splits, write_regions,
+    },
     plane::Plane,
     recovery::RecoveryContext,
     reporting::{
@@ -207,7 +209,15 @@ fn foreign(plane: &Plane) -> Vec<String> {
 
 fn waiting(plane: &Plane) -> Vec<String> {
     let services = plane.snapshots().services.all().into_iter();
-    let waiting = services.filter(|(_, seen)| seen.steering.proposed.is_some());
+    // The incident of a service whose writes wait already gives the command that moves them.
+    let has_incident = |name: &ServiceName| {
+        let status = plane
+            .config()
+            .and_then(|fleet| write_regions::status(plane, &fleet, name));
+        status.is_some_and(|status| matches!(status.state(), WriteState::Down | WriteState::NoRole))
+    };
+    let waiting =
+        services.filter(|(name, seen)| seen.steering.proposed.is_some() && !has_incident(name));
     let waiting = waiting.map(|(name, _)| {
         format!("a failover plan for {name} is waiting for approval: `rampctl plan {name}`")
     });

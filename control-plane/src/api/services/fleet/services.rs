@@ -15,7 +15,9 @@ use rampmeter_api::{
 use super::{diversions, render};
 use crate::{
     aggregation::{AggregationContext, snapshots::services},
-    decisions::{DecisionContext, drills, quotas, shared_resources::LoadLimit, splits},
+    decisions::{
+        DecisionContext, drills, quotas, shared_resources::LoadLimit, splits, write_regions,
+    },
     plane::Plane,
     state::{StateContext, config::ActiveConfig, peers::roster},
 };
@@ -57,6 +59,11 @@ pub(super) fn service(
         &diverted,
         plane.clock().now(),
     );
+    // The plan's summary describes only the reads if the writes are not served, so they come first.
+    let summary = match write_regions::status(plane, fleet, name) {
+        Some(writes) => format!("{} {summary}", writes.summary),
+        None => summary,
+    };
     let of_backends = configured
         .backends
         .values()
@@ -175,10 +182,7 @@ fn summary(
 ) -> String {
     let mut text = match in_force {
         Some(plan) => format!("{}.", plan.summary),
-        None => format!(
-            "{name} has no failover plan yet, so each POP tries the regions in its configured \
-             order."
-        ),
+        None => format!("{name} has no failover plan yet, so each POP uses its home region."),
     };
     text.push_str(diverted);
     for (region, drain) in &steering.drains {

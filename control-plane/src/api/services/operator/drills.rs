@@ -14,7 +14,10 @@ use fleet_config::Kind;
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Request, Status};
 
-use super::{fields, standing::StoredService};
+use super::{
+    fields,
+    standing::{StoredService, may_reject_writes},
+};
 use crate::{
     aggregation::AggregationContext,
     api::lookup,
@@ -55,7 +58,7 @@ pub(super) async fn start(
     let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     let asked = CheckedDrill::read(&fleet, &request)?;
     from.check_owns(plane, asked.backend.as_str())?;
-    let caller = fields::caller(&request.actor, &request.reason, from)?;
+    let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let (service, settings) = service(&fleet, &asked.backend)?;
     let agents = plane.peers().agents();
     if !agents.is_empty()
@@ -75,6 +78,13 @@ pub(super) async fn start(
         let standing = StoredService::of_service(plane, &fleet, service).await?;
         let now = plane.clock().now();
         standing.may_drill(asked.backend.region(), now)?;
+        caller.broke_glass = may_reject_writes(
+            plane,
+            &fleet,
+            &asked.backend,
+            "a drill there",
+            request.break_glass,
+        )?;
         let drill = Drill {
             id: events::id(now.as_millis()),
             backend: asked.backend.clone(),

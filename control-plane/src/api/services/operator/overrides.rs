@@ -7,7 +7,10 @@ use breaker_core::{
 use rampmeter_api::{convert::words, v1};
 use tonic::{Request, Status};
 
-use super::{fields, standing::StoredService};
+use super::{
+    fields,
+    standing::{StoredService, may_reject_writes},
+};
 use crate::{
     aggregation::AggregationContext,
     api::lookup,
@@ -43,7 +46,8 @@ pub(super) async fn set(
     match mode {
         Mode::ForcedOpen => {
             let doing = "forcing it open";
-            caller.broke_glass = standing.may_lose(region, doing, request.break_glass, now)?;
+            caller.broke_glass = standing.may_lose(region, doing, request.break_glass, now)?
+                || may_reject_writes(plane, &fleet, &name, doing, request.break_glass)?;
         }
         Mode::ForcedClosed => standing.may_force_closed(region, now)?,
         Mode::Enforce | Mode::Shadow | Mode::Disabled => {}

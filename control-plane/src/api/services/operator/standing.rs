@@ -15,6 +15,7 @@ use crate::{
     decisions::{
         DecisionContext,
         commit::{BackendRecord, ServiceRecord},
+        write_regions,
     },
     grpc_errors,
     plane::Plane,
@@ -25,6 +26,29 @@ use crate::{
 /// The maximum number of services whose state is read in one store call, so that the call does not
 /// time out.
 const CHUNK: usize = 100;
+
+/// Rejects a change that takes a write region out of traffic without moving its writes, unless the
+/// operator overrides this check with `break_glass`. Returns whether `break_glass` was needed. `doing`
+/// describes the change in the error message, such as "forcing it open".
+pub(super) fn may_reject_writes(
+    plane: &Plane,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+    doing: &str,
+    break_glass: bool,
+) -> Result<bool, Status> {
+    let is_write_region = write_regions::is_write_region(plane, fleet, name);
+    if !is_write_region || break_glass {
+        return Ok(is_write_region);
+    }
+    let (service, region) = (name.service(), name.region());
+    let message = format!(
+        "{region} is the write region of {service}: {doing} rejects the service's writes. Move them \
+         first with `rampctl primary`, or set failover.interchangeable: true if any region can \
+         serve any request. To do it anyway, set break_glass (rampctl: --break-glass)"
+    );
+    Err(grpc_errors::precondition("WRITE_REGION", message))
+}
 
 /// One service's failover plan, drains, drill and breakers, freshly read from the store so that an
 /// operator's change can be checked for safety.

@@ -11,8 +11,8 @@
 //! | is partly restricted, and loses clients | those that went unserved |
 //! | gets more than its configured capacity | those above the capacity |
 //!
-//! The first row that applies is used. Ejections, retries and `limits` make no difference, because
-//! they apply in SHADOW mode too.
+//! The first row that applies is used. Ejections and `limits` make no difference, because they apply
+//! in SHADOW mode too. Retries are not estimated.
 
 use rampmeter_api::v1::ShadowCause;
 

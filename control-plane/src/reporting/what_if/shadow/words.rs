@@ -82,8 +82,8 @@ pub(super) fn describe(report: &mut v1::GetShadowReportResponse, saved_earlier: 
             )
         }),
         (unserved(Some(all)) > 0.0).then(|| {
-            "Ejections and retries already apply in SHADOW mode, so they add nothing. Moving a \
-             single failing route to another region is not estimated."
+            "Ejections already apply in SHADOW mode, so they add nothing. Retries, and moving a \
+             single failing route to another region, are not estimated."
                 .to_owned()
         }),
         (saved_earlier > 0.0).then(|| {
