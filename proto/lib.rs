@@ -21,6 +21,7 @@ mod fold;
 #[cfg(feature = "json")]
 pub mod json;
 mod released;
+mod write_region;
 
 pub use agent_message::{AgentMessage, PlaneMessage};
 pub use fold::fold;

@@ -85,6 +85,9 @@ pub struct BreakerPolicy {
     pub when_alone: Alone,
     /// Whether this is the variant of the policy that applies while no other region can serve.
     pub is_alone: bool,
+    /// Whether another region could take over if an operator or a role check agreed. The breaker's
+    /// opening is what asks for that.
+    pub has_waiting_standby: bool,
 }
 
 /// Additional breaker settings beyond the [`BreakerPolicy`]. The flags record which values the
@@ -213,6 +216,7 @@ impl Default for BreakerPolicy {
             trial_timeout: Duration::from_secs(31),
             when_alone: Alone::default(),
             is_alone: false,
+            has_waiting_standby: false,
         }
     }
 }

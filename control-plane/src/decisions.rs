@@ -25,6 +25,7 @@ pub(crate) mod rollouts;
 pub(crate) mod shared_resources;
 pub(crate) mod splits;
 pub(crate) mod standbys;
+pub(crate) mod write_regions;
 
 use tokio::sync::watch;
 
@@ -32,7 +33,7 @@ use self::{
     autoscaling::needed::EndpointsNeeded, candidate::Candidates,
     concurrency_limits::ConcurrencyLimits, ejections::FleetEjections,
     published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
-    shared_resources::SharedResources, standbys::Standbys,
+    shared_resources::SharedResources, standbys::Standbys, write_regions::WriteRegions,
 };
 use crate::{aggregation::AggregationContext, store::FileStanding};
 
@@ -50,6 +51,8 @@ pub(crate) trait DecisionContext: AggregationContext {
     fn moved_kinds(&self) -> &kinds::MovedKinds;
     /// The idle backends, and the results of connection checks.
     fn standbys(&self) -> &Standbys;
+    /// The switches of write regions, and the results of role checks.
+    fn write_regions(&self) -> &WriteRegions;
     /// The agents' use of the resources that the whole fleet shares.
     fn shared_resources(&self) -> &SharedResources;
     /// The demand on each quota.

@@ -271,6 +271,7 @@ pub(crate) fn deciding_tasks(
         concurrency_limits::run(plane.clone()).boxed(),
         ejections::run(plane.clone()).boxed(),
         standbys::run(plane.clone()).boxed(),
+        crate::decisions::write_regions::run(plane.clone()).boxed(),
     ]
 }
 

@@ -133,8 +133,6 @@ pub(crate) struct Retries {
     pub(crate) configured: bool,
     /// The number of times that a request is resent after its connection has broken.
     pub(crate) after_breaks: u32,
-    /// Whether the service has more than one region.
-    pub(crate) regions: bool,
     /// The retries of all cores.
     of_agent: Arc<Mutex<Budget>>,
     /// The retry budget, which limits retries to a share of the recent requests. It is allocated
@@ -334,7 +332,6 @@ fn retries(
     snapshot: &Snapshot,
     before: Option<&Table>,
 ) -> Option<Rc<Retries>> {
-    let regions = service.backends.len() > 1;
     let settings = match &service.retry {
         Some(retry) if retry.max_retries > 0 => retry.clone(),
         Some(_) => return None,
@@ -358,7 +355,6 @@ fn retries(
         },
         settings,
         configured: service.retry.is_some(),
-        regions,
         of_agent: of_agent.unwrap_or_default(),
         budget: RefCell::new(budget),
     }))

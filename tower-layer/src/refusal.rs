@@ -71,9 +71,10 @@ impl Refusal {
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal) => {
                 let reason = match refusal.reason {
-                    RejectionReason::Open | RejectionReason::HalfOpen | RejectionReason::Local => {
-                        Reason::Open
-                    }
+                    RejectionReason::Open
+                    | RejectionReason::HalfOpen
+                    | RejectionReason::Local
+                    | RejectionReason::WriteRegion => Reason::Open,
                     RejectionReason::Ramp => Reason::Ramp,
                     RejectionReason::Throttle => Reason::Throttle,
                     RejectionReason::Limit | RejectionReason::QueueTimeout => Reason::Limit,

@@ -144,7 +144,9 @@ impl Counts {
             RejectionReason::Open | RejectionReason::HalfOpen => &mut refused.open,
             RejectionReason::Ramp => &mut refused.ramp,
             RejectionReason::Local => &mut refused.local,
-            RejectionReason::Limit | RejectionReason::QueueTimeout => &mut refused.limit,
+            RejectionReason::Limit
+            | RejectionReason::QueueTimeout
+            | RejectionReason::WriteRegion => &mut refused.limit,
             RejectionReason::Override => &mut refused.r#override,
             RejectionReason::Throttle => &mut refused.throttle,
         } += 1;

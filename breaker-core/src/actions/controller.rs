@@ -45,7 +45,6 @@ use crate::{
     breaker::Breaker,
     diagnosis::warmup::Warmup,
     evidence::{Baseline, Evidence},
-    moves::Interchangeable,
     policy::BreakerPolicy,
     queue::{Limiter, QueueMonitor, QueueState},
     time::Timestamp,
@@ -85,10 +84,6 @@ pub struct Controller {
     must_stay_if_slow: bool,
     /// The failure rate that opens the breaker while another region can serve.
     configured_failure_rate: f64,
-    /// The service's `failover.interchangeable`, or `None` if it has only one region.
-    interchangeable: Option<Interchangeable>,
-    /// Whether another region responds and may take some of the requests.
-    has_standby: bool,
     slowdown: slowdown::Slowdown,
     stall: stall::Stall,
     pub(super) warmup: Warmup,
@@ -129,12 +124,6 @@ impl Controller {
         policy: &'a BreakerPolicy,
     ) -> Evaluation<'a> {
         Evaluation::new(self, observed, policy)
-    }
-
-    /// Returns whether a slow response counts as a success for the breaker.
-    fn keeps_writes(&self) -> bool {
-        self.interchangeable
-            .is_some_and(Interchangeable::keeps_writes)
     }
 
     /// Updates the backend's normal failure rates from the request outcomes of one second. Does

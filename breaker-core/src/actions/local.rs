@@ -18,7 +18,6 @@ use crate::{
     evidence::{Baseline, Rule, TripReason},
     health::FAULT_SCORE,
     ids::{AgentId, PopId},
-    moves::Interchangeable,
     outliers::{OutlierCandidate, blame},
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
@@ -120,8 +119,8 @@ pub struct LocalBreaker {
     was_alone: bool,
     /// Whether another region could take some of the backend's requests, however few.
     has_standby: bool,
-    /// The service's `failover.interchangeable`, or `None` if it has only one region.
-    interchangeable: Option<Interchangeable>,
+    /// What the other regions could do, if the backend is a write region.
+    as_write_region: Option<Alternatives>,
     /// Calls before this time do not count towards [`is_slow`](Self::is_slow).
     slow_calls_since: Timestamp,
     /// Whether this breaker is probably open for an outdated reason. It opened while the control
@@ -146,7 +145,7 @@ impl LocalBreaker {
             configured: policy,
             was_alone: false,
             has_standby: false,
-            interchangeable: None,
+            as_write_region: None,
             slow_calls_since: Timestamp::default(),
             outdated: false,
             wake_at: None,
@@ -189,9 +188,9 @@ impl LocalBreaker {
 
     /// Sets what the service's other regions could do for the backend. Call this before each
     /// evaluation.
-    pub const fn set_alternatives(&mut self, others: &Alternatives) {
+    pub fn set_alternatives(&mut self, others: &Alternatives) {
         self.set_has_standby(others.has_standby);
-        self.interchangeable = others.interchangeable;
+        self.as_write_region = others.write_region.map(|_| *others);
     }
 
     /// Records request outcomes observed at `now`.
@@ -207,7 +206,7 @@ impl LocalBreaker {
         let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
         if !untouched {
             *self = Self {
-                interchangeable: self.interchangeable,
+                as_write_region: self.as_write_region,
                 ..Self::new(self.configured.clone(), now)
             };
         }
@@ -326,7 +325,9 @@ impl LocalBreaker {
             is_starting: self.controller.warmup.is_starting(),
             now,
         };
-        let opening = Opening::for_slowness(signs.condition(), !self.was_alone);
+        let has_faster_region =
+            (self.as_write_region).map_or(!self.was_alone, |others| others.replace_if_slow);
+        let opening = Opening::for_slowness(signs.condition(), has_faster_region);
         if opening.is_overruled(&mut Overruled::default()) {
             return is_avoided.then_some(false);
         }
@@ -337,15 +338,14 @@ impl LocalBreaker {
 
     /// Returns the rule for slow calls, unless they open the breaker instead.
     fn slow_rule(&self) -> Option<Rule> {
-        let keeps_writes = self
-            .interchangeable
-            .is_some_and(Interchangeable::keeps_writes);
         let rule = Rule::new(
             TripReason::SlowCallRate,
             &self.configured,
             Baseline::default(),
         );
-        rule.filter(|_| self.configured.slow_call_duration.is_none() || keeps_writes)
+        rule.filter(|_| {
+            self.configured.slow_call_duration.is_none() || self.as_write_region.is_some()
+        })
     }
 
     /// Returns when the slow calls began, if they have lasted. Only the policy's `window` counts, because
@@ -366,16 +366,13 @@ impl LocalBreaker {
     /// Returns the `slow_call_duration` and `slow_call_factor` by which the breaker may open.
     ///
     /// A learned threshold normally only makes the agent [prefer other regions](Self::is_slow),
-    /// because the agent itself may be what is slow. That moves no writes, so an agent without a
-    /// control plane must open its own breaker if the backend stops serving.
+    /// because the agent itself may be what is slow. A write region cannot be avoided, so an
+    /// agent without a control plane must open its own breaker if that region stops responding.
     fn slow_calls(&self, situation: &Situation<'_>) -> (Option<Duration>, f64) {
-        let moves_only_reads = self
-            .interchangeable
-            .is_some_and(Interchangeable::moves_only_reads);
         let policy = &self.policy;
         if situation.is_slow_for_fleet {
             (None, 0.0)
-        } else if moves_only_reads && !situation.metered {
+        } else if self.as_write_region.is_some() && !situation.metered {
             (policy.slow_call_duration, policy.slow_call_factor)
         } else {
             (policy.slow_call_duration, 0.0)
@@ -407,7 +404,8 @@ impl LocalBreaker {
         self.outdated &= !self.circuit().is_steady();
         let others = Alternatives {
             has_standby: self.has_standby && !self.outdated,
-            interchangeable: self.interchangeable,
+            has_waiting_standby: (self.as_write_region).is_some_and(|o| o.has_waiting_standby),
+            write_region: self.as_write_region.and_then(|others| others.write_region),
             replace_if_slow: !situation.alone,
             ..Alternatives::assumed(situation.alone || self.outdated)
         };

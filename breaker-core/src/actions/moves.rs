@@ -1,67 +1,58 @@
-//! Decides whether a request may leave its region.
+//! Says which regions a request may use.
 //!
-//! A standby may lag or have its own state, so a write that lands there can be lost. A write
-//! therefore leaves only a region that does not serve it, whereas a read also leaves a slow or full
-//! one. Agents ask [`Interchangeable::allows`] before every move that the failover plan does not
-//! prescribe. The plan moves reads and writes alike, so a breaker must not open for a region that is
-//! merely slow if the service [keeps its writes](Interchangeable::keeps_writes).
+//! That depends on how a service's regions share their data, which no measurement shows, so the
+//! service declares it. Plans, retries, trials and every other move choose only among the regions
+//! that [`Interchangeable::usable_regions`] returns.
 
 /// Says for which requests a service's regions can stand in for each other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Interchangeable {
-    /// Writes move together with reads.
+    /// Every region can serve every request, so the service has no write region.
     Always,
-    /// Reads leave a region that is slow, full or down. Writes leave only a region that does not
-    /// serve them.
-    #[default]
+    /// Every region can serve reads and repeatable requests.
     ForRepeatable,
-    /// Reads leave the write region only while it is down.
+    /// Other regions serve reads only while the write region is down.
+    #[default]
     WhileDown,
-    /// Only the failover plan moves traffic, and it never divides a POP's traffic among regions.
+    /// Only the write region serves requests.
     Never,
 }
 
-/// What a reason to move a request says about its region.
+/// The regions that a request may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Grounds {
-    /// The region is slow, is full or has had some errors, but may still serve the request.
-    Suspicion,
-    /// The region does not serve the request, or an operator has asked for the move.
-    Proof,
+pub enum Usable {
+    /// Every region of the request's POP.
+    All,
+    /// Only the write region.
+    WriteRegion,
 }
 
 impl Interchangeable {
-    /// Returns whether an agent may send a request to another region than the planned one.
-    pub const fn allows(self, grounds: Grounds, is_read: bool) -> bool {
+    /// Returns the regions that a request may use.
+    pub const fn usable_regions(self, is_read: bool, is_write_region_down: bool) -> Usable {
         match self {
-            Self::Always => true,
-            Self::ForRepeatable | Self::WhileDown => is_read || matches!(grounds, Grounds::Proof),
-            Self::Never => false,
+            Self::Always => Usable::All,
+            Self::ForRepeatable if is_read => Usable::All,
+            Self::WhileDown if is_read && is_write_region_down => Usable::All,
+            Self::ForRepeatable | Self::WhileDown | Self::Never => Usable::WriteRegion,
         }
     }
 
-    /// Returns whether writes stay in a region for as long as it serves them.
-    pub const fn keeps_writes(self) -> bool {
-        !matches!(self, Self::Always)
+    /// Returns whether reads go to the write region for as long as that is up.
+    pub const fn reads_follow_writes(self) -> bool {
+        matches!(self.usable_regions(true, false), Usable::WriteRegion)
     }
 
-    /// Returns whether a slow or full region loses its reads, but keeps its writes.
-    pub const fn moves_only_reads(self) -> bool {
-        matches!(self, Self::ForRepeatable)
-    }
-
-    /// Returns whether the service's traffic moves only as a whole.
-    pub const fn moves_whole(self) -> bool {
-        matches!(self, Self::Never)
+    /// Returns whether a write region that fails its health checks counts as down. Checks that fail
+    /// in every region may be wrong, so only the strictest setting believes those.
+    pub const fn is_down_if_unhealthy(self, is_another_healthy: bool) -> bool {
+        is_another_healthy || matches!(self, Self::Never)
     }
 }
 
-/// A throttle of a region that keeps its writes. Reads leave first, which frees their part of the
+/// A throttle of a write region whose reads may leave. Reads leave first, which frees their part of the
 /// admitted share for writes. What fits in no region is still rejected by priority.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct ReadsFirst {
     /// The share of the writes that the region admits.
     pub writes: f64,

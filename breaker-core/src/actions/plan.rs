@@ -174,8 +174,7 @@ pub fn plan(input: &PlanInput, previous: Option<&Plan>, now: Timestamp) -> Plan 
     let bounds = Bounds {
         held: previous,
         back: previous,
-        at_once: None,
-        within: None,
+        ..Bounds::default()
     };
     work_out(input, bounds, now).plan
 }
@@ -270,9 +269,9 @@ impl Plan {
         }
     }
 
-    /// Returns whether all traffic goes to its first-choice region.
+    /// Returns whether all traffic goes to its home region.
     pub fn all_home(&self) -> bool {
-        self.origins.values().all(OriginPlan::home)
+        self.origins.values().all(OriginPlan::is_home)
     }
 
     /// Returns whether the plan sheds a significant share of the demand.
@@ -292,8 +291,13 @@ impl OriginPlan {
         })
     }
 
-    fn home(&self) -> bool {
-        self.shares.first().is_none_or(|home| *home > 1.0 - NOTHING)
+    /// Returns the share of the demand that goes to the home region.
+    pub fn home_share(&self) -> f64 {
+        self.shares.get(self.home).copied().unwrap_or(1.0)
+    }
+
+    fn is_home(&self) -> bool {
+        self.home_share() > 1.0 - NOTHING
     }
 }
 
@@ -322,7 +326,7 @@ impl RegionStatistics {
 
 impl RegionInput {
     /// Returns whether the region accepts any requests.
-    pub(crate) const fn takes(&self) -> bool {
+    pub const fn takes(&self) -> bool {
         self.admission > 0.0 && !self.drained
     }
 }

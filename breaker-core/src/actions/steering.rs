@@ -23,7 +23,7 @@ use std::{
 use crate::{
     breaker::Version,
     ids::{BackendName, PopId, RegionName},
-    plan::{Plan, RegionInput, RegionOrder},
+    plan::{Plan, RegionInput, RegionOrder, whole::WriteRegions},
     shed::{ByPriority, Mix},
     time::Timestamp,
 };
@@ -40,7 +40,8 @@ pub struct Steering {
     /// The active failover plan. Until the first plan exists, agents try regions in order of
     /// preference.
     pub plan: Option<Plan>,
-    /// The plan awaiting an operator's approval, in failover mode `manual`.
+    /// The plan awaiting an operator's approval: a move of the write region, or in failover mode
+    /// `manual` any use of a further region.
     pub proposed: Option<Plan>,
     /// Regions that operators have drained.
     pub drains: BTreeMap<RegionName, Drain>,
@@ -239,6 +240,10 @@ pub struct Observed {
     pub cut_off: BTreeMap<RegionOrder, f64>,
     /// The service's traffic under the running drill, if there is one.
     pub drill: Option<DrillObservation>,
+    /// Where the writes go, if the service has a write region.
+    pub writes: Option<WriteRegions>,
+    /// Where the writes should go, if an operator agrees.
+    pub proposed_writes: Option<WriteRegions>,
 }
 
 /// A service's traffic while a drill runs.
@@ -296,6 +301,9 @@ pub enum SteeringEvent {
     },
     /// A plan is waiting for an operator's approval.
     PlanProposed(Plan),
+    /// A move of the write region is waiting for an operator's approval. The plan is that of the
+    /// writes.
+    WritesProposed(Plan),
     /// An operator approved the proposed plan.
     PlanApproved(Plan),
     /// The service started shedding requests, because no region has capacity for them.

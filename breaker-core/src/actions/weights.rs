@@ -103,9 +103,10 @@ impl Region {
             }
             RejectionReason::Ramp => self.has_wanted_ramp,
             RejectionReason::Throttle => self.has_tested_throttle,
-            RejectionReason::Local | RejectionReason::Limit | RejectionReason::QueueTimeout => {
-                false
-            }
+            RejectionReason::Local
+            | RejectionReason::Limit
+            | RejectionReason::QueueTimeout
+            | RejectionReason::WriteRegion => false,
         }
     }
 }
@@ -244,7 +245,7 @@ impl<'a> Spread<'a> {
         self.regions[at].keeps_writes
             && self.admitted[at] > 0.0
             && self.weights[at].limit == Some(RejectionReason::Throttle)
-            && Exception::WritesStay.decides()
+            && Exception::ReadsFirst.decides()
     }
 
     /// Assigns requests that no region admits to the region at index `at`. `share` is their share

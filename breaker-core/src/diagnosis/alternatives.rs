@@ -49,8 +49,10 @@ pub struct Alternatives {
     pub elsewhere: Elsewhere,
     /// Whether another region responds and may take some of the backend's requests, however few.
     pub has_standby: bool,
-    /// The service's `failover.interchangeable`, or `None` if it has only one region.
-    pub interchangeable: Option<Interchangeable>,
+    /// Whether another region could take over if an operator or a role check agreed.
+    pub has_waiting_standby: bool,
+    /// The service's `failover.interchangeable`, if the backend is its write region.
+    pub write_region: Option<Interchangeable>,
     /// Whether the other regions could replace the backend if it were slow. They must then also be
     /// clearly faster.
     pub(crate) replace_if_slow: bool,
@@ -60,6 +62,25 @@ impl Alternatives {
     /// Returns whether opening the backend's breaker would leave some requests without a region.
     pub fn is_alone(&self) -> bool {
         self.absorbed < ALL_FIT
+    }
+
+    /// Returns the alternatives of a write region. No other region can take its writes, so it is
+    /// treated like a service's only region.
+    #[must_use]
+    pub fn of_write_region(self, interchangeable: Interchangeable) -> Self {
+        let may_move_reads = !interchangeable.reads_follow_writes();
+        Self {
+            absorbed: 0.0,
+            overflow: if may_move_reads { self.overflow } else { 0.0 },
+            elsewhere: Elsewhere {
+                room: 0.0,
+                ..self.elsewhere
+            },
+            has_standby: self.has_standby,
+            has_waiting_standby: self.has_standby || self.has_waiting_standby,
+            write_region: Some(interchangeable),
+            replace_if_slow: may_move_reads && self.replace_if_slow && !self.is_alone(),
+        }
     }
 
     /// Returns the alternatives for calling code that knows only whether the backend is alone.
@@ -112,7 +133,8 @@ pub fn alternatives(region: &str, from: &Leaving, service: &ServiceRegions) -> A
         has_standby: others.clone().any(|(name, standby)| {
             service.is_listed(region, name) && standby.judged_for(from).takes_some()
         }),
-        interchangeable: None,
+        has_waiting_standby: false,
+        write_region: None,
         replace_if_slow: replacing(&if_slow) >= ALL_FIT,
     }
 }

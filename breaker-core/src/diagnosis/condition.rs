@@ -34,7 +34,7 @@ pub(crate) enum Condition {
     Overloaded,
     /// Requests fail in runs, but the backend still serves or works on others.
     Flaky,
-    /// Requests fail, get no response, or get it only after their clients have left.
+    /// Requests fail or get no response.
     Down,
     /// The backend is slow because it has only just returned.
     Starting,
@@ -80,16 +80,13 @@ impl Signs<'_> {
         let lasted = last_slow.unwrap_or(self.now).since(self.onset);
         // A spike or a cold start delays responses, but does not stop them.
         let responds = served >= Some(self.onset);
-        // A backend that is known to be slow has longer gaps between its responses.
-        let is_silent =
-            self.silent_for >= SILENT_FOR && self.silent_for.as_secs_f64() >= 2.0 * queue.slower_by;
         if is_learned && is_quick(self.outcomes, self.now) {
             Condition::Recovered
         } else if is_learned && lasted < PAUSE {
             Condition::Paused
         } else if responds && (queue.is_crowded || (is_learned && queue.is_slow_by_demand)) {
             Condition::Overloaded
-        } else if is_silent || queue.loses_writes() {
+        } else if is_down_after(self.silent_for, queue) {
             Condition::Down
         } else if is_learned && responds && self.is_starting {
             Condition::Starting
@@ -133,6 +130,12 @@ impl Signs<'_> {
             && bad as f64 >= rule.intolerable * requests as f64;
         seen.late > 0 && self.outcomes.last_served() >= Some(self.onset - NOTICED) && !holds
     }
+}
+
+/// Returns whether a backend is down, given the time for which it has responded to nobody. A backend
+/// that is known to be slow has longer gaps between its responses.
+pub(crate) fn is_down_after(silent_for: Duration, queue: &QueueState) -> bool {
+    silent_for >= SILENT_FOR && silent_for.as_secs_f64() >= 2.0 * queue.slower_by
 }
 
 /// Returns whether most of the latest requests were served in their normal time.

@@ -74,8 +74,6 @@ pub struct QueueState {
     pub held: f64,
     /// The share of recent requests that ended without a response.
     pub leaving: f64,
-    /// Like `leaving`, but without the reads that ended without a response.
-    pub(crate) writes_leaving: f64,
     /// The number of seconds by which the mean of the latest responses exceeds the baseline. Unlike
     /// `latency`, this does not grow while the backend is silent.
     pub(crate) slower_by: f64,
@@ -152,12 +150,6 @@ impl QueueState {
     /// Returns whether the backend has stalled, and its clients are giving up.
     pub(crate) fn loses_callers_in_silence(&self) -> bool {
         self.is_stalled() && self.leaving > SILENT_LEAVING_SHARE
-    }
-
-    /// Returns whether most writes end without a response, because their clients give up or they time
-    /// out. A traffic spike does not count, because moving it would overload the next region too.
-    pub fn loses_writes(&self) -> bool {
-        self.writes_leaving > 0.5 && self.is_slow() && !self.is_crowded && !self.is_slow_by_demand
     }
 
     /// Returns whether clients are known to give up after only a few seconds.

@@ -197,7 +197,12 @@ pub fn leave_out(
         let mut origins = observed.demand.iter().filter(|(of, _)| of.contains(name));
         origins.all(|(order, demand)| {
             let is_home = order.first() == Some(name) && (keeps_all_homes || demand.total() > 0.0);
-            !is_home && order.iter().skip(1).any(can_replace)
+            let writes = observed
+                .writes
+                .as_ref()
+                .and_then(|writes| writes.of.get(order));
+            let has_writes = writes.is_some_and(|at| order[*at] == *name);
+            !(is_home || has_writes) && order.iter().skip(1).any(can_replace)
         })
     };
     let names = observed.regions.keys();

@@ -99,8 +99,6 @@ pub struct Waits {
     /// The wait times of requests that ended without a response, because the client disconnected or
     /// a timeout expired.
     pub left: Ages,
-    /// The number of requests in `left` that were reads which may move without the writes.
-    pub reads_left: u64,
     /// The wait times of requests that failed or that the backend rejected, including timeouts.
     pub failed: Ages,
     /// The deadlines that clients set on new requests.

@@ -21,6 +21,12 @@ pub fn steered(service: &str, happening: &SteeringEvent) -> String {
         SteeringEvent::PlanProposed(new) => {
             format!("failover plan awaiting approval: {}", plan(service, new))
         }
+        SteeringEvent::WritesProposed(new) => {
+            let homes = homes(new);
+            let regions = Vec::from_iter(homes.keys().map(|region| region.as_str()));
+            let regions = regions.join(" and ");
+            format!("failover plan awaiting approval: the writes of {service} go to {regions}")
+        }
         SteeringEvent::PlanApproved(new) => {
             format!("failover plan approved: {}", plan(service, new))
         }
@@ -176,11 +182,17 @@ impl Home<'_> {
 fn homes(plan: &Plan) -> BTreeMap<&RegionName, Home<'_>> {
     let mut homes: BTreeMap<&RegionName, Home<'_>> = BTreeMap::new();
     for (order, origin) in &plan.origins {
-        let Some(first) = order.first() else { continue };
+        let Some(first) = order.get(origin.home) else {
+            continue;
+        };
         let home = homes.entry(first).or_default();
         home.demand += origin.demand;
         home.shed += origin.demand * (1.0 - origin.shares.iter().sum::<f64>()).max(0.0);
-        for (name, share) in order.iter().zip(&origin.shares).skip(1) {
+        for (name, share) in order
+            .iter()
+            .zip(&origin.shares)
+            .filter(|(name, _)| *name != first)
+        {
             *home.to.entry(name).or_default() += origin.demand * share;
         }
     }

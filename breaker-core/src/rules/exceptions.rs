@@ -29,8 +29,6 @@ rules! {
     Pause = "slow.pause", "the slowness has lasted no longer than a pause, such as a garbage collection";
     QuickAgain = "breaker.quick-again", "the latest responses were quick again";
     Starting = "slow.starting", "the slowness follows a start or a return, and only traffic cures it";
-    KeepsWrites = "breaker.keeps-writes",
-        "the backend may only be slow, and opening would send its writes to another region (failover.interchangeable)";
     OtherPopsFail = "breaker.other-pops-fail",
         "other POPs see failures too, so the fault is not that of one POP";
     LocalRejections = "breaker.local-rejections",
@@ -80,7 +78,7 @@ rules! {
     LimitedCallee = "limit.limited-callee", "the backend only waits for a service that has its own limit";
     Starving = "queue.starving", "a request has waited long behind lighter ones";
 
-    WritesStay = "move.writes-stay", "the request is a write, and its region may still serve it";
+    ReadsFirst = "move.reads-first", "the request is a write, and reads can leave its throttled region instead";
     FullStandby = "move.full-standby", "the other region is full, throttled or no better";
     Burst = "move.burst", "the excess demand is a burst that can wait in a queue";
     Autoscaled = "move.autoscaled", "the region can grow beyond its present capacity";

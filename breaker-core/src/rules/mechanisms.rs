@@ -77,15 +77,12 @@ rules! {
     BusyStandby = "move.busy-standby", "prefers the less busy of two standbys";
     StandbyTrial = "move.standby-trial", "uses a failing region's requests as trials of its standby";
     MoveReads = "move.slow-reads", "sends a slow region's reads elsewhere, for the whole fleet";
-    MoveWrites = "move.lost-writes", "sends a slow region's writes elsewhere if their clients give up";
     AvoidSlow = "move.slow", "makes one agent avoid a slow region";
     AvoidResets = "move.resets", "makes one agent avoid a region whose connections break";
     AvoidUnreachable = "move.unreachable",
         "makes an agent without a control plane avoid a region that fails its probes";
-    LastingResets = "move.lasting-resets", "moves writes too if connections go on breaking";
     AvoidRetryAfter = "move.retry-after", "makes one agent avoid a region that sends Retry-After";
     AvoidUnhealthy = "move.unhealthy", "avoids a region whose endpoints all fail their health checks";
-    NotFound = "move.not-found", "asks the home region if a moved read gets 404";
     FleetKindMove = "kind.fleet", "moves a failing URL or method for the whole fleet";
     AgentKindMove = "kind.agent", "moves a failing URL or method at one agent";
 

@@ -53,6 +53,8 @@ pub struct Inbound {
     pub(crate) attempts: Vec<v1::AttemptsReport>,
     /// The agent's report on how much of the fleet-wide limits it has used.
     pub(crate) usage: Option<v1::UsageReport>,
+    /// The agent's confirmations of switches, and its role checks.
+    pub(crate) write_regions: Option<Box<v1::WriteRegionsReport>>,
     /// The agent's description of its machine.
     pub(crate) host: Option<v1::HostReport>,
     /// The backup of control plane state that the agent keeps. In a `Hello` message, this holds
@@ -75,6 +77,7 @@ impl Inbound {
             diversions: None,
             waits: Vec::new(),
             attempts: Vec::new(),
+            write_regions: None,
             usage: None,
             host: None,
             backup: first.backup,
@@ -91,6 +94,7 @@ impl Inbound {
             diversions: request.diversions,
             waits: request.waits,
             attempts: request.attempts,
+            write_regions: request.write_regions,
             usage: request.usage,
             host: request.host,
             backup: request.backup,
@@ -330,6 +334,7 @@ mod tests {
             diversions: None,
             waits: Vec::new(),
             attempts: Vec::new(),
+            write_regions: None,
             usage: None,
             host: None,
             backup: None,

@@ -180,6 +180,9 @@ impl Reader<'_> {
                 .record(self.ctx.as_ref(), self.session, report);
         }
         self.attempts(inbound.attempts);
+        if let Some(report) = inbound.write_regions {
+            self.ctx.write_regions().record(self.session, *report);
+        }
         if let Some(report) = &inbound.host {
             hosts::record(self.ctx.as_ref(), &self.session.who.agent, report);
         }

@@ -32,6 +32,7 @@ use crate::{
     decisions::{
         published::{Changes, Position},
         splits,
+        write_regions::Published,
     },
     recovery::backup::stream::{Exchange, Step},
     state::{
@@ -87,6 +88,9 @@ pub(crate) struct Writer {
     stage: v1::Stage,
     /// The sequence number of the last ejections that were sent.
     ejections_sent: u64,
+    /// The write regions that were last sent. Decisions wait until there are some, because an agent
+    /// starts to send writes when it gets its first decisions.
+    write_regions_sent: Option<Arc<Published>>,
     nonce: u64,
 }
 
@@ -150,6 +154,7 @@ impl Writer {
             config_hash: accepted.config_hash,
             stage: v1::Stage::default(),
             ejections_sent: 0,
+            write_regions_sent: None,
             nonce: OUR_NONCES,
         };
         writer
@@ -173,6 +178,7 @@ impl Writer {
             Trigger::Allowances => return self.send_allowances(),
             Trigger::DrainedEndpoints => return self.send_drained_endpoints(),
             Trigger::Ejections => return self.send_ejections(),
+            Trigger::WriteRegions => return self.send_write_regions(),
             Trigger::ReplicaStatus => return self.send_replica_status(),
             Trigger::Rollbacks => return self.send_rollbacks(),
             Trigger::Backup(Step::Send(message)) => return self.waiting.push_back(message),
@@ -229,6 +235,7 @@ impl Writer {
         }
         self.send_stage();
         self.send_identity();
+        self.send_write_regions();
         let identified = !self.returns || !self.fleet.is_empty();
         self.is_settled = identified && fleet.is_some() && *self.ctx.settled().borrow();
     }
@@ -294,7 +301,8 @@ impl Writer {
     /// Returns an encoded message with the decision changes that the agent has not been sent yet,
     /// or `None` if there is nothing to send now.
     fn decisions(&mut self) -> Option<Bytes> {
-        let changes = self.due.take().filter(|_| self.is_settled)?;
+        let is_ready = self.is_settled && self.write_regions_sent.is_some();
+        let changes = self.due.take().filter(|_| is_ready)?;
         let now = self.ctx.clock().now();
         let (message, sent) = self.ctx.published().news(self.sent, changes, now)?;
         self.sent = Some(sent);
@@ -342,6 +350,17 @@ impl Writer {
         if message.ejections.is_some() {
             self.waiting.push_back(message.encode_to_vec().into());
         }
+    }
+
+    fn send_write_regions(&mut self) {
+        let published = self.ctx.write_regions().changed.borrow().clone();
+        let Some(published) = published.filter(|_| !self.holds_back) else {
+            return;
+        };
+        let agent = &self.session.who.agent;
+        let sent = self.write_regions_sent.replace(published.clone());
+        let sent = sent.unwrap_or_default();
+        self.waiting.extend(published.news(&sent, agent));
     }
 
     fn send_rollbacks(&mut self) {

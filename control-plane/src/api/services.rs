@@ -14,6 +14,7 @@ mod rollouts;
 mod settings;
 mod splits;
 pub(super) mod traffic;
+mod write_regions;
 
 #[doc(hidden)]
 pub use crate::released::status;
@@ -31,13 +32,14 @@ use rampmeter_api::v1::{
     rollout_service_server::RolloutServiceServer, shadow_service_server::ShadowServiceServer,
     split_service_server::SplitServiceServer, token_service_server::TokenServiceServer,
     traffic_service_server::TrafficServiceServer,
+    write_region_service_server::WriteRegionServiceServer,
 };
 use tonic::service::Routes;
 
 use self::{
     configs::Configs, endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts,
     identity::Identities, operator::Operator, regions::Regions, replicas::Replicas,
-    rollouts::Rollouts, splits::Splits, traffic::Traffic,
+    rollouts::Rollouts, splits::Splits, traffic::Traffic, write_regions::WriteRegions,
 };
 use crate::plane::Plane;
 
@@ -62,6 +64,7 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
         .add_service(EndpointServiceServer::new(Endpoints(plane.clone())))
         .add_service(TrafficServiceServer::new(Traffic(plane.clone())))
         .add_service(SplitServiceServer::new(Splits(plane.clone())))
+        .add_service(WriteRegionServiceServer::new(WriteRegions(plane.clone())))
         .add_service(HistoryServiceServer::new(History(plane.clone())))
         .add_service(RegionServiceServer::new(Regions(plane.clone())))
         .add_service(ShadowServiceServer::new(Regions(plane.clone())))

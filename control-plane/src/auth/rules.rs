@@ -48,6 +48,7 @@ pub(super) fn need(path: &str) -> Need {
         | ("rampmeter.v1.ConfigService", "GetServiceSettings")
         | ("rampmeter.v1.ShadowService", "GetShadowReport")
         | ("rampmeter.v1.SplitService", "ListSplits")
+        | ("rampmeter.v1.WriteRegionService", "ListWriteRegions")
         | ("rampmeter.v1.OperatorService", "GetConfig")
         | ("rampmeter.v1.ConfigService", "CheckConfig" | "ListOwners" | "GetUnrouted")
         | ("rampmeter.v1.RolloutService", "ListRollouts")
@@ -64,6 +65,7 @@ pub(super) fn need(path: &str) -> Need {
         )
         | ("rampmeter.v1.RegionService", "DrainMovableServices")
         | ("rampmeter.v1.SplitService", "RollBackSplit" | "ResumeSplit")
+        | ("rampmeter.v1.WriteRegionService", "MoveWriteRegion")
         | ("rampmeter.v1.EndpointService", "DrainEndpoint" | "ClearEndpointDrain") => {
             Need::Role(Role::Operator)
         }

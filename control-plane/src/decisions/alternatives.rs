@@ -1,6 +1,8 @@
 //! Gives [`breaker_core::alternatives`] this replica's view of a service's regions, as of their last
 //! evaluations.
 
+use std::collections::BTreeMap;
+
 use breaker_core::{
     BackendName, Breaker, TripReason,
     alternatives::{Alternatives, ServiceRegions, alternatives},
@@ -10,7 +12,7 @@ use breaker_core::{
 };
 use fleet_config::model::{Backend, Service};
 
-use super::{DecisionContext, health_checks};
+use super::{DecisionContext, health_checks, write_regions};
 use crate::state::config::{self, ActiveConfig};
 
 /// Returns what the other regions of its service could do for the backend `name`. `breaker` is the
@@ -35,24 +37,29 @@ pub(crate) fn of(
         let standby = standby(ctx, fleet, service, backend, &seen.steering);
         (region.clone(), standby)
     });
-    let demand = fleet.orders(service_name).into_iter().map(|order| {
-        let rate = seen.figures.origins.get(&order).map_or(0.0, |d| d.total());
-        if is_manual {
-            (approved(&order, name.region(), &seen.steering), rate)
-        } else {
-            (order, rate)
-        }
-    });
-    let regions = ServiceRegions::new(regions.collect(), demand, settings.target_utilization);
-    let mut found = alternatives(name.region(), &leaving(ctx, name, breaker), &regions);
-    found.interchangeable = Some(service.interchangeable);
-    if is_manual || service.interchangeable.moves_whole() {
+    let regions = BTreeMap::from_iter(regions);
+    let leaving = leaving(ctx, name, breaker);
+    let among = |needs_approval: bool| {
+        let demand = fleet.orders(service_name).into_iter().map(|order| {
+            let rate = seen.figures.origins.get(&order).map_or(0.0, |d| d.total());
+            if needs_approval {
+                (approved(&order, name.region(), &seen.steering), rate)
+            } else {
+                (order, rate)
+            }
+        });
+        let regions = ServiceRegions::new(regions.clone(), demand, settings.target_utilization);
+        alternatives(name.region(), &leaving, &regions)
+    };
+    let mut found = among(is_manual);
+    if is_manual {
+        found.has_waiting_standby = among(false).has_standby;
         // Such a plan has no headroom, so agents cannot move the requests that a throttle rejects.
         found.overflow = 0.0;
-    }
-    if is_manual || service.interchangeable.keeps_writes() {
-        // A throttle must not reject more requests on the assumption that all of them can move.
         found.elsewhere.room = 0.0;
+    }
+    if write_regions::is_write_region(ctx, fleet, name) {
+        found = found.of_write_region(service.interchangeable_unasked());
     }
     let backends = service.backends.values();
     found.elsewhere.sends_callers = backends

@@ -73,7 +73,10 @@ pub(crate) fn next_plan(
         target_utilization: settings.target_utilization,
         failback_per_second: settings.failback_per_second,
     };
-    plan::plan(&input, steering.plan.as_ref(), now)
+    match &observed.writes {
+        Some(writes) => plan::whole::plan(&input, writes, now),
+        None => plan::plan(&input, steering.plan.as_ref(), now),
+    }
 }
 
 /// Returns the requests per second that `region` would get if it could serve them all. These are the

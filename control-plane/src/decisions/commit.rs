@@ -194,12 +194,7 @@ impl ServiceRecord {
         now: Timestamp,
         caller: Option<&Caller>,
     ) -> Result<Attempt<SteeringStep>, StoreError> {
-        let interchangeable = ctx
-            .config()
-            .and_then(|fleet| Some(fleet.file.services.get(&self.name)?.interchangeable));
-        let step =
-            self.steering
-                .step_for(input, settings, interchangeable.unwrap_or_default(), now);
+        let step = self.steering.step(input, settings, now);
         let Some(next) = step.next.clone() else {
             return Ok(Attempt::Unchanged(step));
         };

@@ -137,7 +137,7 @@ impl Backends {
         for (name, known) in &mut self.known {
             let service = fleet.file.service(name.service());
             if service.backends.len() < 2
-                || service.interchangeable.moves_whole()
+                || service.interchangeable.reads_follow_writes()
                 || service.breaker.mode != Mode::Enforce
             {
                 known.kinds = Kinds::default();

@@ -19,7 +19,7 @@ use crate::{
         DecisionContext, autoscaling::needed::EndpointsNeeded, candidate::Candidates,
         concurrency_limits::ConcurrencyLimits, ejections::FleetEjections, kinds::MovedKinds,
         published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
-        shared_resources::SharedResources, standbys::Standbys,
+        shared_resources::SharedResources, standbys::Standbys, write_regions::WriteRegions,
     },
     recovery::{RecoveryContext, backup::Backups},
     reporting::{ReportingContext, graphs::Graphs, incidents::Incidents, what_if::WhatIf},
@@ -197,6 +197,10 @@ impl DecisionContext for Plane {
 
     fn ejections(&self) -> &FleetEjections {
         &self.ejections
+    }
+
+    fn write_regions(&self) -> &WriteRegions {
+        &self.write_regions
     }
 
     fn standbys(&self) -> &Standbys {

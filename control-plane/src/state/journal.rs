@@ -1,5 +1,5 @@
 //! The journal: records that replicas share through the store and merge. It holds endpoint drains,
-//! splits, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
+//! splits, write regions, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
 //! mode estimates, hosts, tokens, known replicas, what the fleet has learned, and the commands that were given without the store.
 //!
 //! Every replica keeps all records in memory. Once per second it appends the records that it
@@ -63,6 +63,7 @@ pub(crate) struct Journal {
 pub(crate) struct Tables {
     pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
     pub(crate) splits: Table<v1::Split>,
+    pub(crate) write_regions: Table<v1::WriteRegion>,
     pub(crate) staged_files: Table<v1::StagedFile>,
     pub(crate) rollouts: Table<v1::Rollout>,
     pub(crate) traffic: Table<v1::ReplicaTraffic>,
@@ -103,10 +104,11 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 25] {
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 26] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
+            &mut self.write_regions,
             &mut self.staged_files,
             &mut self.rollouts,
             &mut self.traffic,

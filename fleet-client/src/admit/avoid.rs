@@ -34,10 +34,6 @@ const REJECTIONS: u32 = 3;
 /// hide the overload, because the control plane detects it from the rejections.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
-/// Connections that still break this long after a backend was first avoided are no longer explained
-/// by a restart or a leader election.
-const RESETS_PERSIST: Duration = Duration::from_secs(1);
-
 /// The current reasons why requests should try other regions before one backend. Requests read this
 /// state, but rarely write it.
 #[derive(Debug, Default)]
@@ -48,13 +44,9 @@ pub struct Avoid {
     slow_until_ms: AtomicU64,
     /// The share of requests that a slow backend still gets, as the bits of an `f32`.
     staying: AtomicU32,
-    /// Whether the backend is so slow that most clients of writes give up.
-    loses_writes: AtomicBool,
     /// When the backend stops being avoided for broken connections, in milliseconds on the agent's
     /// clock.
     resets_until_ms: AtomicU64,
-    /// When the current series of avoidances for broken connections began, on the same clock.
-    resets_since_ms: AtomicU64,
     /// The latest of `retry_after_until_ms`, `slow_until_ms` and `resets_until_ms`, so that a
     /// request needs to read only one value.
     until_ms: AtomicU64,
@@ -115,18 +107,6 @@ impl Avoid {
         }
     }
 
-    pub(crate) fn set_loses_writes(&self, loses: bool) {
-        // Check before storing, because an unnecessary write would slow down other cores.
-        if self.loses_writes() != loses {
-            self.loses_writes.store(loses, Relaxed);
-        }
-    }
-
-    /// Returns whether the backend is so slow that most clients of writes give up.
-    pub(crate) fn loses_writes(&self) -> bool {
-        self.loses_writes.load(Relaxed)
-    }
-
     /// Returns whether a request stays at a slow backend. `roll` must be uniform in `[0, 1)`.
     pub(crate) fn stays_if_slow(&self, roll: f64) -> bool {
         roll < f64::from(f32::from_bits(self.staying.load(Relaxed)))
@@ -138,19 +118,7 @@ impl Avoid {
         if !self.resets_count.load(Relaxed) {
             return false;
         }
-        let until = self.resets_until_ms.load(Relaxed);
-        if until == 0 || now.since(Timestamp::from_millis(until)) > resets::AVOIDED_FOR {
-            self.resets_since_ms.store(now.as_millis(), Relaxed);
-        }
         self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
-    }
-
-    /// Returns whether connections went on breaking, or broke again, after the backend was avoided.
-    pub(crate) fn resets_persist(&self) -> bool {
-        let since = Timestamp::from_millis(self.resets_since_ms.load(Relaxed));
-        let until = Timestamp::from_millis(self.resets_until_ms.load(Relaxed));
-        until.since(since) >= resets::AVOIDED_FOR + RESETS_PERSIST
-            && Mechanism::LastingResets.decides()
     }
 
     /// Sets whether requests should try other regions first when connections to this backend keep
@@ -201,6 +169,10 @@ impl Avoid {
     pub fn set_unhealthy(&self, unhealthy: bool) -> bool {
         let unhealthy = unhealthy && Mechanism::AvoidUnhealthy.decides();
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
+    }
+
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        self.unhealthy.load(Relaxed)
     }
 
     /// Sets whether the backend is under high load, which affects requests that would fail over to
@@ -267,18 +239,6 @@ mod tests {
         assert!(avoid.is_on(at(6000)));
         avoid.set_unhealthy(false);
         assert!(!avoid.is_on(at(6000)));
-    }
-
-    #[test]
-    fn resets_persist_only_if_they_outlast_a_restart() {
-        let avoid = Avoid::default();
-        avoid.set_resets_count(true);
-        let persist_after_reset_at = |ms| {
-            avoid.resets(Timestamp::from_millis(ms));
-            avoid.resets_persist()
-        };
-        let persist = [1000, 1900, 2000, 14_000, 60_000].map(persist_after_reset_at);
-        assert_eq!(persist, [false, false, true, true, false]);
     }
 
     #[test]

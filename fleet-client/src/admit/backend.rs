@@ -14,8 +14,8 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{
-    FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, moves::Interchangeable,
-    rules::Mechanism, shed::ShedKey,
+    FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, rules::Mechanism,
+    shed::ShedKey,
 };
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
@@ -94,7 +94,6 @@ impl Backend {
             salt: ShedKey::of(name.as_str().as_bytes()),
             stance: ArcSwap::from_pointee(AdmissionRule::pass()),
             avoid: Avoid::default(),
-            interchangeable: ArcSwap::default(),
             read_share: AtomicU32::new(0),
             needs_approval: AtomicBool::new(false),
             addresses: Addresses::default(),
@@ -218,8 +217,6 @@ pub struct SharedState {
     /// The current reasons, such as slowness, why requests should try other regions before this
     /// backend.
     pub avoid: Avoid,
-    /// The service's `failover.interchangeable` setting.
-    pub(crate) interchangeable: ArcSwap<Interchangeable>,
     /// The share of the demand that is reads, as the bits of an `f32`. It is kept up to date only
     /// while the backend is throttled.
     pub(crate) read_share: AtomicU32,
@@ -384,13 +381,11 @@ impl Shard {
         self.waits.start(admitted);
     }
 
-    /// Returns whether this request should try other regions before this backend. In SHADOW
-    /// (dry-run) mode, that is only the case if the backend fails its health checks.
+    /// Returns whether this request should try other regions before this backend. That is never the
+    /// case in SHADOW mode.
     pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
         let has_reason = self.shared.avoid.is_on(now) || self.shared.moved.has(&info.kind, now);
-        has_reason
-            && (!self.shared.stance.load().shadow
-                || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
+        has_reason && !self.shared.stance.load().shadow
     }
 
     /// Returns the reasons why this request should try other regions before this backend.

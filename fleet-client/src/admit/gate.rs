@@ -9,6 +9,7 @@ mod admission;
 mod readmit;
 mod regions;
 mod shares;
+mod write_region;
 
 use std::{
     sync::{
@@ -166,7 +167,7 @@ impl CoreGate {
             time_left,
             ..self.admission_request(service, &routing, info, started)
         };
-        request.admit(service)
+        request.admit()
     }
 
     pub(super) fn admission_request<'a>(
@@ -176,9 +177,29 @@ impl CoreGate {
         info: &'a RequestInfo,
         started: Instant,
     ) -> Admission<'a> {
+        self.admission_among(service, routing, info, started, false)
+    }
+
+    /// Prepares the admission of a request. `is_unreachable` says that the request could not connect
+    /// to its region.
+    #[inline]
+    fn admission_among<'a>(
+        &'a self,
+        service: &'a Service,
+        routing: &'a RegionRouting,
+        info: &'a RequestInfo,
+        started: Instant,
+        is_unreachable: bool,
+    ) -> Admission<'a> {
+        let usable = service.usable_regions(self.core, routing, info, is_unreachable);
         Admission {
             gate: self,
-            regions: &service.regions,
+            service,
+            regions: usable.regions,
+            course: usable.course,
+            left: usable.left,
+            is_held: usable.is_held,
+            write: usable.write,
             served: &service.shards[self.core],
             routing,
             info,

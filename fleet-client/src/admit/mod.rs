@@ -10,7 +10,6 @@ pub mod departure;
 pub mod gate;
 pub mod latency;
 pub mod lease;
-mod moves;
 pub mod outliers;
 pub mod permit;
 pub mod quota;
@@ -22,6 +21,8 @@ pub(crate) mod samples;
 pub mod service;
 pub mod shed_order;
 pub mod snapshot;
+mod usable;
+pub(crate) mod writes;
 
 #[doc(hidden)]
 pub use crate::released::admit::*;

@@ -35,6 +35,7 @@ use crate::admit::{
     outliers::endpoints::FailedAt,
     rejection::RejectionReason,
     service::{RequestInfo, ServiceShard},
+    writes::WriteInFlight,
 };
 pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 
@@ -110,6 +111,8 @@ pub struct Admitted {
     /// Whether the request's outcome has been added to the backend's statistics. The flag prevents
     /// counting the outcome twice.
     pub(crate) counted: bool,
+    /// Makes a switch of the write region wait for this request.
+    pub(crate) write: Option<WriteInFlight>,
     /// The request's priority, the keys that identify its client and decide its load-shedding
     /// order, and its kind (method, path and body size).
     pub(crate) info: RequestInfo,
@@ -240,7 +243,11 @@ impl Permit {
         self.end_wait();
         self.count_outcome(OutcomeClass::Success);
         self.shard.shared.tunnels.fetch_add(1, Relaxed);
-        UpgradeSlot(self.shard.clone(), self.endpoint_slot.take())
+        UpgradeSlot(
+            self.shard.clone(),
+            self.endpoint_slot.take(),
+            self.write.take(),
+        )
     }
 
     /// Ends a request that could not be sent because of a problem on this host. It counts as a
@@ -367,13 +374,12 @@ impl Permit {
             OutcomeClass::Success => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone if has_header => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone => {
-                self.shard
-                    .count_unanswered(&self.info, self.queued + waited());
+                self.shard.waits.left(self.queued + waited());
             }
             // A timeout counts as the client giving up, unless a retry may follow, because then the
             // client is still waiting.
             OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {
-                self.shard.count_unanswered(&self.info, waited());
+                self.shard.waits.left(waited());
             }
             OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
         }
@@ -432,12 +438,12 @@ impl Permit {
 /// A guard that holds the concurrency slot of an upgraded connection, such as a WebSocket, after
 /// the request's outcome has been counted. Dropping the guard releases the slot.
 #[derive(Debug)]
-pub struct UpgradeSlot(Arc<Shard>, Option<EndpointSlot>);
+pub struct UpgradeSlot(Arc<Shard>, Option<EndpointSlot>, Option<WriteInFlight>);
 
 impl Drop for UpgradeSlot {
     fn drop(&mut self) {
         self.0.shared.tunnels.fetch_sub(1, Relaxed);
-        self.1 = None;
+        (self.1, self.2) = (None, None);
         self.0.leave();
     }
 }

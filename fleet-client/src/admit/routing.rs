@@ -18,6 +18,9 @@ use std::sync::Arc;
 pub struct RegionRouting {
     /// The strategy for choosing a request's region.
     pub course: Strategy,
+    /// The strategy for the requests that must use the write region, if the plan has one for that
+    /// backend.
+    pub in_write_region: Option<(BackendIndex, Strategy)>,
     /// The version of the control plane's decision from which this routing was computed, or zero if
     /// no decision has arrived.
     pub version: Version,
@@ -61,6 +64,8 @@ pub struct Directions<'a> {
     pub pop: &'a PopId,
     /// The service's backends, in this POP's order of preference.
     pub regions: &'a [Arc<Backend>],
+    /// The index of the write region, if reads follow the writes.
+    pub home: Option<usize>,
     /// The current time.
     pub now: Timestamp,
 }
@@ -71,6 +76,7 @@ impl RegionRouting {
     pub fn in_order(regions: usize) -> Self {
         Self {
             course: Strategy::InOrder((0..regions).collect()),
+            in_write_region: None,
             version: Version::default(),
             mix: Mix::default(),
             drill: None,
@@ -92,6 +98,13 @@ impl RegionRouting {
         );
         Self {
             course: steering.strategy(&regions, directions.fresh, directions.now),
+            in_write_region: directions.home.and_then(|at| {
+                let course = steering.strategy_in_write_region(&regions, at);
+                Some((
+                    directions.regions[at].index,
+                    course.filter(|_| directions.fresh)?,
+                ))
+            }),
             version: steering.version,
             mix: steering
                 .origin_plan(&regions)
@@ -100,17 +113,6 @@ impl RegionRouting {
                 .drill
                 .as_ref()
                 .and_then(|drill| directions.injection(drill)),
-        }
-    }
-
-    /// Returns whether this routing can send requests to the region at index `at`.
-    pub(crate) fn uses(&self, at: usize) -> bool {
-        match &self.course {
-            Strategy::InOrder(order) => order.contains(&at),
-            Strategy::Planned(bands) | Strategy::Stale { bands, .. } => {
-                let band = &bands.regions()[at];
-                band.share + band.headroom > 0.0
-            }
         }
     }
 

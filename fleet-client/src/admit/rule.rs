@@ -238,6 +238,7 @@ impl AdmissionRule {
                 | RejectionReason::Ramp
                 | RejectionReason::Throttle
                 | RejectionReason::QueueTimeout
+                | RejectionReason::WriteRegion
                 | RejectionReason::Limit => StateName::Open,
             },
         }

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicU32},
 };
 
 use arc_swap::ArcSwap;
@@ -30,6 +30,7 @@ use crate::admit::{
     quota::Quota,
     routing::RegionRouting,
     shed_order::{ByPriority, ShedPositions},
+    writes::WriteGate,
 };
 
 #[doc(hidden)]
@@ -43,6 +44,7 @@ pub struct Service {
     /// The service's backends, in the order that this agent's POP prefers them.
     pub regions: Box<[Arc<Backend>]>,
     pub way: ArcSwap<RegionRouting>,
+    pub(crate) write_gate: Arc<WriteGate>,
     /// A salt for the hash that selects which users are rejected when the failover plan lacks
     /// capacity. The salt keeps that selection independent of the users that each backend's
     /// throttle rejects.
@@ -84,6 +86,7 @@ impl Service {
         let fresh = || (0..cores).map(shard).collect();
         Self {
             way: ArcSwap::from_pointee(RegionRouting::in_order(regions.len())),
+            write_gate: before.map_or_else(Arc::default, |before| before.write_gate.clone()),
             salt: ShedKey::of(name.as_str().as_bytes()),
             shards: before.map_or_else(fresh, |before| before.shards.clone()),
             quota,
@@ -155,6 +158,8 @@ impl Service {
 pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
     by_priority: PriorityCounts,
+    /// The writes that are on their way to the write region.
+    pub(crate) writes_in_flight: AtomicU32,
     /// Generates a number in `[0, 1)` for each request that has no load-shedding key. The number
     /// replaces the key's hash in deciding whether the request is shed.
     pub(crate) shed_positions: ByPriority,
@@ -207,8 +212,8 @@ pub struct RequestInfo {
 }
 
 impl RequestInfo {
-    /// Returns whether the request is a read, which may leave a region that still serves requests.
-    /// Reads are also preferred as trial requests. Every other request is a write.
+    /// Returns whether the request is a read, which may be able to leave the write region. Reads
+    /// are also preferred as trial requests. Every other request is a write.
     #[inline]
     pub const fn is_read(&self) -> bool {
         self.idempotent

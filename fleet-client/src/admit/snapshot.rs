@@ -8,7 +8,6 @@ use std::{
 };
 
 use breaker_core::ids::{BackendName, PopId, ServiceName};
-use breaker_core::steering::{FailoverMode, SteeringSettings};
 use fleet_config::{FleetConfig, FleetOptions, model::Fleet};
 #[cfg(feature = "cache")]
 use response_cache::store::Store;
@@ -200,13 +199,8 @@ impl Snapshot {
             let tuning = of_service.tuning;
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             backend.shared.queue.set_options(of_service);
-            backend
-                .shared
-                .interchangeable
-                .store(of_service.interchangeable.into());
-            let mode = SteeringSettings::from(of_service.failover.unwrap_or_default()).mode;
             let needs_approval = &backend.shared.needs_approval;
-            needs_approval.store(mode == FailoverMode::Manual, Relaxed);
+            needs_approval.store(of_service.moves_only_by_approval(), Relaxed);
             let per_endpoint = of_service.endpoint_concurrency;
             backend.shared.endpoint_slots.configure(per_endpoint);
             let statuses = Arc::new(of_service.failure_statuses.clone());

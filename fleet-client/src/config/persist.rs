@@ -5,7 +5,10 @@ use std::{io, time::Duration};
 use breaker_core::AgentId;
 use prost::Message as _;
 use rampmeter_api::v1;
-use tokio::{sync::watch, time::interval};
+use tokio::{
+    sync::watch,
+    time::{interval, sleep},
+};
 
 use crate::{
     clock::unix_ms,
@@ -35,6 +38,9 @@ pub const ROLLBACKS: &str = "rollbacks";
 /// decisions, and does not exist until an endpoint has been drained.
 const ENDPOINT_DRAINS: &str = "endpoint-drains";
 
+/// The name of the file that holds the services' write regions. It is written as soon as one changes.
+const WRITE_REGIONS: &str = "write-regions";
+
 /// The name of the state file that holds the backup which the control plane stores at this agent. A
 /// changed backup is written together with the decisions file.
 pub(super) const BACKUP: &str = "backup";
@@ -56,6 +62,8 @@ pub fn restore(control: &mut Control, dir: &StateDir) {
     if let Some(saved) = dir.load(ENDPOINT_DRAINS) {
         control.restore_drained_endpoints(saved, unix_ms(), now);
     }
+    let saved = dir.load(WRITE_REGIONS).map(|saved| saved.message);
+    control.restore_write_regions(saved.unwrap_or_default(), now);
     if let Some(Saved { message, .. }) = dir.load(BACKUP) {
         control.backup.whole = message;
     }
@@ -69,7 +77,35 @@ pub fn restore(control: &mut Control, dir: &StateDir) {
 
 /// Periodically writes changed state to disk until stopped, and then one last time. Failed writes
 /// are retried, because the disk may be full only temporarily.
-pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool>) {
+pub async fn keep(control: Shared, dir: StateDir, stop: watch::Receiver<bool>) {
+    let write_regions = keep_write_regions(&control, &dir, stop.clone());
+    tokio::join!(write_regions, keep_periodically(&control, &dir, stop));
+}
+
+/// Saves the write regions without delay, because the agent confirms a switch only afterwards.
+async fn keep_write_regions(control: &Shared, dir: &StateDir, mut stop: watch::Receiver<bool>) {
+    let unsaved = control.lock().write_regions.unsaved.clone();
+    let mut has_failed = false;
+    loop {
+        tokio::select! {
+            biased;
+            () = unsaved.notified() => {}
+            () = stopped(&mut stop) => return,
+            () = sleep(EVERY), if has_failed => {}
+        }
+        let (changes, list) = control.lock().write_regions.for_saving();
+        let dir = dir.clone();
+        let written = tokio::task::spawn_blocking(move || dir.save(WRITE_REGIONS, &list)).await;
+        let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
+        if let (Err(error), false) = (&written, has_failed) {
+            tracing::warn!("cannot save the write regions in the state directory: {error}");
+        }
+        has_failed = written.is_err();
+        control.lock().write_regions.note_saved(changes);
+    }
+}
+
+async fn keep_periodically(control: &Shared, dir: &StateDir, mut stop: watch::Receiver<bool>) {
     let mut tick = interval(EVERY);
     let mut complained = false;
     let mut addresses = saved_addresses::Writer::default();

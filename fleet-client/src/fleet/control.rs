@@ -43,6 +43,7 @@ use crate::{
         stage::Stage,
         traffic::Traffic,
         usage::Usage,
+        write_regions::WriteRegions,
     },
     health::findings::Findings,
 };
@@ -88,6 +89,7 @@ pub struct Control {
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
     pub(super) ejections: ReceivedEjections,
+    pub(crate) write_regions: WriteRegions,
     pub splits: Splits,
     pub(super) stage: Stage,
     pub(super) traffic: Traffic,
@@ -173,6 +175,7 @@ impl Control {
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
             ejections: ReceivedEjections::default(),
+            write_regions: WriteRegions::default(),
             splits: Splits::default(),
             stage: Stage::default(),
             traffic: Traffic::default(),
@@ -286,6 +289,7 @@ impl Control {
         self.link = None;
         self.enter_stage(v1::Stage::default(), None, self.clock.now());
         self.usage.disconnected();
+        self.disconnect_write_regions();
         self.status.connected = None;
         (
             self.contact.replica.store,

@@ -99,6 +99,7 @@ impl Control {
         now: Timestamp,
     ) {
         self.read_traffic(now);
+        self.note_file_source(source);
         self.route_by(file, revision, false, now);
         self.source = source;
         self.stage = Stage::default();
@@ -176,10 +177,8 @@ impl Control {
             let of_service = of_service.or_insert_with(|| backend_state.served.clone());
             backend_state.served = Arc::clone(of_service);
             backend_state.tuning = next.fleet().service(backend.name.service()).tuning;
-            let first = next
-                .services
-                .get(backend.name.service())
-                .and_then(|service| service.regions.first());
+            let first = next.services.get(backend.name.service());
+            let first = first.and_then(|service| service.home_of_reads());
             backend_state.limit_settings.is_standby =
                 first.is_some_and(|first| first.name != backend.name);
             self.backends.insert(backend.name.clone(), backend_state);
@@ -205,13 +204,15 @@ impl Control {
     fn install_services(&mut self, next: &Snapshot, now: Timestamp) {
         let mut before = std::mem::take(&mut self.services);
         for (name, service) in &next.services {
-            let service_state = match before.remove(name) {
+            let mut service_state = match before.remove(name) {
                 Some(mut service_state) => {
                     service_state.renew(service.clone());
                     service_state
                 }
                 None => Box::new(ServiceState::new(service.clone(), now)),
             };
+            let settings = next.fleet().service(name.as_str());
+            service_state.writes.configure(settings);
             self.services.insert(name.clone(), service_state);
         }
         // Drop the control plane's decisions about removed services, so that they do not apply to a

@@ -126,7 +126,7 @@ impl Link {
 
     /// Creates the sending side of a stream to the control plane. Unlike `new`, it sends full
     /// `AgentMessage`s, which include the fields added after the first releases.
-    pub(super) fn of_messages(
+    pub(crate) fn of_messages(
         up: mpsc::Sender<AgentMessage>,
         calm: Duration,
         hot: Duration,
@@ -160,6 +160,13 @@ impl Link {
         let mut message = AgentMessage::default();
         message.usage = Some(report);
         self.up.send(message);
+    }
+
+    /// Queues a report on write regions, and returns `false` if the queue is full.
+    pub(super) fn write_regions(&self, report: v1::WriteRegionsReport) -> bool {
+        let mut message = AgentMessage::default();
+        message.write_regions = Some(Box::new(report));
+        self.up.send(message)
     }
 
     /// Queues a sample of one backend's outcomes. It is dropped if the queue is full.

@@ -95,6 +95,7 @@ impl Control {
             let services = &self.services;
             self.steerings
                 .retain(|name| services.contains_key(name) || named(name.as_str()));
+            self.note_informed(now);
         }
         for removed in &message.removed {
             self.decisions.remove(removed);

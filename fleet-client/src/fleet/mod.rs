@@ -34,6 +34,7 @@ mod stage;
 pub mod stream;
 mod traffic;
 mod usage;
+pub(crate) mod write_regions;
 
 #[doc(hidden)]
 pub use crate::released::fleet::*;

@@ -78,7 +78,6 @@ impl LocalQueue {
         }
         self.unreported.answered.merge(&waits.answered);
         self.unreported.left.merge(&waits.left);
-        self.unreported.reads_left += waits.reads_left;
         self.unreported.failed.merge(&waits.failed);
         self.unreported.deadlines.merge(&waits.deadlines);
         self.unreported.waiting = waits.waiting;
@@ -98,7 +97,6 @@ impl LocalQueue {
         let mut report = v1::WaitsReport::default();
         report.answered = waits.answered.counts().to_vec();
         report.left = waits.left.counts().to_vec();
-        report.reads_left = waits.reads_left;
         report.failed = waits.failed.counts().to_vec();
         report.deadlines = waits.deadlines.counts().to_vec();
         report.waiting = waits.waiting.counts().to_vec();

@@ -5,6 +5,7 @@ use breaker_core::{
     alternatives::{Alternatives, ServiceRegions, alternatives},
     health::{Availability, Leaving, Standby},
     ids::RegionName,
+    moves::Usable,
 };
 
 use crate::fleet::control::Control;
@@ -36,7 +37,11 @@ impl Control {
         leaving.has_moved = leaving.is_slow || rule.is_some_and(|rule| rule.admission(now) < 1.0);
 
         let routing = service.way.load();
-        let plan = routing.plan().filter(|_| steering.is_some());
+        // Such a plan leaves the other regions no room, although a move of the writes could use them.
+        let is_confined = service.interchangeable().usable_regions(true, true) != Usable::All;
+        let plan = routing
+            .plan()
+            .filter(|_| steering.is_some() && !is_confined);
         let regions = service
             .regions
             .iter()
@@ -65,8 +70,11 @@ impl Control {
         let regions = Vec::from_iter(regions);
         let order = regions.iter().map(|(region, _)| region.clone()).collect();
         let regions = ServiceRegions::new(regions.into_iter().collect(), [(order, 1.0)], 1.0);
-        let mut found = alternatives(name.region(), &leaving, &regions);
-        found.interchangeable = Some(**service.regions[0].shared.interchangeable.load());
-        found
+        let found = alternatives(name.region(), &leaving, &regions);
+        if service.write_region().is_some_and(|one| one.name == *name) {
+            found.of_write_region(service.interchangeable())
+        } else {
+            found
+        }
     }
 }

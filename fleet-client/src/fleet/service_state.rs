@@ -2,8 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::Plan;
-use breaker_core::{PopId, Steering, Timestamp};
+use breaker_core::{
+    Plan, PopId, Steering, Timestamp,
+    moves::{Interchangeable, Usable},
+};
 use rampmeter_api::v1;
 
 use crate::{
@@ -18,6 +20,7 @@ use crate::{
         apply::ReceivedDecision,
         diversions::UnreportedDiversions,
         report::{MAX_AGE, ReportSchedule, Slots},
+        write_regions::WriteState,
     },
 };
 
@@ -52,6 +55,9 @@ pub struct ServiceState {
     until: Option<Timestamp>,
     /// The plan that replaces the control plane's while a region and the control plane are lost.
     pub(super) contingency: Option<Plan>,
+    pub(super) writes: WriteState,
+    /// The regions that reads could use when the routing was computed.
+    for_reads: Usable,
 }
 
 impl ServiceState {
@@ -68,6 +74,8 @@ impl ServiceState {
             fresh: false,
             until: None,
             contingency: None,
+            writes: WriteState::default(),
+            for_reads: Usable::All,
             service,
         }
     }
@@ -141,11 +149,12 @@ impl ServiceState {
         }
     }
 
-    /// Returns whether the service's routing must be recomputed, which is the case if either of
+    /// Returns whether the service's routing must be recomputed, which is the case if any of
     /// these holds:
     ///
     /// * The control plane's decision has become stale, or up to date again.
     /// * A region drain or a failure drill has expired.
+    /// * The write region has gone down or recovered.
     pub fn is_outdated(
         &self,
         held: Option<&ReceivedDecision<Steering>>,
@@ -153,7 +162,15 @@ impl ServiceState {
         now: Timestamp,
     ) -> bool {
         let fresh = held.is_some_and(|held| held.is_fresh(now, valid_for));
-        fresh != self.fresh || self.until.is_some_and(|until| until <= now)
+        fresh != self.fresh
+            || self.until.is_some_and(|until| until <= now)
+            || self.for_reads != self.usable_for_reads()
+    }
+
+    fn usable_for_reads(&self) -> Usable {
+        let setting = self.service.interchangeable();
+        let is_down = setting.reads_follow_writes() && self.service.is_write_region_down();
+        setting.usable_regions(true, is_down)
     }
 
     /// Recomputes the service's routing and publishes it to requests.
@@ -173,24 +190,31 @@ impl ServiceState {
                 plan: Some(plan),
                 ..steering.clone()
             });
-        // An agent that falls back to its own region order would divide the fleet's traffic.
-        let home = self.service.regions.first();
-        let keeps_plan = home.is_some_and(|home| home.shared.moves_whole());
+        self.for_reads = self.usable_for_reads();
+        let (setting, gate) = (self.service.interchangeable(), &self.service.write_gate);
+        let mut regions = self.service.regions.iter();
+        let writes_at = regions.position(|region| Some(region.index) == gate.region());
         let mut routing = RegionRouting::of(&Directions {
             steering: replanned.as_ref().or(steering),
-            fresh: self.fresh || replanned.is_some() || keeps_plan,
+            fresh: self.fresh || replanned.is_some(),
             pop,
             regions: &self.service.regions,
+            home: writes_at.filter(|_| setting.reads_follow_writes()),
             now,
         });
         // Only the control plane can abort a drill, so a drill must not outlast contact with it.
         routing.drill.take_if(|_| !self.fresh);
         for (at, backend) in self.service.regions.iter().enumerate() {
             let is_drained = steering.is_some_and(|s| s.is_drained(backend.name.region(), now));
-            backend
-                .shared
-                .departure
-                .set_drained(is_drained && !routing.uses(at));
+            let has_writes = writes_at == Some(at);
+            let departure = &backend.shared.departure;
+            departure.set_drained(match self.for_reads {
+                Usable::All => is_drained && !routing.course.uses(at) && !has_writes,
+                Usable::WriteRegion => !has_writes,
+            });
+            departure.set_takes_writes(
+                setting == Interchangeable::Always || (has_writes && gate.closed_until().is_none()),
+            );
         }
         let before = self.service.way.load();
         if **before == routing {
@@ -198,10 +222,6 @@ impl ServiceState {
         }
         self.log(&before, &routing);
         self.service.way.store(Arc::new(routing));
-        // Such traffic cannot leave a queue before the plan moves it.
-        if let Some(home) = home.filter(|_| keeps_plan) {
-            home.shared.queue.wake_all();
-        }
     }
 
     fn log(&self, before: &RegionRouting, routing: &RegionRouting) {

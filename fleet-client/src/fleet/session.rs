@@ -241,6 +241,7 @@ impl<'a> Session<'a> {
         report.file_error = control.host_error.clone().unwrap_or_default();
         report.commit = control.commit.to_owned();
         report.problems = control.problems();
+        report.problems.extend(control.write_regions.problem());
         report.problems.extend(control.host_warning());
         report.problems.extend(control.bootstrap_error());
         report.problems.truncate(PROBLEMS_REPORTED);
@@ -271,6 +272,11 @@ impl<'a> Session<'a> {
             let mut control = self.control.lock();
             let now = control.clock.now();
             control.take_drained_endpoints(list, now);
+        }
+        if let Some(list) = message.write_regions {
+            let mut control = self.control.lock();
+            let now = control.clock.now();
+            control.take_write_regions(*list, now);
         }
         if let Some(ejections) = &message.ejections {
             let mut control = self.control.lock();

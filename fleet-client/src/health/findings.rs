@@ -39,11 +39,12 @@ pub struct ProbeTarget {
 /// The settings for health-checking one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
+    /// The endpoint, with the check's port if it has one.
     pub endpoint: Endpoint,
     pub check: HealthCheck,
     /// The value of the `Host` header in health check requests.
     pub host: String,
-    /// Whether the service uses HTTP/2, in which case health checks use HTTP/2 too.
+    /// Whether HTTP checks use HTTP/2. They do so only on the port of a service that uses it.
     pub http2: bool,
 }
 
@@ -54,16 +55,21 @@ impl Job {
         check: &HealthCheck,
         (service, backend): (&Service, &Backend),
     ) -> Self {
+        let own_port = endpoint.port;
+        let endpoint = Endpoint {
+            port: check.port.unwrap_or(own_port),
+            ..endpoint.clone()
+        };
         let host = check.host.clone();
         let host = host.unwrap_or_else(|| match service.host_header_of(backend) {
             HostHeader::Name(name) => name,
             HostHeader::Client | HostHeader::Endpoint => endpoint.authority(),
         });
         Self {
-            endpoint: endpoint.clone(),
+            http2: service.protocol == UpstreamProtocol::Http2 && endpoint.port == own_port,
+            endpoint,
             check: check.clone(),
             host,
-            http2: service.protocol == UpstreamProtocol::Http2,
         }
     }
 }

@@ -58,6 +58,7 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
         // `is_alone` is left out of diffs and listings, because it is not a setting. It records at
         // run time that no other region can take the backend's traffic.
         is_alone: _,
+        has_waiting_standby: _,
     } = policy;
     // Some breaker settings have a second default, which applies while no other region can take the
     // backend's traffic. Show both values if they differ.

@@ -142,14 +142,18 @@ impl Service {
         self.backends.len() > 1 && self.interchangeable != Interchangeable::Always
     }
 
+    /// Returns whether the service's failover mode is `manual`.
+    pub fn moves_only_by_approval(&self) -> bool {
+        (self.failover).is_some_and(|failover| failover.mode == FailoverMode::Manual)
+    }
+
     /// Returns which requests may leave the write region without an approval. In failover mode
     /// `manual`, that does not include the reads of a region that is down.
     pub fn interchangeable_unasked(&self) -> Interchangeable {
-        let mode = self.failover.map(|failover| failover.mode);
-        match (self.interchangeable, mode) {
+        match self.interchangeable {
             _ if !self.has_write_region() => Interchangeable::Always,
-            (Interchangeable::WhileDown, Some(FailoverMode::Manual)) => Interchangeable::Never,
-            (setting, _) => setting,
+            Interchangeable::WhileDown if self.moves_only_by_approval() => Interchangeable::Never,
+            setting => setting,
         }
     }
 

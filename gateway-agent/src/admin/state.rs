@@ -364,6 +364,7 @@ fn decided_by(
             | RejectionReason::Ramp
             | RejectionReason::Throttle
             | RejectionReason::QueueTimeout
+            | RejectionReason::WriteRegion
             | RejectionReason::Limit => fleet,
         }),
     }

@@ -131,7 +131,7 @@ pub(crate) fn deliver(
         // because their clients reconnect automatically. An event stream in response to a POST is
         // left running, because the client could not resume it.
         if grpc || (call.trip.is_get() && !sized && is_event_stream(&parts.headers)) {
-            relay.leave_when_drained();
+            relay.leave_when_drained(!call.trip.info.is_read());
             if !grpc {
                 parts.extensions.insert(UntilClose);
             }

@@ -124,7 +124,9 @@ enum Leaving {
     /// The stream must end if its region is drained, but nothing is watching for a drain yet.
     /// Watching starts when the stream first has to wait for the backend, which most calls never
     /// do.
-    Later,
+    Later {
+        is_write: bool,
+    },
     When(LocalBoxFuture<'static, ()>),
 }
 
@@ -321,13 +323,14 @@ impl Relay {
 
     /// Arranges for this streaming response to end if the backend's region is drained of traffic.
     /// The response is ended only while the backend has no data ready to send.
-    pub(crate) fn leave_when_drained(&mut self) {
-        self.leaving = Leaving::Later;
+    pub(crate) fn leave_when_drained(&mut self, is_write: bool) {
+        self.leaving = Leaving::Later { is_write };
     }
 
     fn must_leave(&mut self, cx: &mut Context<'_>) -> bool {
-        if let (Leaving::Later, Some(exchange)) = (&self.leaving, &self.exchange) {
-            self.leaving = Leaving::When(departure::due(exchange.shared().clone()).boxed_local());
+        if let (Leaving::Later { is_write }, Some(exchange)) = (&self.leaving, &self.exchange) {
+            let due = departure::due(exchange.shared().clone(), *is_write);
+            self.leaving = Leaving::When(due.boxed_local());
         }
         let Leaving::When(due) = &mut self.leaving else {
             return false;

@@ -27,7 +27,7 @@ use crate::{
     request::{
         affinity::pins::NewPins, agent_error::AgentError, body::BoxedResponse,
         client_request::ClientRequest, context::Context, deadline::Deadline, drill,
-        endpoint_slot::Eligible, filter::split, framed, headers, hints, not_found,
+        endpoint_slot::Eligible, filter::split, framed, headers, hints,
         redirect_port::ClientOrigin, rejection::Rejection, retries::Attempts, rewrite,
         rewrite::Renamed, trip::Trip, upgrade::Upgrade, validate::Invalid,
     },
@@ -61,19 +61,6 @@ pub(crate) async fn run(
 
 /// Forwards an admitted request, retrying if allowed, and returns the response.
 pub(crate) async fn forward(
-    trip: &Trip<'_>,
-    permit: Permit,
-    asked: Box<ClientRequest>,
-    record: &mut RequestRecord,
-) -> Result<BoxedResponse, Rejection> {
-    if not_found::may_miss_writes(trip, &permit, &asked) {
-        return Box::pin(not_found::forward(trip, permit, asked, record)).await;
-    }
-    forward_admitted(trip, permit, asked, record).await
-}
-
-/// Does the work of [`forward`], but accepts any region's 404.
-pub(super) async fn forward_admitted(
     trip: &Trip<'_>,
     permit: Permit,
     asked: Box<ClientRequest>,
@@ -147,7 +134,7 @@ fn begin<'a>(
     {
         record.moved(&from.name, moved.reason);
     }
-    let preferred = trip.service().regions.first();
+    let preferred = trip.service().home(&trip.info);
     if preferred.is_some_and(|backend| backend.index != permit.backend()) {
         trip.delivery.set(Delivery::Moved);
     }

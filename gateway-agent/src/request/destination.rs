@@ -112,7 +112,8 @@ impl Builder<'_> {
         let mirrors = targets(&entry.route.mirror, false);
         let split = Split::new(entry, splits, &self.snapshot.splits);
         let is_split = split.is_some();
-        let filters = self.parts.of_route(entry, split, Mirror::new(mirrors));
+        let mirror = Mirror::new(mirrors, entry.route.mirror_writes);
+        let filters = self.parts.of_route(entry, split, mirror);
         self.destination(entry, entry.name, filters, is_split)
             .map(Rc::new)
     }

@@ -165,12 +165,15 @@ impl Trip<'_> {
                 || b.shared.stance.load().is_shut()
         });
         let out: Vec<_> = out.map(|backend| backend.index).collect();
-        if out.len() == self.service().regions.len() || !Mechanism::LeaveRegion.decides() {
+        if !self.has_standby()
+            || out.len() == self.service().regions.len()
+            || !Mechanism::LeaveRegion.decides()
+        {
             return None;
         }
         *watch = ShutWatch::Stays;
         let gate = &self.core.gate;
-        gate.readmit(self.service(), &self.info, permit.backend(), &out)
+        gate.readmit(self.service(), &self.info, (permit.backend(), false), &out)
     }
 
     /// Tries to get a permit from another region for a hanging request, as `leave` does. The move

@@ -29,7 +29,6 @@ mod header_aliases;
 pub(crate) mod headers;
 pub(crate) mod hints;
 mod max_forwards;
-mod not_found;
 mod outage;
 mod path_headers;
 pub(crate) mod proxy;

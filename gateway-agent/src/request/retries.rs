@@ -311,7 +311,9 @@ impl<'a> Attempts<'a> {
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
         let upstream = self.upstream;
         let retries = upstream.retries.as_deref()?;
-        if !cause.mechanism().is_on() || (!retries.regions && self.endpoint(cause).is_none()) {
+        if !cause.mechanism().is_on()
+            || (!self.trip.has_standby() && self.endpoint(cause).is_none())
+        {
             return None;
         }
         let wait = self.backoff(retries, cause)?;
@@ -377,7 +379,7 @@ impl<'a> Attempts<'a> {
     /// - The request is waiting for a connection and has no other region to go to.
     fn counts_at_once(&self, cause: Cause) -> bool {
         let endpoints = &self.upstream.endpoints;
-        let only = self.trip.service().regions.len() < 2;
+        let only = !self.trip.has_standby();
         let stays = endpoints.has_other(&self.tried, !only);
         match cause {
             Cause::Unsent(error) if self.another_region_serves() => {
@@ -395,7 +397,8 @@ impl<'a> Attempts<'a> {
     fn another_region_serves(&self) -> bool {
         let is_new = |index| index != self.upstream.index() && !self.left.contains(&index);
         let mut regions = self.trip.service().regions.iter();
-        regions.any(|other| is_new(other.index) && other.serves(self.trip.core.gate.now()))
+        self.trip.has_standby()
+            && regions.any(|other| is_new(other.index) && other.serves(self.trip.core.gate.now()))
     }
 
     fn has_tried(&self, pool: &Rc<Pool>) -> bool {

@@ -87,9 +87,11 @@ impl<'a> Trip<'a> {
         let grpc = asked.is_call();
         let headers = &asked.parts.headers;
         let is_repeatable = retry::is_repeatable(context.destination.repeatable, &asked.parts);
+        let is_declared_read = || !context.service().interchangeable().reads_follow_writes();
         // A tunnel may carry writes, and stays in its region for long.
-        let is_read =
-            retry::is_read(context.destination.repeatable, &asked.parts) && asked.upgrade.is_none();
+        let is_read = retry::is_read(context.destination.repeatable, &asked.parts)
+            && (asked.parts.method.is_safe() || is_declared_read())
+            && asked.upgrade.is_none();
         let method = Method::of(asked.parts.method.as_str());
         let class = asked.class().on_route(context.destination.key, method);
         let head = (&asked.parts.method, &asked.parts.uri, headers);
@@ -124,6 +126,11 @@ impl<'a> Trip<'a> {
 }
 
 impl Trip<'_> {
+    /// Returns whether the request could use another region if its own were down.
+    pub(crate) fn has_standby(&self) -> bool {
+        self.service().has_standby_for(&self.info)
+    }
+
     /// Returns whether the method is GET, which watches and subscriptions use.
     pub(crate) fn is_get(&self) -> bool {
         self.method == Method::Get
@@ -232,7 +239,7 @@ impl Trip<'_> {
         Call {
             grpc: self.grpc,
             retry: retries.and_then(|retries| retries.settings(nth)),
-            may_move: left.is_some_and(|retries| retries.regions || has_sibling()),
+            may_move: left.is_some() && (self.has_standby() || has_sibling()),
             may_resend: left.is_some(),
             refused,
             trip: self,

@@ -103,7 +103,7 @@ impl Tunnel {
             excluded: self.held.1.excluded.clone(),
         };
         joined
-            .run(drain, departure::due(self.held.1.shared.clone()))
+            .run(drain, departure::due(self.held.1.shared.clone(), true))
             .await;
         drop(self.held);
     }

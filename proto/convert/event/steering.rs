@@ -31,6 +31,7 @@ pub fn steered(service: &ServiceName, happening: &SteeringEvent, stamp: Stamp<'_
     match happening {
         SteeringEvent::PlanChanged { plan, .. }
         | SteeringEvent::PlanProposed(plan)
+        | SteeringEvent::WritesProposed(plan)
         | SteeringEvent::PlanApproved(plan) => v1::Event {
             plan: wire(plan),
             ..event
@@ -53,7 +54,9 @@ pub fn steered(service: &ServiceName, happening: &SteeringEvent, stamp: Stamp<'_
 const fn kind(happening: &SteeringEvent) -> EventKind {
     match happening {
         SteeringEvent::PlanChanged { .. } => EventKind::PlanChanged,
-        SteeringEvent::PlanProposed(_) => EventKind::PlanProposed,
+        SteeringEvent::PlanProposed(_) | SteeringEvent::WritesProposed(_) => {
+            EventKind::PlanProposed
+        }
         SteeringEvent::PlanApproved(_) => EventKind::PlanApproved,
         SteeringEvent::ShedStarted { .. } => EventKind::ShedStarted,
         SteeringEvent::ShedEnded => EventKind::ShedEnded,

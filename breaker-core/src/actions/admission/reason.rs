@@ -23,6 +23,9 @@ pub enum RejectionReason {
     /// The backend is being throttled because it is overloaded, and this request is outside the
     /// admitted share.
     Throttle,
+    /// The request may use only the write region, which is changing, fails its checks, or is not
+    /// known to this agent.
+    WriteRegion,
 }
 
 impl RejectionReason {
@@ -37,6 +40,7 @@ impl RejectionReason {
             Self::QueueTimeout => "queue_timeout",
             Self::Override => "override",
             Self::Throttle => "throttle",
+            Self::WriteRegion => "write_region",
         }
     }
 }

@@ -295,7 +295,11 @@ impl<'a> Evaluation<'a> {
                 let is_replaced = around.has_new_endpoints()
                     && !breaker.is_steady()
                     && Exception::NewEndpoints.decides();
-                let resets = is_outdated || is_replaced || around.is_left_by_drill(breaker, now);
+                let is_unused = !breaker.is_steady() && around.is_out_of_use();
+                let resets = is_outdated
+                    || is_replaced
+                    || is_unused
+                    || around.is_left_by_drill(breaker, now);
                 resets.then_some(Proposal::Input(Input::Reset))
             }
             Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
@@ -443,7 +447,7 @@ impl<'a> Evaluation<'a> {
             Proposal::Input(input) => input,
             Proposal::EndTrial => {
                 let trial = self.controller.trials.last()?;
-                trial.input(self.observed, self.controller.keeps_writes())
+                trial.input(self.observed)
             }
             Proposal::Throttle { admission } => Input::Meter {
                 admission,

@@ -179,6 +179,12 @@ pub trait Surroundings {
         false
     }
 
+    /// Returns whether no request may use the backend, because another region has the writes. No trial
+    /// could close its breaker, so that is reset, and checks watch the backend like any idle standby.
+    fn is_out_of_use(&self) -> bool {
+        false
+    }
+
     /// Returns whether the breaker's current state was caused by a drill (an exercise with injected
     /// faults) that has now ended. Such a breaker is reset.
     fn is_left_by_drill(&self, _breaker: &Breaker, _now: Timestamp) -> bool {

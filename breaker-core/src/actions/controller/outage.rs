@@ -10,6 +10,7 @@ use super::Controller;
 use crate::{
     alternatives::Alternatives,
     breaker::{Breaker, Circuit},
+    diagnosis::condition::is_down_after,
     evidence::Rule,
     policy::{BreakerPolicy, Mode, Tuning},
     queue::QueueState,
@@ -50,12 +51,31 @@ impl Controller {
             Circuit::Closed { .. } => None,
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
-        self.interchangeable = others.interchangeable;
-        self.has_standby = others.has_standby;
         self.configured_failure_rate = configured.failure_rate_threshold;
         let is_alone = others.is_alone() && Exception::NoStandby.is_on();
         self.stall.responded(queue.responded_at.min(now), now);
+        let age = self.down_since.map(|since| now.since(since));
         let is_silent = self.stall.is_hung(breaker, now);
+        self.slowdown.allow(others, configured);
+        if others.write_region.is_some() {
+            // An open breaker rejects the writes, so only a region that responds to nobody is too slow.
+            let is_down = is_silent
+                || is_down_after(self.stall.silent_for(now), queue)
+                || (breaker.is_shut_for_slowness() && queue.usual == 0.0);
+            self.must_stay_if_slow = !(is_down && others.has_waiting_standby);
+            let mut policy = if self.must_stay_if_slow {
+                let mut policy = configured.during_outage(tuning, true, age.unwrap_or_default());
+                policy.to_mut().slow_call_duration = None;
+                policy
+            } else {
+                Cow::Owned(configured.while_hung(tuning, breaker))
+            };
+            policy.to_mut().has_waiting_standby = others.has_waiting_standby;
+            if is_silent && breaker.is_shut_for_slowness() {
+                policy.to_mut().keep_open_if_slow();
+            }
+            return policy;
+        }
         let is_hung_beside_standby = others.has_standby
             && (is_silent || is_hung(queue, breaker))
             && ((others.replace_if_slow && !is_alone) || Mechanism::HungRegion.decides());
@@ -63,8 +83,10 @@ impl Controller {
         if is_alone && is_hung_beside_standby {
             return Cow::Owned(configured.while_hung(tuning, breaker));
         }
-        let age = self.down_since.map(|since| now.since(since));
         let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
+        if others.has_waiting_standby {
+            policy.to_mut().has_waiting_standby = true;
+        }
         if !is_alone {
             self.stall.shorten(&mut policy, tuning, &breaker.fleet, now);
         } else if is_silent && breaker.is_shut_for_slowness() {

@@ -1,17 +1,16 @@
-//! Handles a slow backend whose service [keeps its writes](crate::moves) in a region that serves them.
+//! Moves the reads of a slow write region, if its service lets them [use any region](crate::moves).
 //!
-//! An open breaker would move the writes too. Slow calls therefore open it only if the backend is
-//! [down](crate::diagnosis::condition::Condition::Down).
-//! Until then the breaker stays closed, and agents are told to send only the reads elsewhere.
-//!
-//! Clients that give up within a second leave no slow calls, so the breaker cannot open for them. If
-//! most writes end that way, agents are told to send the writes elsewhere too.
+//! An open breaker would reject the writes. The breaker therefore stays closed, and agents are told
+//! to send the reads elsewhere when slow calls would have opened it.
 //!
 //! The reads return as soon as the requests that stayed are quick again. A few reads always stay,
 //! because a service may have no writes that could show this.
 
+use std::time::Duration;
+
 use crate::{
-    diagnosis::condition::is_quick, policy::BreakerPolicy, time::Timestamp, verdict::FleetView,
+    alternatives::Alternatives, diagnosis::condition::is_quick, policy::BreakerPolicy,
+    time::Timestamp, verdict::FleetView,
 };
 
 /// The reads per second that the whole fleet keeps sending to a slow backend, and the largest share
@@ -25,8 +24,6 @@ const STAYING_SHARE: f64 = 0.05;
 pub struct Avoidance {
     /// The share of the requests that stays, from 0 to 1.
     pub staying: f64,
-    /// Whether writes move too, because the backend does not serve them.
-    pub with_writes: bool,
 }
 
 /// Whether requests avoid a backend because it is slow.
@@ -34,10 +31,33 @@ pub struct Avoidance {
 pub(super) struct Slowdown {
     /// The time of the latest slow call, while reads avoid the backend.
     slow_at: Option<Timestamp>,
-    pub(super) with_writes: bool,
+    /// Whether another region may serve the reads, and would be faster.
+    may_move: bool,
+    /// The fleet file's `slow_call_duration`.
+    threshold: Option<Duration>,
 }
 
 impl Slowdown {
+    /// Notes whether the reads may move. A threshold in the fleet file needs no faster region.
+    pub(super) fn allow(&mut self, others: &Alternatives, configured: &BreakerPolicy) {
+        self.threshold = configured.slow_call_duration;
+        let are_free = (others.write_region).is_some_and(|setting| !setting.reads_follow_writes());
+        self.may_move = are_free && (others.replace_if_slow || self.threshold.is_some());
+    }
+
+    /// Returns the policy by which slow calls are judged, or `None` if the reads must stay.
+    pub(super) fn policy_of_reads(&self, policy: &BreakerPolicy) -> Option<BreakerPolicy> {
+        self.may_move.then(|| BreakerPolicy {
+            is_alone: false,
+            slow_call_duration: self.threshold,
+            ..policy.clone()
+        })
+    }
+
+    pub(super) const fn end(&mut self) {
+        self.slow_at = None;
+    }
+
     /// Starts or ends the move of reads. `would_open` says whether the slow calls would have opened
     /// the breaker of a service whose regions are interchangeable.
     pub(super) fn update(
@@ -52,15 +72,15 @@ impl Slowdown {
         }
         let all = view.outcomes();
         let slow_at = self.slow_at.max(all.last_slow());
-        let is_known = |at: &Timestamp| now.since(*at) < policy.open_duration.max(policy.window);
+        let remembered = BreakerPolicy::default().open_duration.max(policy.window);
+        let is_known = |at: &Timestamp| now.since(*at) < remembered;
         self.slow_at = slow_at.filter(|at| is_known(at) && !is_quick(&all, now));
     }
 
     /// Returns the instruction for agents, given the requests per second meant for the backend.
     pub(super) fn avoidance(&self, demand: f64) -> Option<Avoidance> {
-        (self.slow_at.is_some() || self.with_writes).then(|| Avoidance {
+        self.slow_at.map(|_| Avoidance {
             staying: (STAYING_RATE / demand).min(STAYING_SHARE),
-            with_writes: self.with_writes,
         })
     }
 }

@@ -48,16 +48,12 @@ impl TrialResult {
         }
     }
 
-    /// Returns the input for the breaker. If the service `keeps_writes`, a slow trial succeeds.
-    pub(super) fn input(&self, observed: &Observations<'_>, keeps_writes: bool) -> Input<'_> {
+    /// Returns the input for the breaker.
+    pub(super) fn input(&self, observed: &Observations<'_>) -> Input<'_> {
         let lease = self.lease.as_str();
         let jitter = observed.jitter;
         match self.outcome {
-            TrialOutcome::Succeeded
-                if self.slow && !(keeps_writes && Exception::KeepsWrites.is_on()) =>
-            {
-                Input::SlowTrial { lease, jitter }
-            }
+            TrialOutcome::Succeeded if self.slow => Input::SlowTrial { lease, jitter },
             outcome => Input::Trial {
                 lease,
                 outcome,

@@ -72,6 +72,7 @@ impl Plan {
         for (order, origin) in &next.origins {
             change = change.max(match self.origins.get(order) {
                 None => Change::Urgent,
+                Some(current) if current.home != origin.home => Change::Urgent,
                 // Without demand, only a change of the regions justifies a new plan. A plan that was restored
                 // from an agent does not describe its regions, so its shares are compared instead.
                 Some(current)
@@ -91,7 +92,7 @@ impl Plan {
     pub fn only_figures_differ(&self, next: &Self) -> bool {
         self.all_home()
             && next.all_home()
-            && self.origins.keys().eq(next.origins.keys())
+            && self.homes().eq(next.homes())
             && !self.regions_changed(next)
     }
 
@@ -110,7 +111,7 @@ impl Plan {
         self.origins.len() == next.origins.len()
             && !self.lost_a_region(next)
             && origins().all(|((order, old), (same, new))| {
-                order == same && old.mix == new.mix && old.outward(new) <= 0.0
+                (order, old.home, old.mix) == (same, new.home, new.mix) && old.outward(new) <= 0.0
             })
     }
 
@@ -120,12 +121,19 @@ impl Plan {
     pub(crate) fn deserves_event(&self, next: &Self) -> bool {
         let outward = |(order, origin): (_, &OriginPlan)| {
             let current = self.origins.get(order);
-            origin.demand > 0.0 && current.is_some_and(|c| c.goes_further(origin))
+            let goes_further = |c: &OriginPlan| c.home == origin.home && c.goes_further(origin);
+            origin.demand > 0.0 && current.is_some_and(goes_further)
         };
         let turns = self.takers(next)
             || next.origins.iter().any(outward)
             || (next.all_home() && !self.all_home());
         turns && self.moved(next) > 0.0
+    }
+
+    /// Returns each group of POPs with the index of its home region.
+    pub fn homes(&self) -> impl Iterator<Item = (&super::RegionOrder, usize)> {
+        let origins = self.origins.iter();
+        origins.map(|(order, origin)| (order, origin.home))
     }
 
     fn lost_a_region(&self, next: &Self) -> bool {
@@ -159,7 +167,7 @@ impl Plan {
         let mut loads: BTreeMap<&RegionName, f64> = BTreeMap::new();
         let mut homes: BTreeMap<&RegionName, f64> = BTreeMap::new();
         for (order, origin) in &next.origins {
-            if let Some(home) = order.first() {
+            if let Some(home) = order.get(origin.home) {
                 *homes.entry(home).or_default() += origin.demand;
             }
             let shares = self.origins.get(order).map_or(&[][..], |o| &o.shares);
@@ -180,7 +188,7 @@ impl Plan {
 
 impl OriginPlan {
     fn change(&self, next: &Self) -> Change {
-        let arrives = next.home() && !self.home();
+        let arrives = next.is_home() && !self.is_home();
         let moves = self.outward(next) >= OUTWARD || next.outward(self) >= INWARD;
         if moves || arrives || self.mix != next.mix {
             return Change::Gradual;

@@ -23,7 +23,7 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let mut could_come: BTreeMap<&RegionName, f64> = BTreeMap::new();
     for flow in &water.flows {
         for (name, outlet) in flow.order().iter().zip(&flow.outlets) {
-            *could_come.entry(name).or_default() += flow.demand * further(outlet);
+            *could_come.entry(*name).or_default() += flow.demand * further(outlet);
         }
     }
     let part = |name: &RegionName| {

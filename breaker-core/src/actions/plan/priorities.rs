@@ -124,7 +124,7 @@ impl<'a> Waterfall<'a> {
 
 impl Flow<'_> {
     fn is_in(&self, region: &RegionName, ring: usize) -> bool {
-        self.order().get(ring) == Some(region)
+        self.order().get(ring) == Some(&region)
     }
 
     /// Returns the rate of requests that are more important than `priority`, in requests per
@@ -146,7 +146,7 @@ impl Flow<'_> {
         let mut reach = 0.0;
         for (name, outlet) in self.order().iter().zip(&self.outlets) {
             reach += outlet.load;
-            if name == region {
+            if *name == region {
                 return (reach - first).clamp(0.0, outlet.load.max(0.0));
             }
         }
@@ -168,7 +168,7 @@ impl Flow<'_> {
     }
 
     fn take(&mut self, region: &RegionName, load: f64) {
-        if let Some(ring) = self.order().iter().position(|name| name == region) {
+        if let Some(ring) = self.order().iter().position(|name| *name == region) {
             self.give(ring, -load);
         }
     }

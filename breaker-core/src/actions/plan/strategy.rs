@@ -24,6 +24,19 @@ pub enum Strategy {
     },
 }
 
+impl Strategy {
+    /// Returns whether requests can go to the region at index `at`.
+    pub fn uses(&self, at: usize) -> bool {
+        match self {
+            Self::InOrder(order) => order.contains(&at),
+            Self::Planned(bands) | Self::Stale { bands, .. } => {
+                let band = &bands.regions()[at];
+                band.share + band.headroom > 0.0
+            }
+        }
+    }
+}
+
 impl Steering {
     /// Returns the strategy for a POP that prefers `regions` in the given order. `fresh` is true if
     /// the control plane confirmed the plan recently.
@@ -35,7 +48,7 @@ impl Steering {
         else {
             return Strategy::InOrder(order.into());
         };
-        if plan.shares.first().is_some_and(|home| *home < 1.0) {
+        if plan.home_share() < 1.0 {
             Mechanism::Plan.count();
         }
         let parts = plan.shares.iter().zip(&plan.headrooms);
@@ -47,6 +60,23 @@ impl Steering {
             },
             _ => Strategy::Planned(bands),
         }
+    }
+
+    /// Returns how the requests that must use the write region are admitted there, if the plan has
+    /// been made for that region. `at` is its index in `regions`.
+    pub fn strategy_in_write_region(&self, regions: &[&str], at: usize) -> Option<Strategy> {
+        let plan = self.origin_plan(regions).filter(|plan| plan.home == at)?;
+        let is_only = plan.shares.iter().sum::<f64>() <= plan.home_share();
+        (is_only && plan.home_share() > 0.0)
+            .then(|| Strategy::Planned(Bands::new([(plan.shares[at], plan.headrooms[at])])))
+    }
+
+    /// Returns the index of the region that has taken all requests from the first of `regions`, by a
+    /// drain or, if the traffic moves only as a `whole`, by a failover.
+    pub fn failed_over_to(&self, regions: &[&str], whole: bool, now: Timestamp) -> Option<usize> {
+        let is_drained = self.is_drained(regions.first()?, now);
+        let plan = self.origin_plan(regions).filter(|_| whole || is_drained)?;
+        plan.shares.iter().position(|share| *share > 0.0)
     }
 
     /// Returns the part of the failover plan that applies to agents whose order of preferred

@@ -31,6 +31,10 @@ pub(crate) struct Bounds<'a> {
     /// The regions that the new plan may use: for each order of preference, one flag per region. If
     /// `None`, all regions may be used.
     pub(crate) within: Option<&'a BTreeMap<RegionOrder, Vec<bool>>>,
+    /// Whether the regions outside `within` still offer their spare capacity.
+    pub(crate) has_room_outside: bool,
+    /// The index of the region that comes first, for each order that does not begin with its home.
+    pub(crate) homes: Option<&'a BTreeMap<RegionOrder, usize>>,
 }
 
 /// A computed failover plan, with a flag that says whether more traffic will return to its
@@ -49,6 +53,10 @@ pub(crate) fn work_out(input: &PlanInput, bounds: Bounds<'_>, now: Timestamp) ->
     water.pour(false);
     water.put_priorities_first();
     water.assign_idle();
+    if bounds.has_room_outside {
+        let outlets = water.flows.iter_mut().flat_map(|flow| &mut flow.outlets);
+        outlets.for_each(|outlet| outlet.most = outlet.admitted);
+    }
     Planned {
         plan: water.finish(now),
         held_back,
@@ -74,7 +82,12 @@ pub(super) struct Basin {
 
 /// The demand of one group of POPs while it is being distributed over regions.
 pub(super) struct Flow<'a> {
-    order: &'a RegionOrder,
+    /// The order in which the POPs list the regions.
+    listed: &'a RegionOrder,
+    /// The index of the home region in `listed`.
+    home: usize,
+    /// The regions in the order in which they are filled, which is `listed` with the home first.
+    order: Vec<&'a RegionName>,
     /// The total demand of this group of POPs, in requests per second.
     pub(super) demand: f64,
     pub(super) mix: Mix,
@@ -90,6 +103,8 @@ pub(super) struct Outlet {
     /// The largest share of the POP group's demand that the region's breaker admits, regardless of
     /// the region's capacity.
     pub(super) most: f64,
+    /// What `most` would be if the plan could use every region.
+    admitted: f64,
     /// A cap on load, in requests per second, that keeps the return of traffic gradual after a
     /// failover. The cap covers the traffic from one group of points of presence to this region and
     /// all more preferred regions together.
@@ -109,7 +124,7 @@ impl<'a> Waterfall<'a> {
         let mut homes: BTreeMap<&RegionName, f64> = BTreeMap::new();
         for flow in &flows {
             if let (Some(home), Some(outlet)) = (flow.order.first(), flow.outlets.first()) {
-                *homes.entry(home).or_default() += flow.demand * outlet.most;
+                *homes.entry(*home).or_default() += flow.demand * outlet.most;
             }
         }
         let basin = |(name, region): (&'a RegionName, &RegionInput)| {
@@ -129,7 +144,7 @@ impl<'a> Waterfall<'a> {
         let mut held_back = false;
         for ring in 0..self.rings() {
             for (name, basin) in &mut self.regions {
-                let here = |flow: &&mut Flow<'_>| flow.order.get(ring) == Some(*name);
+                let here = |flow: &&mut Flow<'_>| flow.order.get(ring) == Some(name);
                 let mut flows: Vec<_> = self.flows.iter_mut().filter(here).collect();
                 let room = basin.room(ring);
                 let wants: Vec<f64> = flows.iter().map(|f| f.want(ring, slowly)).collect();
@@ -159,7 +174,7 @@ impl<'a> Waterfall<'a> {
             let open = |at: &usize| flow.outlets.get(*at).is_some_and(|o| o.most > 0.0);
             let all = || (0..flow.order.len()).filter(open);
             let roomy = |at: &usize| {
-                let basin = flow.order.get(*at).and_then(|name| self.regions.get(name));
+                let basin = flow.order.get(*at).and_then(|name| self.regions.get(*name));
                 basin.is_some_and(|basin| basin.room(1) > 0.0)
             };
             let at = all().find(roomy).or_else(|| all().next());
@@ -177,14 +192,19 @@ impl<'a> Waterfall<'a> {
         }
         let headrooms = headroom::headrooms(&self);
         let origins = self.flows.iter().zip(headrooms).map(|(flow, headrooms)| {
-            let origin = OriginPlan {
+            let mut origin = OriginPlan {
                 demand: flow.demand,
                 mix: flow.mix,
                 shares: flow.outlets.iter().map(|outlet| outlet.share).collect(),
                 headrooms,
-                home: 0,
+                home: flow.home,
             };
-            (flow.order.clone(), origin)
+            for list in [&mut origin.shares, &mut origin.headrooms] {
+                if let Some(up_to_home) = list.get_mut(..=flow.home) {
+                    up_to_home.rotate_left(1);
+                }
+            }
+            (flow.listed.clone(), origin)
         });
         let regions = self.regions.iter();
         let mut plan = Plan {
@@ -255,8 +275,8 @@ impl<'a> Flow<'a> {
         let reach = reach(input, bounds, order, now);
         let outlet = |(at, name): (usize, &RegionName)| {
             let allowed = within.is_none_or(|within| within.get(at).copied().unwrap_or(false));
-            let region = input.regions.get(name).filter(|r| allowed && r.takes());
-            let most = match region {
+            let region = input.regions.get(name).filter(|r| r.takes());
+            let admitted = match region {
                 // Without a configured capacity, only the breaker limits the region's share.
                 Some(region) if region.capacity.is_none() || !region.configured => {
                     share(region.admission)
@@ -267,16 +287,25 @@ impl<'a> Flow<'a> {
             Outlet {
                 load: 0.0,
                 share: 0.0,
-                most,
+                most: if allowed { admitted } else { 0.0 },
+                admitted,
                 reach: reach.get(at).map_or(f64::INFINITY, |reach| reach * demand),
             }
         };
+        let home = bounds.homes.and_then(|homes| homes.get(order));
+        let home = home.copied().unwrap_or_default();
+        let mut filled = Vec::from_iter(order.iter().enumerate());
+        if let Some(up_to_home) = filled.get_mut(..=home) {
+            up_to_home.rotate_right(1);
+        }
         Self {
-            order,
+            listed: order,
+            home,
+            order: filled.iter().map(|(_, name)| *name).collect(),
             demand,
             mix,
             left: demand,
-            outlets: order.iter().enumerate().map(outlet).collect(),
+            outlets: filled.into_iter().map(outlet).collect(),
         }
     }
 
@@ -309,8 +338,8 @@ impl<'a> Flow<'a> {
         }
     }
 
-    pub(super) fn order(&self) -> &'a RegionOrder {
-        self.order
+    pub(super) fn order(&self) -> &[&'a RegionName] {
+        &self.order
     }
 }
 

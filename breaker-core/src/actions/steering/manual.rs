@@ -6,7 +6,7 @@ use crate::{
     ids::RegionName,
     plan::{
         self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder,
-        whole::{self, Within},
+        whole::{Within, WriteRegions},
         work_out,
     },
 };
@@ -25,10 +25,13 @@ const FOOTHOLD: f64 = 2.0 * UNUSED;
 const WORTH_ASKING: f64 = 0.01;
 
 impl Stepping<'_> {
-    pub(super) fn plan_manually(&mut self, input: &PlanInput) {
+    pub(super) fn plan_manually(&mut self, input: &PlanInput, writes: Option<&WriteRegions>) {
         let mut used = within(self.next.plan.as_ref(), input);
-        if self.moves_whole {
-            used = whole::first_regions(input, Some(&used));
+        // Reads need no approval to use the region that has the writes.
+        for (order, at) in writes.iter().flat_map(|writes| &writes.of) {
+            if let Some(is_used) = used.get_mut(order).and_then(|used| used.get_mut(*at)) {
+                *is_used = true;
+            }
         }
         let current = self.next.plan.as_ref();
         let bounds = Bounds {
@@ -36,6 +39,7 @@ impl Stepping<'_> {
             back: current,
             at_once: self.next.rehearsed(self.now),
             within: Some(&used),
+            ..Bounds::default()
         };
         let mut planned = work_out(input, bounds, self.now);
         if planned.held_back {
@@ -43,27 +47,20 @@ impl Stepping<'_> {
         }
         stay(&mut planned.plan, self.next.plan.as_ref(), &used);
         self.offer(planned.plan);
-        self.propose(input);
     }
 
     /// Asks an operator to approve a new failover plan, if the best plan needs regions that the
     /// active plan does not use. The best plan is the one that mode `automatic` would reach after
     /// any gradual failback.
-    fn propose(&mut self, input: &PlanInput) {
-        let only = self.moves_whole.then(|| whole::first_regions(input, None));
+    pub(super) fn propose(&mut self, input: &PlanInput) {
         let bounds = Bounds {
             held: self.next.proposed.as_ref().or(self.next.plan.as_ref()),
-            back: None,
-            at_once: None,
-            within: only.as_ref(),
+            ..Bounds::default()
         };
         let wanted = work_out(input, bounds, self.now).plan;
         let used = within(self.next.plan.as_ref(), input);
         if !needs_more(&wanted, &used) {
-            if self.next.proposed.take().is_some() {
-                self.changed();
-            }
-            return;
+            return self.withdraw_proposal();
         }
         let new = self.next.proposed.as_ref().is_none_or(|proposed| {
             proposed.change(&wanted, self.settings.target_utilization) > Change::Headroom
@@ -92,7 +89,7 @@ impl Stepping<'_> {
             self.settings.failback_per_second,
             plan::back_interval(self.settings.failback_per_second),
         );
-        if let Some(current) = self.next.plan.as_ref().filter(|_| !self.moves_whole) {
+        if let Some(current) = &self.next.plan {
             begin(&mut plan, current, part);
         }
         seal(&mut plan);
@@ -132,7 +129,7 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
 ///   are then rejected with the breaker's reason instead of being shed.
 /// - If the group's regions are full, the group keeps a tiny share in each, so that they still
 ///   count as in use.
-pub(super) fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
+fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {
         let used = order.iter().zip(used.get(order).into_iter().flatten());

@@ -1,18 +1,32 @@
 //! Computes a service's next failover plan, and activates it if it differs enough from the current
 //! one.
 
-use super::{FailoverMode, Observed, SteeringEvent, manual::stay, step::Stepping};
+use super::{FailoverMode, Observed, SteeringEvent, step::Stepping};
 use crate::{
-    plan::{self, Bounds, Change, Plan, PlanInput, whole, work_out},
+    plan::{
+        self, Bounds, Change, Plan, PlanInput,
+        whole::{self, WriteRegions},
+        work_out,
+    },
     rules::Mechanism,
 };
 
 impl Stepping<'_> {
     pub(super) fn plan(&mut self, seen: &Observed) {
-        let input = self.input(seen);
-        match self.settings.mode {
-            FailoverMode::Automatic => self.plan_automatically(&input, seen),
-            FailoverMode::Manual => self.plan_manually(&input),
+        let all = self.input(seen);
+        let writes = seen.writes.as_ref();
+        let input = writes.map_or_else(|| all.clone(), |writes| writes.without_writes(&all));
+        let followed = writes.filter(|writes| writes.interchangeable.reads_follow_writes());
+        let is_manual = followed.is_none() && self.settings.mode == FailoverMode::Manual;
+        match followed {
+            Some(writes) => self.follow_writes(&all, writes, seen),
+            None if is_manual => self.plan_manually(&input, writes),
+            None => self.plan_automatically(&input, seen),
+        }
+        match &seen.proposed_writes {
+            Some(proposed) => self.propose_writes(&all, proposed),
+            None if is_manual => self.propose(&input),
+            None => self.withdraw_proposal(),
         }
         let ramps = input
             .regions
@@ -36,30 +50,46 @@ impl Stepping<'_> {
             });
             region.drained = self.next.drains.contains_key(name);
         }
-        let input = PlanInput {
+        PlanInput {
             regions,
             origins: seen.demand.clone(),
             target_utilization: self.settings.target_utilization,
             failback_per_second: self.settings.failback_per_second,
+        }
+    }
+
+    fn follow_writes(&mut self, input: &PlanInput, writes: &WriteRegions, seen: &Observed) {
+        let bounds = Bounds {
+            held: self.next.plan.as_ref(),
+            ..Bounds::default()
         };
-        if self.moves_whole {
-            whole::at_once(input)
-        } else {
-            input
+        let mut plan = writes.work_out(input, bounds, self.now).plan;
+        plan.give_room_to(&seen.cut_off);
+        self.offer(plan);
+    }
+
+    fn propose_writes(&mut self, input: &PlanInput, writes: &WriteRegions) {
+        let wanted = whole::plan(input, writes, self.now);
+        let proposed = self.next.proposed.as_ref();
+        if proposed.is_none_or(|proposed| proposed.homes().ne(wanted.homes())) {
+            self.next.proposed = Some(wanted.clone());
+            self.happened(SteeringEvent::WritesProposed(wanted));
+        }
+    }
+
+    pub(super) fn withdraw_proposal(&mut self) {
+        if self.next.proposed.take().is_some() {
+            self.changed();
         }
     }
 
     fn plan_automatically(&mut self, input: &PlanInput, seen: &Observed) {
-        if self.next.proposed.take().is_some() {
-            self.changed();
-        }
         let current = self.next.plan.as_ref();
-        let only = self.moves_whole.then(|| whole::first_regions(input, None));
         let bounds = Bounds {
             held: current,
             back: current,
             at_once: self.next.rehearsed(self.now),
-            within: only.as_ref(),
+            ..Bounds::default()
         };
         let mut planned = work_out(input, bounds, self.now);
         if planned.held_back && !Mechanism::GradualFailback.decides() {
@@ -72,10 +102,7 @@ impl Stepping<'_> {
                 self.now,
             );
         }
-        match &only {
-            Some(only) => stay(&mut planned.plan, current, only),
-            None => planned.plan.give_room_to(&seen.cut_off),
-        }
+        planned.plan.give_room_to(&seen.cut_off);
         if planned.held_back {
             self.wake_for_failback();
         }

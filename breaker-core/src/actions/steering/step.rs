@@ -7,7 +7,7 @@ use super::{
     Drain, Drill, DrillState, Observed, Steering, SteeringEvent, SteeringInput, SteeringSettings,
     SteeringStep, drill,
 };
-use crate::{ids::RegionName, moves::Interchangeable, plan, shed::ByPriority, time::Timestamp};
+use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 
 /// The interval at which a running drill is evaluated. A drill that crosses its safety limits must
 /// be aborted within a second.
@@ -37,22 +37,9 @@ impl Steering {
         settings: &SteeringSettings,
         now: Timestamp,
     ) -> SteeringStep {
-        self.step_for(input, settings, Interchangeable::default(), now)
-    }
-
-    /// Works like [`step`](Self::step), for a service that says whether its regions are
-    /// `interchangeable`.
-    pub fn step_for(
-        &self,
-        input: SteeringInput<'_>,
-        settings: &SteeringSettings,
-        interchangeable: Interchangeable,
-        now: Timestamp,
-    ) -> SteeringStep {
         let mut stepping = Stepping {
             next: self.clone(),
             settings,
-            moves_whole: interchangeable.moves_whole(),
             now,
             changed: false,
             happenings: Vec::new(),
@@ -91,8 +78,6 @@ impl Steering {
 pub(super) struct Stepping<'a> {
     pub(super) next: Steering,
     pub(super) settings: &'a SteeringSettings,
-    /// Whether each group of POPs must keep its traffic in one region.
-    pub(super) moves_whole: bool,
     pub(super) now: Timestamp,
     changed: bool,
     happenings: Vec<SteeringEvent>,

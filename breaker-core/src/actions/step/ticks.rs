@@ -242,7 +242,7 @@ impl Stepping<'_> {
 /// closed. Both of these must hold:
 ///
 /// - The backend rejects every request with a `Retry-After`, or did so until a moment ago.
-/// - No other region can serve.
+/// - No other region can serve, even with an operator's approval.
 ///
 /// The maintenance page is then more useful to clients than a rejection by the agent, and is
 /// cheap to serve.
@@ -266,6 +266,7 @@ pub(crate) fn is_maintenance(
         && !steadily_serves;
     let served = recent.requests > 0 && recent.overloads + recent.failures == 0;
     policy.is_alone
+        && !policy.has_waiting_standby
         && retry_after.is_some()
         && (seen.rule == TripReason::OverloadRate || !verdict.fleet)
         && (refuses || served)

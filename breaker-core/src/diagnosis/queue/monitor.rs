@@ -59,7 +59,6 @@ pub struct QueueMonitor {
     wanted: Mean,
     served: Mean,
     leaving: Mean,
-    writes_leaving: Mean,
     lost: Mean,
     /// A decaying histogram of the latencies of recent responses.
     latest: [f32; BUCKETS],
@@ -98,7 +97,6 @@ impl QueueMonitor {
             wanted: Mean::default(),
             served: Mean::default(),
             leaving: Mean::default(),
-            writes_leaving: Mean::default(),
             lost: Mean::default(),
 
             latest: [0.0; BUCKETS],
@@ -189,10 +187,6 @@ impl QueueMonitor {
         };
         let ended = answered + left + errors;
         self.leaving.add(left, ended, (-ended / latest).exp());
-        let writes_left = (left - waits.reads_left as f64).max(0.0);
-        let counted = answered + writes_left;
-        self.writes_leaving
-            .add(writes_left, counted, (-counted / latest).exp());
 
         let lost = waits.left.total() as f64;
         let all = answered + lost;
@@ -264,7 +258,6 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
-            writes_leaving: self.writes_leaving.get(),
             slower_by: (response_time - usual).max(0.0),
             // Compute the share of requests that got no response. Leave out the first two such
             // requests, because so few prove nothing.

@@ -3,7 +3,6 @@
 use breaker_core::{
     Steering, Timestamp,
     explain::steering::steered,
-    moves::Interchangeable,
     plan::RegionInput,
     steering::{
         FailoverMode, Observed, SteeringEvent, SteeringInput, SteeringSettings, SteeringStep,
@@ -15,7 +14,6 @@ use super::{admits, at, map, normal, order, region, share_of, shares, takes};
 /// A service with fixed failover settings, whose steering steps are committed immediately.
 pub(crate) struct Service {
     pub(crate) settings: SteeringSettings,
-    pub(crate) interchangeable: Interchangeable,
     pub(crate) steering: Steering,
     pub(crate) seen: Observed,
     pub(crate) events: Vec<String>,
@@ -26,7 +24,6 @@ impl Service {
     pub(crate) fn new(regions: &[(&str, RegionInput)], demand: &[(&str, f64)]) -> Self {
         Self {
             settings: SteeringSettings::default(),
-            interchangeable: Interchangeable::default(),
             steering: Steering::default(),
             seen: Observed {
                 regions: map(regions),
@@ -61,9 +58,7 @@ impl Service {
             next,
             happenings,
             wake_at,
-        } = self
-            .steering
-            .step_for(input, &self.settings, self.interchangeable, now);
+        } = self.steering.step(input, &self.settings, now);
         assert!(next.is_some() || happenings.is_empty());
         self.events
             .extend(happenings.iter().map(|h: &SteeringEvent| steered("pay", h)));

@@ -55,6 +55,8 @@ pub(super) enum Trigger {
     Rollbacks,
     /// The fleet's ejections have changed, or must be confirmed.
     Ejections,
+    /// A write region or a role check has changed.
+    WriteRegions,
     Backup(Step),
     /// The status of this replica was loaded or has changed.
     ReplicaStatus,
@@ -122,6 +124,9 @@ pub(super) fn all(
             .boxed(),
         WatchStream::new(ctx.ejections().watch())
             .map(|_| Trigger::Ejections)
+            .boxed(),
+        WatchStream::from_changes(ctx.write_regions().changed.subscribe())
+            .map(|_| Trigger::WriteRegions)
             .boxed(),
         asks.boxed(),
         timer(ctx.clone(), session.clone()),

@@ -51,7 +51,6 @@ impl AgentWaits {
             new.answered = ages(&waits.answered);
             new.left = ages(&waits.left);
             new.waiting = ages(&waits.waiting);
-            sum.reads_left += waits.reads_left.min(new.left.total());
             sum.failed.merge(&ages(&waits.failed));
             sum.deadlines.merge(&ages(&waits.deadlines));
         } else {

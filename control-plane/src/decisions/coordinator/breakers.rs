@@ -64,6 +64,7 @@ impl Coordinator {
             health: memory.health.as_ref(),
             meters,
             has_new_endpoints,
+            is_wanted: figures.demand_milli > 0,
         };
         let waits = ctx.statistics().take_waits(name);
         let mut observed = figures.observations(jitter());

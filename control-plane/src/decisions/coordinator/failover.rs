@@ -22,11 +22,10 @@ use tokio::time::Instant;
 use self::{bursts::BurstFilter, demand_floor::DemandFloor, regions::Regions};
 use super::{CALM, Coordinator, HOT, SPACING, breakers::surroundings::Population};
 use crate::{
-    aggregation::AggregationContext,
     decisions::{
         DecisionContext,
         commit::{ATTEMPTS, Attempt, ServiceRecord},
-        drills,
+        drills, write_regions,
     },
     state::{
         config::{self, ActiveConfig},
@@ -194,7 +193,11 @@ impl Coordinator {
         }
         let demand =
             unseen_demand::add(ctx.as_ref(), fleet, name, of_orders(fleet, name, &figures));
+        let (writes, proposed_writes) =
+            write_regions::for_plan(ctx.as_ref(), fleet, name, figures.demand().total());
         let mut observed = Observed {
+            writes,
+            proposed_writes,
             regions: regions.inputs(),
             demand: held.floor.apply(demand, now),
             // Only the replica whose name sorts first commits the region capacities that it has
@@ -355,7 +358,7 @@ impl ServiceSteering {
     fn away_from_home(&self) -> bool {
         let plan = self.known.steering.plan.iter();
         let mut origins = plan.flat_map(|plan| plan.origins.values());
-        let home = |origin: &OriginPlan| origin.shares.first().is_none_or(|share| *share >= HOME);
+        let home = |origin: &OriginPlan| origin.home_share() >= HOME;
         origins.any(|origin| origin.demand > 0.0 && !home(origin))
     }
 }
@@ -364,7 +367,7 @@ impl ServiceSteering {
 /// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
 /// share from 0 to 1 for each group of POPs with the same region order.
 fn cut_off(
-    ctx: &dyn AggregationContext,
+    ctx: &dyn DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     population: &Population,
@@ -382,7 +385,10 @@ fn cut_off(
             continue;
         }
         for order in fleet.orders(name) {
-            if order.first() != Some(region) {
+            let settings = fleet.file.service(name.as_str());
+            let followed = write_regions::of_order(ctx, name, settings, &order)
+                .filter(|_| settings.interchangeable.reads_follow_writes());
+            if followed.as_ref().or(order.first()) != Some(region) {
                 continue;
             }
             let of_order = |pop: &PopId| fleet.order(pop, name) == order;

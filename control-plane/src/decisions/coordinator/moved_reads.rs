@@ -17,8 +17,8 @@ const VALID_FOR: Duration = Duration::from_secs(10);
 /// What this replica's agents were last told about one backend's reads.
 #[derive(Debug, Default)]
 pub(super) struct MovedReads {
-    /// The last instruction and when it was sent, or `None` if the reads do not move.
-    sent: Option<(Avoidance, Timestamp)>,
+    /// When the instruction was last sent, or `None` if the reads do not move.
+    sent: Option<Timestamp>,
 }
 
 impl MovedReads {
@@ -30,29 +30,21 @@ impl MovedReads {
         avoidance: Option<Avoidance>,
         now: Timestamp,
     ) {
-        let with_writes = avoidance.map(|avoidance| avoidance.with_writes);
-        if with_writes != self.sent.map(|(sent, _)| sent.with_writes) {
-            let news = match with_writes {
-                Some(false) => "reads go to other regions first, because the backend is slow",
-                Some(true) => {
-                    "all requests go to other regions first, because most clients of writes give up"
-                }
-                None => "requests no longer avoid the backend for being slow",
+        if avoidance.is_some() != self.sent.is_some() {
+            let news = match avoidance {
+                Some(_) => "reads go to other regions first, because the backend is slow",
+                None => "reads no longer avoid the backend for being slow",
             };
             tracing::info!(backend = %name, "{news}");
-        } else if self
-            .sent
-            .is_none_or(|(_, at)| now.since(at) < REPEATED_EVERY)
-        {
+        } else if self.sent.is_none_or(|at| now.since(at) < REPEATED_EVERY) {
             return;
         }
-        self.sent = avoidance.map(|avoidance| (avoidance, now));
+        self.sent = avoidance.map(|_| now);
         let mut message = v1::MovedReads::default();
         message.backend = name.to_string();
         if let Some(avoidance) = avoidance {
             message.valid_for = Some(duration(VALID_FOR));
             message.staying = avoidance.staying as f32;
-            message.with_writes = avoidance.with_writes;
         }
         for session in ctx.sessions().connected() {
             session.allowances.put_moved_reads(message.clone());

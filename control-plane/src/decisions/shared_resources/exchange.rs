@@ -21,7 +21,7 @@ use crate::{
 /// The intervals at which usage data is exchanged with other replicas:
 ///
 /// * `QUICK` applies while concurrency limits are active or near, requests pass through a traffic split or a
-///   quota, or agents report faults of endpoints.
+///   quota, agents report faults of endpoints, or a write region is being switched.
 /// * `BUSY` applies while there is anything else to share.
 /// * `IDLE` applies the rest of the time.
 pub(crate) const QUICK: Duration = Duration::from_millis(100);
@@ -171,6 +171,8 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: 
     let has_others = ctx.peers().has_others(ctx.name());
     ctx.concurrency_limits().share(ctx, has_others, &mut own);
     own.attempts = ctx.traffic().register(has_others, now);
+    let (write_regions, is_switching) = ctx.write_regions().register();
+    own.write_regions = write_regions;
     let others = if has_others {
         own.connections = ctx.standbys().register(now);
         let shared = store_calls::read(ctx, "usage", ctx.store().share_usage(own));
@@ -185,6 +187,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: 
     }
     if let Some(others) = &others {
         ctx.ejections().learn(ctx.name(), has_agents, others, now);
+        ctx.write_regions().learn(others);
         if let Some(fleet) = &fleet {
             ctx.concurrency_limits().learn(ctx, fleet, others);
             baselines.lock().learn(&fleet.file, others, now);
@@ -194,7 +197,7 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: 
         }
     }
     let is_urgent = has_others && ctx.traffic().is_urgent(now);
-    let is_quick = is_quick || is_urgent || ctx.concurrency_limits().is_hot();
+    let is_quick = is_quick || is_urgent || is_switching || ctx.concurrency_limits().is_hot();
     if has_others && others.is_some() {
         ctx.shared_resources().note_gap(ctx, now);
     }

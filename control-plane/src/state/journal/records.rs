@@ -46,6 +46,25 @@ impl Record for v1::Split {
     }
 }
 
+impl Record for v1::WriteRegion {
+    const KIND: &'static str = "write-region";
+    const MOST: usize = 20_000;
+    /// A record outlives its service, which may have been removed by mistake.
+    const KEPT_FOR: Duration = Duration::MAX;
+
+    fn key(&self) -> String {
+        self.service.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.placement.as_ref().and_then(|one| one.create_time))
+    }
+
+    fn merge_copy(&mut self, other: Self) {
+        self.join(other);
+    }
+}
+
 impl Record for v1::Rollout {
     const KIND: &'static str = "rollout";
     const MOST: usize = 100;

@@ -99,7 +99,7 @@ struct Queued<'a> {
 }
 
 impl CoreGate {
-    /// Queues a request that was denied with [`Denied::Full`], and waits until a backend admits it.
+    /// Queues or holds a request that was denied with [`Denied::Full`], until a backend admits it.
     /// If the request times out waiting under a configured concurrency limit, another client that
     /// has stalled may be disconnected to free a slot.
     ///
@@ -111,9 +111,26 @@ impl CoreGate {
         denied: Denied,
         make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
-        let Denied::Full(mut full) = denied else {
-            return Err(denied);
-        };
+        let mut waited = Err(denied);
+        while let Err(Denied::Full(full)) = waited {
+            waited = if full.reason == RejectionReason::WriteRegion {
+                let request = (waiter.service, waiter.info, waiter.deadline);
+                self.hold_write(request, full, make_room).await
+            } else {
+                self.wait_for_room(waiter, full, make_room).await
+            };
+        }
+        waited
+    }
+
+    /// Waits in the backends' queues. A result of [`Denied::Full`] means that the request is a write
+    /// that must be held.
+    async fn wait_for_room(
+        &self,
+        waiter: Waiter<'_>,
+        mut full: Rejected,
+        make_room: &impl Fn(BackendIndex) -> bool,
+    ) -> Result<Permit, Denied> {
         let service = waiter.service;
         let arrived = self.now();
         while Mechanism::Queue.decides()
@@ -125,6 +142,9 @@ impl CoreGate {
                 Ok(mut permit) => {
                     permit.queued = permit.admitted.since(arrived);
                     return Ok(permit);
+                }
+                Err(Denied::Full(held)) if held.reason == RejectionReason::WriteRegion => {
+                    return Err(Denied::Full(held));
                 }
                 Err(Denied::Full(elsewhere)) => full = elsewhere,
                 Err(Denied::Refused(refusal)) => {
@@ -159,7 +179,7 @@ impl Admission<'_> {
     /// Returns the index of a region in whose queue a request can wait after a breaker has rejected it.
     pub(in crate::admit) fn awaited_instead(&self) -> Option<usize> {
         self.regions.iter().enumerate().position(|(at, other)| {
-            other.shared.is_at_limit() && self.routing.uses(at) && !other.is_shut()
+            other.shared.is_at_limit() && self.course.uses(at) && !other.is_shut()
         })
     }
 }
@@ -183,10 +203,10 @@ impl<'a> Queued<'a> {
         let mut backend = service.region(&full.backend)?;
         let request = gate.admission_request(service, &routing, info, clock::instant());
         if backend.is_shut() {
-            backend = request
-                .awaited_instead()
-                .map_or(backend, |at| &service.regions[at]);
+            let awaited = request.awaited_instead().map(|at| &request.regions[at]);
+            backend = awaited.map_or(Some(backend), |other| service.region(&other.name))?;
         }
+        drop(request);
         let shared = &backend.shared;
         let for_slot = full.reason == RejectionReason::Limit;
         let usual = backend.shards[gate.core()]
@@ -257,7 +277,7 @@ impl<'a> Queued<'a> {
         let left = waiter
             .deadline
             .map_or(Duration::MAX, |at| spare(at.saturating_duration_since(now)));
-        let until = now + request.now.until(arrived + longest).min(left);
+        let until = now + gate.now().until(arrived + longest).min(left);
         let queued = Self {
             gate,
             waiter,
@@ -335,7 +355,7 @@ impl<'a> Queued<'a> {
                 .gate
                 .admission_request(service, &routing, info, clock::instant())
         };
-        request.route(service).ok()
+        request.route().ok()
     }
 
     /// Tries again to admit a queued request, first to the region that it is queued for and then to
@@ -359,8 +379,11 @@ impl<'a> Queued<'a> {
                 .gate
                 .admission_request(service, &routing, info, clock::instant())
         };
+        if !request.may_use(backend.index) {
+            return Some(request.route());
+        }
         if backend.shared.departure.is_drained()
-            && let Ok(permit) = request.route(service)
+            && let Ok(permit) = request.route()
         {
             return Some(Ok(permit));
         }
@@ -372,7 +395,7 @@ impl<'a> Queued<'a> {
             refused.reason,
             RejectionReason::Throttle | RejectionReason::Limit
         );
-        match request.route(service) {
+        match request.route() {
             Ok(permit) => Some(Ok(permit)),
             // The request's client or route was capped while it waited.
             Err(_) if refused.among.is_some() => {
@@ -380,7 +403,7 @@ impl<'a> Queued<'a> {
             }
             Err(_) if is_full => None,
             Err(_) => match request.awaited_instead() {
-                Some(at) if service.regions[at].index == backend.index => None,
+                Some(at) if request.regions[at].index == backend.index => None,
                 Some(_) => Some(Err(Denied::Full(refusal(backend, refused)))),
                 None => Some(Err(Denied::Refused(refusal(backend, refused)))),
             },
@@ -418,7 +441,7 @@ impl Drop for Queued<'_> {
                 .count_fate(Tally::Abandoned, self.waiter.info.priority);
             let waited = now.since(self.entry.arrived);
             if waited >= NOTICED {
-                self.backend.shards[self.gate.core()].count_unanswered(self.waiter.info, waited);
+                self.backend.shards[self.gate.core()].waits.left(waited);
             }
         }
         self.gauge().fetch_sub(1, SeqCst);

@@ -130,6 +130,7 @@ impl DiversionReason {
             RejectionReason::Limit | RejectionReason::QueueTimeout => Self::Limit,
             RejectionReason::Open | RejectionReason::HalfOpen => Self::BreakerOpen,
             RejectionReason::Ramp => Self::Ramp,
+            RejectionReason::WriteRegion => Self::Unhealthy,
             RejectionReason::Override => Self::Override,
             RejectionReason::Throttle if may_wait => Self::LearnedLimit,
             RejectionReason::Throttle => Self::Throttle,

@@ -102,6 +102,8 @@ pub enum Tally {
     RefusedOverride,
     /// Requests that the agent rejected because they exceeded the share admitted by the throttle.
     RefusedThrottle,
+    /// Requests that were rejected because the write region took no writes.
+    RefusedWriteRegion,
     /// Requests that would have been rejected, but were forwarded because the service is in SHADOW
     /// (dry-run) mode.
     Shadowed,
@@ -163,7 +165,7 @@ pub const RETRIES: [(&str, Tally); 3] = [
 ];
 
 /// The counters of rejected requests, with the name of each rejection reason.
-pub const REFUSALS: [(&str, Tally); 8] = [
+pub const REFUSALS: [(&str, Tally); 9] = [
     (RejectionReason::Open.as_str(), Tally::RefusedOpen),
     (RejectionReason::HalfOpen.as_str(), Tally::RefusedHalfOpen),
     (RejectionReason::Ramp.as_str(), Tally::RefusedRamp),
@@ -175,6 +177,10 @@ pub const REFUSALS: [(&str, Tally); 8] = [
     ),
     (RejectionReason::Override.as_str(), Tally::RefusedOverride),
     (RejectionReason::Throttle.as_str(), Tally::RefusedThrottle),
+    (
+        RejectionReason::WriteRegion.as_str(),
+        Tally::RefusedWriteRegion,
+    ),
 ];
 
 /// Outcomes of a service's requests, with their names in metrics and in `/state`.
@@ -221,6 +227,7 @@ impl Tally {
             RejectionReason::QueueTimeout => Self::RefusedQueueTimeout,
             RejectionReason::Override => Self::RefusedOverride,
             RejectionReason::Throttle => Self::RefusedThrottle,
+            RejectionReason::WriteRegion => Self::RefusedWriteRegion,
         }
     }
 

@@ -36,8 +36,6 @@ struct Counts {
     left: [AtomicU32; BUCKETS],
     failed: [AtomicU32; BUCKETS],
     deadlines: [AtomicU32; BUCKETS],
-    /// The number of requests in `left` that were reads which may move without the writes.
-    reads_left: AtomicU32,
     /// The number of requests that are still waiting for a response, indexed by the short interval
     /// (time step) in which they started.
     waiting: [AtomicU16; STEPS as usize],
@@ -50,7 +48,6 @@ impl Counts {
             left: [const { AtomicU32::new(0) }; BUCKETS],
             failed: [const { AtomicU32::new(0) }; BUCKETS],
             deadlines: [const { AtomicU32::new(0) }; BUCKETS],
-            reads_left: AtomicU32::new(0),
             waiting: [const { AtomicU16::new(0) }; STEPS as usize],
         })
     }
@@ -89,12 +86,6 @@ impl WaitCounts {
         self.counts().left[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// Records that the latest request in [`left`](Self::left) was a read that may move without the
-    /// writes.
-    pub(crate) fn read_left(&self) {
-        self.counts().reads_left.fetch_add(1, Relaxed);
-    }
-
     /// Records the wait time of a request that failed or was rejected by the backend.
     pub(crate) fn failed(&self, waited: Duration) {
         self.counts().failed[waits::bucket(waited)].fetch_add(1, Relaxed);
@@ -120,7 +111,6 @@ impl WaitCounts {
         let taken = |all: &[AtomicU32]| Ages::from_counts(all.iter().map(take));
         into.answered.merge(&taken(&counts.answered));
         into.left.merge(&taken(&counts.left));
-        into.reads_left += u64::from(take(&counts.reads_left));
         into.failed.merge(&taken(&counts.failed));
         into.deadlines.merge(&taken(&counts.deadlines));
         let mut missing = into.in_flight.saturating_sub(into.waiting.total());

@@ -26,13 +26,20 @@ use crate::admit::{
     rule::{AdmissionRule, Treatment},
     service::{RequestInfo, Service, ServiceShard},
     shed_order::ByPriority,
+    writes::WriteInFlight,
 };
 
 /// Everything that is needed to decide whether one request is admitted, and to which region.
 pub(in crate::admit) struct Admission<'a> {
     pub(in crate::admit) gate: &'a CoreGate,
-    /// The service's backends, in this POP's order of preference.
+    pub(in crate::admit) service: &'a Service,
+    /// The backends that the request may use. This field and the next four are those of
+    /// [`UsableRegions`](crate::admit::usable::UsableRegions).
     pub(in crate::admit) regions: &'a [Arc<Backend>],
+    pub(in crate::admit) course: &'a Strategy,
+    pub(in crate::admit) left: Option<usize>,
+    pub(in crate::admit) is_held: bool,
+    pub(in crate::admit) write: Option<WriteInFlight>,
     pub(in crate::admit) served: &'a Arc<ServiceShard>,
     pub(in crate::admit) routing: &'a RegionRouting,
     pub(in crate::admit) info: &'a RequestInfo,
@@ -65,8 +72,18 @@ pub(in crate::admit) struct Refused {
 impl Admission<'_> {
     /// Tries to admit the request to a region, choosing by the failover plan if there is one and by
     /// the POP's order of preference if not.
-    pub(in crate::admit) fn route(&self, service: &Service) -> Result<Permit, Denied> {
-        match &self.routing.course {
+    pub(in crate::admit) fn route(&self) -> Result<Permit, Denied> {
+        let service = self.service;
+        if self.regions.is_empty() {
+            return Err(self.without_region());
+        }
+        // The strategies test only the regions that the POP prefers, and a write region need not be one.
+        if let Some(at) = self.left.filter(|at| *at > 0)
+            && let Some(trial) = self.claim_trial_among(&self.regions[at..=at])
+        {
+            return Ok(trial);
+        }
+        match self.course {
             Strategy::InOrder(order) => self.in_order(order),
             Strategy::Planned(bands) => self.planned(bands, service),
             Strategy::Stale { home, bands } => self.stale(*home, bands, service),
@@ -74,8 +91,8 @@ impl Admission<'_> {
     }
 
     /// Admits the request to a region, or counts its rejection for the service.
-    pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
-        self.route(service).inspect_err(|denied| match denied {
+    pub(super) fn admit(&self) -> Result<Permit, Denied> {
+        self.route().inspect_err(|denied| match denied {
             // The request may still wait in the queue, so it does not count as rejected yet.
             Denied::Full(_) => {}
             Denied::Shed(_) => {
@@ -86,6 +103,11 @@ impl Admission<'_> {
                 self.served.count_fate(Tally::Refused, self.info.priority);
             }
         })
+    }
+
+    /// Returns whether the request may use the backend `index`.
+    pub(in crate::admit) fn may_use(&self, index: BackendIndex) -> bool {
+        self.regions.iter().any(|region| region.index == index)
     }
 
     pub(in crate::admit) fn count_demand(&self, shard: &Shard) {
@@ -350,6 +372,7 @@ impl Admission<'_> {
             finished: false,
             tentative: false,
             counted: false,
+            write: (self.write.as_ref()).map(|_| WriteInFlight::begin(self.served)),
             info: *self.info,
         }));
         if is_capped {

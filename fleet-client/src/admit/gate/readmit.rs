@@ -1,7 +1,7 @@
 //! Decides whether a failed request may be retried, and in which region, because retries must pass
 //! admission control too.
 
-use breaker_core::{moves::Grounds, plan::bands::AssignedRegion};
+use breaker_core::{admission::retry_after, plan::bands::AssignedRegion};
 
 use crate::{
     admit::{
@@ -19,33 +19,30 @@ use crate::{
 impl CoreGate {
     /// Admits the retry of a failed request to another region, skipping `failed` and the regions in
     /// `refused`. The request is not counted in the service's demand or charged to its quota a
-    /// second time. By default, a write is admitted only if the region of `failed` is down.
+    /// second time. `is_unreachable` says that the request could not connect to `failed`.
     pub fn readmit(
         &self,
         service: &Service,
         info: &RequestInfo,
-        failed: BackendIndex,
+        (failed, is_unreachable): (BackendIndex, bool),
         refused: &[BackendIndex],
     ) -> Option<Permit> {
-        let at = service.regions.iter().position(|b| b.index == failed)?;
-        let grounds = service.regions[at].shards[self.core].grounds_for_retry(info, self.now());
-        self.readmit_on(grounds, service, info, failed, refused)
-    }
-
-    /// Admits a retry like [`readmit`](Self::readmit), for calling code that has its own `grounds`.
-    #[doc(hidden)]
-    pub fn readmit_on(
-        &self,
-        grounds: Grounds,
-        service: &Service,
-        info: &RequestInfo,
-        failed: BackendIndex,
-        refused: &[BackendIndex],
-    ) -> Option<Permit> {
-        let at = service.regions.iter().position(|b| b.index == failed)?;
         let routing = service.way.load();
-        let request = self.admission_request(service, &routing, info, clock::instant());
-        request.elsewhere(at, grounds, refused, service)
+        let is_write_region = service
+            .write_region()
+            .is_some_and(|one| one.index == failed);
+        let is_down = is_unreachable && is_write_region;
+        let request = self.admission_among(service, &routing, info, clock::instant(), is_down);
+        match request.regions.iter().position(|one| one.index == failed) {
+            Some(at) => request.elsewhere(at, refused, service),
+            // The write region has moved or recovered since the request was admitted.
+            None => {
+                let region = request.regions.first();
+                request
+                    .ask(region.filter(|one| !refused.contains(&one.index))?, false)
+                    .ok()
+            }
+        }
     }
 
     /// Returns whether a failed request may be retried at the same backend. The retry needs no new
@@ -56,8 +53,9 @@ impl CoreGate {
         let routing = service.way.load();
         let request = self.admission_request(service, &routing, &permit.info, clock::instant());
         let rule = permit.shard.shared.stance.load();
-        let planned = matches!(routing.course, Strategy::Planned(_));
+        let planned = matches!(request.course, Strategy::Planned(_));
         match rule.treatment(request.now, planned) {
+            _ if !permit.info.is_read() && !request.may_use(permit.backend()) => false,
             _ if rule.shadow || permit.is_trial() => true,
             Treatment::Pass => true,
             Treatment::Share(share, reason) => request
@@ -67,15 +65,23 @@ impl CoreGate {
         }
     }
 
-    /// Checks whether an operator has forced the backend's breaker open after this request was
-    /// admitted. If so, returns the rejection for the request, which is still waiting for the
-    /// backend.
+    /// Checks whether an operator has forced the backend's breaker open, or the backend has lost the
+    /// writes, after this request was admitted. If so, returns the rejection for the request, which is
+    /// still waiting for the backend.
     pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Rejected> {
         let rule = permit.shard.shared.stance.load();
         let now = self.now();
-        let Treatment::Refuse(reason @ RejectionReason::Override) = rule.treatment(now, false)
-        else {
-            return None;
+        let gate = &service.write_gate;
+        let has_writes = gate.closed_until().is_none() && gate.region() == Some(permit.backend());
+        let (reason, retry_after) = match rule.treatment(now, false) {
+            Treatment::Refuse(reason @ RejectionReason::Override) => {
+                (reason, rule.retry_after(reason, now, dice::uniform()))
+            }
+            _ if permit.write.is_some() && !has_writes => (
+                RejectionReason::WriteRegion,
+                retry_after::soon(dice::uniform()),
+            ),
+            _ => return None,
         };
         let backend = service
             .regions
@@ -83,7 +89,7 @@ impl CoreGate {
             .find(|backend| backend.index == permit.backend())?;
         Some(Rejected {
             reason,
-            retry_after: rule.retry_after(reason, now, dice::uniform()),
+            retry_after,
             version: rule.version,
             backend: backend.name.clone(),
         })
@@ -97,15 +103,14 @@ impl Admission<'_> {
     fn elsewhere(
         &self,
         failed: usize,
-        grounds: Grounds,
         refused: &[BackendIndex],
         service: &Service,
     ) -> Option<Permit> {
         let is_out = |at: usize| {
             at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
         };
-        let may_move = self.may_leave(&self.regions[failed].shared, grounds);
-        let (bands, planned) = match &self.routing.course {
+        let may_move = self.may_leave(&self.regions[failed]);
+        let (bands, planned) = match self.course {
             Strategy::InOrder(_) if !may_move => return None,
             Strategy::InOrder(order) => {
                 let others = order.iter().filter(|at| !is_out(**at));
@@ -122,7 +127,7 @@ impl Admission<'_> {
         // region where the plan would normally have sent it.
         let was_trial = bands.regions()[failed].share <= 0.0;
         let home = bands.place(position).map(|placed| placed.region);
-        if let Some(home) = home.filter(|home| was_trial && !is_out(*home))
+        if let Some(home) = home.filter(|home| may_move && was_trial && !is_out(*home))
             && let Ok(permit) = self.ask(&self.regions[home], planned)
         {
             return Some(permit);

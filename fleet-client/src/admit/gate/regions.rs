@@ -1,11 +1,10 @@
 //! Picks the region for a request, and an alternative if that region rejects the request or is
-//! being avoided. A request leaves its region only for a reason that `admit::moves` allows.
+//! being avoided. The choice is only among the regions that `admit::usable` allows.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use breaker_core::{
     admission::retry_after,
-    moves::Grounds,
     plan::bands::{AssignedRegion, Bands},
     rules::Mechanism,
 };
@@ -71,14 +70,13 @@ impl Admission<'_> {
     }
 
     /// Returns why the request should try other regions before the one at index `at`, or `None` if
-    /// there is no reason that is strong enough for this request.
+    /// there is no reason.
     #[inline]
     fn reason_to_skip(&self, at: usize) -> Option<DiversionReason> {
         let shard = &self.regions[at].shards[self.gate.core()];
         let stays = || shard.shared.avoid.stays_if_slow(self.gate.roll());
         let is_allowed = |reason: &DiversionReason| {
-            self.may_leave(&shard.shared, shard.shared.grounds(*reason))
-                && !(*reason == DiversionReason::Slow && stays())
+            self.may_leave(&self.regions[at]) && !(*reason == DiversionReason::Slow && stays())
         };
         let avoided = || shard.avoided_for(self.info, self.now).find(is_allowed);
         let loaded = || self.is_busier(at).then_some(DiversionReason::Loaded);
@@ -88,17 +86,19 @@ impl Admission<'_> {
             .or_else(|| loaded().filter(is_allowed))
     }
 
-    /// Returns the reason for moving a request that `from` has rejected, or `None` if that reason is
-    /// too weak for this request.
+    /// Returns the reason for moving a request that `from` has rejected, or `None` if it stays.
     fn reason_to_leave(&self, from: &Backend, refused: Refused) -> Option<DiversionReason> {
         let reason = refused.cause(from);
-        let is_overflow = self.regions.len() > 1
-            && matches!(
-                reason,
-                DiversionReason::LearnedLimit | DiversionReason::Throttle
-            );
-        let may_leave = self.may_leave(&from.shared, from.shared.grounds(reason));
-        (may_leave && (!is_overflow || Mechanism::Overflow.decides())).then_some(reason)
+        let is_overflow = matches!(
+            reason,
+            DiversionReason::LearnedLimit | DiversionReason::Throttle
+        );
+        (self.may_leave(from) && (!is_overflow || Mechanism::Overflow.decides())).then_some(reason)
+    }
+
+    /// Returns whether the request may go from `from` to another region. SHADOW mode moves nothing.
+    pub(in crate::admit) fn may_leave(&self, from: &Backend) -> bool {
+        self.regions.len() > 1 && !from.shared.stance.load().shadow
     }
 
     /// Counts a request that was meant for the backend `from`, but was admitted in another region.
@@ -290,18 +290,14 @@ impl Admission<'_> {
         // SHADOW mode ignores the plan, but not an operator's drain.
         let mut regions = self.regions.iter();
         if rule.shadow
-            && let Some(first) = regions.find(|region| !region.shared.departure.is_drained())
+            && let Some(first) =
+                regions.find(|one| self.regions.len() == 1 || !one.shared.departure.is_drained())
         {
             self.served.counts.count(Tally::Shadowed);
             let asked = self.ask(first, true);
             return asked.map_err(|refused| self.refuse(first, refused));
         }
-        // Traffic that moves as a whole tests only the regions to which it would return.
-        let used = bands.regions().iter().position(|band| band.share > 0.0);
-        let tested = used.filter(|_| home.shared.moves_whole());
-        if let Some(trial) =
-            self.claim_trial_among(&self.regions[..tested.unwrap_or(self.regions.len())])
-        {
+        if let Some(trial) = self.claim_trial_among(self.regions) {
             return Ok(trial);
         }
         let shed = bands.shed();
@@ -334,7 +330,7 @@ impl Admission<'_> {
         let reason = DiversionReason::AfterFailure;
         let may_move = from.shared.avoid.needs_standby.load(Relaxed)
             && !from.shared.needs_approval.load(Relaxed)
-            && from.shared.may_move_on(Grounds::Proof, self.info)
+            && self.may_leave(from)
             && Mechanism::StandbyTrial.is_on();
         may_move.then_some(())?;
         let trial = standbys
@@ -346,7 +342,7 @@ impl Admission<'_> {
 
     /// Tries to send the request to one of the given regions whose breaker is HALF_OPEN, as a trial
     /// that tests whether the region has recovered.
-    fn claim_trial_among(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
+    pub(super) fn claim_trial_among(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
             let shard = &backend.shards[self.gate.core()];
             self.count_demand(shard);

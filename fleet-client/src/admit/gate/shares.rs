@@ -2,7 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use breaker_core::{moves::ReadsFirst, rules::Exception};
+use breaker_core::{
+    moves::{Interchangeable, ReadsFirst},
+    rules::Exception,
+};
 
 use super::Admission;
 use crate::admit::{backend::Shard, rejection::RejectionReason, rule::AdmissionRule};
@@ -19,12 +22,13 @@ impl Admission<'_> {
         let shared = &shard.shared;
         let (mut admitted, mut weight) = (share, 1.0);
         if reason == RejectionReason::Throttle
-            && shared.interchangeable.load().moves_only_reads()
-            && Exception::WritesStay.is_on()
+            && self.service.interchangeable() == Interchangeable::ForRepeatable
+            && self.service.write_gate.region() == Some(shared.index)
+            && Exception::ReadsFirst.is_on()
         {
             let reads = f64::from(f32::from_bits(shared.read_share.load(Relaxed)));
             let shares = ReadsFirst::new(share, reads, self.room_beside(shard));
-            Exception::WritesStay.count_if(|| !self.info.is_read() && shares.writes > share);
+            Exception::ReadsFirst.count_if(|| !self.info.is_read() && shares.writes > share);
             if self.info.is_read() {
                 // Only reads compete for the other regions' room.
                 (admitted, weight) = (shares.reads, reads);
@@ -36,17 +40,17 @@ impl Admission<'_> {
         (rank >= admitted).then(|| (weight * (rank - admitted) / (1.0 - share)).min(1.0))
     }
 
-    /// Returns the share of this backend's demand that other regions would admit now.
+    /// Returns the share of this backend's demand for which other regions would admit reads now.
     fn room_beside(&self, shard: &Shard) -> f64 {
         let plan = self.routing.plan();
         let is_planned = plan.is_some_and(|(_, is_fresh)| is_fresh);
         let (mut own, mut room) = (1.0, 0.0);
-        for (at, region) in self.regions.iter().enumerate() {
+        for (at, region) in self.service.regions.iter().enumerate() {
             let band = plan.map(|(bands, _)| bands.regions()[at]);
             if region.index == shard.shared.index {
                 own = band.map_or(1.0, |band| band.share.max(f64::MIN_POSITIVE));
-            } else if self.routing.uses(at)
-                && self.refused_share(at, is_planned) <= 0.0
+            } else if self.routing.course.uses(at)
+                && region.shared.stance.load().share(self.now, is_planned) >= 1.0
                 && !region.shared.is_at_limit()
             {
                 room += band.map_or(1.0, |band| band.headroom);

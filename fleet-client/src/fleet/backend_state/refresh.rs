@@ -160,7 +160,7 @@ impl BackendState {
             self.log(&happening);
         }
         self.is_avoided = self.backend.shared.avoid.holds(DiversionReason::Slow, now);
-        self.avoid_if_slow(fresh, now);
+        self.avoid_if_slow(now);
     }
 
     fn log(&mut self, happening: &BreakerEvent) {

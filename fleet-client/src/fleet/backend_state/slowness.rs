@@ -18,7 +18,6 @@ const LONGEST: Duration = Duration::from_secs(60);
 pub(super) struct MovedReads {
     /// The share of the reads that stays, from 0 to 1.
     staying: f32,
-    with_writes: bool,
     until: Timestamp,
 }
 
@@ -34,7 +33,6 @@ impl Control {
                 Some(valid_for) => {
                     state.moved_reads = Some(MovedReads {
                         staying: message.staying,
-                        with_writes: message.with_writes,
                         until: now + LONGEST.min(valid_for),
                     });
                 }
@@ -69,12 +67,8 @@ impl BackendState {
     }
 
     /// Starts or stops trying other regions first.
-    pub(super) fn avoid_if_slow(&mut self, fresh: bool, now: Timestamp) {
+    pub(super) fn avoid_if_slow(&mut self, now: Timestamp) {
         let avoid = &self.backend.shared.avoid;
-        avoid.set_loses_writes(match self.moved_reads {
-            Some(moved) => moved.with_writes,
-            None => !fresh && self.queue().loses_writes() && Mechanism::MoveWrites.decides(),
-        });
         avoid.set_staying(self.moved_reads.map_or(0.0, |moved| moved.staying));
         let avoids = || {
             self.local

@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use breaker_core::{
     ByPriority, Plan, Steering, Timestamp,
-    plan::{PlanInput, RegionInput, plan},
+    moves::Usable,
+    plan::{PlanInput, RegionInput, plan, whole},
     steering::{FailoverMode, SteeringSettings},
 };
 use fleet_config::model::{Backend, Service};
 
 /// Plans the demand in the last plan of `steering` without the `unusable` regions. Returns `None`
-/// if there is no last plan, no region is left, failover needs an operator's approval, or the
-/// traffic moves only as a whole. An agent cannot tell whether other agents have lost the region too.
+/// if there is no last plan, no region is left, failover needs an operator's approval, or no
+/// request may leave the write region.
 pub(super) fn without(
     unusable: &BTreeSet<&str>,
     service: &Service,
@@ -19,8 +20,10 @@ pub(super) fn without(
     now: Timestamp,
 ) -> Option<Plan> {
     let settings = SteeringSettings::from(service.failover.unwrap_or_default());
+    let interchangeable = service.interchangeable_unasked();
     let last = steering.plan.as_ref().filter(|_| {
-        settings.mode == FailoverMode::Automatic && !service.interchangeable.moves_whole()
+        settings.mode == FailoverMode::Automatic
+            && interchangeable.usable_regions(true, true) == Usable::All
     })?;
     let regions = service.backends.iter().map(|(region, backend)| {
         let capacity = capacity(service, backend, last, settings.target_utilization);
@@ -43,7 +46,18 @@ pub(super) fn without(
         target_utilization: settings.target_utilization,
         failback_per_second: f64::INFINITY,
     };
-    Some(plan(&input, None, now)).filter(|plan| plan.regions.values().any(|region| region.takes()))
+    let planned = if interchangeable.reads_follow_writes() {
+        let homes = last.homes().map(|(order, at)| (order.clone(), at));
+        let writes = whole::WriteRegions {
+            interchangeable,
+            of: homes.collect(),
+            share: 0.0,
+        };
+        whole::plan(&input, &writes, now)
+    } else {
+        plan(&input, None, now)
+    };
+    Some(planned).filter(|plan| plan.regions.values().any(|region| region.takes()))
 }
 
 /// Returns a backend's capacity in requests per second. Only the control plane knows a capacity that

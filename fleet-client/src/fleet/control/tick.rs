@@ -63,6 +63,7 @@ impl Control {
         self.note_guidance(now);
         self.follow_bootstrap(now);
         self.expire_endpoint_drains(now);
+        self.watch_write_regions(now);
         self.wake_up();
         for name in std::mem::take(&mut self.agenda.awake) {
             let Some(backend_state) = self.backends.get_mut(&name) else {
@@ -123,6 +124,9 @@ impl Control {
     }
 
     pub(crate) fn refresh_all(&mut self, now: Timestamp) {
+        for name in Vec::from_iter(self.services.keys().cloned()) {
+            self.set_write_gate(&name, now);
+        }
         let names: Vec<BackendName> = self.backends.keys().cloned().collect();
         for name in names {
             self.refresh(&name, now);
@@ -135,6 +139,7 @@ impl Control {
 
     pub(in crate::fleet) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
         let valid_for = self.valid_for(name.as_str());
+        self.set_write_gate(name, now);
         self.update_fleet_shares(name);
         let contingency = self.contingency_plan(name, now);
         if let Some(service_state) = self.services.get_mut(name) {

@@ -70,7 +70,9 @@ fn what_fails_is_not_sent_on_to_one_of_them() {
     let service = rig.service();
     let failed = service.regions[0].index;
     let next = |refused: &[BackendIndex]| {
-        let permit = rig.gate.readmit(&service, &read(), failed, refused);
+        let permit = rig
+            .gate
+            .readmit(&service, &read(), (failed, false), refused);
         permit.map(|permit| permit.backend())
     };
     assert_eq!(next(&[]), Some(service.regions[1].index));

@@ -16,5 +16,6 @@ mod once;
 mod plans;
 mod reporting;
 mod serving;
+mod write_regions;
 
 include!("rig.rs");

@@ -7,29 +7,41 @@ use breaker_core::backpressure::Grant;
 use super::{plans::about, *};
 use crate::admit::backend::SharedState;
 
-/// Returns two agents with this `failover.interchangeable`: one without a failover plan, and one
-/// whose plan has headroom in the second region.
-fn rigs(interchangeable: &str) -> [Rig; 2] {
-    let settings = format!("failover: {{interchangeable: {interchangeable}}}");
-    let mut rigs = [(); 2].map(|()| Rig::of(three_regions(&settings)));
-    rigs.iter_mut().for_each(Rig::connect);
+/// Returns two agents with these `failover` settings: one without a failover plan, and one whose plan
+/// has headroom in the second region.
+fn rigs(failover: &str) -> [Rig; 2] {
+    let mut rigs = [(); 2].map(|()| informed(failover));
     rigs[1].steer(plan([(1.0, 0.0), (0.0, 1.0), (0.0, 0.0)]));
     rigs
 }
+
+/// Returns an agent that has had the control plane's first decisions.
+pub(super) fn informed(failover: &str) -> Rig {
+    let mut rig = Rig::of(three_regions_by_default(&format!(
+        "failover: {{{failover}}}"
+    )));
+    rig.connect();
+    rig.apply(v1::Decisions {
+        complete: true,
+        ..v1::Decisions::default()
+    });
+    rig
+}
+
+const FOR_REPEATABLE: &str = "interchangeable: for_repeatable";
 
 fn home(rig: &Rig) -> Arc<SharedState> {
     rig.service().regions[0].shared.clone()
 }
 
-/// Returns whether a read moves, and whether a write does.
+/// Returns whether a read moves, and whether a write does. A retry must do the same.
 fn moves(rig: &Rig) -> [bool; 2] {
-    [true, false].map(|idempotent| {
-        let info = RequestInfo {
-            idempotent,
-            ..RequestInfo::default()
-        };
-        rig.info(&info)
-            .is_ok_and(|permit| permit.backend() != home(rig).index)
+    [read(), RequestInfo::default()].map(|info| {
+        let from = home(rig).index;
+        let moves = rig.info(&info).is_ok_and(|one| one.backend() != from);
+        let retry = rig.gate.readmit(&rig.service(), &info, (from, false), &[]);
+        assert_eq!(retry.is_some(), moves, "{info:?}");
+        moves
     })
 }
 
@@ -42,7 +54,7 @@ fn limit(rig: &Rig, served: f64) {
 }
 
 #[test]
-fn a_slow_or_full_region_loses_only_its_reads_by_default() {
+fn a_slow_or_full_region_loses_only_the_requests_that_its_service_has_declared() {
     let suspicions: [fn(&Rig); 5] = [
         |rig| assert!(home(rig).avoid.slow(rig.now(), secs(60))),
         |rig| assert!(home(rig).avoid.resets(rig.now())),
@@ -57,48 +69,102 @@ fn a_slow_or_full_region_loses_only_its_reads_by_default() {
         |rig| limit(rig, 0.5),
     ];
     for (setting, expected) in [
-        ("for_repeatable", [true, false]),
-        ("true", [true; 2]),
-        ("false", [false; 2]),
+        ("interchangeable: true", [true; 2]),
+        (FOR_REPEATABLE, [true, false]),
+        ("", [false; 2]),
+        ("interchangeable: false", [false; 2]),
     ] {
         for (nth, suspect) in suspicions.iter().enumerate() {
             for rig in rigs(setting) {
                 suspect(&rig);
                 assert_eq!(moves(&rig), expected, "{setting}, suspicion {nth}");
-                let (write, from) = (RequestInfo::default(), home(&rig).index);
-                let retry = rig.gate.readmit(&rig.service(), &write, from, &[]);
-                assert_eq!(retry.is_some(), expected[1], "{setting}, suspicion {nth}");
             }
         }
     }
 }
 
 #[test]
-fn proof_moves_every_request_unless_traffic_moves_as_a_whole() {
-    let proofs: [fn(&mut Rig); 2] = [
+fn a_region_that_is_down_rejects_the_requests_that_may_not_leave_it() {
+    let faults: [fn(&mut Rig); 2] = [
         |rig| rig.decide_for("a", decision(0, open())),
         |rig| assert!(home(rig).avoid.set_unhealthy(true)),
     ];
-    for (setting, expected) in [("for_repeatable", true), ("false", false)] {
-        for (nth, prove) in proofs.iter().enumerate() {
+    for (setting, expected) in [
+        ("interchangeable: true", [true; 2]),
+        (FOR_REPEATABLE, [true, false]),
+        ("", [true, false]),
+        ("mode: manual", [false; 2]),
+        ("interchangeable: false", [false; 2]),
+    ] {
+        for (nth, fault) in faults.iter().enumerate() {
             for mut rig in rigs(setting) {
-                prove(&mut rig);
-                assert_eq!(moves(&rig), [expected; 2], "{setting}, proof {nth}");
-                let retry = rig.gate.readmit(
-                    &rig.service(),
-                    &RequestInfo::default(),
-                    home(&rig).index,
-                    &[],
-                );
-                assert_eq!(retry.is_some(), expected);
+                fault(&mut rig);
+                assert_eq!(moves(&rig), expected, "{setting}, fault {nth}");
+                let write = rig.ask(false);
+                assert_eq!(write.is_ok(), expected[1], "{setting}, fault {nth}");
             }
         }
+    }
+}
+
+#[test]
+fn health_checks_that_fail_everywhere_stop_writes_only_with_the_strictest_setting() {
+    for (setting, served) in [
+        ("", 10),
+        (FOR_REPEATABLE, 10),
+        ("interchangeable: false", 0),
+    ] {
+        let mut rig = informed(setting);
+        for region in &rig.service().regions {
+            region.shared.avoid.set_unhealthy(true);
+        }
+        let writes = rig.send(10, &RequestInfo::default());
+        assert_eq!(writes, [served, 0, 0, 10 - served], "{setting}");
+        assert_eq!(rig.send(10, &read()), [10, 0, 0, 0], "{setting}");
+    }
+}
+
+#[test]
+fn reads_return_with_the_writes_whatever_the_plan_says() {
+    let mut rig = informed("");
+    rig.decide_for("a", decision(0, open()));
+    rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 0.0)]));
+    assert_eq!(rig.send(10, &read()), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 0, 0, 10]);
+    rig.decide_for("a", decision(0, closed()));
+    for info in [read(), RequestInfo::default()] {
+        assert_eq!(rig.send(10, &info), [10, 0, 0, 0]);
+    }
+}
+
+#[test]
+fn only_a_read_leaves_a_write_region_that_it_cannot_connect_to() {
+    for (setting, expected) in [("", [true, false]), ("interchangeable: false", [false; 2])] {
+        for rig in rigs(setting) {
+            let (service, from) = (rig.service(), (home(&rig).index, true));
+            let retry = |info| rig.gate.readmit(&service, &info, from, &[]).is_some();
+            assert_eq!([read(), RequestInfo::default()].map(retry), expected);
+        }
+    }
+}
+
+#[test]
+fn shadow_mode_moves_nothing() {
+    for mut rig in rigs("interchangeable: true") {
+        let shadowed = v1::Decision {
+            mode: v1::Mode::Shadow.into(),
+            override_expires_in: Some(prost(secs(60))),
+            ..decision(0, open())
+        };
+        rig.decide_for("a", shadowed);
+        home(&rig).avoid.set_unhealthy(true);
+        assert_eq!(moves(&rig), [false; 2]);
     }
 }
 
 #[test]
 fn a_write_waits_at_the_limit_however_long_the_overload_lasts() {
-    for rig in rigs("for_repeatable") {
+    for rig in rigs(FOR_REPEATABLE) {
         limit(&rig, 0.5);
         let mut grant = Grant::default();
         (grant.served, grant.falls_behind) = ([0.5; 4], true);
@@ -121,8 +187,7 @@ fn a_throttle_gives_writes_the_share_of_the_reads_that_can_leave() {
         (0.5, 0.2, [30, 40, 0, 30], [70, 0, 0, 30]),
         (0.5, 0.0, [50, 0, 0, 50], [50, 0, 0, 50]),
     ] {
-        let mut rig = Rig::of(three_regions(""));
-        rig.connect();
+        let mut rig = informed(FOR_REPEATABLE);
         rig.steer(plan([(1.0, 0.0), (0.0, headroom), (0.0, 0.0)]));
         for info in [&read, &RequestInfo::default()] {
             rig.send(5000, info);
@@ -148,7 +213,7 @@ fn the_control_plane_moves_most_reads_until_it_says_otherwise_or_falls_silent() 
         let now = rig.now();
         rig.control.take_moved_reads(&[message], now);
     };
-    for mut rig in rigs("for_repeatable") {
+    for mut rig in rigs(FOR_REPEATABLE) {
         rig.decide_for("a", decision(0, closed()));
         tell(&mut rig, Some(secs(2)));
         let stayed = rig.send(2000, &read)[0];
@@ -160,14 +225,6 @@ fn the_control_plane_moves_most_reads_until_it_says_otherwise_or_falls_silent() 
         rig.pass(secs(3));
         assert_eq!(rig.send(10, &read), [10, 0, 0, 0]);
     }
-}
-
-#[test]
-fn traffic_that_moves_as_a_whole_follows_a_stale_plan() {
-    let [_, mut rig] = rigs("false");
-    rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 0.0)]));
-    rig.pass(secs(60));
-    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
 }
 
 #[test]

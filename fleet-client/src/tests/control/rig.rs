@@ -331,8 +331,15 @@ pub(crate) fn decision(revision: u64, fleet: v1::Circuit) -> v1::Decision {
     }
 }
 
-/// Returns a fleet file with one service in three regions, and the given extra settings.
+/// Returns a fleet file with one service in three interchangeable regions, and the given extra settings.
 fn three_regions(settings: &str) -> String {
+    INTERCHANGEABLE.to_owned() + &three_regions_by_default(settings)
+}
+
+const INTERCHANGEABLE: &str = "defaults: {failover: {interchangeable: true}}\n";
+
+/// Like [`three_regions`], but leaves `failover.interchangeable` unset.
+fn three_regions_by_default(settings: &str) -> String {
     format!(
         "pops: {{fra1: {{region_order: [a, b, c]}}}}
 services:
@@ -349,11 +356,11 @@ services:
     )
 }
 
-/// Like [`fleet`], but with a second region.
+/// Like [`fleet`], but with a second, interchangeable region.
 fn two_regions() -> String {
     let fleet = fleet("").replace("[us-east]", "[us-east, us-west]");
     let other = "backends: {us-west: {endpoints: ['http://127.0.0.1:2']}, ";
-    fleet.replace("backends: {", other)
+    INTERCHANGEABLE.to_owned() + &fleet.replace("backends: {", other)
 }
 
 /// Builds a failover plan from the share and headroom of regions a, b and c.

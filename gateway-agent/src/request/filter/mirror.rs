@@ -5,6 +5,7 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use fleet_client::admit::shed_order::ShedPositions;
+use http::Method;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use tokio::time::timeout;
@@ -31,7 +32,12 @@ const MOST_IN_FLIGHT: usize = 128;
 const LONGEST: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(crate) struct Mirror(Box<[Target]>);
+pub(crate) struct Mirror {
+    targets: Box<[Target]>,
+    /// Whether requests with any method are copied. A route's `repeatable` does not count, because
+    /// the target may share the service's data without sharing its idempotency keys.
+    copies_writes: bool,
+}
 
 #[derive(Debug)]
 struct Target {
@@ -43,13 +49,16 @@ struct Target {
 }
 
 impl Mirror {
-    pub(crate) fn new(targets: Vec<(Rc<Destination>, f64)>) -> Option<Self> {
+    pub(crate) fn new(targets: Vec<(Rc<Destination>, f64)>, copies_writes: bool) -> Option<Self> {
         let target = |(destination, share)| Target {
             destination,
             share,
             places: ShedPositions::default(),
         };
-        (!targets.is_empty()).then(|| Self(targets.into_iter().map(target).collect()))
+        (!targets.is_empty()).then(|| Self {
+            targets: targets.into_iter().map(target).collect(),
+            copies_writes,
+        })
     }
 
     pub(super) fn on_request<'a>(
@@ -62,9 +71,16 @@ impl Mirror {
             .size_hint()
             .exact()
             .filter(|length| *length <= MAX_BODY_BYTES);
-        let is_copied = length.is_some() && asked.upgrade.is_none() && !asked.grpc;
+        let is_read = matches!(
+            asked.parts.method,
+            Method::GET | Method::HEAD | Method::OPTIONS
+        );
+        let is_copied = (is_read || self.copies_writes)
+            && length.is_some()
+            && asked.upgrade.is_none()
+            && !asked.grpc;
         let is_drawn = |target: &&Target| is_copied && target.places.next() < target.share;
-        let drawn = Vec::from_iter(self.0.iter().filter(is_drawn));
+        let drawn = Vec::from_iter(self.targets.iter().filter(is_drawn));
         if drawn.is_empty() {
             return Step::Done(Ok(()));
         }

@@ -2,7 +2,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::{moves::Grounds, rules::Mechanism};
+use breaker_core::rules::Mechanism;
 use fleet_client::admit::{backend::BackendIndex, permit::PendingOutcome};
 
 use super::{Attempts, NextTry, cause::Cause};
@@ -29,8 +29,8 @@ impl Attempts<'_> {
             }
     }
 
-    /// Returns whether the request cannot reach its region, which lets a write leave it. That is the
-    /// case if no usable endpoint is left, or if many have failed and none responds to anybody.
+    /// Returns whether the request cannot reach its region, which makes a write region down for it.
+    /// That is the case if no usable endpoint is left, or if many have failed and none responds to anybody.
     fn is_unreachable(&self, cause: Cause) -> bool {
         let Cause::Unsent(error) = cause else {
             return cause == Cause::DrilledDead;
@@ -63,7 +63,7 @@ impl Attempts<'_> {
             // sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::DrilledDead | Cause::Failed => {
-                let has_standby = self.trip.service().regions.len() > 1;
+                let has_standby = self.trip.has_standby();
                 let checks_region =
                     cause == Cause::Reset && has_standby && !self.trip.info.is_read();
                 let may_return = self.has_retries_left() && (self.is_configured() || checks_region);
@@ -91,12 +91,7 @@ impl Attempts<'_> {
                 return None;
             }
             let (from, shunned) = (self.upstream.index(), self.shunned(cause));
-            let permit = if is_unreachable {
-                core.gate
-                    .readmit_on(Grounds::Proof, service, info, from, &shunned)
-            } else {
-                core.gate.readmit(service, info, from, &shunned)
-            };
+            let permit = (core.gate).readmit(service, info, (from, is_unreachable), &shunned);
             permit
                 .inspect(|_| Mechanism::RetryElsewhere.count())
                 .map(NextTry::Elsewhere)

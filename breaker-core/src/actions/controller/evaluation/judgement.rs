@@ -3,11 +3,10 @@
 use super::Evaluation;
 use crate::{
     breaker::{Breaker, StateName},
-    controller::{Opening, Surroundings, slowdown::Slowdown},
+    controller::{Opening, Surroundings},
     diagnosis::condition::{Condition, Signs},
     evidence::{Rule, TripReason},
-    moves::Interchangeable,
-    policy::Mode,
+    policy::{BreakerPolicy, Mode},
     rules::{Exception, Mechanism, Overruled},
     step,
     time::Timestamp,
@@ -47,18 +46,13 @@ impl Evaluation<'_> {
         if verdict.fleet {
             overruled = Overruled::default();
         }
-        let condition = self.condition(&verdict, now);
+        let condition = self.condition(&verdict, self.policy, now);
         self.apply_exceptions(&mut verdict, condition, &mut overruled);
-        self.move_reads(&verdict, breaker, now);
-        let keeps_writes = self.controller.keeps_writes() && Exception::KeepsWrites.is_on();
-        let is_starting = condition == Condition::Starting && Exception::Starting.is_on();
+        self.move_reads(breaker, known, now);
         if verdict.evidence.rule == TripReason::SlowCallRate
-            && condition != Condition::Down
-            && (keeps_writes || is_starting)
+            && condition == Condition::Starting
+            && Exception::Starting.is_on()
         {
-            if verdict.fleet || !verdict.pops.is_empty() {
-                overruled.by(Exception::KeepsWrites);
-            }
             // These calls must neither open the breaker nor cut its ramp.
             verdict.fleet = false;
             verdict.pops.clear();
@@ -82,9 +76,9 @@ impl Evaluation<'_> {
     }
 
     /// Returns the backend's condition at the POPs that `verdict` accuses.
-    fn condition(&self, verdict: &Verdict, now: Timestamp) -> Condition {
+    fn condition(&self, verdict: &Verdict, policy: &BreakerPolicy, now: Timestamp) -> Condition {
         let (view, evidence) = (self.observed.view, &verdict.evidence);
-        let symptom = Rule::new(evidence.rule, self.policy, view.baseline);
+        let symptom = Rule::new(evidence.rule, policy, view.baseline);
         let Some(symptom) = symptom.filter(|_| evidence.overall.bad > 0 || verdict.fleet) else {
             return Condition::Recovered;
         };
@@ -95,7 +89,7 @@ impl Evaluation<'_> {
             onset: evidence.overall.onset,
             outcomes: &Window::sum(view.pops.iter().filter(is_accused).map(|pop| &pop.total)),
             queue: self.queue(),
-            has_fixed_threshold: self.policy.slow_call_duration.is_some(),
+            has_fixed_threshold: policy.slow_call_duration.is_some(),
             fails_excess: self.fails_excess(verdict),
             silent_for: self.controller.stall.silent_for(now),
             is_starting: self.controller.warmup.is_starting(),
@@ -161,26 +155,24 @@ impl Evaluation<'_> {
             .or(has_just_closed.then_some(Exception::JustClosed))
     }
 
-    /// Decides whether reads go to other regions because the backend is slow.
-    fn move_reads(&mut self, verdict: &Verdict, breaker: &Breaker, now: Timestamp) {
-        let loses_writes = self.queue().loses_writes();
-        let (controller, policy) = (&mut *self.controller, self.policy);
-        let may_move = controller
-            .interchangeable
-            .is_some_and(Interchangeable::moves_only_reads)
-            && breaker.mode(policy) == Mode::Enforce
+    /// Decides whether reads go to other regions because their write region is slow.
+    fn move_reads(&mut self, breaker: &Breaker, known: Known, now: Timestamp) {
+        let may_move = breaker.mode(self.policy) == Mode::Enforce
             && breaker.fleet.state() == StateName::Closed;
-        if may_move && (!controller.must_stay_if_slow || policy.slow_call_duration.is_some()) {
-            let would_open = verdict.fleet
+        let policy = self.controller.slowdown.policy_of_reads(self.policy);
+        let Some(policy) = policy.filter(|_| may_move) else {
+            return self.controller.slowdown.end();
+        };
+        let view = self.observed.view;
+        let would_open = view.has_fault_since(now - policy.window) && {
+            let (verdict, _) = judge_with(view, &policy, breaker.evidence_since(), now, known);
+            let opening = || Opening::for_slowness(self.condition(&verdict, &policy, now), true);
+            verdict.fleet
                 && verdict.evidence.rule == TripReason::SlowCallRate
-                && Mechanism::MoveReads.decides();
-            let view = self.observed.view;
-            controller.slowdown.update(would_open, view, policy, now);
-        } else {
-            controller.slowdown = Slowdown::default();
-        }
-        controller.slowdown.with_writes =
-            may_move && controller.has_standby && loses_writes && Mechanism::MoveWrites.decides();
+                && !opening().is_overruled(&mut Overruled::default())
+                && Mechanism::MoveReads.decides()
+        };
+        (self.controller.slowdown).update(would_open, view, &policy, now);
     }
 }
 

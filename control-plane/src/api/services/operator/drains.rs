@@ -13,8 +13,11 @@ use tonic::{Code, Request, Status};
 use super::{fields, standing::StoredService};
 use crate::{
     aggregation::AggregationContext,
-    api::lookup,
-    decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
+    api::{lookup, services::write_regions::move_writes},
+    decisions::{
+        commit::{ATTEMPTS, Attempt, ServiceRecord},
+        write_regions::{self, Change},
+    },
     grpc_errors,
     plane::Plane,
     recovery::overrides,
@@ -95,6 +98,15 @@ pub(in crate::api) async fn set(
     let names: Vec<_> = names.collect();
     let subject = format!("{region} of {}", names.join(", "));
     fields::audit("DrainRegion", &subject, &caller);
+    let mut changes = Vec::new();
+    for name in services {
+        match write_regions::after_drain(plane, &fleet, name, &region) {
+            Some(change) if fleet.file.services[name].role_check.is_none() => changes.push(change),
+            _ => warnings.extend(staying_writes(plane, &fleet, name, &region)),
+        }
+    }
+    let done = format!("{region} is drained");
+    warnings.extend(follow(plane, &fleet, changes, request.break_glass, &caller, &done).await?);
     let drain = Drain {
         break_glass: caller.broke_glass,
         ..drain
@@ -129,14 +141,61 @@ pub(super) async fn clear(
         let message = format!("{region} is not drained{of}");
         return Err(grpc_errors::precondition("NO_DRAIN", message));
     }
-    let mut services = Vec::new();
+    let (mut services, mut changes) = (Vec::new(), Vec::new());
     for known in drained {
         let known = put(plane, &fleet, known, &region, None, &caller).await?;
+        changes.extend(write_regions::after_undrain(
+            plane,
+            &fleet,
+            &known.name,
+            &region,
+        ));
         services.push(known.name.as_str().to_owned());
     }
     let subject = format!("{region} of {}", services.join(", "));
     fields::audit("ClearDrain", &subject, &caller);
-    Ok(v1::ClearDrainResponse { services })
+    let done = format!("the drain of {region} has ended");
+    let warnings = follow(plane, &fleet, changes, false, &caller, &done).await?;
+    Ok(v1::ClearDrainResponse { services, warnings })
+}
+
+/// Moves the writes that a drain or its end concerns. `done` says what has happened even if that
+/// fails.
+async fn follow(
+    plane: &Plane,
+    fleet: &ActiveConfig,
+    changes: Vec<Change>,
+    force: bool,
+    caller: &Caller,
+    done: &str,
+) -> Result<Vec<String>, Status> {
+    let how = (v1::WriteMoveCause::Drain, force);
+    let moved = move_writes(plane, fleet, changes, how, caller).await;
+    moved.map_err(|error| {
+        let message = format!("{done}, but {}", error.message());
+        grpc_errors::precondition("WRITES_NOT_MOVED", message)
+    })
+}
+
+/// Returns a warning if a service's writes stay in the drained `region`.
+fn staying_writes(
+    plane: &Plane,
+    fleet: &ActiveConfig,
+    name: &ServiceName,
+    region: &RegionName,
+) -> Option<String> {
+    let service = fleet.file.services.get(name)?;
+    let backend = &service.backends.get(region)?.name;
+    let why = match service.role_check {
+        Some(_) => "they follow its role check",
+        None => "no other region can take them",
+    };
+    write_regions::is_write_region(plane, fleet, backend).then(|| {
+        format!(
+            "the writes of {name} stay in {region}, because {why}: move them with `rampctl \
+             primary {name} REGION`"
+        )
+    })
 }
 
 /// Returns a warning for each service whose other regions lack the capacity for the drained

@@ -1,4 +1,5 @@
-//! Implements the approval of failover plans, which services in manual failover mode require.
+//! Implements the approval of failover plans, which a move of the writes and failover mode
+//! `manual` require.
 
 use breaker_core::{
     Version, explain::steering::plan as in_words, ids::ServiceName, plan::Plan,
@@ -10,8 +11,11 @@ use tonic::{Request, Status};
 use super::{fields, standing::StoredService};
 use crate::{
     aggregation::AggregationContext,
-    api::lookup,
-    decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
+    api::{lookup, services::write_regions::move_writes},
+    decisions::{
+        commit::{ATTEMPTS, Attempt, ServiceRecord},
+        write_regions,
+    },
     grpc_errors,
     plane::Plane,
     recovery::approvals,
@@ -37,6 +41,20 @@ pub(super) async fn approve(
     let settings = config::settings(service);
     let mut known = StoredService::of_service(plane, &fleet, name).await?.known;
     let seen = proposed(&known, version)?;
+    if let Some(change) = write_regions::proposal(plane, &fleet, name) {
+        if !change.is_proposed_in(&seen) {
+            return Err(another(name, known.steering.version));
+        }
+        fields::audit("ApprovePlan", name.as_str(), &caller);
+        let how = (v1::WriteMoveCause::Operator, false);
+        let outcome = move_writes(plane, &fleet, vec![change], how, &caller).await?;
+        let plan = Some(steering::plan(&seen, version, outcome.concat()));
+        return Ok(v1::ApprovePlanResponse { plan });
+    }
+    if service.interchangeable_unasked().reads_follow_writes() {
+        // The write region has recovered since the plan was proposed.
+        return Err(nothing(name));
+    }
     for _ in 0..ATTEMPTS {
         // Fail if the proposed failover plan has changed since it was first read, because the
         // operator approved the earlier plan.

@@ -13,7 +13,7 @@ use crate::{
     decisions::{
         DecisionContext,
         coordinator::{Coordinator, endpoint_health::EndpointHealth},
-        drills, health_checks,
+        drills, health_checks, write_regions,
     },
     state::{config::ActiveConfig, store_calls},
     store::ReplicaView,
@@ -67,6 +67,8 @@ pub(super) struct BackendSurroundings<'a> {
     /// fraction of requests that agents admit.
     pub(super) meters: bool,
     pub(super) has_new_endpoints: bool,
+    /// Whether any request has been meant for the backend lately.
+    pub(super) is_wanted: bool,
 }
 
 impl BackendSurroundings<'_> {
@@ -113,6 +115,13 @@ impl Surroundings for BackendSurroundings<'_> {
 
     fn has_new_endpoints(&self) -> bool {
         self.has_new_endpoints
+    }
+
+    fn is_out_of_use(&self) -> bool {
+        let service = self.fleet.file.service(self.name.service());
+        !self.is_wanted
+            && service.interchangeable_unasked().reads_follow_writes()
+            && !write_regions::is_write_region(self.ctx, self.fleet, self.name)
     }
 
     fn is_left_by_drill(&self, breaker: &Breaker, now: Timestamp) -> bool {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    Mode, Steering, Timestamp, TripReason, Version,
+    Mode, Steering, Timestamp, Version,
     health::Availability,
     ids::RegionName,
     plan::{Plan, RegionInput},
@@ -184,17 +184,13 @@ impl Region {
         let region = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
             Availability::for_plan(&seen.breaker, seen.evidence.as_ref(), &service.breaker, now)
         });
-        // Writes return to a slow region too, because it serves them.
-        let evidence = seen.as_ref().and_then(|seen| seen.evidence.as_ref());
-        let is_merely_slow = service.interchangeable.keeps_writes()
-            && evidence.is_some_and(|evidence| evidence.rule == TripReason::SlowCallRate);
         Self {
             input: RegionInput {
                 capacity,
                 configured: capacity.is_some(),
                 admission: region.admission(),
                 drained: false,
-                calm: !region.is_failing() || is_merely_slow,
+                calm: !region.is_failing(),
             },
             shows_capacity: region.shows_capacity(),
             may_queue: false,

@@ -1,0 +1,100 @@
+//! Chooses the agents that run role checks, and combines their results. The code is pure.
+
+use std::collections::BTreeSet;
+
+use breaker_core::{AgentId, PopId, shed::ShedKey};
+use rampmeter_api::v1::RoleClaims;
+
+/// The number of each replica's agents that check one service. Three outvote a faulty one, and the
+/// load on the database does not grow with the fleet.
+const CHECKERS: usize = 3;
+
+/// Chooses the agents that check `service`, from different POPs as far as possible. The choice is
+/// by rendezvous hashing, so it spreads the services, and changes little when an agent leaves.
+pub(super) fn checkers<'a>(service: &str, agents: &[(&'a AgentId, &PopId)]) -> Vec<&'a AgentId> {
+    let salt = ShedKey::of(service.as_bytes());
+    let place = |agent: &AgentId| ShedKey::of(agent.as_str().as_bytes()).place(salt, 0);
+    let mut ranked = agents.to_vec();
+    ranked.sort_by_cached_key(|(agent, _)| place(agent).to_bits());
+    let mut pops = BTreeSet::new();
+    let (first_of_pop, others): (Vec<_>, Vec<_>) =
+        ranked.into_iter().partition(|(_, pop)| pops.insert(*pop));
+    let ranked = first_of_pop.into_iter().chain(others);
+    ranked.take(CHECKERS).map(|(agent, _)| agent).collect()
+}
+
+/// Combines the results of one service. Each region is judged by the majority of the agents that it
+/// has responded to, so one POP's broken network changes nothing. A tie leaves the writes where
+/// they are.
+pub(super) fn majority<'a>(
+    service: &str,
+    regions: impl Iterator<Item = &'a str>,
+    results: &[&RoleClaims],
+    is_write_region: impl Fn(&str) -> bool,
+) -> RoleClaims {
+    let mut all = RoleClaims {
+        service: service.to_owned(),
+        ..RoleClaims::default()
+    };
+    for region in regions {
+        let denies = |one: &&&RoleClaims| one.denying_regions.iter().any(|name| name == region);
+        let claiming = results.iter().filter(|one| one.has(region)).count();
+        let denying = results.iter().filter(denies).count();
+        if claiming > denying || (claiming == denying && claiming > 0 && is_write_region(region)) {
+            all.claiming_regions.push(region.to_owned());
+        } else if denying > 0 {
+            all.denying_regions.push(region.to_owned());
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each result has a letter for east, the write region, and one for west: the region says yes,
+    /// says no, or is silent.
+    fn claimants(results: &[&str]) -> String {
+        let regions = ["east", "west"];
+        let with = |result: &str, letter| {
+            let said = regions.iter().zip(result.chars());
+            let said = said.filter(|(_, one)| *one == letter);
+            said.map(|(region, _)| (*region).to_owned()).collect()
+        };
+        let results = Vec::from_iter(results.iter().map(|result| RoleClaims {
+            service: "shop".to_owned(),
+            claiming_regions: with(result, 'y'),
+            denying_regions: with(result, 'n'),
+        }));
+        let results = Vec::from_iter(&results);
+        let all = majority("shop", regions.into_iter(), &results, |one| one == "east");
+        all.claiming_regions.join(" ")
+    }
+
+    #[test]
+    fn one_agent_cannot_move_the_role() {
+        assert_eq!(claimants(&["yn", "ny", "yn"]), "east");
+        assert_eq!(claimants(&["yn", "ny"]), "east");
+        assert_eq!(claimants(&["-n", "-n", "yn"]), "east");
+        assert_eq!(claimants(&["-y", "-y", "-n"]), "west");
+        assert_eq!(claimants(&["-y", "y-"]), "east west");
+        assert_eq!(claimants(&["--", "nn"]), "");
+    }
+
+    #[test]
+    fn checkers_come_from_different_pops_and_differ_by_service() {
+        let pops = ["a", "b", "c"].map(|name| PopId::new(name).unwrap());
+        let ids = Vec::from_iter((0..30).map(|n| AgentId::new(&format!("g{n}")).unwrap()));
+        let pop_of = |at: usize| &pops[at.min(2)];
+        let agents = Vec::from_iter(ids.iter().enumerate().map(|(at, id)| (id, pop_of(at))));
+        let mut used = BTreeSet::new();
+        for service in 0..20 {
+            let chosen = checkers(&format!("s{service}"), &agents);
+            assert_eq!(chosen.len(), 3);
+            assert!(chosen.contains(&&ids[0]) && chosen.contains(&&ids[1]));
+            used.extend(chosen);
+        }
+        assert!(used.len() > 8, "{used:?}");
+    }
+}
