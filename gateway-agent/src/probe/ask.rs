@@ -1,5 +1,5 @@
-//! Runs one health check against one endpoint. Each check uses a new connection, to prove that the
-//! endpoint still accepts connections.
+//! Runs one health check or role check against one endpoint. Each check uses a new connection, to
+//! prove that the endpoint still accepts connections.
 
 use std::net::SocketAddr;
 
@@ -40,6 +40,10 @@ const NO_HTTP: &str = "if this is a gRPC server, set health_check.protocol: grpc
 /// The gRPC status code that a server returns for an unknown method.
 const UNIMPLEMENTED: &[u8] = b"12";
 
+/// The gRPC status codes `CANCELLED` and `DEADLINE_EXCEEDED`, with which a server ends a call that
+/// has timed out.
+const OUT_OF_TIME: [&[u8]; 2] = [b"1", b"4"];
+
 /// The prefix of the error message of a health check that could not connect.
 pub(super) const CANNOT_CONNECT: &str = "cannot connect";
 
@@ -67,6 +71,53 @@ pub(crate) async fn ask(
     answer.map_err(|why| printable(&why))
 }
 
+/// A server's response to a role check.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Claimed,
+    /// The response fails the check, for this reason.
+    Denied(String),
+}
+
+/// Runs one role check, limited by the check's timeout. Must be called on a local runtime.
+///
+/// # Errors
+///
+/// Returns a short description of why the server gave no response.
+pub(crate) async fn ask_role(
+    job: &Job,
+    address: Option<SocketAddr>,
+    tls: Option<&Tls>,
+    limits: &UpstreamLimits,
+) -> Result<Role, String> {
+    let exchange = async {
+        let io = connect(job, address, tls).await?;
+        let status = match (&job.check.probe, job.http2) {
+            (Probe::Http { path }, false) => http1(io, job, path, limits).await?,
+            (Probe::Http { path }, true) => {
+                let request = request(job, Method::GET, path, Empty::<Bytes>::new())?;
+                http2_exchange(io, request, limits).await?.0
+            }
+            (Probe::Grpc { service }, _) => {
+                let (fields, message) = call(io, job, service, limits).await?;
+                let status = fields.get("grpc-status").map(HeaderValue::as_bytes);
+                if status.is_some_and(|status| OUT_OF_TIME.contains(&status)) {
+                    check_status(&fields)?;
+                }
+                return Ok(check_status(&fields).and_then(|()| serving(&message)));
+            }
+        };
+        Ok(expected(&job.check, status))
+    };
+    let limit = job.check.timeout;
+    let asked = timeout(limit, exchange).await;
+    match asked.unwrap_or_else(|_| Err(format!("{TIMED_OUT} {limit:?}"))) {
+        Ok(Ok(())) => Ok(Role::Claimed),
+        Ok(Err(why)) => Ok(Role::Denied(printable(&why))),
+        Err(why) => Err(printable(&why)),
+    }
+}
+
 /// Shortens the reason for a failed check, and removes its unprintable characters.
 pub(super) fn printable(why: &str) -> String {
     let printable = why
@@ -84,15 +135,9 @@ async fn exchange(
     tls: Option<&Tls>,
     limits: &UpstreamLimits,
 ) -> Result<(), String> {
-    let http2 = job.http2 || matches!(job.check.probe, Probe::Grpc { .. });
-    let connect = async || {
-        let connected = dial(&job.endpoint, address, tls, http2, &RoundTrip::default()).await;
-        let stream = connected.map_err(|error| format!("{CANNOT_CONNECT}: {error}"))?;
-        Ok::<_, String>(TokioIo::new(stream))
-    };
-    let io = connect().await?;
-    match (&job.check.probe, http2) {
-        (Probe::Http { path }, false) => http1(io, job, path, limits).await,
+    let io = connect(job, address, tls).await?;
+    match (&job.check.probe, job.http2) {
+        (Probe::Http { path }, false) => expected(&job.check, http1(io, job, path, limits).await?),
         (Probe::Http { path }, true) => {
             let request = request(job, Method::GET, path, Empty::<Bytes>::new())?;
             let why = match http2_exchange(io, request, limits).await {
@@ -106,7 +151,8 @@ async fn exchange(
             // support only gRPC, so try a gRPC health check before giving up.
             match path.as_str() {
                 "/" => {
-                    let called = answers_calls(connect().await?, job, limits).await;
+                    let called =
+                        answers_calls(connect(job, address, tls).await?, job, limits).await;
                     called.map_err(|as_grpc| format!("{why}; gRPC check: {as_grpc}"))
                 }
                 _ => Err(format!("{NO_HTTP}: {why}")),
@@ -117,6 +163,22 @@ async fn exchange(
             check_status(&fields).and_then(|()| serving(&message))
         }
     }
+}
+
+/// Connects to `address`, or else to the endpoint's name, on the port of the check.
+async fn connect(
+    job: &Job,
+    address: Option<SocketAddr>,
+    tls: Option<&Tls>,
+) -> Result<TokioIo<Stream>, String> {
+    let address = address.map(|mut address| {
+        address.set_port(job.check.port.unwrap_or(address.port()));
+        address
+    });
+    let http2 = job.http2 || matches!(job.check.probe, Probe::Grpc { .. });
+    let connected = dial(&job.endpoint, address, tls, http2, &RoundTrip::default()).await;
+    let stream = connected.map_err(|error| format!("{CANNOT_CONNECT}: {error}"))?;
+    Ok(TokioIo::new(stream))
 }
 
 /// Checks an endpoint with the gRPC health protocol. A server without the health service counts as
@@ -156,7 +218,7 @@ async fn http1(
     job: &Job,
     path: &str,
     limits: &UpstreamLimits,
-) -> Result<(), String> {
+) -> Result<StatusCode, String> {
     let (mut sender, connection) = http1_builder(limits)
         // Write header names in title case, because some servers compare them case-sensitively.
         .title_case_headers(true)
@@ -175,7 +237,7 @@ async fn http1(
     let close = HeaderValue::from_static("close");
     request.headers_mut().insert(CONNECTION, close);
     let response = sender.send_request(request).await.map_err(in_words)?;
-    expected(&job.check, response.status())
+    Ok(response.status())
 }
 
 fn expected(check: &HealthCheck, status: StatusCode) -> Result<(), String> {

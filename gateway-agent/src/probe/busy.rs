@@ -37,7 +37,7 @@ impl TimedOut {
             }
             self.0.push(target.clone());
             if target.take_served()
-                && addresses.passes_checks(target)
+                && addresses.is_healthy(target)
                 && addresses.ejected_for(target, clock::instant()).is_none()
             {
                 *result = Ok(());

@@ -1,4 +1,4 @@
-//! Active health checks, and connection checks of idle and new endpoints.
+//! Active health checks, role checks, and connection checks of idle and new endpoints.
 //!
 //! The control plane assigns a few endpoints to each agent, and distributes the merged results of
 //! the whole fleet. Without a control plane, the agent runs every health check itself. Checks run on
@@ -9,3 +9,4 @@ pub mod ask;
 mod busy;
 mod connections;
 pub mod prober;
+pub(crate) mod roles;

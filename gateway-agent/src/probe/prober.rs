@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{addresses::AddressHealth, ask::ask, busy::TimedOut, connections};
+use super::{addresses::AddressHealth, ask::ask, busy::TimedOut, connections, roles};
 use crate::{
     attached::{Dialing, Proxy},
     config::host::SharedHost,
@@ -31,8 +31,8 @@ use crate::{
 /// many endpoints do not respond.
 pub(crate) const AT_A_TIME: usize = 128;
 
-/// How often to re-evaluate two things: whether this agent must health-check all endpoints itself
-/// because it has no control plane, and which checks should run ahead of schedule.
+/// How often to re-evaluate whether this agent must health-check all endpoints itself because it has
+/// no control plane, which checks should run ahead of schedule, and which role checks it must run.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// How many times more often than usual an endpoint is health-checked if it refuses connections or
@@ -52,7 +52,7 @@ struct ProbeTask {
     sooner: Rc<Notify>,
 }
 
-/// Runs health checks for the endpoints assigned to this agent, until `stop` is set.
+/// Runs the checks that are assigned to this agent, until `stop` is set.
 pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
     control.lock().extend(&Proxy);
     let changed = control.lock().probing.changed.clone();
@@ -60,7 +60,9 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::new();
     let mut connection_checks = connections::Checks::new(places.clone());
+    let mut role_checks = roles::Checks::default();
     loop {
+        role_checks.follow(&control, &host);
         tokio::select! {
             biased;
             () = stopped(&mut stop) => return,

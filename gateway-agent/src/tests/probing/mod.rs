@@ -3,6 +3,7 @@
 
 mod findings;
 mod living;
+mod roles;
 
 use std::{
     net::SocketAddr,
