@@ -11,7 +11,7 @@ const WITH_KEY: &str = "idempotency_key";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Repeatable {
-    /// The default. Requests with an idempotent method (RFC 9110 §9.2.2) may be retried, as may
+    /// The default. Requests with a safe method (RFC 9110 §9.2.1) may be retried, as may
     /// gRPC calls that fail with one of `retry.grpc_codes`.
     #[default]
     ByMethod,

@@ -8,11 +8,8 @@ use std::{rc::Rc, slice};
 
 use breaker_core::rules::Exception;
 
-use crate::{
-    backend::{
-        exchange::SendingPermit, failure::Failure, forward::Call, pool::Pool, retry_copy::RetryCopy,
-    },
-    request::trip::Trip,
+use crate::backend::{
+    exchange::SendingPermit, failure::Failure, forward::Call, pool::Pool, retry_copy::RetryCopy,
 };
 
 /// The number of resends after broken connections, unless the service sets `retry.max_retries`.
@@ -23,10 +20,11 @@ pub(crate) const RESENDS: u32 = 1;
 pub(super) fn copy_to_resend(
     copy: Option<Box<RetryCopy>>,
     why: &Failure,
-    trip: &Trip<'_>,
+    call: &Call<'_>,
     sending: &SendingPermit,
 ) -> Option<Box<RetryCopy>> {
-    let copy = copy.filter(|_| trip.is_repeatable || why.is_go_away());
+    let trip = call.trip;
+    let copy = copy.filter(|_| call.may_repeat || why.is_go_away());
     if !why.is_broken_connection() {
         return copy;
     }

@@ -63,9 +63,8 @@ pub(crate) fn deliver(
             _ => retry::is_worth_it(retry, grpc, status, fields),
         };
         let hopeful = || {
-            let is_listed =
-                |retry| call.trip.may_retry_answer() && retry::has_listed_code(retry, fields);
-            let may_repeat = call.trip.is_repeatable || call.retry.is_some_and(is_listed);
+            let is_listed = |retry| call.may_retry_answer && retry::has_listed_code(retry, fields);
+            let may_repeat = call.may_repeat || call.retry.is_some_and(is_listed);
             let refused = classify::refusal(grpc, status, fields).is_some()
                 || retry::is_unavailable(grpc, status, fields);
             may_repeat && (call.retry.is_some_and(worth_it) || (refused && call.may_move))

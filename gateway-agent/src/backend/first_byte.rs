@@ -138,9 +138,9 @@ pub(super) async fn hold(
             return Ok(answered);
         }
     };
-    let spare = broken::copy_to_resend(answered.spare, &why, call.trip, sending);
+    let spare = broken::copy_to_resend(answered.spare, &why, call, sending);
     // The response had begun, so even a GOAWAY does not show that the request was not processed.
-    let spare = spare.filter(|_| call.trip.is_repeatable);
+    let spare = spare.filter(|_| call.may_repeat);
     Err(Failed {
         why,
         again: spare.map(|spare| spare.unpack()),

@@ -45,6 +45,11 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) grpc: bool,
+    /// Whether the request may be sent again although the backend may have processed this attempt.
+    /// SHADOW mode never allows that.
+    pub(crate) may_repeat: bool,
+    /// Whether the request may be sent again after a gRPC status that `retry.grpc_codes` lists.
+    pub(crate) may_retry_answer: bool,
     /// The service's retry settings, or `None` if the request may not be retried after this
     /// attempt.
     pub(crate) retry: Option<&'a Retry>,

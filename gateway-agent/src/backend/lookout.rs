@@ -52,7 +52,7 @@ impl<'a> Lookout<'a> {
             pool,
             connection,
             call,
-            spare: spare.filter(|_| call.may_move && call.trip.is_repeatable),
+            spare: spare.filter(|_| call.may_move && call.may_repeat),
             shut: ShutWatch::default(),
             is_noted: false,
         }

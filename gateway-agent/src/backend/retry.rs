@@ -33,7 +33,8 @@ const FLOOR: u64 = (FLOOR_PER_SECOND * WINDOW_SECONDS) as u64;
 
 /// Returns whether a request is safe to send again even though a backend may have acted on it. The
 /// response status is not considered, because no status can prove that the backend did nothing. For
-/// example, an application may record a payment and then relay a 429 from its bank.
+/// example, an application may record a payment and then relay a 429 from its bank. An idempotent
+/// method is not enough either: a frozen server may apply the first PUT after a newer one.
 #[inline]
 pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
     let backend_gets_key = || {
@@ -44,19 +45,11 @@ pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
             && !connection_options(&request.headers).contains(&IDEMPOTENCY_KEY)
     };
     match route {
-        Repeatable::ByMethod => request.method.is_idempotent(),
+        Repeatable::ByMethod => request.method.is_safe(),
         Repeatable::Always => true,
         Repeatable::WithIdempotencyKey => request.method.is_safe() || backend_gets_key(),
         _ => false,
     }
-}
-
-/// Returns whether a request is a read, which may leave a region that still serves requests. A PUT or
-/// DELETE is safe to repeat, but another region may not have the state that it changes. It is
-/// therefore a read only if its route says so.
-#[inline]
-pub(crate) fn is_read(route: Repeatable, request: &Parts) -> bool {
-    is_repeatable(route, request) && (route != Repeatable::ByMethod || request.method.is_safe())
 }
 
 /// Returns whether a response is a 503, or a gRPC `UNAVAILABLE` without a retry pushback header. In
@@ -190,24 +183,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_is_repeatable_but_is_a_read_only_if_its_route_says_so() {
+    fn a_write_is_repeatable_only_if_its_route_says_so() {
         use Repeatable::*;
         for (route, method, key, expected) in [
-            (ByMethod, "GET", "", (true, true)),
-            (ByMethod, "HEAD", "", (true, true)),
-            (ByMethod, "OPTIONS", "", (true, true)),
-            (ByMethod, "PUT", "", (true, false)),
-            (ByMethod, "DELETE", "k", (true, false)),
-            (ByMethod, "POST", "k", (false, false)),
-            (Always, "POST", "", (true, true)),
-            (WithIdempotencyKey, "POST", "k", (true, true)),
-            (WithIdempotencyKey, "PUT", "", (false, false)),
-            (Never, "GET", "", (false, false)),
+            (ByMethod, "GET", "", true),
+            (ByMethod, "HEAD", "", true),
+            (ByMethod, "OPTIONS", "", true),
+            (ByMethod, "PUT", "", false),
+            (ByMethod, "DELETE", "k", false),
+            (ByMethod, "POST", "k", false),
+            (Always, "PUT", "", true),
+            (Always, "POST", "", true),
+            (WithIdempotencyKey, "POST", "k", true),
+            (WithIdempotencyKey, "PUT", "", false),
+            (Never, "GET", "", false),
         ] {
             let request = http::Request::builder().method(method);
             let request = request.header(IDEMPOTENCY_KEY, key).body(()).unwrap();
             let (parts, ()) = request.into_parts();
-            let found = (is_repeatable(route, &parts), is_read(route, &parts));
+            let found = is_repeatable(route, &parts);
             assert_eq!(found, expected, "{route:?} {method} {key:?}");
         }
     }

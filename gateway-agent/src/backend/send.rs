@@ -228,7 +228,7 @@ impl FailedSend {
         sending: &SendingPermit,
     ) -> Option<Box<RetryCopy>> {
         let was_written = self.unsent.is_none();
-        was_written.then(|| broken::copy_to_resend(spare, &self.why, call.trip, sending))?
+        was_written.then(|| broken::copy_to_resend(spare, &self.why, call, sending))?
     }
 }
 
@@ -286,7 +286,7 @@ fn judge(
 /// Returns a copy of the request for a retry, if the request may be sent twice and its body is
 /// empty or buffered.
 fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
-    let is_free = call.trip.is_repeatable && request.body().is_end_stream();
+    let is_free = call.may_repeat && request.body().is_end_stream();
     let http2 = request.version() == http::Version::HTTP_2;
     (is_free || retention(http2, call).is_some()).then(|| RetryCopy::of(request))?
 }
@@ -300,12 +300,12 @@ fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
 pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     if !call.may_resend {
         None
-    } else if call.trip.is_declared_repeatable() {
+    } else if call.may_repeat && call.trip.is_declared_repeatable() {
         Some(Retention::RepeatableRoute)
-    } else if call.retry.is_some() && (call.trip.is_repeatable || http2) {
+    } else if call.retry.is_some() && (call.may_repeat || http2) {
         Some(Retention::Retry)
     } else {
-        (http2 || (call.trip.is_repeatable && call.may_move)).then_some(Retention::Default)
+        (http2 || (call.may_repeat && call.may_move)).then_some(Retention::Default)
     }
 }
 

@@ -70,13 +70,13 @@ pub(crate) async fn rehearse(
 /// be treated in the same way.
 fn is_worth_it(kind: FailureKind, call: Call<'_>) -> bool {
     let is_listed =
-        |retry: &Retry| call.trip.may_retry_answer() && retry.grpc_codes.contains(&UNAVAILABLE);
+        |retry: &Retry| call.may_retry_answer && retry.grpc_codes.contains(&UNAVAILABLE);
     let may_go_on = call.retry.is_some() || call.may_move;
     match kind {
         FailureKind::Connect => may_go_on,
         FailureKind::Timeout => false,
         FailureKind::Http5xx | FailureKind::Reset | FailureKind::Grpc => {
-            (may_go_on && call.trip.is_repeatable) || call.retry.is_some_and(is_listed)
+            (may_go_on && call.may_repeat) || call.retry.is_some_and(is_listed)
         }
     }
 }

@@ -39,8 +39,8 @@ pub(crate) struct Trip<'a> {
     method: Method,
     prefixes: Prefixes,
     pub(crate) grpc: bool,
-    /// Whether the request may be sent again even though a backend may already have processed it.
-    /// [`RequestInfo::is_read`] says whether it may be sent to another region.
+    /// Whether the request is safe to send twice. [`Call::may_repeat`] says whether an attempt may be
+    /// repeated, and [`RequestInfo::is_read`] whether the request may go to another region.
     pub(crate) is_repeatable: bool,
     /// Whether the request is an ordinary one or opens a tunnel.
     pub(crate) work: Work,
@@ -89,7 +89,7 @@ impl<'a> Trip<'a> {
         let is_repeatable = retry::is_repeatable(context.destination.repeatable, &asked.parts);
         let is_declared_read = || !context.service().interchangeable().reads_follow_writes();
         // A tunnel may carry writes, and stays in its region for long.
-        let is_read = retry::is_read(context.destination.repeatable, &asked.parts)
+        let is_read = is_repeatable
             && (asked.parts.method.is_safe() || is_declared_read())
             && asked.upgrade.is_none();
         let method = Method::of(asked.parts.method.as_str());
@@ -236,8 +236,14 @@ impl Trip<'_> {
     ) -> Call<'a> {
         let left = retries.filter(|retries| retries.may_resend(nth));
         let has_sibling = || upstream.endpoints.has_other(slice::from_ref(pool), false);
+        // Listing a code in `grpc_codes` declares the retry safe, unless the route has its own setting.
+        let trusts_codes = self.grpc && self.destination.repeatable == Repeatable::ByMethod;
+        let may_retry_answer =
+            (self.is_repeatable || trusts_codes) && !upstream.state().stance.load().shadow;
         Call {
             grpc: self.grpc,
+            may_repeat: self.is_repeatable && may_retry_answer,
+            may_retry_answer,
             retry: retries.and_then(|retries| retries.settings(nth)),
             may_move: left.is_some() && (self.has_standby() || has_sibling()),
             may_resend: left.is_some(),
@@ -246,21 +252,13 @@ impl Trip<'_> {
         }
     }
 
-    /// Returns whether the request is safe to retry after a response whose status is listed under
-    /// `retry:`. That is true for any request that is safe to send twice. It is also true for gRPC
-    /// calls, because listing a code in `grpc_codes` declares the retry safe. If the route has its
-    /// own `repeatable` setting, that setting decides for gRPC calls too.
-    pub(crate) fn may_retry_answer(&self) -> bool {
-        self.is_repeatable || (self.grpc && self.destination.repeatable == Repeatable::ByMethod)
-    }
-
     /// Returns whether a reserved connection or session affinity ties the request to one endpoint.
     pub(crate) fn is_pinned(&self) -> bool {
         self.tie.is_some() || self.destination.affinity.is_some()
     }
 
     /// Returns whether the route explicitly allows this request to be sent twice, as opposed to
-    /// relying on an idempotent method.
+    /// relying on its method.
     pub(crate) fn is_declared_repeatable(&self) -> bool {
         self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
     }

@@ -48,7 +48,7 @@ impl Attempts<'_> {
     /// After a rejection, picks an untried endpoint that is not repeatedly rejecting other
     /// requests. After a failure, picks any untried endpoint. If none is left and the service has
     /// `retry:`, an endpoint that failed may be tried again. So may one whose connection broke, by a
-    /// write that needs to find out whether its region can still be reached.
+    /// repeatable write that cannot leave its region.
     pub(super) fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
         let endpoints = &self.upstream.endpoints;
         let not = |these: &[Rc<Pool>]| {
@@ -63,10 +63,10 @@ impl Attempts<'_> {
             // sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::DrilledDead | Cause::Failed => {
-                let has_standby = self.trip.has_standby();
-                let checks_region =
-                    cause == Cause::Reset && has_standby && !self.trip.info.is_read();
-                let may_return = self.has_retries_left() && (self.is_configured() || checks_region);
+                let is_confined =
+                    !self.trip.info.is_read() && self.trip.service().write_region().is_some();
+                let may_return = self.has_retries_left()
+                    && (self.is_configured() || (cause == Cause::Reset && is_confined));
                 let once_more = || may_return.then(|| not(&self.busy))?;
                 not(&self.tried).or_else(once_more)
             }

@@ -91,10 +91,10 @@ async fn a_trial_that_hangs_is_resent_and_is_judged_by_its_own_response() {
 }
 
 #[tokio::test]
-async fn a_put_goes_to_another_region_with_its_body() {
+async fn a_read_goes_to_another_region_with_its_body() {
     let two = Two::start().await;
-    let put = "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nphoto";
-    let (mut client, _hung) = two.hang(put).await;
+    let read = "GET / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nphoto";
+    let (mut client, _hung) = two.hang(read).await;
     two.open("r");
     let mut upstream = two.far.accept().await;
     upstream.until("photo").await;

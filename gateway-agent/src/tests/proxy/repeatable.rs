@@ -1,11 +1,14 @@
 //! Tests that a request that a backend may have processed is retried only if its method or route
 //! allows it.
 
-use http::Response;
+use http::{Response, StatusCode};
 
 use super::{
-    OK,
+    GET, OK,
+    endpoints::Same,
     http2::{backend, client, full, grpc},
+    other_endpoint::status,
+    retries::{endpoints, nobody},
     rig::{Rig, Scripted, fleet, within},
 };
 
@@ -73,8 +76,10 @@ async fn no_answer_and_no_reset_repeats_a_write_unless_its_route_says_so() {
     for (settings, request, expected) in [
         (("", retry), ("POST", key, 2), false),
         (("", retry), ("PATCH", "a: b", 0), false),
-        (("", retry), ("PUT", "a: b", 2), true),
-        (("repeatable: false", retry), ("PUT", "a: b", 2), false),
+        (("", retry), ("PUT", "a: b", 2), false),
+        (("", ""), ("PUT", "a: b", 0), false),
+        (("", ""), ("DELETE", "a: b", 0), false),
+        (("repeatable: true", ""), ("PUT", "a: b", 2), true),
         (("repeatable: false", ""), ("GET", "a: b", 0), false),
         (("repeatable: true", retry), ("POST", "a: b", 2), true),
         (("repeatable: true", ""), ("POST", "a: b", 2), true),
@@ -105,6 +110,22 @@ async fn no_answer_and_no_reset_repeats_a_write_unless_its_route_says_so() {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn shadow_mode_resends_only_what_was_never_sent() {
+    let settings =
+        "breaker: {mode: SHADOW}\n    retry: {}\n    ejection: {consecutive_failures: 0}";
+    let mut busy = Vec::new();
+    for _ in 0..2 {
+        busy.push(Same::start(StatusCode::SERVICE_UNAVAILABLE).await);
+    }
+    let all = [busy[0].address, busy[1].address, nobody()];
+    let rig = Rig::start(&endpoints(&all, settings));
+    for _ in 0..20 {
+        assert_eq!(status(&rig, GET).await, "503");
+    }
+    assert_eq!(busy.iter().map(Same::requests).sum::<usize>(), 20);
 }
 
 #[tokio::test]

@@ -334,7 +334,7 @@ async fn a_small_body_is_sent_again_and_a_large_one_is_not() {
         let body = "x".repeat(size);
         client
             .write(&format!(
-                "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {size}\r\n\r\n{body}"
+                "GET / HTTP/1.1\r\nhost: a\r\ncontent-length: {size}\r\n\r\n{body}"
             ))
             .await;
         let mut upstream = backend.accept().await;
@@ -357,7 +357,8 @@ async fn a_small_body_is_sent_again_and_a_large_one_is_not() {
 #[tokio::test]
 async fn a_body_that_is_still_coming_is_sent_again_from_its_start() {
     let backend = Scripted::start().await;
-    let rig = Rig::in_front_of(backend.address, RETRY);
+    let settings = format!("{RETRY}\n    routes: [{{path_prefix: /, repeatable: true}}]");
+    let rig = Rig::in_front_of(backend.address, &settings);
     let mut client = rig.client().await;
     client
         .write("PUT / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n")

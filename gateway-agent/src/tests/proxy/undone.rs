@@ -282,7 +282,7 @@ async fn a_repeatable_request_is_resent_once_after_a_refusal_and_then_retried() 
     let (address, count) = refusing(usize::MAX).await;
     let rig = Rig::in_front_of(address, "protocol: http2\n    retry: {base_backoff: 1ms}");
     let mut client = rig.client().await;
-    client.write(&POST.replace("POST", "PUT")).await;
+    client.write(&POST.replace("POST", "GET")).await;
     let head = client.head().await;
     assert!(head.starts_with("http/1.1 502"), "{head}");
     // The first send, one immediate resend, and two retries.
