@@ -14,6 +14,8 @@ pub struct FleetFile {
 
 impl FleetFile {
     /// Creates a fleet file with POPs named `pop0`, `pop1` and so on, which all use `region_order`.
+    /// Its regions are interchangeable, because the scripted backends store nothing.
+    /// [`Self::default`] and [`Self::with_write_regions`] leave that key unset.
     pub fn new(pops: usize, region_order: &[&str]) -> Self {
         let pop = |index| {
             (
@@ -25,6 +27,16 @@ impl FleetFile {
             pops: (0..pops).map(pop).collect(),
             ..Self::default()
         }
+        .setting("failover", "interchangeable", true)
+    }
+
+    /// Leaves `failover.interchangeable` unset, so that each service has a write region.
+    #[must_use]
+    pub fn with_write_regions(mut self) -> Self {
+        if let Some(Value::Object(failover)) = self.defaults.get_mut("failover") {
+            failover.remove("interchangeable");
+        }
+        self
     }
 
     /// Adds a POP that prefers the regions in this order.

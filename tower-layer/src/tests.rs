@@ -72,7 +72,8 @@ impl Rig {
 
     fn configure(&self, backends: &str, settings: &str) {
         let file = format!(
-            "pops: {{p: {{region_order: [east, west]}}}}\nservices:\n  pay: {{routes: [{{path_prefix: /}}], backends: {{{backends}}}, {settings}}}\n  \
+            "pops: {{p: {{region_order: [east, west]}}}}\ndefaults: {{failover: {{interchangeable: true}}}}\n\
+             services:\n  pay: {{routes: [{{path_prefix: /}}], backends: {{{backends}}}, {settings}}}\n  \
              other: {{routes: [{{path_prefix: /other}}], backends: {{{TWO_REGIONS}}}}}"
         );
         let now = self.control.lock().clock.now();

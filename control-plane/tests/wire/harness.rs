@@ -34,11 +34,12 @@ pub(crate) use switched::Switched;
 /// The timeout for anything that a test expects to happen promptly.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
 
-/// A fleet file with two POPs, one service in two regions, and short timeouts.
+/// A fleet file with two POPs, one service in two interchangeable regions, and short timeouts.
 pub(crate) const FLEET: &str = r#"
 pops:
   fra1: {region_order: [us-east, us-west]}
   iad1: {region_order: [us-east, us-west]}
+defaults: {failover: {interchangeable: true}}
 services:
   pay:
     routes: [{path_prefix: /}]

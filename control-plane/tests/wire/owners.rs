@@ -24,7 +24,7 @@ const PLATFORM: &str = "pops: {p: {region_order: [east, west]}}\nowners: {pay: {
 const SHOP: &str = "owner: shop\nservices: {shop: {routes: [{path_prefix: /shop}], request_headers: {set: {x-key: hush}}, backends: {west: {endpoints: ['http://shop']}}}}";
 const PAY: &str = "owner: pay
 services:
-  pay: {routes: [{path_prefix: /pay, split: {pay-v2: 1%}}], backends: {east: {endpoints: ['http://a', 'http://b']}, west: {endpoints: ['http://c']}}}
+  pay: {routes: [{path_prefix: /pay, split: {pay-v2: 1%}}], failover: {interchangeable: true}, backends: {east: {endpoints: ['http://a', 'http://b']}, west: {endpoints: ['http://c']}}}
   pay-v2: {backends: {west: {endpoints: ['http://d']}}}";
 
 /// The role and owner of the token for each column of [`CALLS`]. Every call concerns services owned
@@ -50,7 +50,7 @@ const READERS: [&str; 5] = [
 ];
 const CALLS: &str = r#"
 +++++++ GetServiceSettings {"service": "shop"}
-+++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListStandbys ListRevocations GetCaller {}
++++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListStandbys ListWriteRegions ListRevocations GetCaller {}
 ++-++++ CheckConfig {"files": [PAY]}
 -----++ ChangeConfig {"files": [CHANGED]}
 ---++++ RevertConfig {}
@@ -70,6 +70,7 @@ const CALLS: &str = r#"
 ---++++ ClearEndpointDrain {"endpoint": "a:80", "reason": "x"}
 ---++++ RollBackSplit ResumeSplit {"name": "pay-v2", "reason": "x"}
 ---++++ ApprovePlan {"service": "pay", "reason": "x"}
+---++++ MoveWriteRegion {"service": "pay", "region": "west", "reason": "x"}
 ------+ ApplyConfig DropCandidate CreateToken CreateOwnerToken CreateJoinToken ListTokens Revoke LiftRevocation {}
 ------- Renew {}"#;
 

@@ -16,6 +16,7 @@ pops:
   fra1: {region_order: [us-east, us-west]}
   iad1: {region_order: [us-east, us-west]}
   sea1: {region_order: [us-west, us-east]}
+defaults: {failover: {interchangeable: true}}
 services:
   pay:
     routes: [{path_prefix: /}]

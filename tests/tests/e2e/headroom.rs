@@ -54,6 +54,7 @@ impl Scene {
         let west = local("us-west").await;
         let regions = [("us-east", east.address()), ("us-west", west.address())];
         let file = FleetFile::default()
+            .setting("failover", "interchangeable", true)
             .pop("iad1", &["us-east", "us-west"])
             .pop("sfo1", &["us-west", "us-east"])
             .service("pay", &regions)

@@ -36,6 +36,7 @@ use crate::{
 };
 
 const FILE: &str = "pops: {p: {region_order: [east, west]}}
+defaults: {failover: {interchangeable: true}}
 services:
   s:
     routes: [{path_prefix: /, split: {canary: 5%}}]

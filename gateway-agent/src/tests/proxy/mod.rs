@@ -44,6 +44,7 @@ mod siblings;
 mod silent;
 mod standing;
 mod steering;
+mod stopped;
 mod streams;
 mod telemetry;
 mod tied;

@@ -53,7 +53,7 @@ async fn each_region_is_asked_for_its_own_name_also_after_a_failure() {
             ),
         ],
         "path_prefix: /shop, strip_prefix: true",
-        "retry: {}",
+        "retry: {}\n    failover: {interchangeable: true}",
     ));
     let mut client = rig.client().await;
     let request = "GET /shop/a?b=/shop HTTP/1.1\r\nhost: a.example\r\n\r\n";

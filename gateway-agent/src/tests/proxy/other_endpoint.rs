@@ -1,6 +1,8 @@
 //! Tests that a request that one endpoint rejects or resets is retried on another endpoint of the
 //! same backend.
 
+use std::net::SocketAddr;
+
 use fleet_client::admit::counts::recorder::Tally;
 use http::StatusCode;
 
@@ -8,7 +10,7 @@ use super::{
     GET,
     endpoints::{Same, fleet},
     retries::{endpoints, nobody},
-    rig::{Rig, Scripted},
+    rig::{Rig, Scripted, interchangeable},
     siblings::endpoint,
 };
 
@@ -21,14 +23,19 @@ pub(super) async fn status(rig: &Rig, request: &str) -> String {
     client.head().await["http/1.1 ".len()..][..3].to_owned()
 }
 
-/// Starts an agent with the endpoints `near` in region `r`, and a second region `far`.
-pub(super) fn with_far(near: &[std::net::SocketAddr], far: &Same, settings: &str) -> Rig {
+/// Starts an agent with the endpoints `near` in region `r`, and an interchangeable region `far`.
+pub(super) fn with_far(near: &[SocketAddr], far: &Same, settings: &str) -> Rig {
+    Rig::start(&interchangeable(&near_and_far(near, far, settings)))
+}
+
+/// Returns the fleet file of [`with_far`], but leaves `failover.interchangeable` to `settings`.
+pub(super) fn near_and_far(near: &[SocketAddr], far: &Same, settings: &str) -> String {
     let far = format!(
         "backends: {{far: {{endpoints: ['http://{}']}}, ",
         far.address
     );
     let file = endpoints(near, settings).replace("backends: {", &far);
-    Rig::start(&file.replace("[r]", "[r, far]"))
+    file.replace("[r]", "[r, far]")
 }
 
 #[tokio::test]

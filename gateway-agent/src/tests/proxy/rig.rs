@@ -496,8 +496,24 @@ pub(super) fn field(head: &str, name: &str) -> String {
         .to_owned()
 }
 
-/// Returns a fleet file with service `s` in the given regions, each with one endpoint.
+/// Returns a fleet file with service `s` in the given regions, each with one endpoint. Several
+/// regions are interchangeable, unless `settings` says otherwise.
 pub(super) fn fleet(regions: &[(&str, SocketAddr)], settings: &str) -> String {
+    let file = plain_fleet(regions, settings);
+    if regions.len() > 1 {
+        interchangeable(&file)
+    } else {
+        file
+    }
+}
+
+/// Makes `failover.interchangeable: true` the default of a fleet file.
+pub(super) fn interchangeable(file: &str) -> String {
+    format!("defaults: {{failover: {{interchangeable: true}}}}\n{file}")
+}
+
+/// Works like [`fleet`], but leaves `failover.interchangeable` to `settings`.
+pub(super) fn plain_fleet(regions: &[(&str, SocketAddr)], settings: &str) -> String {
     let order: Vec<_> = regions.iter().map(|(region, _)| *region).collect();
     let backend = |(region, endpoint): &(&str, SocketAddr)| {
         format!("{region}: {{endpoints: [\"http://{endpoint}\"]}}")

@@ -1,101 +1,229 @@
-//! Tests that the retry of a write stays in a region that can serve it.
+//! Tests which regions each kind of request may use, for every value of `failover.interchangeable`.
 
-use std::{net::SocketAddr, time::Duration};
+mod site;
+
+use std::time::Duration;
 
 use breaker_core::Timestamp;
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
+use fleet_client::admit::rejection::RejectionReason;
 use http::StatusCode;
 
+use self::site::{ALL, Answer, Endpoint, Kind, READS, REPEATABLE, agent};
 use super::{
     GET, OK,
-    backpressure::sent,
+    backpressure::{limit, sent},
     endpoints::Same,
-    other_endpoint::{POST, status, with_far},
-    retries::{endpoints, nobody},
-    rig::{Rig, Scripted, fleet},
+    other_endpoint::near_and_far,
+    retries::nobody,
+    rig::{Rig, Scripted},
 };
 
-const PUT: &str = "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
-const DELETE: &str = "DELETE / HTTP/1.1\r\nhost: a\r\n\r\n";
-const NO_EJECTION: &str = "ejection: {consecutive_failures: 0}";
+const TRUE: &str = "interchangeable: true";
+const FOR_REPEATABLE: &str = "interchangeable: for_repeatable";
+const UNSET: &str = "";
+const FALSE: &str = "interchangeable: false";
 
-fn stopped(count: usize) -> Vec<SocketAddr> {
-    Vec::from_iter((0..count).map(|_| nobody()))
+const BUSY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+
+/// Each setting, with the requests that go to the second region.
+type Table = [(&'static str, &'static [&'static [Kind]]); 4];
+
+const WHILE_UP: Table = [
+    (TRUE, ALL),
+    (FOR_REPEATABLE, &[READS, REPEATABLE]),
+    (UNSET, &[]),
+    (FALSE, &[]),
+];
+
+const WHILE_DOWN: Table = [
+    (TRUE, ALL),
+    (FOR_REPEATABLE, &[READS, REPEATABLE]),
+    (UNSET, &[READS]),
+    (FALSE, &[]),
+];
+
+/// Returns every setting with every kind of request, and whether the table lists that kind.
+fn cases(table: Table) -> impl Iterator<Item = (&'static str, Kind, bool)> {
+    table.into_iter().flat_map(|(setting, listed)| {
+        let kinds = ALL.concat().into_iter();
+        kinds.map(move |kind| (setting, kind, listed.concat().contains(&kind)))
+    })
 }
 
-#[tokio::test]
-async fn a_rejected_put_or_delete_goes_to_another_region_only_if_the_fleet_file_allows_it() {
-    for (settings, request, expected) in [
-        ("", PUT, "503"),
-        ("", DELETE, "503"),
-        ("retry: {}", PUT, "503"),
-        ("", GET, "200"),
-        ("failover: {interchangeable: true}", PUT, "200"),
-        ("routes: [{path_prefix: /, repeatable: true}]", PUT, "200"),
-    ] {
-        let busy = Same::start(StatusCode::SERVICE_UNAVAILABLE).await;
-        let far = Same::start(StatusCode::OK).await;
-        let regions = [("r", busy.address), ("far", far.address)];
-        let rig = Rig::start(&fleet(&regions, settings));
-        assert_eq!(
-            status(&rig, request).await,
-            expected,
-            "{settings} {request}"
-        );
-        assert_eq!(far.requests(), usize::from(expected == "200"));
-    }
+/// Sends one request through a new agent, after `prepare` has changed that agent's view. Both regions
+/// would serve it. Returns the answer, and the number of requests that each region got.
+async fn outcome(failover: &str, kind: Kind, prepare: impl Fn(&Rig)) -> (Answer, [usize; 2]) {
+    let near = Endpoint::start(StatusCode::OK).await;
+    let far = Endpoint::start(StatusCode::OK).await;
+    let short_queue = "limits: {queue_timeout: 10ms}";
+    let rig = agent(&[near.address], &far, failover, short_queue);
+    prepare(&rig);
+    (kind.send(&rig).await, [near.requests(), far.requests()])
 }
 
-#[tokio::test]
-async fn a_read_that_the_standby_does_not_find_goes_to_the_region_that_has_the_writes() {
-    for (settings, in_standby, expected, at_home) in [
-        ("", StatusCode::NOT_FOUND, "200", 1),
-        ("", StatusCode::NO_CONTENT, "204", 0),
-        (
-            "failover: {interchangeable: true}",
-            StatusCode::NOT_FOUND,
-            "404",
-            0,
-        ),
-    ] {
-        let near = Same::start(StatusCode::OK).await;
-        let far = Same::start(in_standby).await;
-        let rig = with_far(&[near.address], &far, settings);
-        let avoid = &rig.backend("r").shared.avoid;
-        avoid.slow(
-            Timestamp::default(),
-            Duration::from_secs(86_400 * 365 * 100),
-        );
-        assert_eq!(status(&rig, GET).await, expected, "{settings}");
-        assert_eq!((near.requests(), far.requests()), (at_home, 1));
-    }
-}
+/// Makes an agent believe that something is wrong with region `r`.
+type Fault = fn(&Rig);
 
-#[tokio::test]
-async fn the_404_of_a_standby_is_final_while_the_first_region_is_down() {
-    let far = Same::start(StatusCode::NOT_FOUND).await;
-    let rig = with_far(&[nobody()], &far, "");
+fn open(rig: &Rig) {
     rig.refuse("r", RejectionReason::Open, Duration::MAX);
-    assert_eq!(status(&rig, GET).await, "404");
-    assert_eq!(far.requests(), 1);
 }
 
-#[tokio::test]
-async fn a_put_stays_if_one_endpoint_rejects_it_and_the_other_has_stopped() {
-    let busy = Same::start(StatusCode::SERVICE_UNAVAILABLE).await;
-    let far = Same::start(StatusCode::OK).await;
-    let rig = with_far(&[busy.address, nobody()], &far, NO_EJECTION);
-    for _ in 0..10 {
-        status(&rig, PUT).await;
+fn slow(rig: &Rig) {
+    let century = Duration::from_hours(24 * 365 * 100);
+    let avoid = &rig.backend("r").shared.avoid;
+    avoid.slow(Timestamp::default(), century);
+}
+
+fn fail_health_checks(rig: &Rig) {
+    rig.backend("r").shared.avoid.set_unhealthy(true);
+}
+
+/// Checks that the agent rejected a request for `reason`, and told the client when to try again.
+fn assert_rejected(kind: Kind, answer: &Answer, reason: &str) {
+    let expected = match kind {
+        Kind::Grpc(_) => ["grpc-status: 14", "grpc-retry-pushback-ms: ", reason],
+        _ => ["http/1.1 503", "retry-after: ", reason],
+    };
+    for part in expected {
+        assert!(answer.head.contains(part), "{kind:?}: {answer:?}");
     }
-    assert_eq!(far.requests(), 0);
 }
 
 #[tokio::test]
-async fn a_put_whose_connection_broke_is_resent_within_its_region() {
-    let (near, far) = (Scripted::start().await, Same::start(StatusCode::OK).await);
-    let rig = with_far(&[near.address], &far, "");
-    let mut client = sent(&rig, PUT).await;
+async fn a_healthy_first_region_gets_every_request() {
+    for (setting, kind, _) in cases(WHILE_UP) {
+        let (answer, got) = outcome(setting, kind, |_| {}).await;
+        assert!(answer.is_served, "{setting} {kind:?}: {answer:?}");
+        assert_eq!(got, [1, 0], "{setting} {kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_slow_region_loses_only_the_requests_that_the_service_lets_go() {
+    for (setting, kind, leaves) in cases(WHILE_UP) {
+        let (answer, got) = outcome(setting, kind, slow).await;
+        assert!(answer.is_served, "{setting} {kind:?}: {answer:?}");
+        let expected = if leaves { [0, 1] } else { [1, 0] };
+        assert_eq!(got, expected, "{setting} {kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_requests_that_the_service_lets_go_overflow_from_a_full_region() {
+    for (setting, kind, leaves) in cases(WHILE_UP) {
+        let (answer, got) = outcome(setting, kind, |rig| limit(rig, "r", 0)).await;
+        assert_eq!(answer.is_served, leaves, "{setting} {kind:?}: {answer:?}");
+        assert_eq!(got, [0, usize::from(leaves)], "{setting} {kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn requests_that_may_not_leave_a_region_that_is_down_are_told_to_try_again() {
+    let faults: [(Fault, &str); 2] = [
+        (open, "reason=open"),
+        (fail_health_checks, "reason=write_region"),
+    ];
+    for (fault, reason) in faults {
+        for (setting, kind, leaves) in cases(WHILE_DOWN) {
+            let (answer, got) = outcome(setting, kind, fault).await;
+            // A read that may go nowhere else is still tried at an unhealthy endpoint.
+            let stays = !leaves && READS.contains(&kind) && reason == "reason=write_region";
+            let case = format!("{reason} {setting} {kind:?}: {answer:?}");
+            assert_eq!(got, [stays, leaves].map(usize::from), "{case}");
+            assert_eq!(answer.is_served, stays || leaves, "{case}");
+            if !answer.is_served {
+                assert_rejected(kind, &answer, reason);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_write_leaves_a_write_region_that_refuses_connections() {
+    for (setting, kind, may_leave) in cases(WHILE_DOWN) {
+        // An upgrade request has only one attempt.
+        let leaves = may_leave && !matches!(kind, Kind::WebSocket(_));
+        let far = Endpoint::start(StatusCode::OK).await;
+        let rig = agent(&[nobody(), nobody()], &far, setting, "");
+        let answer = kind.send(&rig).await;
+        assert_eq!(answer.is_served, leaves, "{setting} {kind:?}: {answer:?}");
+        assert_eq!(far.requests(), usize::from(leaves), "{setting} {kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_retry_changes_its_region_only_if_the_service_lets_the_request_go() {
+    for retry in ["", "retry: {}"] {
+        for (setting, kind, may_leave) in cases(WHILE_UP) {
+            let is_repeatable = [READS, REPEATABLE].concat().contains(&kind);
+            // Other tests say which of the remaining requests may be sent twice.
+            if may_leave && !is_repeatable {
+                continue;
+            }
+            let near = Endpoint::start(BUSY).await;
+            let far = Endpoint::start(StatusCode::OK).await;
+            let rig = agent(&[near.address], &far, setting, retry);
+            let answer = kind.send(&rig).await;
+            let case = format!("{retry} {setting} {kind:?}: {answer:?}");
+            assert_eq!(answer.is_served, may_leave, "{case}");
+            assert_eq!(far.requests(), usize::from(may_leave), "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_repeatable_request_gets_its_second_attempt_in_the_write_region() {
+    for setting in [UNSET, FALSE] {
+        for kind in [READS, REPEATABLE].concat() {
+            let near = [Endpoint::start(BUSY).await, Endpoint::start(BUSY).await];
+            let far = Endpoint::start(StatusCode::OK).await;
+            let rig = agent(&near.each_ref().map(|one| one.address), &far, setting, "");
+            assert!(!kind.send(&rig).await.is_served);
+            let got = [&near[0], &near[1], &far].map(Endpoint::requests);
+            assert_eq!(got, [1, 1, 0], "{setting} {kind:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_request_leaves_if_one_endpoint_rejects_it_and_the_other_has_stopped() {
+    for kind in ALL.concat() {
+        let busy = Endpoint::start(BUSY).await;
+        let far = Endpoint::start(StatusCode::OK).await;
+        let no_ejection = "ejection: {consecutive_failures: 0}";
+        let rig = agent(&[busy.address, nobody()], &far, UNSET, no_ejection);
+        for _ in 0..10 {
+            kind.send(&rig).await;
+        }
+        assert_eq!(far.requests(), 0, "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_read_is_resent_to_a_standby_after_the_breaker_has_opened() {
+    let put = "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+    let route = "routes: [{path_prefix: /, repeatable: true}]";
+    for (request, leaves) in [(GET, true), (put, false)] {
+        let (near, far) = (Scripted::start().await, Same::start(StatusCode::OK).await);
+        let file = near_and_far(&[near.address], &far, "");
+        let rig = Rig::start(&file.replace("routes: [{path_prefix: /}]", route));
+        let mut client = sent(&rig, request).await;
+        let mut upstream = near.accept().await;
+        upstream.head().await;
+        open(&rig);
+        drop(upstream);
+        let head = client.head().await;
+        assert_eq!(head.starts_with("http/1.1 200"), leaves, "{head}");
+        assert_eq!(far.requests(), usize::from(leaves));
+    }
+}
+
+#[tokio::test]
+async fn a_repeatable_put_whose_connection_broke_is_resent_within_its_region() {
+    let (near, far) = (Scripted::start().await, Endpoint::start(BUSY).await);
+    let rig = agent(&[near.address], &far, UNSET, "retry: {}");
+    let put = "PUT /repeatable HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+    let mut client = sent(&rig, put).await;
     near.accept().await.head().await;
     let mut upstream = near.accept().await;
     upstream.head().await;
@@ -105,50 +233,49 @@ async fn a_put_whose_connection_broke_is_resent_within_its_region() {
 }
 
 #[tokio::test]
-async fn a_put_that_fails_after_the_breaker_has_opened_goes_to_another_region() {
-    let (near, far) = (Scripted::start().await, Same::start(StatusCode::OK).await);
-    let rig = with_far(&[near.address], &far, "");
-    let mut client = sent(&rig, PUT).await;
-    let mut upstream = near.accept().await;
-    upstream.head().await;
-    rig.refuse("r", RejectionReason::Open, Duration::MAX);
-    drop(upstream);
-    assert!(client.head().await.starts_with("http/1.1 200"));
-    assert_eq!(far.requests(), 1);
+async fn reads_return_together_with_the_writes() {
+    let near = Endpoint::start(StatusCode::OK).await;
+    let far = Endpoint::start(StatusCode::OK).await;
+    let rig = agent(&[near.address], &far, UNSET, "");
+    let (read, write) = (Kind::Http("GET", "/"), Kind::Http("POST", "/"));
+    fail_health_checks(&rig);
+    assert!(read.send(&rig).await.is_served);
+    assert!(!write.send(&rig).await.is_served);
+    rig.backend("r").shared.avoid.set_unhealthy(false);
+    assert!(write.send(&rig).await.is_served);
+    assert!(read.send(&rig).await.is_served);
+    assert_eq!([near.requests(), far.requests()], [2, 1]);
 }
 
 #[tokio::test]
-async fn a_request_finds_the_last_running_endpoint_without_using_up_its_retries() {
-    let running = Same::start(StatusCode::OK).await;
-    let far = Same::start(StatusCode::OK).await;
-    let near = [stopped(6), vec![running.address]].concat();
-    for request in [POST, GET] {
-        for _ in 0..8 {
-            let alone = Rig::start(&endpoints(&near, NO_EJECTION));
-            for rig in [alone, with_far(&near, &far, NO_EJECTION)] {
-                assert_eq!(status(&rig, request).await, "200");
-            }
-        }
-    }
-    assert_eq!((running.requests(), far.requests()), (32, 0));
-}
-
-#[tokio::test]
-async fn a_write_leaves_a_region_that_refuses_connections_after_a_few_attempts() {
-    for (count, attempts) in [(1, 1), (3, 3), (30, 8)] {
-        let far = Same::start(StatusCode::OK).await;
-        let rig = with_far(&stopped(count), &far, "");
-        assert_eq!(status(&rig, POST).await, "200");
-        let retries = rig.count("r", Tally::Retry) + rig.count("far", Tally::Retry);
-        assert_eq!((retries, far.requests()), (attempts, 1), "{count}");
+async fn in_manual_mode_not_even_a_read_leaves_without_an_approval() {
+    for kind in ALL.concat() {
+        let (answer, got) = outcome("mode: manual", kind, open).await;
+        assert_eq!(got, [0, 0], "{kind:?}");
+        assert_rejected(kind, &answer, "reason=open");
     }
 }
 
 #[tokio::test]
-async fn a_request_tries_each_stopped_endpoint_once_unless_retries_are_off() {
-    for (settings, retries) in [("", 4), ("retry: {max_retries: 0}", 0)] {
-        let rig = Rig::start(&endpoints(&stopped(5), settings));
-        assert_eq!(status(&rig, POST).await, "502");
-        assert_eq!(rig.count("r", Tally::Retry), retries, "{settings}");
+async fn a_primary_gets_the_requests_that_may_not_use_the_nearest_region() {
+    for (setting, kind, is_free) in cases(WHILE_UP).filter(|(setting, ..)| *setting != TRUE) {
+        let (answer, got) = outcome(&format!("primary: far, {setting}"), kind, |_| {}).await;
+        assert!(answer.is_served, "{setting} {kind:?}: {answer:?}");
+        let expected = if is_free { [1, 0] } else { [0, 1] };
+        assert_eq!(got, expected, "{setting} {kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_404_of_a_standby_is_final() {
+    let faults: [(&str, Fault); 3] = [(TRUE, slow), (FOR_REPEATABLE, slow), (UNSET, open)];
+    for (setting, fault) in faults {
+        let near = Endpoint::start(StatusCode::OK).await;
+        let far = Endpoint::start(StatusCode::NOT_FOUND).await;
+        let rig = agent(&[near.address], &far, setting, "");
+        fault(&rig);
+        let answer = Kind::Http("GET", "/").send(&rig).await;
+        assert!(answer.head.starts_with("http/1.1 404"), "{answer:?}");
+        assert_eq!([near.requests(), far.requests()], [0, 1], "{setting}");
     }
 }

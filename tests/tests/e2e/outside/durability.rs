@@ -144,7 +144,7 @@ services:
   split: {{routes: [{{path: /split, split: {{v2: 100%}}}}], {plain}}}
   v2: {{backends: {{east: {{endpoints: [{taken}]}}}}}}
   endpoint: {{routes: [{{path: /endpoint}}], backends: {{east: {{endpoints: [{kept}, {taken}]}}}}}}
-  region: {{routes: [{{path: /region}}], failover: {{failback_percent_per_second: 100}},
+  region: {{routes: [{{path: /region}}], failover: {{interchangeable: true, failback_percent_per_second: 100}},
     backends: {{east: {{endpoints: [{taken}]}}, west: {{endpoints: [{kept}]}}}}}}
   override: {{routes: [{{path: /override}}], {plain}}}
 "

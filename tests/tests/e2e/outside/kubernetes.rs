@@ -294,7 +294,11 @@ async fn no_request_fails_while_pods_are_replaced_or_scaled_to_zero_or_the_api_s
         },
         "west": {"endpoints": [format!("http://{}", west.address())]},
     });
-    let service = json!({"routes": [{"path_prefix": "/"}], "backends": backends});
+    let service = json!({
+        "routes": [{"path_prefix": "/"}],
+        "failover": {"interchangeable": true},
+        "backends": backends,
+    });
     site.write(
         "fleet.yaml",
         json!({"pops": {"p": {"region_order": ["east", "west"]}}, "services": {"s": service}}),
