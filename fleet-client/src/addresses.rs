@@ -33,7 +33,6 @@ use fleet::FleetEjections;
 pub use fleet::Trial;
 use hangs::Hangs;
 use newcomers::Newcomer;
-use stand_ins::{Shortage, StandIn};
 use unconfirmed::Evidence;
 pub use unconfirmed::{Doubt, Established};
 
@@ -45,7 +44,6 @@ mod hangs;
 mod health;
 pub(crate) mod judge;
 mod newcomers;
-mod stand_ins;
 mod unconfirmed;
 
 /// The maximum number of addresses used for one DNS name.
@@ -88,7 +86,6 @@ pub struct Addresses {
     ejecting: Mutex<()>,
     /// Whether the backend's service has a health check configured.
     has_health_check: AtomicBool,
-    shortage: Shortage,
     hangs: Hangs,
     start: Instant,
 }
@@ -110,7 +107,6 @@ pub struct TargetAddress {
     ejections: Ejections,
     evidence: Mutex<Evidence>,
     newcomer: Newcomer,
-    stand_in: StandIn,
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
     refused: AtomicBool,
@@ -141,7 +137,6 @@ impl TargetAddress {
             ejections: Ejections::default(),
             evidence: Mutex::default(),
             newcomer,
-            stand_in: StandIn::default(),
             look_up: AtomicBool::new(false),
             is_down: AtomicBool::new(false),
             refused: AtomicBool::new(false),
@@ -211,7 +206,6 @@ impl Default for Addresses {
             fleet: ArcSwap::default(),
             ejecting: Mutex::new(()),
             has_health_check: AtomicBool::new(false),
-            shortage: Shortage::default(),
             hangs: Hangs::default(),
             start: clock::instant(),
         }

@@ -111,7 +111,6 @@ rules! {
 
     ColdEndpoint = "balance.cold", "a new endpoint is slow only until it has had some traffic";
     Relief = "balance.relief", "the other endpoint is far busier, and cannot take the load";
-    StandIns = "balance.stand-ins", "the healthy endpoints are full, and an unhealthy one may serve";
     LastEndpoints = "balance.last-endpoints", "no other endpoint is left";
 
     RetryBudget = "retry.budget", "the retry budget is used up";

@@ -22,12 +22,6 @@ impl TargetAddress {
 }
 
 impl Addresses {
-    /// Returns whether `target` passes its health checks, or serves in spite of them while the other
-    /// addresses are full.
-    pub fn is_healthy(&self, target: &TargetAddress) -> bool {
-        target.stand_in.serves() || self.passes_checks(target)
-    }
-
     /// Returns how many addresses share the backend's requests, apart from brief ejections.
     pub(crate) fn in_use(&self) -> usize {
         let all = self.undrained();
@@ -62,7 +56,7 @@ impl Addresses {
     }
 
     /// Returns whether health checks have marked neither `target` nor its endpoint as unhealthy.
-    pub fn passes_checks(&self, target: &TargetAddress) -> bool {
+    pub fn is_healthy(&self, target: &TargetAddress) -> bool {
         let unhealthy = self.unhealthy.load();
         !target.is_failing()
             && (unhealthy.0.is_empty() || !unhealthy.0.contains(&target.endpoint.to_string()))

@@ -97,7 +97,6 @@ impl Judge {
             since_start: addresses.since_start(instant),
         };
         let has_fault = self.record(shared, attempts, moment);
-        addresses.review_stand_ins(&self.table, now, instant);
         let suspects = (self.last_fault).is_some_and(|at| now.since(at) < SUSPICION_LASTS);
         let is_due = has_fault || now.since(self.checked_at) >= RECHECK_EVERY;
         if !is_due || (!suspects && self.reviews.is_empty()) {

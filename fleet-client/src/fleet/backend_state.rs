@@ -118,8 +118,6 @@ pub struct BackendState {
     /// The part of `wanted` that is reads.
     wanted_reads: f64,
     wanted_at: Timestamp,
-    /// Whether the other regions lack room for this backend's requests.
-    is_alone: bool,
     /// Whether the agent's local breaker has taken over the OPEN or HALF_OPEN state of the control
     /// plane's last decision, because that decision has become stale.
     taken_over: bool,
@@ -162,7 +160,6 @@ impl BackendState {
             wanted: ByPriority::default(),
             wanted_reads: 0.0,
             wanted_at: now,
-            is_alone: false,
             taken_over: false,
             overridden: false,
             is_avoided: false,

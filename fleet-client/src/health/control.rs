@@ -86,7 +86,6 @@ impl Control {
                 backend: backend.clone(),
                 endpoint,
             };
-            addresses.release_stand_ins(clock::instant());
             sooner.extend(addresses.take_refused().into_iter().map(target));
             ejected.extend(addresses.ejected(clock::instant()).into_iter().map(target));
         }

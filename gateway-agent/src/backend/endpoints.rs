@@ -78,7 +78,7 @@ impl Endpoints {
         })
     }
 
-    /// Returns an ejected or unhealthy endpoint if the request is to be its trial, and `accepts` agrees.
+    /// Returns an ejected endpoint if the request is to be its trial, and `accepts` agrees.
     #[inline]
     pub(crate) fn pick_trial(
         &self,
@@ -86,9 +86,7 @@ impl Endpoints {
         accepts: impl Fn(&Pool) -> bool,
     ) -> Option<Rc<Pool>> {
         self.refresh();
-        self.view
-            .borrow()
-            .take_trial(&self.shared.addresses, is_repeatable, accepts)
+        self.view.borrow().take_trial(is_repeatable, accepts)
     }
 
     /// Returns the usable endpoint that is waiting for a probe, if `accepts` agrees.
@@ -150,7 +148,8 @@ impl Endpoints {
     pub(crate) fn pick_own(&self, tie: Tie<'_>) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        view.pools.iter().find(|pool| pool.has_own(tie)).cloned()
+        let is_own = |pool: &&Rc<Pool>| pool.has_own(tie) && !is_among(pool, &view.barred);
+        view.pools.iter().find(is_own).cloned()
     }
 
     /// Picks the endpoint for a session affinity `key` by rendezvous hashing, so that every agent
@@ -179,7 +178,7 @@ impl Endpoints {
                 .find(|at| is_wanted(salt(at)))?;
             view.pools.get(*at).cloned()
         };
-        let trial = view.take_trial(&self.shared.addresses, false, is_own);
+        let trial = view.take_trial(false, is_own);
         let pool = trial.or_else(usual)?;
         pool.picked_for(key);
         Some(pool)
@@ -191,11 +190,13 @@ impl Endpoints {
     /// 2. An untried endpoint that was ejected from load balancing for failing, because it may have
     ///    recovered.
     /// 3. An endpoint that has already been tried.
+    ///
+    /// An unhealthy endpoint is picked only if none is healthy.
     pub(crate) fn pick_other(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let was_tried = |pool: &Rc<Pool>| is_among(pool, tried);
-        let other = choice::untried(&view.pools, &view.usable, was_tried, roll).cloned();
+        let is_out = |pool: &Rc<Pool>| is_among(pool, tried) || is_among(pool, &view.barred);
+        let other = choice::untried(&view.pools, &view.usable, is_out, roll).cloned();
         drop(view);
         other.or_else(|| self.pick(Work::Requests, roll))
     }
@@ -248,12 +249,19 @@ impl Endpoints {
         usable.any(|pool| !is_among(pool, tried) && pool.balance().resets().is_recent())
     }
 
-    /// Returns whether the backend has an endpoint that is not in `tried`. If `usable` is set, only
-    /// usable endpoints count.
+    /// Returns whether the backend has several endpoints. Unhealthy ones count, because they may recover
+    /// while a request waits.
+    pub(crate) fn has_several(&self) -> bool {
+        self.refresh();
+        self.view.borrow().pools.len() > 1
+    }
+
+    /// Returns whether the backend has an endpoint for a retry that is not in `tried`. If `usable` is
+    /// set, ejected endpoints do not count.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {
         self.refresh();
         let view = self.view.borrow();
-        let untried = |pool: &Rc<Pool>| !is_among(pool, tried);
+        let untried = |pool: &Rc<Pool>| !is_among(pool, tried) && !is_among(pool, &view.barred);
         if usable {
             view.usable.iter().any(|at| untried(&view.pools[*at]))
         } else {

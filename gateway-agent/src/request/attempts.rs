@@ -155,7 +155,7 @@ fn begin<'a>(
     if let Some(retries) = retries {
         retries.request(trip.core.second());
     }
-    let call = trip.call(upstream, &pool, retries, 0, &[]);
+    let call = trip.call(upstream, retries, 0, &[]);
     let http2 = trip.grpc || (upstream.http2 && upgrade.is_none());
     let http2 = http2.then(|| pool.endpoint().scheme);
     let (mut request, origin) = build_request(call, upstream, &pool, http2, asked)?;

@@ -143,7 +143,7 @@ impl<'a> Attempts<'a> {
             } else {
                 self.retries
             };
-            let call = trip.call(upstream, &pool, retries, used, &self.refused);
+            let call = trip.call(upstream, retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
             // Discard any backend connection that was opened in advance for this attempt but not

@@ -3,7 +3,7 @@
 //! The request is classified only once, so every attempt has the same priority, deadline and shed
 //! key (the value, such as a user ID, that groups requests for load shedding).
 
-use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
+use std::{cell::Cell, fmt, ops::Deref, pin::pin, time::Instant};
 
 use breaker_core::traffic::Method;
 use fleet_client::{
@@ -171,10 +171,6 @@ impl Trip<'_> {
         let gate = &self.core.gate;
         let service = self.service();
         let info = &self.info;
-        // A queue at a configured limit is normal, so it counts only once it rejects a request.
-        if matches!(&denied, Denied::Full(full) if full.reason == RejectionReason::Throttle) {
-            self.count_without_room(&denied);
-        }
         let until = self.deadline.map(|deadline| deadline.at);
         let make_room = |backend| self.make_room(backend);
         let body = if asked.grpc {
@@ -193,7 +189,6 @@ impl Trip<'_> {
     /// reports a backend without endpoints as being at its concurrency limit, so that case is
     /// corrected to a `NoEndpoints` error here.
     fn rejection(&self, denied: Denied) -> Rejection {
-        self.count_without_room(&denied);
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal)
                 if matches!(
@@ -210,32 +205,21 @@ impl Trip<'_> {
         }
     }
 
-    fn count_without_room(&self, denied: &Denied) {
-        if let Denied::Refused(refusal) | Denied::Full(refusal) = denied
-            && let Some(backend) = self.service().region(&refusal.backend)
-        {
-            backend.shared.count_without_room(refusal.reason);
-        }
-    }
-
     fn make_room(&self, backend: BackendIndex) -> bool {
         let upstream = self.table.upstream(backend);
         upstream.is_some_and(|upstream| upstream.endpoints.make_room())
     }
 
     /// Builds the settings for one attempt to send the request, including whether it may be retried
-    /// if it fails. `pool` is the connection pool of the chosen endpoint, and `nth` is the number
-    /// of retries so far.
+    /// if it fails. `nth` is the number of retries so far.
     pub(crate) fn call<'a>(
         &'a self,
         upstream: &Upstream,
-        pool: &Rc<Pool>,
         retries: Option<&'a Retries>,
         nth: u32,
         refused: &'a [BackendIndex],
     ) -> Call<'a> {
         let left = retries.filter(|retries| retries.may_resend(nth));
-        let has_sibling = || upstream.endpoints.has_other(slice::from_ref(pool), false);
         // Listing a code in `grpc_codes` declares the retry safe, unless the route has its own setting.
         let trusts_codes = self.grpc && self.destination.repeatable == Repeatable::ByMethod;
         let may_retry_answer =
@@ -245,7 +229,7 @@ impl Trip<'_> {
             may_repeat: self.is_repeatable && may_retry_answer,
             may_retry_answer,
             retry: retries.and_then(|retries| retries.settings(nth)),
-            may_move: left.is_some() && (self.has_standby() || has_sibling()),
+            may_move: left.is_some() && (self.has_standby() || upstream.endpoints.has_several()),
             may_resend: left.is_some(),
             refused,
             trip: self,

@@ -71,11 +71,6 @@ impl BackendState {
         let queue = self.queue.get_or_insert_with(|| LocalQueue::new(now));
         let requests = delta.wanted().total() as u32;
         queue.want(requests.into());
-        // Requests queue inside the backend for seconds before a limit makes them wait at the agent.
-        if self.is_alone && queue.state().is_full && requests > 0 {
-            let addresses = &self.backend.shared.addresses;
-            addresses.count_without_room(requests, crate::clock::instant());
-        }
         self.limit.get_or_insert_default().want(delta.wanted());
         self.pending.add(now, &delta, wanted);
         self.local.record(now, seen(&delta));

@@ -37,7 +37,6 @@ impl BackendState {
             .is_some_and(|held| held.is_fresh(now, context.valid_for));
         let over = context.held.and_then(|held| held.decision.over.as_ref());
         self.overridden = over.is_some_and(|over| now < over.expires);
-        self.is_alone = context.alone;
         self.expire_moved_reads(fresh, now);
         self.move_local(context, fresh);
         let avoid = &self.backend.shared.avoid;

@@ -5,7 +5,7 @@ use std::{rc::Rc, sync::Arc, time::Instant};
 
 use breaker_core::endpoints::choice::Usable;
 use fleet_client::{
-    addresses::{Addresses, TargetAddress, Trial},
+    addresses::{TargetAddress, Trial},
     clock,
 };
 
@@ -32,27 +32,18 @@ pub(super) struct View {
     pub(super) usable: Vec<usize>,
     /// The ejected endpoints that the control plane has asked this agent to test.
     trials: Vec<(Rc<Pool>, Arc<Trial>)>,
-    /// The endpoints that only their health checks keep from being usable.
-    unhealthy: Vec<Rc<Pool>>,
+    /// The endpoints that fail their health checks while another passes. They get no request, not even
+    /// a retry, because an operator may have taken them out on purpose.
+    pub(super) barred: Vec<Rc<Pool>>,
 }
 
 impl View {
     #[inline]
     pub(super) fn take_trial(
         &self,
-        addresses: &Addresses,
         is_repeatable: bool,
         accepts: impl Fn(&Pool) -> bool,
     ) -> Option<Rc<Pool>> {
-        if !self.unhealthy.is_empty() && addresses.wants_stand_in(is_repeatable) {
-            // Start anywhere, so that agents do not all pick the same endpoint.
-            let first = fastrand::usize(..self.unhealthy.len());
-            let (before, after) = self.unhealthy.split_at(first);
-            if let Some(pool) = after.iter().chain(before).find(|pool| accepts(pool)) {
-                addresses.try_stand_in(pool.target());
-                return Some(pool.clone());
-            }
-        }
         let (pool, _) = self.trials.iter().find(|(pool, trial)| {
             trial.is_open_to(is_repeatable, clock::instant()) && accepts(pool) && trial.take()
         })?;
@@ -123,14 +114,12 @@ impl Endpoints {
         view.until = usable.holds_for.map(|left| now + left);
         view.usable = usable.indexes;
         view.trials.clear();
-        view.unhealthy.clear();
+        view.barred.clear();
+        let has_healthy = (view.pools.iter()).any(|pool| addresses.is_healthy(pool.target()));
         for (at, pool) in view.pools.iter().enumerate() {
             let target = pool.target();
-            if view.usable.binary_search(&at).is_err()
-                && !target.is_unchecked()
-                && !addresses.is_ejected(target, now)
-            {
-                view.unhealthy.push(pool.clone());
+            if has_healthy && !addresses.is_healthy(target) && !view.usable.contains(&at) {
+                view.barred.push(pool.clone());
             }
             let until = addresses.returns_until(target);
             pool.returns_until

@@ -217,7 +217,6 @@ impl Load {
     fn end(&self, ending: Ending) {
         self.judged.set(true);
         let pool = &self.pool;
-        pool.shared.judge_stand_in(&pool.target, ending);
         // An ejected endpoint returns without a penalty for the errors of its last requests.
         let is_ejected = || {
             let addresses = &pool.shared.addresses;

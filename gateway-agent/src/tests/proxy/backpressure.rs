@@ -172,8 +172,9 @@ async fn the_files_times_end_the_wait() {
 }
 
 #[tokio::test]
-async fn an_unhealthy_endpoint_that_serves_is_used_while_the_healthy_one_is_full() {
-    let [healthy, unhealthy] = [Scripted::start().await, Scripted::start().await];
+async fn an_unhealthy_endpoint_gets_no_request_while_the_healthy_one_is_full() {
+    let healthy = Scripted::start().await;
+    let unhealthy = super::endpoints::Same::start(http::StatusCode::OK).await;
     let rig = Rig::start(&endpoints(&[healthy.address, unhealthy.address], ""));
     let backend = rig.backend("r");
     let addresses = &backend.shared.addresses;
@@ -184,21 +185,16 @@ async fn an_unhealthy_endpoint_that_serves_is_used_while_the_healthy_one_is_full
     let target = target.expect("it is listed");
     addresses.set_failing(target, true);
     limit(&rig, "r", 1);
-    let (_client, upstream) = in_flight(&rig, &healthy).await;
+    let (_client, mut upstream) = in_flight(&rig, &healthy).await;
     let mut queued = Vec::new();
     for count in 1..=4 {
         queued.push(sent(&rig, GET).await);
         holds(&rig, "r", count).await;
     }
-    answer(upstream).await;
-    let mut trial = unhealthy.accept().await;
-    trial.head().await;
-    assert!(!addresses.is_healthy(target));
-    answer(trial).await;
-    within(async {
-        while !addresses.is_healthy(target) {
-            sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
+    for _ in &queued {
+        answer(upstream).await;
+        upstream = healthy.accept().await;
+        upstream.head().await;
+    }
+    assert_eq!(unhealthy.requests(), 0);
 }
