@@ -402,10 +402,18 @@ impl ControlParts {
             finishing.clone(),
         ));
         tasks.spawn_local(prober::run(control.clone(), host, finishing.clone()));
-        let waiting = match self.handover {
+        let (waiting, predecessor) = match self.handover {
             Some((handover, copies)) => handover.wait(copies).await,
-            None => None,
+            None => (None, None),
         };
+        if let Some(predecessor) = predecessor {
+            let control = control.clone();
+            control.lock().note_predecessor(true);
+            tokio::task::spawn_local(async move {
+                predecessor.drained().await;
+                control.lock().note_predecessor(false);
+            });
+        }
         // The task set `alone` holds the tasks that only one agent process may run at a time, such
         // as serving the admin port. `leave` tells these tasks to stop as soon as a new process
         // takes over.
@@ -481,7 +489,7 @@ impl ControlParts {
             );
             sleep(delay).await;
         };
-        let successor = tokio::select! {
+        let mut successor = tokio::select! {
             () = leaving => None,
             successor = next(waiting.as_ref()) => Some(successor),
         };
@@ -489,7 +497,7 @@ impl ControlParts {
         // handover to a new process. If left open, the duplicates would let new connections queue
         // up after the agent stops accepting them, and those connections would eventually be reset.
         drop(waiting);
-        let end = match successor {
+        let end = match &mut successor {
             None => End::Stopped,
             Some(successor) => {
                 leave.send_replace(true);
@@ -501,6 +509,7 @@ impl ControlParts {
         tracing::info!("draining");
         self.drain.send_replace(true);
         server.ended().await;
+        drop(successor);
         leave.send_replace(true);
         finish.send_replace(true);
         while alone.join_next().await.is_some() {}

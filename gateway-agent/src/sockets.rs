@@ -94,24 +94,24 @@ impl Sockets {
 impl Handover {
     /// Tells the previous agent, if there is one, that this agent has taken over the listening
     /// sockets. Then starts listening for the next agent, so that the sockets can be handed over
-    /// again.
-    pub(crate) async fn wait(self, copies: Copies) -> Option<Waiting> {
-        if let Some(stream) = self.predecessor {
-            match Predecessor::attach(stream) {
-                Ok(predecessor) => predecessor.relieve().await,
-                Err(error) => {
-                    tracing::error!(%error, "cannot notify the previous agent of the handover");
-                }
-            }
+    /// again. Also returns the previous agent, which is then draining.
+    pub(crate) async fn wait(self, copies: Copies) -> (Option<Waiting>, Option<Predecessor>) {
+        let mut predecessor = self.predecessor.and_then(|stream| {
+            let warn = |error: &std::io::Error| {
+                tracing::error!(%error, "cannot notify the previous agent of the handover");
+            };
+            Predecessor::attach(stream).inspect_err(warn).ok()
+        });
+        if let Some(predecessor) = &mut predecessor {
+            predecessor.relieve().await;
         }
         let waiting = Waiting::at(&self.path, copies);
         let path = self.path.display();
-        waiting
-            .inspect_err(|error| {
-                tracing::error!(
-                    "cannot listen on --handover {path}, so no new agent can take over: {error}"
-                );
-            })
-            .ok()
+        let waiting = waiting.inspect_err(|error| {
+            tracing::error!(
+                "cannot listen on --handover {path}, so no new agent can take over: {error}"
+            );
+        });
+        (waiting.ok(), predecessor)
     }
 }

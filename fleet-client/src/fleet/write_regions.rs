@@ -43,6 +43,8 @@ pub(crate) struct WriteRegions {
     file: Option<Knowledge>,
     /// The time from which the decisions in the state directory apply without a control plane.
     trusts_saved_at: Option<Timestamp>,
+    /// Whether the process that this one has replaced still serves requests. It hears of no switch.
+    has_predecessor: bool,
     reported: v1::WriteRegionsReport,
     has_news: bool,
     /// The number of changes to `decisions`, and how many of them the state directory has been
@@ -159,6 +161,12 @@ impl Control {
         known.checked_by_fleet.clear();
         known.checked_for_fleet.clear();
         known.reported = v1::WriteRegionsReport::default();
+    }
+
+    /// Records whether the process that this one has replaced is still draining. No switch is
+    /// confirmed until it has finished.
+    pub const fn note_predecessor(&mut self, is_draining: bool) {
+        self.write_regions.has_predecessor = is_draining;
     }
 
     /// Returns the services whose role check this agent must run now.
@@ -304,7 +312,8 @@ impl Control {
     fn has_finished_writes(&self, service: &str) -> bool {
         self.services.get(service).is_none_or(|state| {
             let service = &state.service;
-            service.writes_in_flight() == 0 || service.write_region().is_some_and(|r| r.is_shut())
+            let is_quiet = service.writes_in_flight() == 0 && !self.write_regions.has_predecessor;
+            is_quiet || service.write_region().is_some_and(|r| r.is_shut())
         })
     }
 }

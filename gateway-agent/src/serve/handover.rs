@@ -8,6 +8,7 @@
 //! 3. The old agent releases what only one agent may use (the admin port, the state directory and
 //!    the stream to the control plane). It confirms that, and drains as on SIGTERM.
 //! 4. The new agent takes those over, and waits for its own successor.
+//! 5. The old agent closes the connection when it has drained.
 
 use std::{
     fs, io,
@@ -173,7 +174,7 @@ impl Predecessor {
     /// Notifies the old agent that this one is serving, and waits until the old agent has released
     /// the admin port, the state directory and the control plane stream. Returns early if the old
     /// agent has exited.
-    pub(crate) async fn relieve(mut self) {
+    pub(crate) async fn relieve(&mut self) {
         let left = async {
             self.0.write_u8(SERVES).await?;
             self.0.read_u8().await
@@ -185,6 +186,11 @@ impl Predecessor {
             }
             Err(_) => tracing::warn!("the previous agent did not confirm the handover in time"),
         }
+    }
+
+    /// Waits until the old agent has finished its last request.
+    pub(crate) async fn drained(mut self) {
+        while self.0.read_u8().await.is_ok() {}
     }
 }
 
@@ -292,8 +298,8 @@ impl Waiting {
 
 impl Successor {
     /// Notifies the new agent that this one has released the admin port, the state directory and
-    /// the control plane stream.
-    pub(crate) async fn leave(mut self) {
+    /// the control plane stream. Dropping `self` tells it that this one has drained.
+    pub(crate) async fn leave(&mut self) {
         // Confirm the handover to the new agent. A write error is ignored, because it only means
         // that the new agent has already exited.
         let _ = self.0.write_u8(GONE).await;

@@ -19,7 +19,7 @@ use crate::{
 /// How long a changed decision is sent to the other replicas ahead of the journal.
 const RECENT: Duration = Duration::from_secs(3);
 
-/// How long a switch waits for an agent that has lost this replica. The roster knows it by then.
+/// How long a switch waits for an agent that has lost this replica, before the roster decides.
 const LOST_FOR: Duration = Duration::from_secs(10);
 
 /// Returns the first agents of the fleet that a running switch waits for, or `None` if they have not
@@ -97,7 +97,7 @@ pub(super) fn share(
 /// The agents that may be sending writes.
 #[derive(Default)]
 struct KnownAgents {
-    /// Those that are connected to this replica, or were a moment ago.
+    /// Those that are connected to this replica, or that it has lost before the roster knew.
     own: Vec<String>,
     /// Those that each other replica lists.
     of_others: BTreeMap<String, Vec<String>>,
@@ -122,7 +122,11 @@ impl KnownAgents {
             }
         }
         let mut own = ctx.sessions().presence(now);
-        own.retain(|one| peers::is_connected(one) || now.since(one.heard) < LOST_FOR);
+        own.retain(|one| {
+            // The roster lists no agent that was lost in its first seconds.
+            let is_unlisted = || (ctx.journal().lock().roster.get(one.agent.as_str())).is_none();
+            peers::is_connected(one) || now.since(one.heard) < LOST_FOR || is_unlisted()
+        });
         let own = Vec::from_iter(own.iter().map(|one| one.agent.to_string()));
         let orphans = ctx.peers().missing().into_iter().map(|one| one.to_string());
         let missing = roster::missing(ctx).into_iter().map(|entry| entry.agent);
