@@ -251,7 +251,7 @@ async fn mirrors_get_their_share_of_copies_and_their_answers_never_count() {
         "backends: {{r: {{endpoints: ['http://{}']}}}}",
         hung.local_addr().unwrap()
     );
-    let routes = "routes: [{path_prefix: /, mirror: {all: 100%, some: 20%, hung: 100%}}]";
+    let routes = "routes: [{path_prefix: /, mirror: {all: 100%, some: 20%, hung: 100%}, mirror_writes: true}]";
     let gateway =
         Gateway::start(&[("s", routes), ("all", ""), ("some", ""), ("hung", &hung)]).await;
     for _ in 0..200 {
@@ -274,6 +274,24 @@ async fn mirrors_get_their_share_of_copies_and_their_answers_never_count() {
                 .all(|body| body == "order")
         );
     }
+}
+
+#[tokio::test]
+async fn a_mirror_copies_only_reads_even_on_a_repeatable_route() {
+    let routes = "routes: [{path_prefix: /, repeatable: true, mirror: {copies: 100%}}]";
+    let gateway = Gateway::start(&[("s", routes), ("copies", "")]).await;
+    for method in ["POST", "PUT", "PATCH", "DELETE", "GET", "HEAD", "OPTIONS"] {
+        let request = request(&format!("{method} /")).map(|_| method.into());
+        let reply = e2e::send(gateway.agent.address, request).await.unwrap();
+        assert_eq!(reply.status, 200);
+    }
+    let copies = || gateway.backends["copies"].bodies.lock().unwrap().clone();
+    until("the reads are copied", || {
+        let is_copied = |method: &&str| copies().iter().any(|body| body == method);
+        ["GET", "HEAD", "OPTIONS"].iter().all(is_copied)
+    })
+    .await;
+    assert_eq!(copies().len(), 3, "{:?}", copies());
 }
 
 #[tokio::test]
