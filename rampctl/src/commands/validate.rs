@@ -2,11 +2,14 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use breaker_core::text::{escape, escape_json};
+use breaker_core::{
+    ids::ServiceName,
+    text::{escape, escape_json},
+};
 use fleet_config::{
-    ConfigErrors, HostConfig,
+    ConfigErrors, FailoverMode, HostConfig,
     files::{File, Files},
-    model::Fleet,
+    model::{Fleet, Service},
 };
 use identity::{
     expiry::Expiry,
@@ -22,8 +25,19 @@ use crate::{cli::Output, failure::Failure};
 /// files.
 const HERE: &str = "on this machine";
 
-/// The result of checking a file: its kind (fleet, team or host) and its warnings, or its errors.
-type Checked = Result<(&'static str, Vec<String>), ConfigErrors>;
+/// The maximum number of services that a note names.
+const NAMES_SHOWN: usize = 5;
+
+/// What the check of a valid file has found.
+struct Valid {
+    /// The kind of file: fleet, team or host.
+    kind: &'static str,
+    warnings: Vec<String>,
+    /// A consequence of the settings that the author should know. It never fails the check.
+    note: Option<String>,
+}
+
+type Checked = Result<Valid, ConfigErrors>;
 
 /// Validates each file or directory in `paths` independently, and prints the results.
 pub(super) fn run(
@@ -41,7 +55,11 @@ pub(super) fn run(
         results.push(as_json(&name, &checked));
         match checked {
             Err(errors) => wrong.push(errors.to_string()),
-            Ok((kind, warnings)) => {
+            Ok(Valid {
+                kind,
+                warnings,
+                note,
+            }) => {
                 warned += warnings
                     .iter()
                     .filter(|warning| !warning.starts_with(HERE))
@@ -53,6 +71,9 @@ pub(super) fn run(
                         if path.is_dir() { "directory" } else { "file" }
                     ))?;
                     warnings.iter().try_for_each(|warning| io.warn(warning))?;
+                    if let Some(note) = note {
+                        io.print(&format!("note: {note}\n"))?;
+                    }
                 }
             }
         }
@@ -91,8 +112,14 @@ fn as_json(name: &str, checked: &Checked) -> Value {
         .into_iter()
         .flat_map(ConfigErrors::with_files);
     let errors = Vec::from_iter(errors.map(|(file, error)| json!({"file": file, "line": error.line, "key": error.key, "message": error.message})));
-    let (kind, warnings) = checked.clone().ok().unzip();
-    json!({"name": name, "kind": kind, "errors": errors, "warnings": warnings.unwrap_or_default()})
+    let valid = checked.as_ref().ok();
+    json!({
+        "name": name,
+        "kind": valid.map(|valid| valid.kind),
+        "errors": errors,
+        "warnings": valid.map_or(&[][..], |valid| &valid.warnings),
+        "notes": Vec::from_iter(valid.and_then(|valid| valid.note.as_ref())),
+    })
 }
 
 fn check(files: &[File]) -> Checked {
@@ -105,8 +132,11 @@ fn check(files: &[File]) -> Checked {
     let empty_keys = parsed.check_empty_keys(None);
     let (of_fleet, file) = match (parsed.check(), files) {
         (Ok(fleet), _) => {
-            return empty_keys
-                .map(|()| (kind, [unreadable_files(&fleet), fleet.warnings].concat()));
+            return empty_keys.map(|()| Valid {
+                kind,
+                note: waiting_writes(&fleet),
+                warnings: [unreadable_files(&fleet), fleet.warnings].concat(),
+            });
         }
         (Err(_), [file]) if file.text.trim().is_empty() => {
             return Err(ConfigErrors::of(&file.name, "the file is empty".to_owned()));
@@ -115,11 +145,10 @@ fn check(files: &[File]) -> Checked {
         (Err(errors), _) => return Err(errors),
     };
     match HostConfig::parse(&file.text, &file.name) {
-        Ok(config) => empty_keys.map(|()| {
-            (
-                "host",
-                [invalid_certificates(&config), config.warnings].concat(),
-            )
+        Ok(config) => empty_keys.map(|()| Valid {
+            kind: "host",
+            warnings: [invalid_certificates(&config), config.warnings].concat(),
+            note: None,
         }),
         // The file is neither a valid fleet file nor a valid host file, so guess which kind was
         // intended. If the file has a key that only fleet files have, report the errors from
@@ -132,6 +161,40 @@ fn check(files: &[File]) -> Checked {
             }
         }
     }
+}
+
+/// Returns a note that names the services whose writes only an operator can move to a standby.
+fn waiting_writes(fleet: &Fleet) -> Option<String> {
+    let waits = |(name, service): &(&ServiceName, &Service)| {
+        let is_manual = service
+            .failover
+            .is_some_and(|all| all.mode == FailoverMode::Manual);
+        // A team's file has no POPs.
+        let mut pops = fleet.pops.keys();
+        let has_standby = fleet.pops.is_empty()
+            || pops.any(|pop| fleet.region_order(pop.as_str(), name.as_str()).count() > 1);
+        service.has_write_region() && has_standby && (service.role_check.is_none() || is_manual)
+    };
+    let services = fleet.services.iter().filter(waits);
+    let names = Vec::from_iter(services.map(|(name, _)| name.as_str()));
+    let (service, whose) = match names[..] {
+        [] => return None,
+        [name] => (name, name.to_owned()),
+        _ if names.len() <= NAMES_SHOWN => ("SERVICE", names.join(", ")),
+        _ => {
+            let (shown, others) = names.split_at(NAMES_SHOWN);
+            (
+                "SERVICE",
+                format!("{} and {} more", shown.join(", "), others.len()),
+            )
+        }
+    };
+    Some(format!(
+        "if their write region dies, the writes of {whose} get 503 until it recovers or an \
+         operator runs `rampctl primary {service} REGION --reason TEXT`. To move them \
+         automatically, set failover.role_check (in mode automatic), or \
+         failover.interchangeable: true if every region accepts writes to the same data."
+    ))
 }
 
 /// Returns a warning for each file that the configuration refers to but that cannot be read on this

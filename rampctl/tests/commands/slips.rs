@@ -36,3 +36,39 @@ async fn an_unsafe_empty_key_is_an_error_and_other_slips_are_warnings() {
         );
     }
 }
+
+#[tokio::test]
+async fn one_note_names_the_services_whose_writes_would_wait_and_fails_nothing() {
+    let service = |(name, failover): &(&str, &str)| {
+        format!(
+            "  {name}:
+    routes: [{{path: /{name}}}]
+    failover: {{{failover}}}
+    backends: {{r: {{endpoints: ['http://r']}}, q: {{endpoints: ['http://q']}}}}\n"
+        )
+    };
+    let services = [
+        ("a", "interchangeable: true"),
+        ("b", "role_check: {}"),
+        ("c", "primary: q"),
+        ("d", "role_check: {}, mode: manual"),
+    ];
+    for (count, expected) in [
+        (2, &[][..]),
+        (3, &["writes of c get 503", "`rampctl primary c REGION"]),
+        (4, &["writes of c, d get 503", "failover.role_check"]),
+    ] {
+        let services = String::from_iter(services[..count].iter().map(service));
+        let file = file_with(&(FLEET.replace("[r]", "[r, q]") + &services));
+        let arguments = ["validate", "--strict", path(&file)];
+        let outcome = rampctl(([127, 0, 0, 1], 1).into(), &arguments).await;
+        assert_eq!(outcome.exit_code(), 0, "{}", outcome.notes);
+        let out = &outcome.out;
+        assert_eq!(
+            out.matches("note: ").count(),
+            expected.len().min(1),
+            "{out}"
+        );
+        assert!(expected.iter().all(|part| out.contains(part)), "{out}");
+    }
+}
