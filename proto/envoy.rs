@@ -159,6 +159,9 @@ pub struct DiscoveryRequest {
     pub node: Bytes,
     #[prost(string, repeated, tag = "3")]
     pub resource_names: Vec<String>,
+    /// The nonce of the latest response, which this request acknowledges or rejects.
+    #[prost(string, tag = "5")]
+    pub response_nonce: String,
     #[prost(message, optional, tag = "6")]
     pub error_detail: Option<ErrorDetail>,
 }

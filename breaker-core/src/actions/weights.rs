@@ -12,8 +12,8 @@
 //! | an open breaker | only if no region can take over and every request fails immediately |
 //! | a limit caused by queueing, or any other ramp | never |
 //!
-//! Weights move reads and writes alike, so a throttle moves nothing unless the service's regions
-//! are interchangeable.
+//! Weights move reads and writes alike, so all requests of a service with a write region are
+//! [confined](Weights::confined) to that region.
 //!
 //! Such a proxy cannot see a queue either, only higher latency and clients giving up. A region
 //! where most clients give up counts as overrun. It gets less failover traffic, and none once that
@@ -58,11 +58,6 @@ pub struct Region {
     pub is_missing: bool,
     /// Whether an operator has drained the region.
     pub is_drained: bool,
-    /// Whether the service's traffic [moves only as a whole](crate::moves::Interchangeable::Never).
-    pub moves_whole: bool,
-    /// Whether the service [keeps its writes](crate::moves::Interchangeable::keeps_writes) in a
-    /// region that serves them.
-    pub keeps_writes: bool,
     recent: Recent,
     is_alone: bool,
     has_wanted_ramp: bool,
@@ -129,6 +124,16 @@ pub struct Weight {
     /// Whether the proxy temporarily lets one request at a time through to this region as a trial,
     /// instead of rejecting them all.
     pub is_one_at_a_time: bool,
+    /// Whether the region rejects all requests because it must not get writes.
+    pub is_barred: bool,
+}
+
+impl Weight {
+    /// Returns whether the region's rejections stay right without further decisions, because an
+    /// operator has asked for them or because they protect the service's data.
+    pub fn has_lasting_rejections(&self) -> bool {
+        self.is_barred || self.limit == Some(RejectionReason::Override)
+    }
 }
 
 /// The weights for a service's regions, in a POP's order of preference.
@@ -162,6 +167,50 @@ impl Weights {
         Some(spread.finish())
     }
 
+    /// Routes all requests to the region at index `only`, which rejects what it would reject as a
+    /// service's only region under `plan`, which covers that region alone. If `only` is `None`, or the
+    /// proxy lacks that region, all regions are barred.
+    pub fn confined(
+        plan: Option<&Strategy>,
+        regions: &[Region],
+        only: Option<usize>,
+        now: Timestamp,
+    ) -> Self {
+        let unused = Weight {
+            is_out: true,
+            ..Weight::default()
+        };
+        let mut weights = Self(vec![unused; regions.len()]);
+        let Some(only) = only.filter(|at| !regions[*at].is_missing) else {
+            weights.bar(|_| true);
+            return weights;
+        };
+        let alone = Region {
+            is_drained: false,
+            ..regions[only].clone()
+        };
+        let in_order = Strategy::InOrder((0..1).collect());
+        let own = Self::of(plan.unwrap_or(&in_order), &[alone], now).map(|all| all.0[0]);
+        weights.0[only] = Weight {
+            share: 1.0,
+            moved: 0.0,
+            ..own.unwrap_or_default()
+        };
+        weights
+    }
+
+    /// Makes the regions with the chosen indexes reject all requests, whichever route leads there.
+    pub fn bar(&mut self, is_chosen: impl Fn(usize) -> bool) {
+        for (_, weight) in self
+            .0
+            .iter_mut()
+            .enumerate()
+            .filter(|(at, _)| is_chosen(*at))
+        {
+            (weight.refused, weight.is_out, weight.is_barred) = (1.0, true, true);
+        }
+    }
+
     /// Returns one routing weight per region, in the POP's order of preference.
     pub fn regions(&self) -> &[Weight] {
         &self.0
@@ -181,13 +230,12 @@ impl Weights {
         tried.is_one_at_a_time = std::mem::take(&mut tried.refused) > 0.0;
     }
 
-    /// Removes all rejections except those from an operator's override, for a proxy that must not
-    /// reject requests automatically.
+    /// Removes the automatic rejections, for a proxy that could not be told to end them.
     pub fn lift_refusals(&mut self) {
         let automatic = self
             .0
             .iter_mut()
-            .filter(|weight| weight.limit != Some(RejectionReason::Override));
+            .filter(|weight| !weight.has_lasting_rejections());
         automatic.for_each(|weight| weight.refused = 0.0);
     }
 }
@@ -240,14 +288,6 @@ impl<'a> Spread<'a> {
             .is_some_and(|reason| self.regions[at].rejection_helps(reason))
     }
 
-    /// Returns whether the requests that the region at index `at` does not admit must stay there.
-    fn keeps_excess(&self, at: usize) -> bool {
-        self.regions[at].keeps_writes
-            && self.admitted[at] > 0.0
-            && self.weights[at].limit == Some(RejectionReason::Throttle)
-            && Exception::ReadsFirst.decides()
-    }
-
     /// Assigns requests that no region admits to the region at index `at`. `share` is their share
     /// of the service's requests. If `is_refused` is true, the proxy is told to reject these
     /// requests.
@@ -264,9 +304,6 @@ impl<'a> Spread<'a> {
         for at in order {
             self.weights[*at].share = left * self.admitted[*at];
             left -= self.weights[*at].share;
-            if self.keeps_excess(*at) {
-                self.leave(*at, std::mem::take(&mut left), self.rejection_helps(*at));
-            }
         }
         let last = order
             .iter()
@@ -300,7 +337,7 @@ impl<'a> Spread<'a> {
                 self.weights[region].limit != Some(RejectionReason::Throttle)
                     || Mechanism::Overflow.is_on()
             };
-            match other.filter(|_| !self.keeps_excess(region) && may_overflow()) {
+            match other.filter(|_| may_overflow()) {
                 Some(other) => {
                     self.weights[other].share += step;
                     self.weights[region].moved += step;
@@ -317,10 +354,7 @@ impl<'a> Spread<'a> {
     fn relieve_overrun(&mut self, now: Timestamp) {
         let home = &self.regions[self.home];
         let mut excess = 0.0;
-        if home.is_drained
-            || home.moves_whole
-            || self.weights[self.home].limit == Some(RejectionReason::Override)
-        {
+        if home.is_drained || self.weights[self.home].limit == Some(RejectionReason::Override) {
             return;
         }
         for at in self.home + 1..self.regions.len() {

@@ -97,7 +97,7 @@ fn percents(weights: Option<Weights>) -> Vec<(u32, u32)> {
 
 #[test]
 fn a_throttle_moves_a_proxys_traffic_only_if_its_writes_may_move() {
-    for (is_slow, keeps_writes, expected) in [
+    for (is_slow, is_confined, expected) in [
         (true, false, [(60, 0), (40, 0)]),
         (false, false, [(60, 0), (40, 0)]),
         (true, true, [(100, 0), (0, 0)]),
@@ -112,12 +112,45 @@ fn a_throttle_moves_a_proxys_traffic_only_if_its_writes_may_move() {
             told: 0.6,
         });
         let (policy, pop) = (BreakerPolicy::default(), PopId::new("p").expect("a name"));
-        let mut home = Region::of(&breaker, &policy, &pop, Recent::default(), NOW);
-        home.keeps_writes = keeps_writes;
+        let home = Region::of(&breaker, &policy, &pop, Recent::default(), NOW);
         let regions = [home, Region::default()];
-        assert_eq!(percents(in_order(&regions)), expected);
-        let bands = [(1.0, 0.0), (0.0, 1.0)];
-        assert_eq!(percents(planned(&bands, &regions)), expected);
+        let plan = Strategy::Planned(Bands::new([(1.0, 0.0), (0.0, 1.0)]));
+        for strategy in [Strategy::InOrder((0..2).collect()), plan] {
+            let weights = if is_confined {
+                Some(Weights::confined(None, &regions, Some(0), NOW))
+            } else {
+                Weights::of(&strategy, &regions, NOW)
+            };
+            assert_eq!(percents(weights), expected);
+        }
+    }
+}
+
+#[test]
+fn no_breaker_drain_or_plan_moves_requests_out_of_the_write_region() {
+    let with = |change: fn(&mut Region)| {
+        let mut region = Region::default();
+        change(&mut region);
+        region
+    };
+    let with_room_for = |share| Strategy::Planned(Bands::new([(share, 0.0)]));
+    let well = [Region::default(), Region::default()];
+    let full = Weights::confined(Some(&with_room_for(0.6)), &well, Some(1), NOW);
+    assert_eq!(percents(Some(full)), [(0, 0), (100, 40)]);
+    for plan in [None, Some(&with_room_for(1.0))] {
+        for (region, expected) in [
+            (Region::default(), [(0, 0), (100, 0)]),
+            (with(|it| it.is_drained = true), [(0, 0), (100, 0)]),
+            (alone(ramp(0.3), down()), [(0, 0), (100, 0)]),
+            (alone(open(), down()), [(0, 0), (100, 100)]),
+            (with(|it| it.is_missing = true), [(0, 100), (0, 100)]),
+        ] {
+            let mut weights = Weights::confined(plan, &[Region::default(), region], Some(1), NOW);
+            assert_eq!(percents(Some(weights.clone())), expected);
+            weights.bar(|at| at == 0);
+            weights.lift_refusals();
+            assert_eq!(percents(Some(weights))[0], (0, 100));
+        }
     }
 }
 

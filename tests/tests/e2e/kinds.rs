@@ -7,3 +7,4 @@ mod haproxy;
 mod layer;
 mod reports;
 mod site;
+mod write_regions;

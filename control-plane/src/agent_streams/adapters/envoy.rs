@@ -13,7 +13,7 @@ mod node;
 pub(crate) mod runtime;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Weak,
@@ -23,12 +23,16 @@ use std::{
     time::Duration,
 };
 
+use breaker_core::ids::ServiceName;
 use bytes::Bytes;
 use fleet_config::Kind;
 use futures_util::{Stream, TryStreamExt, future::BoxFuture};
 use parking_lot::Mutex;
 use rampmeter_api::envoy::{STREAM_LOAD_STATS, STREAM_RUNTIME};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, body::Body, server::NamedService};
 
@@ -78,6 +82,9 @@ struct Pair {
     /// The runtime layer (the weights and limits) to send to the Envoy. While this is `None`,
     /// nothing is sent, and the Envoy keeps its previous layer until that layer expires.
     layer: watch::Sender<Option<Layer>>,
+    /// For each service whose requests the Envoy rejects for a switch of its write region, the term of
+    /// the switch and the time of the Envoy's acknowledgement.
+    held: Mutex<BTreeMap<ServiceName, (u64, Instant)>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -130,6 +137,16 @@ impl Envoys {
 impl Pair {
     fn has(&self, role: Role) -> bool {
         self.is_open[role as usize].load(Relaxed)
+    }
+
+    /// Records that the Envoy has applied `layer`.
+    fn acknowledge(&self, layer: &Layer) {
+        let mut held = self.held.lock();
+        held.retain(|service, (term, _)| layer.switches.get(service) == Some(term));
+        for (service, term) in &layer.switches {
+            held.entry(service.clone())
+                .or_insert((*term, Instant::now()));
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! but an HAProxy registers as an agent with the replica that receives its log.
 
 mod changed;
+mod hold;
 mod lines;
 mod pace;
 mod ports;
@@ -18,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, PopId, weights::Weight};
+use breaker_core::{AgentId, BackendName, PopId, ids::ServiceName, weights::Weight};
 use fleet_config::{AddressRange, Kind};
 use parking_lot::Mutex;
 use tokio::{
@@ -37,7 +38,7 @@ use super::{
 };
 use crate::{
     agent_streams::StreamContext,
-    decisions::DecisionContext,
+    decisions::{DecisionContext, write_regions},
     state::{
         StateContext,
         config::ActiveConfig,
@@ -149,6 +150,8 @@ struct HaProxy {
     /// When the HAProxy last sent an agent check for each backend.
     asked: BTreeMap<BackendName, Instant>,
     changed: changed::Changed,
+    /// The agent checks for each service that has a write region.
+    holds: BTreeMap<ServiceName, hold::Hold>,
     paces: pace::Paces,
     has_logged: bool,
     /// When a log line last showed that the HAProxy retried (redispatched) a request at another
@@ -219,7 +222,7 @@ impl HaProxys {
                 let Ok(backend) = backend else {
                     return Ok(Some(question.answer(None, false)));
                 };
-                let weight = haproxy.weight(self.ctx.as_ref(), fleet, backend.clone());
+                let weight = haproxy.weight(self.ctx.as_ref(), fleet, &backend, question.server);
                 Ok(weight.map(|weight| {
                     question.answer(weight, haproxy.changed.follow(&backend, weight))
                 }))
@@ -350,6 +353,7 @@ impl HaProxy {
             refused: None,
             asked: BTreeMap::new(),
             changed: changed::Changed::default(),
+            holds: BTreeMap::new(),
             paces: pace::Paces::default(),
             has_logged: false,
             redispatched: None,
@@ -389,6 +393,9 @@ impl HaProxy {
             return Ok(());
         }
         let backend = self.backend(fleet, line.server)?;
+        if let Some(hold) = self.holds.get_mut(backend.service()) {
+            hold.end_request();
+        }
         line.check_timeout(&mut self.paces, Instant::now());
         self.redispatched = line
             .is_redispatched
@@ -409,9 +416,13 @@ impl HaProxy {
         &mut self,
         ctx: &dyn DecisionContext,
         fleet: &ActiveConfig,
-        backend: BackendName,
+        backend: &BackendName,
+        server: &str,
     ) -> Option<Option<Weight>> {
         let is_new = self.asked.insert(backend.clone(), Instant::now()).is_none();
+        if let Some(proxy) = self.proxy.as_mut().filter(|_| is_new) {
+            proxy.set_steerable(self.asked.keys().cloned().collect());
+        }
         let service = fleet.file.services.get_key_value(backend.service())?.0;
         let who = &self.who;
         let has = |name: &BackendName| self.asked.contains_key(name);
@@ -421,12 +432,20 @@ impl HaProxy {
             pop: &who.pop,
             has: &has,
         };
+        let switch = write_regions::running_switch(ctx, service.as_str());
         let mut steering = Steering::of(ctx, fleet, service, &asker);
+        let confinement = steering.as_ref().and_then(|steering| steering.confinement);
         // Send no weight just after a restart, or on the HAProxy's first agent check for this
         // backend. The weights depend on which regions the HAProxy routes to. Those regions are
-        // learned from its agent checks, so some may still be missing.
-        if !*ctx.settled().borrow() || (is_new && steering.is_some()) {
+        // learned from its agent checks, so some may still be missing. That does not matter if only
+        // one region may be used.
+        let is_early = confinement.map_or(is_new && steering.is_some(), |only| !only.is_known);
+        if !*ctx.settled().borrow() || is_early {
             return None;
+        }
+        if let Some(only) = confinement {
+            let hold = self.holds.entry(service.clone()).or_default();
+            hold.respond(server, switch.filter(|_| only.is_held));
         }
         let demand = self
             .proxy
@@ -440,7 +459,7 @@ impl HaProxy {
                 ctx.clock().now(),
             );
         }
-        Some(steering.and_then(|steering| steering.weight(&backend)))
+        Some(steering.and_then(|steering| steering.weight(backend)))
     }
 
     fn report(&mut self, fleet: &ActiveConfig) {
@@ -461,6 +480,10 @@ impl HaProxy {
                     age: Duration::ZERO,
                 },
             );
+            proxy.confirm_switches(|service, term| {
+                let hold = self.holds.get(service);
+                hold.is_some_and(|hold| hold.is_taken(term))
+            });
         }
     }
 
@@ -468,6 +491,7 @@ impl HaProxy {
     /// for it. Returns `false` if the HAProxy has been silent for long enough to be forgotten.
     fn sweep(&mut self, fleet: &ActiveConfig) -> bool {
         self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
+        self.holds.retain(|_, hold| hold.sweep());
         self.paces.sweep(Instant::now());
         self.unmapped
             .retain(|server| lines::backend(&fleet.file, server).is_none());

@@ -13,7 +13,7 @@ use std::{
 
 use breaker_core::{BackendName, Timestamp, breaker::TrialOutcome, ids::ServiceName};
 use fleet_config::Kind;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{
     outcomes::Outcomes,
@@ -25,6 +25,7 @@ use crate::{
         AggregationContext,
         evaluation_queue::{EvaluationQueue, TrialReport},
     },
+    decisions::write_regions,
     state::{
         config::ActiveConfig,
         hosts,
@@ -77,6 +78,10 @@ pub(super) struct Proxy {
     /// weights in `steered` were computed. They are kept so that only later changes need
     /// processing. `None` forces all weights to be recomputed.
     read: Option<(u64, u64)>,
+    /// Tells whether a write region has changed since the weights were computed.
+    write_regions: watch::Receiver<Option<Arc<write_regions::Published>>>,
+    /// The term of each running switch of a write region. `steered` holds these services' requests.
+    pub(super) switches: BTreeMap<ServiceName, u64>,
     notes: Vec<String>,
 }
 
@@ -150,6 +155,8 @@ impl Proxy {
             demand: BTreeMap::new(),
             steered: BTreeMap::new(),
             read: None,
+            write_regions: ctx.write_regions().changed.subscribe(),
+            switches: BTreeMap::new(),
             notes: Vec::new(),
         })
     }
@@ -232,8 +239,7 @@ impl Proxy {
     }
 
     /// Recomputes this proxy's routing weights for each service whose decisions have changed.
-    /// Services that are already affected by a decision are recomputed too, because their weights
-    /// can change as time passes.
+    /// Weights that can change as time passes are recomputed too.
     pub(super) fn refresh(&mut self, fleet: &ActiveConfig) {
         while self.grants.try_recv().is_ok() {}
         let since = self
@@ -251,14 +257,59 @@ impl Proxy {
             self.demand
                 .retain(|name, _| fleet.file.services.contains_key(name));
         }
-        let mut due = BTreeSet::from_iter(std::mem::take(&mut self.steered).into_keys());
+        let is_all_due = since.is_none() || self.write_regions.has_changed().unwrap_or(false);
+        let old = self.steered.iter();
+        let old = old.filter(|(_, steering)| is_all_due || !steering.is_steady());
+        let mut due = BTreeSet::from_iter(old.map(|(service, _)| service.clone()));
+        if is_all_due {
+            self.write_regions.mark_unchanged();
+            due.extend(self.read_switches(fleet));
+        }
         due.extend(
             changed.iter().filter_map(|name| {
                 Some(fleet.file.services.get_key_value(name.as_str())?.0.clone())
             }),
         );
         for service in due {
+            self.steered.remove(&service);
             self.steer(fleet, service);
+        }
+    }
+
+    /// Notes the running switches, and returns the services whose write region this proxy can be
+    /// made to follow.
+    fn read_switches(&mut self, fleet: &ActiveConfig) -> Vec<ServiceName> {
+        let all = fleet.file.services.iter();
+        let all = all.filter(|(_, service)| service.has_write_region());
+        let switches = all.clone().filter_map(|(name, _)| {
+            let term = write_regions::running_switch(self.ctx.as_ref(), name.as_str())?;
+            Some((name.clone(), term))
+        });
+        self.switches = switches.collect();
+        let steerable = BTreeSet::from_iter(self.steerable.iter().map(BackendName::service));
+        let names = all.map(|(name, _)| name);
+        let names = names.filter(|name| steerable.contains(name.as_str()));
+        names.cloned().collect()
+    }
+
+    /// Confirms each running switch for which the proxy has stopped sending requests, or whose
+    /// service it does not serve. `has_stopped` is asked only about services that can be steered.
+    pub(super) fn confirm_switches(&self, has_stopped: impl Fn(&ServiceName, u64) -> bool) {
+        let now = self.ctx.clock().now();
+        for (service, &term) in &self.switches {
+            let is_own = |name: &BackendName| name.service() == service.as_str();
+            let mut used = self.backends.iter().filter(|(name, _)| is_own(name));
+            let is_confirmed = if self.steerable.iter().any(is_own) {
+                has_stopped(service, term) && used.all(|(_, used)| used.in_flight == 0)
+            } else {
+                used.all(|(_, used)| used.in_flight == 0 && now.since(used.wanted) >= STOPPED.end)
+            };
+            if is_confirmed {
+                let agent = &self.session.who.agent;
+                self.ctx
+                    .write_regions()
+                    .confirm(agent, service.as_str(), term);
+            }
         }
     }
 

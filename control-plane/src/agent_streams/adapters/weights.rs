@@ -5,14 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
     AgentId, BackendName, PopId, Timestamp,
-    ids::ServiceName,
+    ids::{RegionName, ServiceName},
+    moves::Usable,
     plan::strategy::Strategy,
     weights::{Region, Weight, Weights},
 };
-use fleet_config::Kind;
+use fleet_config::{Kind, model::Service};
 
 use crate::{
-    decisions::DecisionContext,
+    decisions::{DecisionContext, write_regions},
     state::{config::ActiveConfig, isolation, store_calls},
 };
 
@@ -43,6 +44,61 @@ pub(super) struct Steering {
     /// The proxy's leases: permissions to send a trial request that tests whether a backend has
     /// recovered.
     pub(super) leases: Vec<Lease>,
+    /// The service's write region, if it has one.
+    pub(super) confinement: Option<Confinement>,
+}
+
+/// The only region to which a proxy may send a service's requests.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Confinement {
+    /// The write region, as an index into `Steering::backends`.
+    at: Option<usize>,
+    /// Whether no region may get requests now.
+    pub(super) is_held: bool,
+    /// Whether the proxy's own configuration may name another region. The weights must then outlast
+    /// the control plane, and the other regions reject requests.
+    pub(super) must_last: bool,
+    /// Whether this replica has read the fleet's decisions. Until then, the proxy must keep what it
+    /// was last told.
+    pub(super) is_known: bool,
+}
+
+impl Confinement {
+    /// Returns `None` if the service's requests may use every region. A proxy cannot tell reads from
+    /// writes, so each request counts as a write.
+    fn of(
+        ctx: &dyn DecisionContext,
+        (name, service): (&ServiceName, &Service),
+        order: &[RegionName],
+    ) -> Option<Self> {
+        if service
+            .interchangeable_unasked()
+            .usable_regions(false, false)
+            == Usable::All
+        {
+            return None;
+        }
+        let is_known = ctx.write_regions().changed.borrow().is_some();
+        // Ask this first, so that a switch that ends between two questions cannot release the requests
+        // to the old region.
+        let is_switching = write_regions::running_switch(ctx, name.as_str()).is_some();
+        let region = write_regions::of_order(ctx, name, service, order);
+        let at = order.iter().position(|one| Some(one) == region.as_ref());
+        let is_held = is_switching
+            || region.is_none_or(|one| write_regions::are_held(ctx, name, service, &one));
+        Some(Self {
+            at,
+            is_held,
+            is_known,
+            must_last: is_held || at != Some(0) || service.primary.is_some(),
+        })
+    }
+
+    fn weights(self, plan: Option<&Strategy>, regions: &[Region], now: Timestamp) -> Weights {
+        let mut weights = Weights::confined(plan, regions, self.at, now);
+        weights.bar(|at| self.is_held || (self.must_last && self.at != Some(at)));
+        weights
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -104,36 +160,49 @@ impl Steering {
             });
             let mut region = region.unwrap_or_default();
             region.is_missing = !(asker.has)(name);
-            let interchangeable = fleet.file.service(service.as_str()).interchangeable;
-            region.moves_whole = interchangeable.moves_whole();
-            region.keeps_writes = interchangeable.keeps_writes();
             region.is_drained = steering.is_drained(name.region(), now);
             region
         };
         let mut regions = Vec::from_iter(backends.iter().enumerate().map(region));
 
+        let settings = fleet.file.service(service.as_str());
+        let order = names
+            .iter()
+            .filter_map(|name| settings.backends.get_key_value(*name));
+        let order = Vec::from_iter(order.map(|(region, _)| region.clone()));
+        let confinement = Confinement::of(ctx, (service, settings), &order);
+        if let Some(only) = confinement {
+            leases.retain(|lease| only.at == Some(lease.at) && !only.is_held);
+        }
+        let weights_of = |strategy: &Strategy, regions: &[Region]| match confinement {
+            Some(only) => {
+                let at = only.at.filter(|_| matches!(strategy, Strategy::Planned(_)));
+                let plan = at.and_then(|at| steering.strategy_in_write_region(&names, at));
+                Some(only.weights(plan.as_ref(), regions, now))
+            }
+            None => Weights::of(strategy, regions, now),
+        };
         let planned = steering.strategy(&names, true, now);
         let (mut weights, shadowed) = if regions.iter().any(|region| region.limits.shadow) {
             // Compute the weights to apply from operators' manual overrides and drains alone,
             // because SHADOW (observe-only) mode reports automatic decisions without applying
             // them.
-            let by_hand = Weights::of(
-                &Strategy::InOrder(steering.undrained(&names, now).into()),
-                &regions,
-                now,
-            );
+            let undrained = Strategy::InOrder(steering.undrained(&names, now).into());
+            let by_hand = weights_of(&undrained, &regions).filter(|weights| {
+                confinement.is_none_or(|only| only.must_last) || has_limits(weights)
+            });
             regions
                 .iter_mut()
                 .for_each(|region| region.limits.shadow = false);
-            (by_hand, Weights::of(&planned, &regions, now))
+            (by_hand, weights_of(&planned, &regions))
         } else {
-            (Weights::of(&planned, &regions, now), None)
+            (weights_of(&planned, &regions), None)
         };
         if weights.is_none() && shadowed.is_none() && leases.is_empty() {
             return None;
         }
         let store_away = store_calls::unavailable_for(ctx).filter(|_| !isolation::is_isolated(ctx));
-        weights.take_if(|_| store_away >= Some(STALE_AFTER));
+        weights.take_if(|_| confinement.is_none() && store_away >= Some(STALE_AFTER));
         if let Some(weights) = weights
             .as_mut()
             .filter(|_| !asker.kind.can().refuses || store_away.is_some())
@@ -145,7 +214,17 @@ impl Steering {
             weights,
             shadowed,
             leases,
+            confinement,
         })
+    }
+
+    /// Returns whether the weights only keep requests in a write region that admits them all. Such
+    /// weights do not change as time passes.
+    pub(super) fn is_steady(&self) -> bool {
+        let mut all = self.weights.iter().chain(&self.shadowed);
+        self.confinement.is_some_and(|only| !only.is_held)
+            && self.leases.is_empty()
+            && !all.any(has_limits)
     }
 
     /// Returns the routing weight of the backend `name`, or `None` if the control plane sets no
@@ -175,6 +254,12 @@ impl Steering {
             weights.offer_trial(lease.at, demand);
         }
     }
+}
+
+/// Returns whether a breaker, an override or a plan limits any region.
+fn has_limits(weights: &Weights) -> bool {
+    let mut all = weights.regions().iter();
+    all.any(|weight| weight.limit.is_some() || (weight.refused > 0.0 && !weight.is_barred))
 }
 
 /// Returns sentences for `rampctl explain` that state how many agents of each kind there are, and
@@ -245,7 +330,7 @@ fn in_words(steering: &Steering) -> Option<String> {
         .iter()
         .zip(weights.regions())
         .map(|(name, weight)| {
-            let refused = (weight.refused > 0.0).then(|| {
+            let refused = (weight.refused > 0.0 && weight.share > 0.0).then(|| {
                 format!(
                     " (Envoys reject {:.0} % of these requests)",
                     weight.refused * 100.0

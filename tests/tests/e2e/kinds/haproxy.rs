@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Process, eventually, get, settled};
+use e2e::{FleetFile, Process, eventually, get, settled};
 use rampmeter_api::v1::BreakerState;
 use rampmeter_demo::{backend::Behaviour, load::Target};
 use test_support::free_port;
@@ -26,6 +26,17 @@ async fn site(regions: &[&str]) -> (Site, [SocketAddr; 2]) {
 }
 
 async fn site_with_open_duration(regions: &[&str], open: &str) -> (Site, [SocketAddr; 2]) {
+    site_with(regions, |file| {
+        file.breaker("open_duration", open)
+            .breaker("ramp_duration", format!("{}s", RAMP.as_secs()))
+    })
+    .await
+}
+
+pub(super) async fn site_with(
+    regions: &[&str],
+    change: impl FnOnce(FleetFile) -> FleetFile,
+) -> (Site, [SocketAddr; 2]) {
     // The log listens on 127.0.0.2, because `free_port` keeps this UDP port bound on 127.0.0.1.
     let port = free_port();
     let ports = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|ip| SocketAddr::from((ip, port)));
@@ -38,16 +49,16 @@ async fn site_with_open_duration(regions: &[&str], open: &str) -> (Site, [Socket
         "--haproxy-from",
         "pop0=127.0.0.0/30",
     ];
-    let change = |file: e2e::FleetFile| {
-        file.breaker("open_duration", open)
-            .breaker("ramp_duration", format!("{}s", RAMP.as_secs()))
-    };
     (Site::start_with(regions, change, flags).await, ports)
 }
 
 /// Starts HAProxy with the manual's example configuration, using this site's addresses and omitting
 /// lines that contain `left_out`.
-async fn haproxy(site: &Site, ports: [SocketAddr; 2], left_out: &str) -> (Process, Target) {
+pub(super) async fn haproxy(
+    site: &Site,
+    ports: [SocketAddr; 2],
+    left_out: &str,
+) -> (Process, Target) {
     haproxy_with_timeout(site, ports, left_out, "30s").await
 }
 

@@ -1,4 +1,4 @@
-//! A test fixture: a control plane with one service in two regions.
+//! A test fixture: a control plane with one service in two interchangeable regions.
 
 use std::{
     ffi::OsStr,

@@ -3,12 +3,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use breaker_core::ids::ServiceName;
+
 use super::clusters::Steered;
 use crate::agent_streams::adapters::proxy::Proxy;
 
-/// The total to which the routing weights of a service's Envoy clusters are scaled. Every weight is
-/// at least 1, because an Envoy route stops matching when all its weights are 0. A region that
-/// should get no traffic may therefore still get one request in 100 million.
+/// The total to which the routing weights of a service's Envoy clusters are scaled. A weight is at
+/// least 1, because an Envoy route stops matching when all its weights are 0. A region that should
+/// get no traffic may therefore still get one request in 100 million. The exception is the standby of
+/// a write region, which gets 0.
 const WHOLE: f64 = 1e8;
 
 /// The times after which Envoy discards the control plane's settings (the runtime layer) unless
@@ -22,7 +25,9 @@ const TTL_MOVING: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Layer {
     pub(super) keys: BTreeMap<String, u64>,
-    refuses: bool,
+    /// The term of each switch of a write region for which the layer rejects requests.
+    pub(super) switches: BTreeMap<ServiceName, u64>,
+    ttl: Option<Duration>,
 }
 
 impl Layer {
@@ -31,14 +36,35 @@ impl Layer {
         if proxy.steered.is_empty() {
             return layer;
         }
-        for (cluster, (backend, part)) in &steered.clusters {
-            let steering = proxy.steered.get(backend.service());
-            let Some(weight) = steering.and_then(|steering| steering.weight(backend)) else {
-                continue;
+        layer.switches.clone_from(&proxy.switches);
+        let weights = steered
+            .clusters
+            .iter()
+            .filter_map(|(cluster, (backend, part))| {
+                let steering = proxy.steered.get(backend.service())?;
+                Some((cluster, backend, part, steering, steering.weight(backend)?))
+            });
+        // A layer expires as a whole, which could send writes back to an old write region. A layer
+        // that prevents this never expires, and so has no rejections that must end with the control
+        // plane.
+        let mut confinements = weights
+            .clone()
+            .filter_map(|(.., steering, _)| steering.confinement);
+        let must_last = confinements.any(|only| only.must_last);
+        for (cluster, backend, part, steering, mut weight) in weights {
+            if must_last && !weight.has_lasting_rejections() {
+                (weight.refused, weight.is_one_at_a_time) = (0.0, false);
+            }
+            let is_standby = steering.confinement.is_some() && weight.share <= 0.0;
+            let mut others = steering.weights.iter().flat_map(|all| all.regions());
+            let least = if is_standby && others.any(|other| other.share > 0.0) {
+                0.0
+            } else {
+                1.0
             };
             // Round the backend's share of traffic up to thousandths. Without rounding, the Envoy
             // would be sent a new weight after every load report while traffic ramps up.
-            let share = ((weight.share * 1e3).ceil() * part * WHOLE / 1e3).max(1.0);
+            let share = ((weight.share * 1e3).ceil() * part * WHOLE / 1e3).max(least);
             layer.keys.insert(
                 format!("rampmeter.{}.{cluster}", backend.service()),
                 share as u64,
@@ -55,18 +81,24 @@ impl Layer {
                 let key = format!("circuit_breakers.{cluster}.default.max_requests");
                 layer.keys.insert(key, proxy.in_flight(backend) + 1);
             }
-            layer.refuses |= refused > 0 || weight.is_one_at_a_time;
+            let ttl = if refused > 0 || weight.is_one_at_a_time {
+                Some(TTL_REFUSING)
+            } else {
+                steering.confinement.is_none().then_some(TTL_MOVING)
+            };
+            layer.ttl = layer
+                .ttl
+                .into_iter()
+                .chain(ttl)
+                .min()
+                .filter(|_| !must_last);
         }
         layer
     }
 
     /// Returns how long Envoy should keep these runtime settings unless they are sent again.
-    /// Returns `None` if there are no settings, because nothing then needs to expire.
-    pub(super) fn ttl(&self) -> Option<Duration> {
-        (!self.keys.is_empty()).then_some(if self.refuses {
-            TTL_REFUSING
-        } else {
-            TTL_MOVING
-        })
+    /// Returns `None` if they must not expire, or need not.
+    pub(super) const fn ttl(&self) -> Option<Duration> {
+        self.ttl
     }
 }

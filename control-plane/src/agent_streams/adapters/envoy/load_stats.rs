@@ -28,7 +28,7 @@ use super::{
 use crate::{
     agent_streams::{
         StreamContext,
-        adapters::{outcomes::Span, proxy::Proxy, some},
+        adapters::{outcomes::Span, proxy::Proxy, some, weights::Steering},
         grpc::Outbound,
     },
     auth,
@@ -66,6 +66,10 @@ const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 /// decision affects them. The weights are recomputed regularly because some decisions, such as
 /// ramping traffic back up, change them over time.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// The time after an Envoy's acknowledgement from which its load reports show every request that was
+/// routed by the previous layer. Envoy acknowledges a layer before its worker threads have it.
+const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 
 /// The maximum number of warnings that `rampctl agents` shows for one Envoy about services that get
 /// no routing weights.
@@ -173,15 +177,18 @@ impl Envoy {
         let revoked = auth::until_ended(ctx.access(), &proof);
         tokio::pin!(revoked);
         let mut decided = ctx.published().watch();
+        let mut switched = ctx.write_regions().changed.subscribe();
         let mut heard = Instant::now();
         loop {
-            let look = (!self.proxy.steered.is_empty()).then(|| Instant::now() + LOOK_EVERY);
+            let is_steady = self.proxy.steered.values().all(Steering::is_steady);
+            let look = (!is_steady).then(|| Instant::now() + LOOK_EVERY);
             let report = tokio::select! {
                 biased;
                 status = &mut revoked => return Err(status),
                 () = sleep_until(look.unwrap_or(heard + SILENCE)) => None,
                 report = inbound.next::<LoadStatsRequest>() => Some(report?),
                 _ = decided.changed() => None,
+                _ = switched.changed() => None,
             };
             // Close the stream if no load report was read for too long. This also applies if the
             // cause was a stall of this process, because the reports that queued up during the
@@ -249,6 +256,11 @@ impl Envoy {
                 age: now - self.covered,
             },
         );
+        let held = self.paired.0.held.lock();
+        self.proxy.confirm_switches(|service, term| {
+            held.get(service)
+                .is_some_and(|&(own, since)| own == term && self.covered >= since + APPLIED_WITHIN)
+        });
     }
 
     fn map_clusters(&mut self, fleet: &ActiveConfig) {
@@ -285,6 +297,14 @@ impl Envoy {
         }
         self.proxy.refresh(fleet);
         self.ask(self.wanted_interval())?;
+        let mut confinements = self
+            .proxy
+            .steered
+            .values()
+            .filter_map(|one| one.confinement);
+        if confinements.any(|only| !only.is_known) {
+            return Ok(());
+        }
         let next = Some(Layer::of(&self.proxy, &self.steered));
         self.paired
             .0
@@ -328,6 +348,9 @@ impl Envoy {
         let reporting = u32::try_from(envoys.reporting.load(Relaxed)).unwrap_or(u32::MAX);
         let shortest = (Duration::from_secs(1) * reporting / REPORTS_A_SECOND).min(LONGEST);
         let shortest = shortest.max(envoys.report_interval.unwrap_or(REPORT_EVERY));
+        if !self.proxy.switches.is_empty() {
+            return shortest;
+        }
         let often =
             (REPORTS_A_REQUEST * self.proxy.demand(None)).max(1.0 / IDLE_EVERY.as_secs_f64());
         let wanted = shortest.max(Duration::from_secs_f64(1.0 / often));

@@ -69,6 +69,7 @@ async fn run(
             send(&outbound, &response(&name, current, version))?;
         }
         let again = current
+            .as_ref()
             .and_then(|layer| layer.ttl())
             .map(|ttl| Instant::now() + ttl / SENT_PER_TTL);
         loop {
@@ -78,11 +79,15 @@ async fn run(
                 _ = layer.changed() => break,
                 () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => break,
                 answer = inbound.next::<DiscoveryRequest>() => {
-                    if let Some(error) = answer?.error_detail {
+                    let answer = answer?;
+                    if let Some(error) = answer.error_detail {
                         let why: String = error.message.chars().take(200).collect();
                         return Err(Status::failed_precondition(why)).inspect_err(|error| {
                             tracing::warn!(id, error = error.message(), "an Envoy rejected its runtime layer");
                         });
+                    }
+                    if let Some(layer) = &current && answer.response_nonce == version.to_string() {
+                        paired.0.acknowledge(layer);
                     }
                 }
             }

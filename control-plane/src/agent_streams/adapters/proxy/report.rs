@@ -97,7 +97,12 @@ impl Proxy {
                 .region_order(self.session.who.pop.as_str(), service.as_str())
                 .map(|backend| &backend.name),
         );
-        let in_order = order.len();
+        // A request is no demand for the more preferred regions if it may use only one.
+        let in_order = if fleet.file.services[service].has_write_region() {
+            0
+        } else {
+            order.len()
+        };
         let all = fleet.file.services[service]
             .backends
             .values()
