@@ -1,6 +1,6 @@
-//! Lets a simulation replace the agent's sockets with its own network.
+//! Lets a simulation replace the agent's sockets with its own network, and its state directory.
 
-use std::{io, rc::Rc};
+use std::{cell::RefCell, io, rc::Rc};
 
 use fleet_config::Endpoint;
 use futures_util::{
@@ -10,6 +10,8 @@ use futures_util::{
 use rampmeter_api::{AgentMessage, PlaneMessage, v1};
 use tokio::io::DuplexStream;
 use tonic::Status;
+
+use crate::fleet::{control::Control, drive::Shared};
 
 /// The simulated network and clock that one agent sees.
 pub trait Network {
@@ -47,8 +49,41 @@ pub trait Network {
         Box::pin(async { None })
     }
 
+    /// Returns the agent's state directory. By default, it has none.
+    fn disk(&self) -> Option<Disk> {
+        None
+    }
+
     /// Returns the simulated wall-clock time, in Unix milliseconds.
     fn unix_ms(&self) -> u64;
+}
+
+/// A simulated state directory, which keeps only the write regions.
+#[derive(Debug, Clone, Default)]
+pub struct Disk(Rc<RefCell<v1::WriteRegions>>);
+
+impl Disk {
+    /// Creates the directory of an agent that has run before.
+    pub fn with(saved: v1::WriteRegions) -> Self {
+        Self(Rc::new(RefCell::new(saved)))
+    }
+
+    /// Gives an agent that is starting what the directory holds.
+    pub fn restore(&self, control: &mut Control) {
+        control.restore_write_regions(self.0.borrow().clone(), control.clock.now());
+    }
+
+    /// Saves the agent's changes. Never returns.
+    pub async fn keep(self, control: Shared) {
+        let unsaved = control.lock().write_regions.unsaved.clone();
+        loop {
+            unsaved.notified().await;
+            let known = &mut control.lock().write_regions;
+            let (changes, list) = known.for_saving();
+            self.0.replace(list);
+            known.note_saved(changes);
+        }
+    }
 }
 
 tokio::task_local! {

@@ -4,7 +4,7 @@
 
 use std::{io, net::IpAddr, num::NonZeroUsize, rc::Rc};
 
-pub use fleet_client::simulation::Network;
+pub use fleet_client::simulation::{Disk, Network};
 use fleet_client::{
     config::configuration::{ConfigSource, FleetText},
     fleet::{
@@ -80,6 +80,8 @@ impl Agent {
         };
         let mut control = NETWORK.sync_scope(network.clone(), || Control::new(identity, count));
         let now = control.clock.now();
+        let disk = network.disk();
+        disk.iter().for_each(|disk| disk.restore(&mut control));
         control.install_text(ConfigSource::Disk, FleetText::read(revision, yaml), now)?;
         let gates = control.gates().into_iter();
         let cores = Vec::from_iter(gates.map(|gate| Core::new(gate, count, edge.clone())));
@@ -93,6 +95,9 @@ impl Agent {
         tasks.spawn_local(drive::run(control.clone(), stopped.clone()));
         tasks.spawn_local(prober::run(control.clone(), edge.host, stopped.clone()));
         tasks.spawn_local(dialer.run(stopped));
+        if let Some(disk) = disk {
+            tasks.spawn_local(disk.keep(control.clone()));
+        }
         for core in &cores {
             tasks.spawn_local(server::sweep(core.clone()));
         }

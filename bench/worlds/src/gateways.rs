@@ -4,6 +4,7 @@
 pub(crate) mod cluster;
 mod envoy;
 pub(crate) mod links;
+mod operator;
 mod plain;
 pub(crate) mod processes;
 pub(crate) mod rampmeter;

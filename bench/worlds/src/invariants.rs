@@ -1,7 +1,8 @@
 //! Checks the invariants of ARCHITECTURE.md in a scenario with several replicas, whatever its faults are.
-//! [`recovery`] checks that the fleet recovers after them.
+//! [`recovery`] checks that the fleet recovers after them, and [`writes`] where requests go.
 
 pub(crate) mod recovery;
+pub(crate) mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,8 @@ use rampmeter_api::{
 };
 
 pub(crate) use self::recovery::RETURNS_WITHIN;
-use crate::model::Clock;
+use self::writes::Writes;
+use crate::model::{Clock, Stage};
 
 /// The number of violations that one run keeps. Later ones usually have the same cause.
 const KEPT: usize = 5;
@@ -26,6 +28,7 @@ pub(crate) struct Invariants {
     /// The service's `half_open_max_trials`, if the fleet file sets it. The default is not a hard limit.
     most_trials: Option<u32>,
     seen: Mutex<Seen>,
+    pub(crate) writes: Mutex<Writes>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -42,11 +45,12 @@ struct Seen {
 }
 
 impl Invariants {
-    pub(crate) fn new(clock: Clock, most_trials: Option<u32>) -> Self {
+    pub(crate) fn new(stage: &Stage, clock: Clock, most_trials: Option<u32>) -> Self {
         Self {
             clock,
             most_trials,
             seen: Mutex::default(),
+            writes: Mutex::new(Writes::new(stage)),
             violations: Mutex::default(),
         }
     }
@@ -61,6 +65,12 @@ impl Invariants {
 
     pub(crate) fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
+    }
+
+    /// Checks where the requests of the whole run were sent.
+    pub(crate) fn check_writes(&self, stage: &Stage) {
+        let misplaced = self.writes.lock().first_misplaced(stage);
+        self.violations.lock().extend(misplaced);
     }
 
     /// Checks a record that the shared store has confirmed to a replica.
@@ -148,7 +158,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unstored_a_forked_and_a_reverted_decision_are_violations() {
         use v1::BreakerState::{Closed, Open};
-        let invariants = Invariants::new(Clock::start(0.0), None);
+        let invariants = Invariants::new(&Stage::new(Default::default()), Clock::start(0.0), None);
         let mut stored = Breaker::new(7, Timestamp::default());
         stored.version.revision = 1;
         invariants.stored(&BackendName::parse("shop/east").unwrap(), &stored);

@@ -82,7 +82,11 @@ enum Command {
     },
     /// Generate faults of several replicas, their agents and their store, and check the invariants. Fails
     /// if a scenario violates one
+    #[command(after_help = World::KEYS)]
     Check {
+        /// Settings for all scenarios. With end=70, a quicker run checks mainly the time of the faults
+        #[arg(value_name = "KEY=VALUE")]
+        settings: Vec<String>,
         /// The number of scenarios
         #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=1_000_000))]
         count: u32,
@@ -202,9 +206,13 @@ impl Command {
                 let replay = format!("{COMMAND} replay {}", if ordinary { ORDINARY } else { "" });
                 report::summary(out, &compared, worst, &replay)?;
             }
-            Self::Check { count, first } => {
+            Self::Check {
+                settings,
+                count,
+                first,
+            } => {
                 let first = first.unwrap_or_else(|| fastrand::u32(..));
-                check(out, first.into(), count)?;
+                check(out, first.into(), count, &settings)?;
             }
             Self::Replay(one) => {
                 let stage = one.stage(out)?;
@@ -296,16 +304,18 @@ impl One {
 }
 
 /// Checks the invariants in `count` generated scenarios, and prints each violation with its seed.
-fn check(out: &mut impl Write, first: u64, count: u32) -> anyhow::Result<()> {
+fn check(out: &mut impl Write, first: u64, count: u32, settings: &[String]) -> anyhow::Result<()> {
     let seeds = first..first + u64::from(count);
-    let worlds = Vec::from_iter(seeds.clone().map(World::draw_production));
+    let words = |seed: u64| [&[format!("{PRODUCTION}{seed}")], settings].concat();
+    let worlds = seeds.clone().map(|seed| World::parse(&words(seed), seed));
+    let worlds = worlds.collect::<anyhow::Result<Vec<_>>>()?;
     let found = compare::each_with_progress(&worlds, |world| {
         let stage = Arc::new(Stage::new(world.clone()));
         Ok(Side::Rampmeter.simulate(&stage, None)?.violations)
     })?;
     let failed = Vec::from_iter(seeds.zip(found).filter(|(_, found)| !found.is_empty()));
     for (seed, violations) in &failed {
-        writeln!(out, "{COMMAND} replay {PRODUCTION}{seed}")?;
+        writeln!(out, "{COMMAND} replay {}", words(*seed).join(" "))?;
         for violation in violations {
             writeln!(out, "    {violation}")?;
         }

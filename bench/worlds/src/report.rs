@@ -268,6 +268,7 @@ fn typical(all: &[Compared], side: usize) -> Score {
         refused: mean(|score| score.refused),
         late: mean(|score| score.late),
         moved: mean(|score| score.moved),
+        reads_served: mean(|score| score.reads_served),
         writes_moved: mean(|score| score.writes_moved),
         needless: mean(|score| score.needless),
         users_moved: mean(|score| score.users_moved),

@@ -43,6 +43,8 @@ pub(crate) struct Score {
     pub(crate) late: f64,
     /// The percentage of requests that were served by a region other than the gateway's first.
     pub(crate) moved: f64,
+    /// The percentage of reads that succeeded in time, in whichever region.
+    pub(crate) reads_served: f64,
     /// The percentage of writes that were served by a region other than the gateway's first.
     pub(crate) writes_moved: f64,
     /// The percentage of writes that left a region which [still served them](crate::world::World::reasons_to_move_writes).
@@ -109,6 +111,7 @@ impl Score {
             .iter()
             .filter(|(_, outcome)| outcome.answer == Answer::Refused);
         let writes = calls.iter().filter(|(call, _)| !call.kind.method.is_safe());
+        let reads = calls.iter().filter(|(call, _)| call.kind.method.is_safe());
         let good = calls.iter().filter(|(_, outcome)| outcome.answer.is_good());
         let milliseconds = |(_, outcome): &(&Call, &Outcome)| outcome.took * 1e3;
         let critical = good
@@ -127,6 +130,7 @@ impl Score {
             refused: percent(answers().map(|answer| answer == Answer::Refused)),
             late: percent(answers().map(|answer| answer == Answer::Late)),
             moved: percent(calls.iter().map(has_moved)),
+            reads_served: percent(reads.map(is_served)),
             writes_moved: percent(writes.clone().map(has_moved)),
             writes_astray: percent(writes.map(|(call, outcome)| moves.is_astray(call, outcome))),
             p50: quantile(&mut took, 0.5),

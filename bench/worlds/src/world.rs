@@ -6,11 +6,13 @@ pub(crate) mod calls;
 pub(crate) mod deployment;
 mod dice;
 mod draw;
+pub(crate) mod failover;
 pub(crate) mod lifetimes;
 pub(crate) mod map;
 pub(crate) mod mishaps;
 pub(crate) mod named;
 mod needless;
+pub(crate) mod orders;
 mod ordinary;
 pub(crate) mod partial;
 mod paths;
@@ -26,8 +28,10 @@ use anyhow::Context;
 use self::{
     calls::Profile,
     deployment::Phase,
+    failover::Interchangeable,
     map::{Layout, Map},
     mishaps::{Interruption, Process},
+    orders::{Order, Promotion},
     trouble::{Fault, Trouble},
 };
 pub(crate) use self::{ordinary::PREFIX as ORDINARY, production::PREFIX as PRODUCTION};
@@ -55,6 +59,11 @@ pub(crate) struct World {
     pub(crate) kind: AgentKind,
     pub(crate) pops: usize,
     pub(crate) regions: usize,
+    pub(crate) interchangeable: Interchangeable,
+    /// The region that `failover.primary` names.
+    pub(crate) primary: Option<usize>,
+    /// Whether the service has `failover.role_check`.
+    pub(crate) role_check: bool,
     pub(crate) layout: Layout,
     pub(crate) far: f64,
     pub(crate) active: bool,
@@ -133,6 +142,10 @@ pub(crate) struct World {
     /// The names of the rules that are switched off.
     pub(crate) off: Vec<&'static str>,
     pub(crate) troubles: Vec<Trouble>,
+    /// What operators do, in the order of time. This needs several replicas and two regions.
+    pub(crate) orders: Vec<Order>,
+    /// The changes of the database's primary, in the order of time.
+    pub(crate) promotions: Vec<Promotion>,
 }
 
 /// The kind of proxy that acts as Rampmeter's agent in a scenario.
@@ -152,6 +165,9 @@ impl Default for World {
             kind: AgentKind::Gateway,
             pops: 2,
             regions: 1,
+            interchangeable: Interchangeable::True,
+            primary: None,
+            role_check: false,
             layout: Layout::Home,
             far: 0.08,
             active: false,
@@ -205,6 +221,8 @@ impl Default for World {
             yaml: String::new(),
             off: Vec::new(),
             troubles: Vec::new(),
+            orders: Vec::new(),
+            promotions: Vec::new(),
         }
     }
 }
@@ -396,6 +414,7 @@ impl World {
                 let _ = writeln!(text, "        capacity_rps: {capacity:.2}");
             }
         }
+        text.push_str(&self.failover_line());
         let backends = text[start..].to_owned();
         if self.priorities {
             text.push_str("    priority: {header: x-priority}\n");

@@ -14,7 +14,7 @@ mod rollouts;
 mod settings;
 mod splits;
 pub(super) mod traffic;
-mod write_regions;
+pub(crate) mod write_regions;
 
 #[doc(hidden)]
 pub use crate::released::status;

@@ -3,21 +3,24 @@
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::Timestamp;
-use futures_util::{FutureExt, Stream, StreamExt, stream::BoxStream};
+use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use rampmeter_api::{
     AgentMessage, PlaneMessage,
-    v1::{self, replica_service_server::ReplicaService},
+    v1::{
+        self, operator_service_server::OperatorService, replica_service_server::ReplicaService,
+        write_region_service_server::WriteRegionService,
+    },
 };
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
 use super::{Replica, connect, process::Process};
 use crate::{
-    api::services::replicas::Replicas,
+    api::services::{operator::Operator, replicas::Replicas, write_regions::WriteRegions},
     decisions::DecisionContext,
     plane::Plane,
     serve,
@@ -113,10 +116,56 @@ impl WholeReplica {
         &self,
         request: v1::SurveyRequest,
     ) -> impl Future<Output = Option<v1::SurveyResponse>> + use<> {
-        let (sender, response) = oneshot::channel();
         let service = Replicas(self.replica.plane.clone());
-        let serve = async move { drop(sender.send(service.survey(Request::new(request)).await)) };
+        let response =
+            self.serve(async move { service.survey(Request::new(request)).await }.boxed());
+        response.map(|response| response?.ok())
+    }
+
+    /// Serves one `MoveWriteRegion` call. The result is `None` if the process is killed first.
+    pub fn move_write_region(
+        &self,
+        request: v1::MoveWriteRegionRequest,
+    ) -> impl Future<Output = Option<Result<v1::MoveWriteRegionResponse, Status>>> + use<> {
+        let service = WriteRegions(self.replica.plane.clone());
+        self.serve(async move { service.move_write_region(Request::new(request)).await }.boxed())
+    }
+
+    /// Serves one `DrainRegion` call. The result is `None` if the process is killed first.
+    pub fn drain_region(
+        &self,
+        request: v1::DrainRegionRequest,
+    ) -> impl Future<Output = Option<Result<v1::DrainRegionResponse, Status>>> + use<> {
+        let service = Operator::new(self.replica.plane.clone());
+        self.serve(async move { service.drain_region(Request::new(request)).await }.boxed())
+    }
+
+    /// Serves one `ClearDrain` call. The result is `None` if the process is killed first.
+    pub fn clear_drain(
+        &self,
+        request: v1::ClearDrainRequest,
+    ) -> impl Future<Output = Option<Result<v1::ClearDrainResponse, Status>>> + use<> {
+        let service = Operator::new(self.replica.plane.clone());
+        self.serve(async move { service.clear_drain(Request::new(request)).await }.boxed())
+    }
+
+    /// Serves one `ApprovePlan` call. The result is `None` if the process is killed first.
+    pub fn approve_plan(
+        &self,
+        request: v1::ApprovePlanRequest,
+    ) -> impl Future<Output = Option<Result<v1::ApprovePlanResponse, Status>>> + use<> {
+        let service = Operator::new(self.replica.plane.clone());
+        self.serve(async move { service.approve_plan(Request::new(request)).await }.boxed())
+    }
+
+    /// Runs a call among the tasks of the process, so that it freezes and dies with them.
+    fn serve<T: Send + 'static>(
+        &self,
+        call: BoxFuture<'static, Result<Response<T>, Status>>,
+    ) -> impl Future<Output = Option<Result<T, Status>>> + use<T> {
+        let (sender, response) = oneshot::channel();
+        let serve = async move { drop(sender.send(call.await.map(Response::into_inner))) };
         self.process.spawn(serve.boxed());
-        response.map(|response| Some(response.ok()?.ok()?.into_inner()))
+        response.map(Result::ok)
     }
 }

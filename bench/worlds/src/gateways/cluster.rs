@@ -56,7 +56,7 @@ impl Cluster {
             .tuning
             .fixed_trials
             .then_some(service.breaker.half_open_max_trials);
-        let invariants = Arc::new(Invariants::new(clock, most_trials));
+        let invariants = Arc::new(Invariants::new(&stage, clock, most_trials));
         let cluster = Rc::new(Self {
             wires: Wires::new(stage.clone(), clock),
             store: Server::start(stage.clone(), clock, invariants.clone()),

@@ -163,7 +163,9 @@ async fn start_endpoints(backends: &Rc<Backends>) -> anyhow::Result<Vec<SocketAd
     let mut addresses = Vec::new();
     for place in backends.stage.world.all_places() {
         let backends = backends.clone();
-        addresses.push(listen(move |stream| http::serve(backends.clone(), place, stream)).await?);
+        addresses.push(
+            listen(move |stream| http::serve(backends.clone(), place, stream, |_| ())).await?,
+        );
     }
     Ok(addresses)
 }

@@ -13,7 +13,7 @@ use rampmeter_api::v1::{self, fleet_service_server::FleetService};
 use tokio::task::{AbortHandle, spawn_local};
 
 use self::agents::AgentProcess;
-use super::{cluster::Cluster, links::Links};
+use super::{cluster::Cluster, links::Links, operator::Operator};
 use crate::{
     log::EXPLAIN,
     model::{
@@ -99,7 +99,17 @@ impl Fleet {
             agents: RefCell::default(),
         });
         fleet.save_file().await;
-        fleet.agents.replace(fleet.start_agents(backends, "agent")?);
+        // The first agents have run before, so they know that the writes have never moved.
+        let saved = v1::WriteRegions {
+            decisions: vec![v1::WriteRegion {
+                service: SERVICE.to_owned(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        fleet
+            .agents
+            .replace(fleet.start_agents(backends, "agent", &saved)?);
         Ok(fleet)
     }
 
@@ -115,13 +125,15 @@ impl Fleet {
             self.check(backends),
         )?;
         if let Plane::Cluster(cluster) = &self.plane {
+            cluster.invariants.check_writes(&backends.stage);
             cluster.invariants.check_clients(&backends.stage, &run);
             run.violations = cluster.invariants.violations();
         }
         Ok(run)
     }
 
-    /// Checks the invariants of a fleet with several replicas until the scenario ends.
+    /// Carries out the operators' orders in a fleet with several replicas, and checks its invariants until
+    /// the scenario ends.
     async fn check(&self, backends: &Backends) -> anyhow::Result<()> {
         let Plane::Cluster(cluster) = &self.plane else {
             return Ok(());
@@ -148,7 +160,13 @@ impl Fleet {
                     .flat_map(|process| process.agent.decisions()),
             )
         };
-        tokio::join!(invariants.check_replicas(world, cluster, held), agents).0
+        let operator = Operator {
+            stage: &backends.stage,
+            clock: backends.clock.get(),
+            cluster,
+        };
+        let replicas = invariants.check_replicas(world, cluster, held);
+        tokio::join!(replicas, async { tokio::join!(agents, operator.run()) }).0
     }
 
     /// Remembers the active fleet file, as an agent's state directory does.
@@ -191,7 +209,8 @@ impl Fleet {
                 }
                 (Fault::NewAgents, _) => {
                     clock.reach(at - 1.0).await;
-                    let agents = self.start_agents(backends, &format!("new{nth}-"))?;
+                    let agents =
+                        self.start_agents(backends, &format!("new{nth}-"), &Default::default())?;
                     clock.reach(at).await;
                     self.agents.replace(agents);
                 }

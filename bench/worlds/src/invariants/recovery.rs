@@ -9,10 +9,14 @@ use tonic::Request;
 use super::Invariants;
 use crate::{
     gateways::cluster::Cluster,
-    model::{Stage, callers::Run},
+    model::{
+        Stage,
+        callers::{Answer, Run},
+    },
     score::Score,
     world::{
         World,
+        failover::Interchangeable,
         mishaps::{Process, ProcessFault, SETTLES_WITHIN},
         partial::{Partial, Scope},
         trouble::Fault,
@@ -27,7 +31,10 @@ pub(crate) const RETURNS_WITHIN: f64 = 105.0;
 /// The last seconds of a scenario, whose requests show whether traffic has returned.
 const LAST: f64 = 5.0;
 
-/// The percentage of those requests that must be served while a fault lasts. Trial requests may fail.
+/// The percentage that means all requests, because a sum of two shares may be rounded down.
+const ALL: f64 = 99.999;
+
+/// The percentage of the last requests that must be served while a fault lasts. Trial requests may fail.
 const SERVED_BESIDE_FAULT: f64 = 90.0;
 
 /// The replicas must agree at one of this many moments, half a second apart, because a decision takes time
@@ -120,8 +127,14 @@ impl Invariants {
             is_of_agent || !fault.is_in_rampmeter()
         };
         if !world.troubles.iter().any(|one| harms_clients(&one.fault)) {
-            let good = Score::of(stage, run).good;
-            self.require(good == 100.0, || {
+            let score = Score::of(stage, run);
+            // A switch may hold writes for longer than their clients wait.
+            let good = match (world.moves_writes(), world.has_write_region()) {
+                (true, _) => score.reads_served,
+                (false, true) => score.served(),
+                (false, false) => score.good,
+            };
+            self.require(good >= ALL, || {
                 format!(
                     "only {good:.1} % of a healthy backend's requests were served in their region"
                 )
@@ -129,21 +142,51 @@ impl Invariants {
         }
         let last = Score::during(stage, run, world.end - LAST..world.end);
         if is_calm(world) {
-            self.require(last.served() == 100.0 && last.moved == 0.0, || {
+            let strays = self.strays(stage, run);
+            self.require(last.served() >= ALL && strays == 0, || {
                 format!(
-                    "traffic has not returned: {:.0} % is served, and {:.0} % moves",
+                    "traffic has not returned: {:.0} % is served, and {strays} requests move",
                     last.served(),
-                    last.moved
                 )
             });
-        } else if lasting_fault(world).is_some() {
-            self.require(last.served() >= SERVED_BESIDE_FAULT, || {
-                format!(
-                    "only {:.0} % is served, although the fault can be avoided",
-                    last.served()
-                )
+        } else if let Some(served) = lasting_fault(world).and_then(|it| avoiding(world, it, &last))
+        {
+            self.require(served >= SERVED_BESIDE_FAULT, || {
+                format!("only {served:.0} % is served, although the fault can be avoided")
             });
         }
+    }
+
+    /// Counts the last requests that were served outside the region which gets them while all is well.
+    fn strays(&self, stage: &Stage, run: &Run) -> usize {
+        let (world, placement) = (&stage.world, self.writes.lock().possible_placement());
+        let all = stage.calls.iter().zip(&run.outcomes);
+        let last = all.filter(|(call, _)| call.at >= world.end - LAST);
+        let strays = last.filter(|(call, outcome)| {
+            let Answer::From { region, .. } = outcome.answer else {
+                return false;
+            };
+            let first = stage.order(call.agent)[0];
+            let is_write = !call.kind.method.is_safe();
+            if world.reads_follow_writes() || (is_write && world.has_write_region()) {
+                !placement.allows(first, region)
+            } else {
+                region != first
+            }
+        });
+        strays.count()
+    }
+}
+
+/// Returns the percentage that `score` has served of the requests which may avoid a lasting fault, if any may.
+fn avoiding(world: &World, fault: Partial, score: &Score) -> Option<f64> {
+    match world.interchangeable {
+        _ if fault.scope != Scope::Region => Some(score.served()),
+        Interchangeable::True => Some(score.served()),
+        Interchangeable::ForRepeatable => Some(score.reads_served),
+        // One failing URL does not make a write region down.
+        Interchangeable::Unset => (fault.urls == 0).then_some(score.reads_served),
+        Interchangeable::False => None,
     }
 }
 
@@ -178,7 +221,10 @@ impl Status {
                 fleet.problems, self.decisions
             ));
         }
-        let fault = lasting_fault(world)?;
+        // Nobody notices the fault of a region that gets no requests.
+        let may_be_idle =
+            world.reads_follow_writes() && (world.moves_writes() || world.primary == Some(1));
+        let fault = lasting_fault(world).filter(|_| !may_be_idle)?;
         // A region that fails its health checks gets no requests, so its breaker has no reason to open.
         let mut problems = fleet.problems.iter();
         let is_avoided = problems.any(|problem| problem.contains("health checks"));

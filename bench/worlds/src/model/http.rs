@@ -15,7 +15,7 @@ use super::{
     callers::Answer,
     process::Watch,
 };
-use crate::world::{Place, SERVICE, calls::Call};
+use crate::world::{Place, SERVICE, calls::Call, failover::ROLE_PATH};
 
 const CALL: &str = "x-call";
 const REGION: &str = "x-region";
@@ -92,16 +92,18 @@ pub(crate) async fn exchange(
 }
 
 /// Serves the requests on one connection to an endpoint, until either side closes the connection.
+/// `observe` is called when a client's request has been sent on it.
 pub(crate) async fn serve(
     backends: Rc<Backends>,
     place: Place,
     stream: impl AsyncRead + AsyncWrite + Unpin,
+    observe: impl Fn(&Call),
 ) -> io::Result<()> {
     let [stopped, crashed] = backends.watch(place);
     tokio::select! {
         biased;
         () = crashed.happened() => Ok(()),
-        served = serve_requests(&backends, place, stream, stopped) => served,
+        served = serve_requests(&backends, place, stream, stopped, observe) => served,
     }
 }
 
@@ -111,6 +113,7 @@ async fn serve_requests(
     place: Place,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     stopped: Watch,
+    observe: impl Fn(&Call),
 ) -> io::Result<()> {
     let mut read = Vec::with_capacity(512);
     loop {
@@ -129,7 +132,9 @@ async fn serve_requests(
             );
             stream.write_all(head.as_bytes()).await?;
         }
-        let reply = match call.and_then(|call| backends.stage.calls.get(call)) {
+        let call = call.and_then(|call| backends.stage.calls.get(call));
+        call.into_iter().for_each(&observe);
+        let reply = match call {
             Some(call) => tokio::select! {
                 biased;
                 reply = backends.ask(call, place) => reply.unwrap_or(Reply::Reset),
@@ -137,7 +142,11 @@ async fn serve_requests(
                 // has closed.
                 closed = read_more(&mut stream, &mut read) => return closed,
             },
-            // A request without a call number is a health check.
+            // A request without a call number is a role check or a health check.
+            None if read.split(|byte| *byte == b' ').nth(1) == Some(ROLE_PATH.as_bytes()) => {
+                let has_role = backends.stage.world.claims_role(region, backends.now());
+                Reply::Status(if has_role { 200 } else { 503 }, 0)
+            }
             None if backends.is_dead(place, backends.now()) => Reply::Status(503, 0),
             None => Reply::Status(200, 0),
         };

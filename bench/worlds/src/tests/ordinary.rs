@@ -107,11 +107,10 @@ fn a_standby_with_its_own_state_lacks_the_writes_of_the_first_region() {
 #[test]
 fn only_writes_that_leave_a_serving_region_are_astray() {
     let astray = |fault: &str| {
-        let mut world = parse(&format!(
+        let world = parse(&format!(
             "{fault} regions=2 requests=site rate=15 deadline=10 warm=8 end=18 agents=2"
         ))
         .unwrap();
-        world.yaml = "failover: {interchangeable: true}".into();
         let stage = Arc::new(Stage::new(world));
         let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
         assert!(score.writes_moved > 20.0, "{fault}: {score:?}");

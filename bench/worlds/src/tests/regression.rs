@@ -55,11 +55,6 @@ fn a_lost_rule_fails_the_comparison_and_is_named() {
             "balance.health-checks",
             "served",
         ),
-        (
-            "flash regions=2 requests=site queue=1 rate=10 peak=60 warm=2 end=5 agents=2",
-            "move.writes-stay",
-            "writes-astray",
-        ),
     ] {
         let (text, result) = compare_with(world, &format!("{world} off={rule}"), &[]);
         assert!(
@@ -74,6 +69,21 @@ fn a_lost_rule_fails_the_comparison_and_is_named() {
         );
         assert!(text.contains(&format!(" {rule} ")), "{text}");
     }
+}
+
+#[test]
+fn writes_that_go_astray_fail_the_comparison() {
+    let world = "flash regions=2 requests=site queue=1 rate=10 peak=60 warm=2 end=5 agents=2";
+    let (text, result) = compare_with(
+        &format!("{world} interchangeable=for_repeatable"),
+        world,
+        &[],
+    );
+    assert!(
+        result.unwrap_err().starts_with("clients fare worse"),
+        "{text}"
+    );
+    assert!(text.contains("writes-astray "), "{text}");
 }
 
 #[test]

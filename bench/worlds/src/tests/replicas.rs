@@ -30,22 +30,22 @@ fn generated_faults_violate_no_invariant_and_are_reproducible() {
 
 #[test]
 fn a_region_that_hung_while_all_replicas_were_lost_gets_its_traffic_back() {
-    simulate("production:4093576360", None);
+    simulate("production:4093576360 interchangeable=true active=0", None);
 }
 
 #[test]
 fn a_region_that_began_to_hang_without_a_store_is_left_after_the_store_returns() {
-    simulate("production:4093576255", None);
+    simulate("production:4093576255 interchangeable=true active=0", None);
 }
 
 #[test]
 fn a_moved_url_that_the_senior_replica_has_missed_reaches_all_replicas() {
-    simulate("production:4093577023", None);
+    simulate("production:4093577023 interchangeable=true active=0", None);
 }
 
 #[test]
 fn a_url_that_a_replica_has_adopted_does_not_move_a_second_time() {
-    simulate("production:8200056", None);
+    simulate("production:8200056 interchangeable=true active=0", None);
 }
 
 #[test]

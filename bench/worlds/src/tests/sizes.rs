@@ -9,8 +9,7 @@ const HUGE: &str = "100x16";
 /// The settings of a large site. The rate gives each endpoint four requests per second.
 const LARGE_SITE: &str = "endpoints=50 paths=3000 names=0.3 rate=200 warm=20 end=40";
 
-/// A slow region that writes may leave too. Otherwise they are hurt in a fleet of any size.
-const SLOW_REGION: &str = "on=region how=slow yaml=failover: {interchangeable: true}";
+const SLOW_REGION: &str = "on=region how=slow";
 
 fn harm(words: &str, size: &str, seeds: u32) -> Harm {
     let world = |seed: u32| World::parse_line(words, seed.into()).unwrap();

@@ -1,4 +1,4 @@
-//! Tests that writes stay in a region that serves them, and leave one that does not.
+//! Tests that reads and writes use only the regions that `failover.interchangeable` allows.
 
 use std::{ops::Range, sync::Arc};
 
@@ -6,7 +6,10 @@ use super::parse;
 use crate::{
     gateways::Side::Rampmeter,
     log::Log,
-    model::{Stage, callers::Run},
+    model::{
+        Stage,
+        callers::{Answer, Run},
+    },
     score::Score,
 };
 
@@ -21,14 +24,13 @@ struct Played {
 
 impl Played {
     fn new(words: &str, interchangeable: &str) -> Self {
-        let mut world = parse(words).unwrap();
-        world.yaml = format!("failover: {{interchangeable: {interchangeable}}}");
+        let world = parse(&format!("{words} interchangeable={interchangeable}")).unwrap();
         let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
         let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
         Self { stage, run, log }
     }
 
-    fn by_default(words: &str) -> Self {
+    fn for_repeatable(words: &str) -> Self {
         Self::new(words, "for_repeatable")
     }
 
@@ -49,7 +51,7 @@ impl Played {
 #[test]
 fn a_slow_region_loses_its_reads_until_it_is_quick_again_in_a_fleet_of_any_size() {
     for agents in [2, 30] {
-        let played = Played::by_default(&format!("{SITE} how=slow agents={agents}"));
+        let played = Played::for_repeatable(&format!("{SITE} how=slow agents={agents}"));
         let (all, slow) = (played.score(), played.during(18.0..33.0));
         assert_eq!((all.served(), all.writes_moved), (100.0, 0.0), "{agents}");
         assert!(slow.moved > 60.0, "{agents}: {slow:?}");
@@ -60,7 +62,7 @@ fn a_slow_region_loses_its_reads_until_it_is_quick_again_in_a_fleet_of_any_size(
 
 #[test]
 fn an_agent_without_a_control_plane_moves_and_returns_the_reads_by_itself() {
-    let played = Played::by_default(&format!("{SITE} how=slow agents=2 plane=0"));
+    let played = Played::for_repeatable(&format!("{SITE} how=slow agents=2 plane=0"));
     let slow = played.during(22.0..33.0);
     assert_eq!(played.score().writes_moved, 0.0);
     assert!(slow.moved > 60.0, "{slow:?}");
@@ -68,19 +70,24 @@ fn an_agent_without_a_control_plane_moves_and_returns_the_reads_by_itself() {
 }
 
 #[test]
-fn a_slow_region_loses_everything_or_nothing_if_the_key_is_set() {
+fn a_slow_region_loses_everything_or_nothing_with_the_other_settings() {
     let world = format!("{SITE} how=slow agents=4");
     let slow = Played::new(&world, "true").during(19.0..33.0);
     assert!(slow.writes_moved > 90.0, "{slow:?}");
-    let played = Played::new(&world, "false");
-    let all = played.score();
-    assert_eq!((all.good, all.moved), (100.0, 0.0));
-    assert!(played.says("because failover.interchangeable is false"));
+    for setting in ["unset", "false"] {
+        let played = Played::new(&world, setting);
+        let all = played.score();
+        assert_eq!((all.good, all.moved), (100.0, 0.0), "{setting}");
+        assert!(played.says("failover.interchangeable"), "{setting}");
+    }
 }
 
 #[test]
 fn a_threshold_for_slow_calls_moves_no_writes_either() {
-    let mut world = parse(&format!("{SITE} how=slow agents=4")).unwrap();
+    let mut world = parse(&format!(
+        "{SITE} how=slow agents=4 interchangeable=for_repeatable"
+    ))
+    .unwrap();
     world.yaml = "breaker: {slow_call_duration: 500ms}".into();
     let stage = Arc::new(Stage::new(world));
     let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
@@ -90,7 +97,7 @@ fn a_threshold_for_slow_calls_moves_no_writes_either() {
 #[test]
 fn reads_return_to_a_service_without_writes() {
     let world = "cold regions=2 requests=reports times=20 cap=0 rate=20 agents=4 lasts=20 end=55";
-    let played = Played::by_default(world);
+    let played = Played::for_repeatable(world);
     let (start, end) = (played.stage.world.warm, played.stage.world.end);
     let slow = played.during(start + 8.0..start + 20.0);
     assert!(slow.moved > 80.0, "{slow:?}");
@@ -98,21 +105,87 @@ fn reads_return_to_a_service_without_writes() {
 }
 
 #[test]
-fn a_region_that_responds_to_nobody_loses_its_writes_within_about_five_seconds() {
-    for (fleet, interchangeable, within) in [
-        ("agents=2", "for_repeatable", 5.0),
-        ("agents=30", "for_repeatable", 5.0),
-        ("agents=2", "false", 5.0),
-        ("agents=2 plane=0", "for_repeatable", 5.5),
+fn a_region_that_responds_to_nobody_loses_what_may_leave_within_about_five_seconds() {
+    for (fleet, within) in [
+        ("agents=2", 5.0),
+        ("agents=30", 5.0),
+        ("agents=2 plane=0", 5.5),
     ] {
-        let played = Played::new(&format!("{SITE} how=hang {fleet}"), interchangeable);
-        let score = played.during(15.0 + within..35.0);
-        assert!(score.writes_moved > 97.0, "{fleet}: {score:?}");
+        for setting in ["true", "for_repeatable", "unset", "false"] {
+            let played = Played::new(&format!("{SITE} how=hang {fleet}"), setting);
+            let score = played.during(15.0 + within..35.0);
+            let case = format!("{fleet} {setting}: {score:?}");
+            if setting == "true" {
+                assert!(score.writes_moved > 97.0, "{case}");
+                continue;
+            }
+            assert_eq!(played.score().writes_moved, 0.0, "{case}");
+            assert!(score.late < 5.0 && score.refused_after < 100.0, "{case}");
+            if setting == "false" {
+                assert_eq!(played.score().moved, 0.0, "{case}");
+            } else {
+                assert!(score.reads_served > 97.0, "{case}");
+            }
+        }
     }
 }
 
 #[test]
-fn writes_leave_a_region_that_responds_after_most_clients_have_given_up() {
+fn reads_return_with_the_writes_within_seconds_if_the_key_is_not_set() {
+    for fault in [
+        "how=errors",
+        "how=hang",
+        "how=errors checks=1",
+        "how=errors plane=0",
+    ] {
+        let played = Played::new(&format!("{SITE} agents=4 {fault} end=50"), "unset");
+        let (down, back) = (played.during(21.0..35.0), played.during(42.0..50.0));
+        assert!(down.reads_served > 97.0, "{fault}: {down:?}");
+        assert_eq!((back.good, back.moved), (100.0, 0.0), "{fault}");
+    }
+}
+
+#[test]
+fn all_pops_write_to_the_primary_and_read_nearby_only_if_the_service_allows_it() {
+    let world = "healthy regions=2 pops=2 active=1 primary=west requests=site warm=2 end=12";
+    for (setting, reads_follow) in [("for_repeatable", false), ("unset", true), ("false", true)] {
+        let Played { stage, run, .. } = Played::new(world, setting);
+        for (call, outcome) in stage.calls.iter().zip(&run.outcomes) {
+            let is_near = call.kind.method.is_safe() && !reads_follow;
+            let region = if is_near {
+                stage.order(call.agent)[0]
+            } else {
+                1
+            };
+            assert_eq!(
+                outcome.answer,
+                Answer::From {
+                    region,
+                    status: 200
+                },
+                "{setting}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_invariant_finds_writes_that_a_fleet_file_lets_leave() {
+    let mut world =
+        parse("dead+replicas regions=2 interchangeable=unset rate=10 warm=2 end=8").unwrap();
+    world.yaml = "failover: {interchangeable: true}".into();
+    let run = Rampmeter
+        .simulate(&Arc::new(Stage::new(world)), None)
+        .unwrap();
+    assert!(
+        run.violations[0].contains("sent a write to west"),
+        "{:?}",
+        run.violations
+    );
+}
+
+#[test]
+fn writes_leave_an_interchangeable_region_that_responds_after_most_clients_have_given_up() {
     // The breaker sees no slow calls if clients give up within a second.
     for fault in [
         "times=40 deadline=1",
@@ -120,7 +193,7 @@ fn writes_leave_a_region_that_responds_after_most_clients_have_given_up() {
         "times=40 deadline=1 plane=0",
     ] {
         let world = format!("cold regions=2 requests=site cap=0 agents=2 lasts=20 end=60 {fault}");
-        let played = Played::by_default(&world);
+        let played = Played::new(&world, "true");
         let score = played.during(23.0..35.0);
         assert!(score.writes_moved > 75.0, "{fault}: {score:?}");
     }
@@ -132,7 +205,7 @@ fn an_overload_moves_no_writes_and_serves_as_many_requests_as_if_it_did() {
     for backend in ["", " queue=2"] {
         let world =
             format!("over regions=2 west=3 requests=site deadline=5 agents=2 end=45{backend}");
-        let kept = Played::by_default(&world).score();
+        let kept = Played::for_repeatable(&world).score();
         let moved = Played::new(&world, "true").score();
         assert_eq!(kept.writes_moved, 0.0, "{backend}");
         assert!(kept.good > moved.good - 3.0, "{kept:?}, {moved:?}");
@@ -142,7 +215,7 @@ fn an_overload_moves_no_writes_and_serves_as_many_requests_as_if_it_did() {
 #[test]
 fn explain_names_the_key_if_writes_wait_beside_a_standby_with_room() {
     let world = "over regions=2 requests=completions deadline=10 agents=2 end=35";
-    let played = Played::by_default(world);
+    let played = Played::for_repeatable(world);
     assert_eq!(played.score().moved, 0.0);
     assert!(played.says("Writes wait or are rejected although another region has room"));
     assert!(played.says("set failover.interchangeable: true"));
@@ -152,6 +225,6 @@ fn explain_names_the_key_if_writes_wait_beside_a_standby_with_room() {
 
 #[test]
 fn the_control_plane_names_the_route_of_a_request_that_breaks_two_connections() {
-    let played = Played::by_default("url status=0 regions=1 agents=2 end=20");
+    let played = Played::for_repeatable("url status=0 regions=1 agents=2 end=20");
     assert!(played.says("one of the GET requests on the route"));
 }

@@ -1,6 +1,6 @@
 //! Generates a scenario in the production layout from a seed: several replicas, at most one fault of the
-//! backend, and one to five faults of the replicas, the agents and the store. A calm period follows, in which
-//! the fleet must recover.
+//! backend, and one to five faults of the replicas, the agents and the store. If the service has a write region,
+//! operators or its database may move that meanwhile. A calm period follows, in which the fleet must recover.
 
 use fastrand::Rng;
 
@@ -8,7 +8,9 @@ use super::{
     World,
     calls::Profile,
     dice::Dice,
+    failover::Interchangeable,
     mishaps::{Interruption, Process, ProcessFault, StoreFault},
+    orders::{Action, Order, Promotion},
     partial::{Partial, Scope, Symptom},
     trouble::{Fault, Trouble},
 };
@@ -16,6 +18,10 @@ use crate::invariants::RETURNS_WITHIN;
 
 /// The text before the seed in the name of such a scenario.
 pub(crate) const PREFIX: &str = "production:";
+
+/// The seconds after the last planned move within which delayed commands and drains have ended, and
+/// traffic has followed.
+const MOVES_SETTLE_WITHIN: f64 = 75.0;
 
 impl World {
     pub(crate) fn draw_production(seed: u64) -> Self {
@@ -52,7 +58,87 @@ impl World {
             .map(|one| world.start_of(one) + one.lasts);
         let calm = ends.filter(|end| end.is_finite()).fold(0.0, f64::max);
         world.end = (calm + RETURNS_WITHIN).ceil();
+        if world.regions > 1 {
+            world.draw_write_region(dice);
+        }
         world
+    }
+
+    fn draw_write_region(&mut self, dice: &mut Dice) {
+        use Interchangeable::{False, ForRepeatable, True, Unset};
+        self.interchangeable = dice.one_of(&[True, ForRepeatable, Unset, Unset, False]);
+        if !self.has_write_region() {
+            return;
+        }
+        self.primary = dice.one_of(&[None, None, Some(0), Some(1)]);
+        self.role_check = dice.chance(0.3);
+        // POPs that differ in their first region have different write regions, unless the file names one.
+        self.active = (self.primary.is_some() || !self.role_check) && dice.chance(0.3);
+        // A move is hardest just before or during a fault.
+        let fault = &self.troubles[dice.0.usize(..self.troubles.len())];
+        let shift = dice.magnitude(0.02..6.0) * dice.one_of(&[-1.0, 1.0]);
+        let mut at = self.start_of(fault) + shift;
+        for _ in 0..dice.one_of(&[0, 1, 2, 2, 3, 4]) {
+            let end = if self.role_check {
+                self.draw_promotion(dice, at)
+            } else {
+                self.draw_order(dice, at)
+            };
+            self.end = self.end.max((end + MOVES_SETTLE_WITHIN).ceil());
+            at = end + dice.magnitude(0.2..10.0);
+        }
+    }
+
+    /// Adds an operator's action at the time `at`, and returns its end.
+    fn draw_order(&mut self, dice: &mut Dice, at: f64) -> f64 {
+        let last = self.orders.iter().rev().find_map(|one| match one.action {
+            Action::Move { to, .. } => Some(to),
+            _ => None,
+        });
+        let away = 1 - last.flatten().or(self.primary).unwrap_or(0);
+        let has_outage = self.troubles.iter().any(|one| {
+            matches!(one.fault, Fault::Partial(it) if it.scope == Scope::Region && it.urls == 0)
+        });
+        let action = match dice.0.usize(..5) {
+            0 | 2 if has_outage => Action::Approve { within: 12.0 },
+            1 => Action::Drain {
+                region: dice.one_of(&[1 - away, 1 - away, away]),
+                lasts: dice.between(2.0..10.0),
+                expires: dice.chance(0.4),
+            },
+            _ => Action::Move {
+                to: dice.one_of(&[None, Some(1 - away), Some(away), Some(away), Some(away)]),
+                force: dice.chance(0.25),
+            },
+        };
+        let via = dice.0.usize(..self.replicas);
+        let order = Order { at, via, action };
+        self.orders.push(order);
+        order.end()
+    }
+
+    /// Adds a failover of the database at the time `at`, or a switchover that an operator announces.
+    /// Returns its end.
+    fn draw_promotion(&mut self, dice: &mut Dice, at: f64) -> f64 {
+        let from = self.promotions.last().map(|last| last.to);
+        let to = 1 - from.or(self.primary).unwrap_or(0);
+        let is_planned = dice.chance(0.4);
+        if is_planned {
+            let action = Action::Move {
+                to: Some(to),
+                force: false,
+            };
+            let via = dice.0.usize(..self.replicas);
+            self.orders.push(Order { at, via, action });
+        }
+        let promotion = Promotion {
+            at: at + 2.0 * f64::from(is_planned),
+            gap: dice.magnitude(0.2..8.0),
+            to,
+            relapse: dice.sometimes(0.4, 1.0..6.0),
+        };
+        self.promotions.push(promotion);
+        promotion.relapses().end
     }
 
     fn draw_backend_fault(&mut self, dice: &mut Dice) {

@@ -6,7 +6,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 
 use super::{
-    AgentKind, World, deployment,
+    AgentKind, REGIONS, World, deployment,
     mishaps::{Process, ProcessFault, StoreFault},
     trouble::{Fault, Trouble},
 };
@@ -28,6 +28,9 @@ impl World {
 Settings (key=value; times are in seconds, rates in requests per second, and switches are 0 or 1):
   fleet     agents, cores (per agent), pops, regions: how many of each; plane=0: no control plane;
             replicas: how many the control plane has; several share a store and run as in production;
+            interchangeable (true, for_repeatable, unset, false): the service's key, which is true
+            unless a scenario sets it; primary (east, west, south): the write region of all POPs;
+            role_check=1: ask the regions which of them has the primary database;
             tell=1: put the regions' capacities in the fleet file;
             yaml: an extra line for the service, such as 'yaml=breaker: {mode: SHADOW}';
             kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls;
@@ -88,6 +91,9 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "kind" => self.kind = word(value)?,
             "pops" => self.pops = within(value, 1..=100)?,
             "regions" => self.regions = within(value, 1..=3)?,
+            "interchangeable" => self.interchangeable = word(value)?,
+            "primary" => self.primary = Some(region(value)?),
+            "role_check" => self.role_check = switch(value)?,
             "plane" => self.plane = switch(value)?,
             "replicas" => self.replicas = within(value, 1..=9)?,
             "nearest_first" => self.nearest_first = switch(value)?,
@@ -169,6 +175,11 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
         let Self { warm, end, .. } = self;
         ensure!(warm < end, "end={end} must be later than warm={warm}");
         ensure!(!self.tell || self.capacity > 0.0, "tell=1 needs a cap");
+        ensure!(
+            self.primary.is_none_or(|at| at < self.regions),
+            "the primary is not among the first {} regions",
+            self.regions
+        );
         let replicas = self.replicas;
         ensure!(
             replicas == 1 || (self.plane && self.kind == AgentKind::Gateway),
@@ -327,6 +338,11 @@ fn switch(value: &str) -> anyhow::Result<bool> {
     Ok(within(value, 0..=1)? == 1)
 }
 
+fn region(value: &str) -> anyhow::Result<usize> {
+    let found = REGIONS.iter().position(|name| *name == value);
+    found.with_context(|| format!("allowed are {}", REGIONS.join(", ")))
+}
+
 fn word<T: ValueEnum>(value: &str) -> anyhow::Result<T> {
     T::from_str(value, true).map_err(|_| {
         let allowed: Vec<_> = T::value_variants().iter().map(name).collect();
@@ -363,6 +379,17 @@ impl fmt::Display for World {
             "fleet     agents={agents} cores={cores} pops={pops} regions={regions} plane={plane} replicas={replicas} tell={tell} {}",
             self.yaml
         )?;
+        if self.regions > 1 {
+            write!(
+                f,
+                "          interchangeable={}",
+                name(&self.interchangeable)
+            )?;
+            if let Some(at) = self.primary {
+                write!(f, " primary={}", REGIONS[at])?;
+            }
+            writeln!(f, " role_check={}", on(self.role_check))?;
+        }
         writeln!(
             f,
             "map       layout={layout} far={far:.3} active={active} control={control:.3} apart={apart:.3} nearest_first={}",
@@ -444,6 +471,12 @@ impl fmt::Display for World {
         }
         for trouble in &self.troubles {
             writeln!(f, "trouble   at {:.1} s {trouble}", self.start_of(trouble))?;
+        }
+        for order in &self.orders {
+            writeln!(f, "operator  {order}")?;
+        }
+        for promotion in &self.promotions {
+            writeln!(f, "database  {promotion}")?;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(300);
 const NAMED: usize = 3;
 
 /// The `WriteRegionService` implementation.
-pub(super) struct WriteRegions(pub(super) Arc<Plane>);
+pub(crate) struct WriteRegions(pub(crate) Arc<Plane>);
 
 #[tonic::async_trait]
 impl WriteRegionService for WriteRegions {

@@ -4,7 +4,11 @@ use std::{cell::RefCell, num::NonZeroUsize, rc::Rc};
 
 use anyhow::{Context, anyhow};
 use breaker_core::{AgentId, PopId};
-use gateway_agent::{fleet::local::Identity, simulation::Agent};
+use gateway_agent::{
+    fleet::local::Identity,
+    simulation::{Agent, Disk},
+};
+use rampmeter_api::v1;
 use tokio::task::{AbortHandle, spawn_local};
 use tracing::{Instrument, Span};
 
@@ -22,6 +26,8 @@ pub(super) struct AgentProcess {
     /// The agent's name, followed by the time at which this process started.
     pub(super) name: String,
     pub(super) agent: Agent,
+    /// The state directory, which only a service with a write region needs.
+    disk: Option<Disk>,
     span: Span,
     /// The task that runs the agent. The process does nothing without it.
     runner: RefCell<Option<AbortHandle>>,
@@ -45,14 +51,17 @@ impl AgentProcess {
 
 impl Fleet {
     /// Starts the agents at random times within one second, so that they report at different times.
+    /// Their state directories begin with `saved`.
     pub(super) fn start_agents(
         &self,
         backends: &Rc<Backends>,
         prefix: &str,
+        saved: &v1::WriteRegions,
     ) -> anyhow::Result<Vec<Option<Rc<AgentProcess>>>> {
         let clock = backends.clock.get();
         let start = |number| {
-            let process = self.start_agent(backends, prefix, number)?;
+            let disk = (backends.stage.world.has_write_region()).then(|| Disk::with(saved.clone()));
+            let process = self.start_agent(backends, prefix, number, disk)?;
             process.run_from(clock, clock.now() + fastrand::f64());
             Ok(Some(process))
         };
@@ -64,6 +73,7 @@ impl Fleet {
         backends: &Rc<Backends>,
         prefix: &str,
         number: usize,
+        disk: Option<Disk>,
     ) -> anyhow::Result<Rc<AgentProcess>> {
         let world = &backends.stage.world;
         let cores = NonZeroUsize::new(world.cores).context("an agent needs a core")?;
@@ -71,13 +81,19 @@ impl Fleet {
             agent: AgentId::new(&format!("{prefix}{number}"))?,
             pop: PopId::new(&format!("pop{}", world.pop_of(number)))?,
         };
-        let network = Rc::new(Uplink::new(number, backends.clone(), self.plane.clone()));
+        let network = Rc::new(Uplink::new(
+            number,
+            backends.clone(),
+            self.plane.clone(),
+            disk.clone(),
+        ));
         let file = self.file.borrow().clone();
         Ok(Rc::new(AgentProcess {
             name: format!("{} of {:.1} s", identity.agent, backends.now()),
             span: tracing::info_span!(AGENT, name = %identity.agent),
             agent: Agent::with_cores(identity, file, network, cores)
                 .map_err(|error| anyhow!(error))?,
+            disk,
             runner: RefCell::default(),
         }))
     }
@@ -100,6 +116,7 @@ impl Fleet {
                 continue;
             }
             self.agents.borrow_mut()[number] = None;
+            let disk = process.disk.clone();
             spawn_local(async move {
                 if how == Interruption::Restart {
                     process.agent.leave();
@@ -108,7 +125,7 @@ impl Fleet {
                 process.halt();
             });
             clock.reach(during.end.min(world.end)).await;
-            let next = self.start_agent(backends, "agent", number)?;
+            let next = self.start_agent(backends, "agent", number, disk)?;
             next.run_from(clock, clock.now());
             self.agents.borrow_mut()[number] = Some(next);
         }

@@ -8,7 +8,7 @@ use futures_util::{
     future::{BoxFuture, LocalBoxFuture},
     stream::BoxStream,
 };
-use gateway_agent::simulation::Network;
+use gateway_agent::simulation::{Disk, Network};
 use rampmeter_api::{AgentMessage, PlaneMessage, v1};
 use tokio::{
     io::DuplexStream,
@@ -19,21 +19,28 @@ use tonic::Status;
 
 use super::{CONNECTION_BYTES, FIRST_PORT, Plane, unix_ms};
 use crate::{
+    invariants::writes::Sent,
     model::{backends::Backends, http},
-    world::mishaps::Process,
+    world::{calls::Call, mishaps::Process},
 };
 
 pub(super) struct Uplink {
     agent: usize,
     backends: Rc<Backends>,
     plane: Plane,
+    disk: Option<Disk>,
     /// Takes the backends' side of the connections, if the agent will be frozen or killed. That side
     /// otherwise runs among the agent's own tasks.
     outside: Option<UnboundedSender<LocalBoxFuture<'static, ()>>>,
 }
 
 impl Uplink {
-    pub(super) fn new(agent: usize, backends: Rc<Backends>, plane: Plane) -> Self {
+    pub(super) fn new(
+        agent: usize,
+        backends: Rc<Backends>,
+        plane: Plane,
+        disk: Option<Disk>,
+    ) -> Self {
         let interruptions = backends.stage.world.interruptions(Process::Agent, agent);
         let outside = (!interruptions.is_empty()).then(|| {
             let (sender, mut tasks) = unbounded_channel();
@@ -48,7 +55,27 @@ impl Uplink {
             agent,
             backends,
             plane,
+            disk,
             outside,
+        }
+    }
+
+    /// Returns a function that tells the invariants about a request which this agent sends to `region`.
+    fn observer(&self, region: usize) -> impl Fn(&Call) + use<> {
+        let (agent, clock) = (self.agent, self.backends.clock.get());
+        let invariants = match &self.plane {
+            Plane::Lone(_) => None,
+            Plane::Cluster(cluster) => Some(cluster.invariants.clone()),
+        };
+        move |call| {
+            if let Some(invariants) = &invariants {
+                invariants.writes.lock().sent.push(Sent {
+                    at: clock.now(),
+                    agent,
+                    region,
+                    is_write: !call.kind.method.is_safe(),
+                });
+            }
         }
     }
 }
@@ -65,7 +92,8 @@ impl Network for Uplink {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
             let (ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
-            let serve = http::serve(self.backends.clone(), place, theirs).map(drop);
+            let observe = self.observer(place.region);
+            let serve = http::serve(self.backends.clone(), place, theirs, observe).map(drop);
             match &self.outside {
                 Some(outside) => drop(outside.send(serve.boxed_local())),
                 None => drop(spawn_local(serve)),
@@ -110,6 +138,10 @@ impl Network for Uplink {
             Plane::Cluster(cluster) => cluster.survey(self.agent, url, request),
         };
         async { survey?.await }.boxed()
+    }
+
+    fn disk(&self) -> Option<Disk> {
+        self.disk.clone()
     }
 
     fn unix_ms(&self) -> u64 {
