@@ -12,6 +12,7 @@ import { checkIncidents } from './incidents.mjs';
 import { checkListings } from './listing.mjs';
 import { checkRegionOutages } from './regions.mjs';
 import { checkRollouts } from './rollouts.mjs';
+import { checkWrites } from './writes.mjs';
 
 const tools = createRequire(join(process.env.HOME_OF_TOOLS, 'x.js'));
 const { chromium } = tools('playwright-core');
@@ -97,6 +98,7 @@ try {
     await picture('well', '#/');
   });
   const session = { page, fleet, picture, at };
+  await test('it says that writes wait, and an operator moves them', () => checkWrites(session));
   await test('it names an unreachable standby', () => checkStandby(session));
   await test('it names a bad endpoint, and an operator drains it', () => checkBadEndpoint(session));
   await test('it names a service that returns only 404', () => checkStatusCodes(session));

@@ -228,7 +228,9 @@ impl Form {
                     Some(service) => format!("Traffic for {service} will leave"),
                     None => "Traffic for all services will leave".to_owned(),
                 };
-                format!("{who} {region}. Other regions take over up to their capacity.")
+                format!(
+                    "{who} {region}, including writes. Other regions take over up to their capacity."
+                )
             }
             Kind::ClearDrain => match self.drained() {
                 Some(service) => format!("{region} will receive traffic for {service} again."),

@@ -40,3 +40,5 @@ mod trials;
 mod tutorial;
 mod upgrade;
 mod vantage;
+mod waiting_writes;
+mod write_region;

@@ -225,6 +225,9 @@ impl Fault<'_> {
             }
             Some(_) => "they fail in every region",
             None if service.backends.len() < 2 => "the service has no other region",
+            None if service.interchangeable.reads_follow_writes() => {
+                "they must stay in the write region while it is up"
+            }
             None if service.breaker.mode != Mode::Enforce => "the breaker is not in ENFORCE mode",
             None => {
                 "that requires most of them to fail in one region, for several agents and clients"

@@ -134,7 +134,7 @@ export const withCommands = (text) => text.split('`').map((part, i) => {
   const href = {
     agents: '#/agents', events: '#/events', outages: '#/outages', regions: '#/regions', plan: '#/by-hand', explain: toBackend(name), service: toService(name),
   }[command];
-  return href ? h('a', { href }, 'details') : h('code', {}, part);
+  return href && name !== 'approve' ? h('a', { href }, 'details') : h('code', {}, part);
 });
 
 /** The team's own dashboards, of which everything they name is known. */

@@ -35,7 +35,8 @@ export function writesPanel(service) {
     h('header', {}, h('h2', {}, 'Writes'), mayChange(service) && moveButton(service)),
     h('p', {}, withCommands(summary)),
     facts([
-      ['Write region', [h('b', {}, regions.join(', ')), ' ', h('span', { class: `badge ${tone}` }, shape(form), text)]],
+      ['Write region', h('b', {}, regions.join(', '))],
+      ['State', h('span', { class: `badge ${tone}` }, shape(form), text)],
       ['Role check', claims && `passes in ${claims.claimingRegions?.join(', ') ?? 'no region'}`],
       ['Moved', term && `${since(createTime, now())} ago by ${MOVERS[cause] ?? `${actor}: ${reason}`}`],
       ['Last switch', decision.switch?.outcome],

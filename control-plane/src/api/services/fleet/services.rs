@@ -52,15 +52,22 @@ pub(super) fn service(
     if let Some(plan) = in_force.as_mut().filter(|_| !diverted.is_empty()) {
         plan.summary = diversions::as_planned(&plan.summary);
     }
+    let writes = write_regions::status(plane, fleet, name);
+    let mut proposed = steering.proposed.as_ref().map(rendered);
+    if let Some((plan, writes)) = proposed.as_mut().zip(writes.as_ref())
+        && !writes.proposed_region.is_empty()
+    {
+        plan.summary = format!("the writes of {name} move to {}", writes.proposed_region);
+    }
     let summary = summary(
         name,
         steering,
-        in_force.as_ref(),
+        [in_force.as_ref(), proposed.as_ref()],
         &diverted,
         plane.clock().now(),
     );
     // The plan's summary describes only the reads if the writes are not served, so they come first.
-    let summary = match write_regions::status(plane, fleet, name) {
+    let summary = match writes {
         Some(writes) => format!("{} {summary}", writes.summary),
         None => summary,
     };
@@ -76,7 +83,7 @@ pub(super) fn service(
         service: Some(render::service(name, configured, &seen.figures)),
         backends,
         plan: in_force,
-        proposed_plan: steering.proposed.as_ref().map(rendered),
+        proposed_plan: proposed,
         drains: drains.map(|(region, of)| drain(region, of)).collect(),
         drill: drills::shown(plane, fleet, &seen).as_ref().map(drill),
         quotas: quotas::status(plane, fleet, name),
@@ -176,7 +183,7 @@ fn drained(region: &RegionName, drain: &Drain, now: Timestamp) -> String {
 fn summary(
     name: &ServiceName,
     steering: &Steering,
-    in_force: Option<&v1::Plan>,
+    [in_force, proposed]: [Option<&v1::Plan>; 2],
     diverted: &str,
     now: Timestamp,
 ) -> String {
@@ -188,8 +195,8 @@ fn summary(
     for (region, drain) in &steering.drains {
         text.push_str(&drained(region, drain, now));
     }
-    if let Some(proposed) = &steering.proposed {
-        let plan = in_words(name.as_str(), proposed);
+    if let Some(proposed) = proposed {
+        let plan = &proposed.summary;
         text.push_str(&format!(" A plan is waiting for approval: {plan}."));
     }
     if let Some(drill) = steering.running_drill() {

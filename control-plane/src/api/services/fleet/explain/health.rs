@@ -52,7 +52,9 @@ pub(super) fn health(
     for (endpoint, error) in health_checks::partly_failing(figures) {
         text.push_str(&format!(" For {endpoint}, {error}."));
     }
-    if hopeless {
+    // What happens to the requests of a write region is described with its writes.
+    let service = fleet.file.services.get(name.service());
+    if hopeless && service.is_none_or(|service| !service.has_write_region()) {
         text.push_str(" Requests go to other regions if possible, and otherwise to any endpoint.");
     }
     ProbeSummary {
