@@ -472,7 +472,8 @@ async fn a_second_provider_gets_its_own_key_and_never_that_of_the_first() {
     let [one, two] =
         [Echo::start("one").await, Echo::start("two").await].map(|pod| endpoints(&[pod]));
     let service = format!(
-        "routes: [{{path_prefix: /}}], backends: {{r: {{{one}, request_headers: {{set: {{x-key: one, x-status: '429'}}, remove: [x-own]}}}},
+        "routes: [{{path_prefix: /}}], failover: {{interchangeable: true}},
+         backends: {{r: {{{one}, request_headers: {{set: {{x-key: one, x-status: '429'}}, remove: [x-own]}}}},
          second: {{{two}, request_headers: {{set: {{authorization: {{file: DIR/key}}}}}}}}}}"
     );
     let gateway = Gateway::with_files(&[("s", &service)], &[("key", "two")])
