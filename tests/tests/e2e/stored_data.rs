@@ -35,15 +35,17 @@ const STORED: [&str; 12] = [
     "/capacityPerSecond",
 ];
 
-/// The fields of a backend that a control plane restores from any release's state folder.
-const RESTORED: [&str; 6] = [
+/// The fields of a backend that a control plane restores from an agent's backup.
+const RESTORED: [&str; 5] = [
     "/name",
-    "/state",
     "/mode",
     "/override/reason",
     "/drain/region",
     "/drain/reason",
 ];
+
+/// The releases whose agents kept no backup.
+const BEFORE_BACKUPS: [&str; 3] = ["f72f49e", "e8bd73a", "9f42855"];
 
 /// A copy of one release's data, and the backends that its fleet file names.
 struct Release {
@@ -208,7 +210,10 @@ async fn a_control_plane_shows_everything_in_the_store_of_any_release() {
 
         let changes = release.changed_backends(&replica, &STORED).await;
         assert!(changes.is_empty(), "{name}: {changes:#?}");
-        let listed = Rampctl::of(&replica).json(&["events"]).await.expect(name);
+        let listed = soon("the replica lists its events", async || {
+            Rampctl::of(&replica).json(&["events"]).await.ok()
+        })
+        .await;
         let events = listed["events"].as_array().expect("a list");
         for then in release.shown("events") {
             let now = events.iter().find(|event| event["id"] == then["id"]);
@@ -248,14 +253,19 @@ async fn an_agent_without_a_control_plane_obeys_the_state_folder_of_any_release(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_store_is_restored_from_the_state_folder_of_any_release() {
+async fn an_empty_store_is_restored_from_the_backup_of_any_release() {
     for_each_release(async |release| {
+        if BEFORE_BACKUPS.contains(&release.name.as_str()) {
+            return;
+        }
         let mut start = release.command("control-plane");
         start
             .arg("--config")
             .arg(release.dir.path().join("fleet.yaml"));
-        let replica = ControlPlane::start_as(start).await.expect("it starts");
+        let mut replica = ControlPlane::start_as(start).await.expect("it starts");
         let _agent = release.agent(&replica.url()).await;
+        let restored = replica.process.line("restored from the backup of agent");
+        restored.await.expect(&release.name);
         let what = format!("{}: the decisions are restored", release.name);
         soon(&what, async || {
             settled(
