@@ -31,7 +31,9 @@ pub(super) fn first(
         service.moves_only_by_approval() || service.interchangeable == Interchangeable::Never;
     for order in orders.iter().filter(|_| service.primary.is_none()) {
         let names = Vec::from_iter(order.iter().map(RegionName::as_str));
-        if let Some(at) = steering.failed_over_to(&names, is_whole, now) {
+        let failed_over = steering.failed_over_to(&names, is_whole, now);
+        let at = failed_over.unwrap_or_else(|| steering.undrained(&names, now)[0]);
+        if at > 0 {
             set(&mut placement, names[0], names[at]);
         }
     }

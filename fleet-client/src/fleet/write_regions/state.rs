@@ -140,10 +140,11 @@ impl WriteState {
             return Some(placement.region_of(first));
         }
         let is_whole = self.needs_approval || self.interchangeable == Some(Interchangeable::Never);
-        let failed_over = inputs
-            .steering
-            .and_then(|steering| steering.failed_over_to(inputs.order, is_whole, now));
-        declared.or(Some(inputs.order[failed_over.unwrap_or(0)]))
+        let at = inputs.steering.map_or(0, |steering| {
+            let failed_over = steering.failed_over_to(inputs.order, is_whole, now);
+            failed_over.unwrap_or_else(|| steering.undrained(inputs.order, now)[0])
+        });
+        declared.or(Some(inputs.order[at]))
     }
 
     /// Returns whether the role check keeps writes from `region`. A former primary may claim the role
