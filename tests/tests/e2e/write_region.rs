@@ -193,7 +193,7 @@ async fn a_switch_waits_for_the_last_write_of_a_replaced_agent() {
     };
     let mut old = start.clone().launch().await.expect("an agent");
     eventually("it has saved its configuration", SOON, || async {
-        settled(old.is_ready().await && start.state_dir.join("write-regions").exists())
+        settled(start.state_dir.join("config").exists())
     })
     .await;
     let mut client = TcpStream::connect(old.address).await.expect("connected");
