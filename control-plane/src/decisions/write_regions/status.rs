@@ -49,6 +49,7 @@ pub(crate) fn status(
     let here = list(regions.clone());
     let running = decision.and_then(|one| Some((one, one.running_switch()?)));
     let unconfirmed = decision.and_then(|one| confirmations::unconfirmed(ctx, one));
+    let approval = || format!("`rampctl plan approve {name} --reason \"...\"`");
     let (state, summary) = if let Some((decision, switch)) = running {
         let target = switch.target.as_ref().unwrap_or(placed);
         let to = list(placement::regions(target, &orders));
@@ -67,7 +68,7 @@ pub(crate) fn status(
     } else if !unclaimed.is_empty() {
         let next = match proposed.as_str() {
             "" => "They follow as soon as exactly one region passes it.".to_owned(),
-            to => format!("To move them to {to}, run `rampctl plan approve {name}`."),
+            to => format!("To move them to {to}, run {}.", approval()),
         };
         let text =
             format!("The writes of {name} get 503, because {unclaimed} fails the role check.");
@@ -84,7 +85,7 @@ pub(crate) fn status(
                 "They follow the database when another region passes the role check.".to_owned()
             }
             "" => "No other region can take them now.".to_owned(),
-            to => format!("Once {to} can accept writes, run `rampctl plan approve {name}`."),
+            to => format!("Once {to} can accept writes, run {}.", approval()),
         };
         let text = format!("The writes of {name} are waiting and get 503, because {down} is down.");
         (WriteState::Down, format!("{text} {next}"))
