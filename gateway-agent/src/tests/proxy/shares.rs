@@ -55,7 +55,7 @@ async fn connections_leave_in_the_last_two_thirds_of_the_time_unless_the_drain_e
     shared.departure.configure(Duration::from_secs(30));
     shared.departure.set_drained(true);
     let all: Vec<_> = (0..200)
-        .map(|_| tokio::spawn(due(shared.clone())))
+        .map(|_| tokio::spawn(due(shared.clone(), false)))
         .collect();
     let after = async |seconds| {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
