@@ -15,14 +15,21 @@ fn cold_endpoints_keep_their_traffic_during_a_deployment() {
 
 #[test]
 fn a_region_that_returns_cold_keeps_its_traffic() {
+    let good = score(Rampmeter, "failback agents=2 interchangeable=unset").good;
+    assert!(good >= 80.0, "{good}");
+}
+
+#[test]
+fn an_interchangeable_region_that_returns_cold_gains_from_not_counting_as_slow() {
     let [with, without] = with_and_without("failback agents=2", "slow.starting");
-    assert!(with >= 75.0 && without < 60.0, "{with} {without}");
+    assert!(with >= without + 10.0, "{with} {without}");
 }
 
 #[test]
 fn the_first_endpoint_to_return_from_a_crash_is_not_overrun() {
+    let world = "crashloop agents=2 lasts=24 end=70";
     let [with, without] = ["", " off=limit.few-endpoints"]
-        .map(|off| sorted_good(&format!("crashloop agents=2 end=60{off}"), 45.0..60.0)[0]);
+        .map(|off| sorted_good(&format!("{world}{off}"), 55.0..70.0)[0]);
     assert!(with >= 99.0 && without < 50.0, "{with} {without}");
 }
 

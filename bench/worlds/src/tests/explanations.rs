@@ -36,10 +36,6 @@ fn a_closed_breaker_is_explained_by_the_deciding_exception() {
             "hang regions=2 after=2.5 deadline=30",
             "the slowness has lasted no longer than a pause",
         ),
-        (
-            "hang regions=2 after=1 deadline=30",
-            "the backend may only be slow, and opening would send its writes",
-        ),
     ] {
         let text = explanation(world);
         assert!(

@@ -88,7 +88,7 @@ fn the_death_of_one_endpoint_opens_nothing_while_its_siblings_serve() {
 #[test]
 fn a_standby_that_nobody_approves_does_not_prolong_an_outage() {
     let score = super::score_with(
-        "dead regions=2 warm=5 lasts=5 end=25",
+        "dead regions=2 warm=5 lasts=5 end=25 interchangeable=unset",
         "failover: {mode: manual}",
     );
     assert!(score.good > 65.0 && score.moved == 0.0, "{score:?}");

@@ -73,7 +73,7 @@ fn a_lost_rule_fails_the_comparison_and_is_named() {
 
 #[test]
 fn writes_that_go_astray_fail_the_comparison() {
-    let world = "flash regions=2 requests=site queue=1 rate=10 peak=60 warm=2 end=5 agents=2";
+    let world = "flash regions=2 requests=site queue=1 rate=20 peak=120 warm=2 end=5 agents=2";
     let (text, result) = compare_with(
         &format!("{world} interchangeable=for_repeatable"),
         world,

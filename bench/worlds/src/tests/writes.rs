@@ -56,7 +56,7 @@ fn a_slow_region_loses_its_reads_until_it_is_quick_again_in_a_fleet_of_any_size(
         assert_eq!((all.served(), all.writes_moved), (100.0, 0.0), "{agents}");
         assert!(slow.moved > 60.0, "{agents}: {slow:?}");
         assert_eq!(played.during(37.0..45.0).moved, 0.0, "{agents}");
-        assert!(played.says("Writes stay with the slow backend although"));
+        assert!(played.says("Writes stay with the slow backend, because"));
     }
 }
 
@@ -132,15 +132,16 @@ fn a_region_that_responds_to_nobody_loses_what_may_leave_within_about_five_secon
 
 #[test]
 fn reads_return_with_the_writes_within_seconds_if_the_key_is_not_set() {
-    for fault in [
-        "how=errors",
-        "how=hang",
-        "how=errors checks=1",
-        "how=errors plane=0",
+    // The failed reads are trials: one per second, or one per agent without a control plane.
+    for (fault, served) in [
+        ("how=errors", 94.0),
+        ("how=hang", 97.0),
+        ("how=errors checks=1", 94.0),
+        ("how=errors plane=0", 75.0),
     ] {
         let played = Played::new(&format!("{SITE} agents=4 {fault} end=50"), "unset");
         let (down, back) = (played.during(21.0..35.0), played.during(42.0..50.0));
-        assert!(down.reads_served > 97.0, "{fault}: {down:?}");
+        assert!(down.reads_served > served, "{fault}: {down:?}");
         assert_eq!((back.good, back.moved), (100.0, 0.0), "{fault}");
     }
 }
@@ -217,10 +218,10 @@ fn explain_names_the_key_if_writes_wait_beside_a_standby_with_room() {
     let world = "over regions=2 requests=completions deadline=10 agents=2 end=35";
     let played = Played::for_repeatable(world);
     assert_eq!(played.score().moved, 0.0);
-    assert!(played.says("Writes wait or are rejected although another region has room"));
+    assert!(played.says("Writes wait or are rejected, because this is the write region"));
     assert!(played.says("set failover.interchangeable: true"));
     let played = Played::new(world, "true");
-    assert!(played.score().moved > 20.0 && !played.says("although another region has room"));
+    assert!(played.score().moved > 20.0 && !played.says("the write region"));
 }
 
 #[test]

@@ -107,7 +107,8 @@ fn requests_refused_by_a_region_go_where_there_is_headroom_and_no_further() {
 
 #[test]
 fn requests_refused_by_a_throttle_share_the_headroom_too() {
-    let mut rig = planned([(1.0, 0.0), (0.0, 0.2), (0.0, 0.0)]);
+    let mut rig = super::moves::informed("interchangeable: for_repeatable");
+    rig.steer(plan([(1.0, 0.0), (0.0, 0.2), (0.0, 0.0)]));
     rig.decide_for(
         "a",
         v1::Decision {
