@@ -23,6 +23,21 @@ pub(crate) fn of(
     name: &BackendName,
     breaker: &Breaker,
 ) -> Alternatives {
+    let found = for_movable_requests(ctx, fleet, name, breaker);
+    let service = fleet.file.services.get(name.service());
+    match service.filter(|_| write_regions::is_write_region(ctx, fleet, name)) {
+        Some(service) => found.of_write_region(service.interchangeable_unasked()),
+        None => found,
+    }
+}
+
+/// Like [`of`], but for the requests that may leave a write region.
+pub(crate) fn for_movable_requests(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    name: &BackendName,
+    breaker: &Breaker,
+) -> Alternatives {
     let service = fleet.file.services.get_key_value(name.service());
     let Some((service_name, service)) = service.filter(|(_, service)| service.backends.len() > 1)
     else {
@@ -57,9 +72,6 @@ pub(crate) fn of(
         // Such a plan has no headroom, so agents cannot move the requests that a throttle rejects.
         found.overflow = 0.0;
         found.elsewhere.room = 0.0;
-    }
-    if write_regions::is_write_region(ctx, fleet, name) {
-        found = found.of_write_region(service.interchangeable_unasked());
     }
     let backends = service.backends.values();
     found.elsewhere.sends_callers = backends

@@ -43,7 +43,7 @@ pub(crate) use self::{
     moves::{
         Change, Request, after_drain, after_undrain, begin, proposal, to_region, until_settled,
     },
-    status::{for_plan, status},
+    status::{for_plan, share_of_reads, status},
 };
 use super::DecisionContext;
 use crate::{

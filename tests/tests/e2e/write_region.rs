@@ -244,3 +244,35 @@ async fn an_approval_moves_the_writes_and_the_old_region_gets_none_when_it_retur
     records.retain(|one| one.at >= before && !one.is_served());
     assert!(records.is_empty(), "{records:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_shadow_report_saves_the_reads_of_a_failed_write_region_but_not_its_writes() {
+    let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
+    let (east, west) = (local("east").await, local("west").await);
+    east.behave(Behaviour::status(500));
+    let backends = [("east", east.address()), ("west", west.address())];
+    let file = FleetFile::new(1, &["east", "west"])
+        .with_write_regions()
+        .service("read", &backends)
+        .service("write", &backends)
+        .breaker("mode", "SHADOW");
+    let fleet = Fleet::start(&file, 2).await.expect("a fleet");
+    let writes = Load {
+        method: http::Method::POST,
+        ..fleet.load("write", 40.0)
+    };
+    let _loads = [fleet.load("read", 40.0).start(), writes.start()];
+    let rampctl = Rampctl::of(&fleet.control_planes[0]);
+    let saved_writes = eventually("the report saves 200 reads", SOON, || async {
+        let report = rampctl.run(&["shadow", "-o", "json"]).await.ok()?;
+        let report: serde_json::Value = serde_json::from_str(&report).ok()?;
+        let saved = |name| {
+            let mut services = report["services"].as_array()?.iter();
+            let service = services.find(|one| one["service"] == name)?;
+            Some(service["saved"].as_f64().unwrap_or_default())
+        };
+        saved("write").filter(|_| saved("read") > Some(200.0))
+    })
+    .await;
+    assert!(saved_writes < 1.0, "{saved_writes}");
+}

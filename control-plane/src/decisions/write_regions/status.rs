@@ -11,7 +11,10 @@ use fleet_config::model::Service;
 use rampmeter_api::v1::{self, WriteState};
 
 use super::{confirmations, drive, moves, placement, switch::Stage};
-use crate::{decisions::DecisionContext, state::config::ActiveConfig};
+use crate::{
+    aggregation::snapshots::BackendSnapshot, decisions::DecisionContext,
+    state::config::ActiveConfig,
+};
 
 /// Returns where a service's writes go, or `None` if it has no write region.
 pub(crate) fn status(
@@ -157,11 +160,16 @@ fn writes_per_second(
     let backends = regions.iter().filter_map(|one| service.backends.get(*one));
     let rates = backends.filter_map(|backend| {
         let seen = ctx.snapshots().get(&backend.name)?;
-        let agents = seen.figures.candidates.iter();
-        let all: f64 = agents.clone().map(|agent| agent.demand).sum();
-        let reads: f64 = agents.map(|agent| agent.idempotent).sum();
         let demand = seen.figures.demand_milli as f64 / 1e3;
-        (all > 0.0).then(|| demand * (1.0 - reads / all).max(0.0))
+        Some(demand * (1.0 - share_of_reads(&seen)?))
     });
     rates.sum()
+}
+
+/// Returns the share of a backend's demand that is reads, unless it has no demand.
+pub(crate) fn share_of_reads(seen: &BackendSnapshot) -> Option<f64> {
+    let agents = seen.figures.candidates.iter();
+    let all: f64 = agents.clone().map(|agent| agent.demand).sum();
+    let reads: f64 = agents.map(|agent| agent.idempotent).sum();
+    (all > 0.0).then(|| (reads / all).min(1.0))
 }

@@ -19,7 +19,12 @@ mod words;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Mode, Timestamp, Window, breaker::StateName, ids::ServiceName};
+use breaker_core::{
+    BackendName, Mode, Timestamp, Window,
+    breaker::StateName,
+    ids::ServiceName,
+    moves::{Interchangeable, Usable},
+};
 use fleet_config::model::{Backend, Service};
 use rampmeter_api::{convert::backend::since, v1};
 
@@ -152,6 +157,14 @@ fn sample(
     if mean_demand > 0.0 {
         let others = alternatives::of(ctx, fleet, &backend.name, breaker);
         sample.room = others.absorbed.max(others.overflow);
+        let reads_leave = |setting: Interchangeable| {
+            setting.usable_regions(true, breaker.fleet.state() != StateName::Closed) == Usable::All
+        };
+        if others.write_region.is_some_and(reads_leave) {
+            let others = alternatives::for_movable_requests(ctx, fleet, &backend.name, breaker);
+            let reads = write_regions::share_of_reads(seen).unwrap_or_default();
+            sample.room = sample.room.max(others.absorbed.min(reads));
+        }
     }
     sample
 }
