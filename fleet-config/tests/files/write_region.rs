@@ -44,7 +44,7 @@ fn a_role_check_has_its_own_defaults_and_is_inherited_key_by_key() {
     let check = of("", "role_check: {}").unwrap();
     let path = "/primary".to_owned();
     assert_eq!(check.probe, Probe::Http { path });
-    assert_eq!(check.expected_status, [200..=299]);
+    assert_eq!(check.expected_status, Vec::from_iter(Some(200..=299)));
     assert_eq!(check.interval, Duration::from_millis(500));
     assert_eq!(check.timeout, Duration::from_secs(1));
     assert_eq!((check.fall, check.port), (3, None));
