@@ -41,7 +41,8 @@ use tokio::sync::{Notify, watch};
 pub(crate) use self::{
     drive::run,
     moves::{
-        Change, Request, after_drain, after_undrain, begin, proposal, to_region, until_settled,
+        Change, Request, after_drain, after_undrain, begin, catch_up, proposal, to_region,
+        until_settled,
     },
     status::{for_plan, share_of_reads, status},
 };

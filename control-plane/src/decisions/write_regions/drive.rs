@@ -17,7 +17,7 @@ use super::{
     confirmations::unconfirmed,
     moves, placement,
     publish::{publish, publish_with},
-    service_of, status,
+    roles, service_of, status,
     switch::{self, Progress, Stage},
     with_write_region,
 };
@@ -164,7 +164,8 @@ fn follow_role(
     record: &v1::WriteRegion,
     claims: Option<&v1::RoleClaims>,
 ) -> Option<v1::WriteRegion> {
-    let claims = claims?;
+    let claims =
+        claims.filter(|all| roles::agree(all, &ctx.write_regions().state.lock().own.claims))?;
     let (name, service) = service_of(fleet, record)?;
     let orders = fleet.orders(name);
     let to = moves::following_role(service, record.placement.as_ref()?, &orders, claims)?;

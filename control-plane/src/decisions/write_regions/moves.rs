@@ -15,7 +15,7 @@ use rampmeter_api::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{drive, placement, publish::publish, status, switch};
+use super::{drive, placement, publish::publish, status, switch, with_write_region};
 use crate::{
     decisions::{DecisionContext, health_checks},
     state::{commands, config::ActiveConfig, events::Caller, isolation::is_isolated, journal},
@@ -63,6 +63,16 @@ pub(crate) fn to_region(
     Change {
         service: name.clone(),
         to: placement::at(region.or(service.primary.as_ref())),
+    }
+}
+
+/// Reads the moves that other replicas have just made, on which a drain's own move depends.
+pub(crate) async fn catch_up(ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
+    if with_write_region(fleet).next().is_some() && !is_isolated(ctx) {
+        let _deciding = ctx.write_regions().deciding.lock().await;
+        if journal::catch_up(ctx).await {
+            publish(ctx, fleet).await;
+        }
     }
 }
 

@@ -49,27 +49,51 @@ pub(super) fn majority<'a>(
     all
 }
 
+/// Returns whether a replica's `own` agents alone find the same sole claimant as `all`. Only then may
+/// it move the writes, because a store that has lost data returns old results of the other replicas.
+pub(super) fn agree(all: &RoleClaims, own: &[RoleClaims]) -> bool {
+    let own = Vec::from_iter(own.iter().filter(|one| one.service == all.service));
+    let named = own.iter().flat_map(|one| &one.claiming_regions);
+    let regions = BTreeSet::from_iter(named.map(String::as_str)).into_iter();
+    let seen = majority(&all.service, regions, &own, |region| !all.has(region));
+    all.only_claimant().is_some() && seen.only_claimant() == all.only_claimant()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const REGIONS: [&str; 2] = ["east", "west"];
+
     /// Each result has a letter for east, the write region, and one for west: the region says yes,
     /// says no, or is silent.
-    fn claimants(results: &[&str]) -> String {
-        let regions = ["east", "west"];
+    fn claims(results: &[&str]) -> Vec<RoleClaims> {
         let with = |result: &str, letter| {
-            let said = regions.iter().zip(result.chars());
+            let said = REGIONS.iter().zip(result.chars());
             let said = said.filter(|(_, one)| *one == letter);
             said.map(|(region, _)| (*region).to_owned()).collect()
         };
-        let results = Vec::from_iter(results.iter().map(|result| RoleClaims {
+        Vec::from_iter(results.iter().map(|result| RoleClaims {
             service: "shop".to_owned(),
             claiming_regions: with(result, 'y'),
             denying_regions: with(result, 'n'),
-        }));
+        }))
+    }
+
+    fn claimants(results: &[&str]) -> String {
+        let results = claims(results);
         let results = Vec::from_iter(&results);
-        let all = majority("shop", regions.into_iter(), &results, |one| one == "east");
+        let all = majority("shop", REGIONS.into_iter(), &results, |one| one == "east");
         all.claiming_regions.join(" ")
+    }
+
+    #[test]
+    fn other_replicas_alone_cannot_move_the_role() {
+        let moves = |own| agree(&claims(&["ny"])[0], &claims(own));
+        assert!(moves(&["ny", "-y", "yn"]));
+        for own in [&[][..], &["yn"], &["yy"], &["--"], &["ny", "yn"]] {
+            assert!(!moves(own), "{own:?}");
+        }
     }
 
     #[test]

@@ -98,6 +98,7 @@ pub(in crate::api) async fn set(
     let names: Vec<_> = names.collect();
     let subject = format!("{region} of {}", names.join(", "));
     fields::audit("DrainRegion", &subject, &caller);
+    write_regions::catch_up(plane, &fleet).await;
     let mut changes = Vec::new();
     for name in services {
         match write_regions::after_drain(plane, &fleet, name, &region) {
@@ -141,6 +142,7 @@ pub(super) async fn clear(
         let message = format!("{region} is not drained{of}");
         return Err(grpc_errors::precondition("NO_DRAIN", message));
     }
+    write_regions::catch_up(plane, &fleet).await;
     let (mut services, mut changes) = (Vec::new(), Vec::new());
     for known in drained {
         let known = put(plane, &fleet, known, &region, None, &caller).await?;
