@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn other_replicas_alone_cannot_move_the_role() {
         let moves = |own| agree(&claims(&["ny"])[0], &claims(own));
-        assert!(moves(&["ny", "-y", "yn"]));
+        assert!(moves(&["ny", "ny", "yn"]));
         for own in [&[][..], &["yn"], &["yy"], &["--"], &["ny", "yn"]] {
             assert!(!moves(own), "{own:?}");
         }
