@@ -97,11 +97,11 @@ pub(super) fn share(
 /// The agents that may be sending writes.
 #[derive(Default)]
 struct KnownAgents {
-    /// Those that are connected to this replica, or that it has lost before the roster knew.
+    /// This replica's connected agents, and its lost agents that the roster may not list yet.
     own: Vec<String>,
-    /// Those that each other replica lists.
+    /// The agents that are connected to each other replica.
     of_others: BTreeMap<String, Vec<String>>,
-    /// Those that have left without a goodbye, and have not been replaced.
+    /// The agents that disconnected without a clean shutdown, and have not been replaced.
     missing: BTreeSet<String>,
 }
 

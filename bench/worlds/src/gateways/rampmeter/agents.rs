@@ -51,7 +51,7 @@ impl AgentProcess {
 
 impl Fleet {
     /// Starts the agents at random times within one second, so that they report at different times.
-    /// Their state directories begin with `saved`.
+    /// Each agent starts with the write regions in `saved`.
     pub(super) fn start_agents(
         &self,
         backends: &Rc<Backends>,
