@@ -178,7 +178,8 @@ impl Invariants {
     }
 }
 
-/// Returns the percentage that `score` has served of the requests which may avoid a lasting fault, if any may.
+/// Returns the percentage served among the requests that are allowed to avoid a lasting fault, or `None` if
+/// no request is.
 fn avoiding(world: &World, fault: Partial, score: &Score) -> Option<f64> {
     match world.interchangeable {
         _ if fault.scope != Scope::Region => Some(score.served()),

@@ -1,6 +1,6 @@
 //! Generates a scenario in the production layout from a seed: several replicas, at most one fault of the
 //! backend, and one to five faults of the replicas, the agents and the store. If the service has a write region,
-//! operators or its database may move that meanwhile. A calm period follows, in which the fleet must recover.
+//! operators or its database may move its writes. A calm period follows, in which the fleet must recover.
 
 use fastrand::Rng;
 
