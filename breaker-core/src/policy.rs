@@ -166,6 +166,11 @@ impl BreakerPolicy {
         self.ramp_duration == self.when_alone.ramp_duration
     }
 
+    /// Returns whether another region can take over, at once or when an operator agrees.
+    pub(crate) const fn has_successor(&self) -> bool {
+        !self.is_alone || self.has_waiting_standby
+    }
+
     /// Returns whether the backend is tested sooner than usual, because no other region can serve
     /// or because it may only have stalled. Only a stall caps the open period below
     /// [`open_duration`](Self::open_duration), since a fleet file cannot.

@@ -121,7 +121,7 @@ pub(crate) fn judge_with(
 /// older outcomes also count if both of these hold:
 ///
 /// - A recent request failed or was slow.
-/// - Another region can serve.
+/// - Another region can take over.
 fn oldest_evidence(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -129,7 +129,7 @@ fn oldest_evidence(
     now: Timestamp,
 ) -> Timestamp {
     let within = since.max(now - policy.window);
-    if since >= within || policy.is_alone || !view.has_fault_since(within) {
+    if since >= within || !policy.has_successor() || !view.has_fault_since(within) {
         return within;
     }
     let oldest = since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now));

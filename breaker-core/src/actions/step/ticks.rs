@@ -265,8 +265,7 @@ pub(crate) fn is_maintenance(
         && recent.failures == 0
         && !steadily_serves;
     let served = recent.requests > 0 && recent.overloads + recent.failures == 0;
-    policy.is_alone
-        && !policy.has_waiting_standby
+    !policy.has_successor()
         && retry_after.is_some()
         && (seen.rule == TripReason::OverloadRate || !verdict.fleet)
         && (refuses || served)

@@ -98,7 +98,7 @@ impl Streak {
 }
 
 /// Returns a verdict to open the breaker, if a streak after `since` justifies it. Another region must be
-/// able to serve, because a mistake would otherwise reject clients.
+/// able to take over, because opening would otherwise gain nothing.
 pub(crate) fn judge_run(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -106,7 +106,7 @@ pub(crate) fn judge_run(
     since: Timestamp,
     now: Timestamp,
 ) -> Option<Verdict> {
-    if policy.is_alone
+    if !policy.has_successor()
         || prior.demand <= 0.0
         || !view.has_fault_since(since.max(now - policy.window))
     {
