@@ -52,7 +52,8 @@ pub(crate) fn deliver(
     {
         let status = parts.status;
         let fields = &parts.headers;
-        if matches!(verdict.class, OutcomeClass::Failure(_)) && call.runs_out() {
+        let has_failed = matches!(verdict.class, OutcomeClass::Failure(_));
+        if has_failed && call.runs_out() {
             exchange.met_deadline(waited);
         }
         let worth_it = |retry| match &*call.trip.destination.retry_statuses {
@@ -62,12 +63,17 @@ pub(crate) fn deliver(
             }
             _ => retry::is_worth_it(retry, grpc, status, fields),
         };
+        // A trial was sent here only to test the region, which must not cost its client.
+        let was_trial = has_failed
+            && call.trip.has_standby()
+            && exchange.permit().is_some_and(|permit| permit.is_trial());
         let hopeful = || {
             let is_listed = |retry| call.may_retry_answer && retry::has_listed_code(retry, fields);
             let may_repeat = call.may_repeat || call.retry.is_some_and(is_listed);
             let refused = classify::refusal(grpc, status, fields).is_some()
                 || retry::is_unavailable(grpc, status, fields);
-            may_repeat && (call.retry.is_some_and(worth_it) || (refused && call.may_move))
+            may_repeat
+                && (call.retry.is_some_and(worth_it) || ((refused || was_trial) && call.may_move))
         };
         match spare.filter(|spare| spare.body().is_whole() && hopeful()) {
             Some(spare) => {

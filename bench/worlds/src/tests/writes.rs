@@ -132,18 +132,25 @@ fn a_region_that_responds_to_nobody_loses_what_may_leave_within_about_five_secon
 
 #[test]
 fn reads_return_with_the_writes_within_seconds_if_the_key_is_not_set() {
-    // The failed reads are trials: one per second, or one per agent without a control plane.
-    for (fault, served) in [
-        ("how=errors", 94.0),
-        ("how=hang", 97.0),
-        ("how=errors checks=1", 94.0),
-        ("how=errors plane=0", 75.0),
+    for fault in [
+        "how=errors",
+        "how=hang",
+        "how=errors checks=1",
+        "how=errors plane=0",
     ] {
         let played = Played::new(&format!("{SITE} agents=4 {fault} end=50"), "unset");
         let (down, back) = (played.during(21.0..35.0), played.during(42.0..50.0));
-        assert!(down.reads_served > served, "{fault}: {down:?}");
+        assert!(down.reads_served > 97.0, "{fault}: {down:?}");
         assert_eq!((back.good, back.moved), (100.0, 0.0), "{fault}");
     }
+}
+
+#[test]
+fn a_quiet_write_region_that_only_fails_loses_its_reads() {
+    let quiet = "how=errors agents=2 rate=0.4 warm=20 lasts=200 end=200";
+    let down = Played::new(&format!("{SITE} {quiet}"), "unset").during(60.0..200.0);
+    assert!(down.reads_served > 90.0, "{down:?}");
+    assert_eq!(down.writes_moved, 0.0);
 }
 
 #[test]

@@ -3,7 +3,10 @@
 use std::{rc::Rc, time::Duration};
 
 use breaker_core::rules::Mechanism;
-use fleet_client::admit::{backend::BackendIndex, permit::PendingOutcome};
+use fleet_client::admit::{
+    backend::BackendIndex,
+    permit::{PendingOutcome, Permit},
+};
 
 use super::{Attempts, NextTry, cause::Cause};
 use crate::{backend::pool::Pool, request::agent_error::AgentError};
@@ -30,16 +33,18 @@ impl Attempts<'_> {
     }
 
     /// Returns whether the request cannot reach its region, which makes a write region down for it.
-    /// That is the case if no usable endpoint is left, or if many have failed and none responds to anybody.
+    /// That is the case if every endpoint refuses it, or if all or many have failed and none responds
+    /// to anybody. A timeout alone may be one lost packet.
     fn is_unreachable(&self, cause: Cause) -> bool {
         let Cause::Unsent(error) = cause else {
             return cause == Cause::DrilledDead;
         };
         let since = self.trip.core.gate.now() - REACHABLE_FOR;
         let is_silent = !self.upstream.state().has_responded_since(since);
+        let has_tried_all = !self.upstream.endpoints.has_other(&self.tried, true);
         !self.has_responded
-            && (!self.upstream.endpoints.has_other(&self.tried, true)
-                || (is_silent && self.has_tried_many(error)))
+            && ((has_tried_all && error != AgentError::ConnectTimeout)
+                || (is_silent && (has_tried_all || self.has_tried_many(error))))
     }
 
     /// Picks an endpoint of the same backend for a retry. An endpoint that has rejected this
@@ -100,6 +105,7 @@ impl Attempts<'_> {
             Cause::Unsent(_) | Cause::DrilledDead => !is_unreachable,
             // There may be only one resend, which must not be spent on a region that is failing.
             Cause::Reset if self.upstream.endpoints.break_elsewhere(&self.tried) => false,
+            Cause::Failed if owed.permit().is_some_and(Permit::is_trial) => false,
             _ => self.here < ENDPOINTS_FIRST,
         };
         if prefers_here && self.upstream.endpoints.has_other(&self.tried, true) {
