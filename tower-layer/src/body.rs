@@ -2,13 +2,14 @@
 //! not enough, because gRPC sends its status in the trailers and any body can fail midway.
 
 use std::{
+    fmt,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use breaker_core::FailureKind;
-use fleet_client::classify::Verdict;
-use http::{Response, StatusCode};
+use fleet_client::{admit::departure, classify::Verdict};
+use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
@@ -23,6 +24,7 @@ pin_project! {
         inner: B,
         status: StatusCode,
         call: Option<Call>,
+        ending: Ending,
     }
 
     impl<B> PinnedDrop for ResponseBody<B> {
@@ -38,6 +40,19 @@ pin_project! {
     }
 }
 
+/// Ends a gRPC stream whose region has lost the writes, because a switch waits for it.
+enum Ending {
+    Never,
+    When(Pin<Box<dyn Future<Output = ()> + Send + Sync>>),
+    Ended,
+}
+
+impl fmt::Debug for Ending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Ending")
+    }
+}
+
 impl<B> ResponseBody<B> {
     /// Records that the response headers for `call` have arrived, and wraps the response's body so
     /// that the call's outcome can be recorded when the body ends.
@@ -49,10 +64,18 @@ impl<B> ResponseBody<B> {
         }
         let status = response.status();
         let call = call.and_then(|call| call.answered(status, response.headers()));
+        let awaited = call
+            .as_ref()
+            .filter(|call| call.grpc && call.permit.is_confined_write());
+        let ending = awaited.map_or(Ending::Never, |call| {
+            let shared = call.endpoint.backend.shared.clone();
+            Ending::When(Box::pin(departure::due(shared, true)))
+        });
         response.map(|inner| Self {
             inner,
             status,
             call,
+            ending,
         })
     }
 }
@@ -66,6 +89,16 @@ impl<B: Body> Body for ResponseBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let this = self.project();
+        match this.ending {
+            Ending::Ended => return Poll::Ready(None),
+            Ending::When(due) => {
+                if this.call.is_some() && due.as_mut().poll(cx).is_ready() {
+                    (*this.ending, *this.call) = (Ending::Ended, None);
+                    return Poll::Ready(Some(Ok(Frame::trailers(unavailable()))));
+                }
+            }
+            Ending::Never => {}
+        }
         let next = ready!(this.inner.poll_frame(cx));
         let is_data = matches!(&next, Some(Ok(frame)) if frame.is_data());
         if let Some(call) = this.call.take_if(|_| !is_data) {
@@ -79,10 +112,18 @@ impl<B: Body> Body for ResponseBody<B> {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        matches!(self.ending, Ending::Ended) || self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()
     }
+}
+
+fn unavailable() -> HeaderMap {
+    let mut trailers = HeaderMap::new();
+    let status = tonic::Status::unavailable("the service's writes are moving to another region");
+    // The message is a valid header value, so this cannot fail.
+    let _ = status.add_header(&mut trailers);
+    trailers
 }

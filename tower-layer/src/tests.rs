@@ -39,6 +39,10 @@ async fn backend(request: Request<String>) -> Result<Response<Body>, BoxError> {
         ["dead", host] if fails_here(host) => answer = answer.status(500),
         ["unreachable"] => return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into()),
         ["broken"] => frames.push(Err(io::ErrorKind::ConnectionReset.into())),
+        ["grpc", "watch"] => {
+            let endless = futures_util::stream::pending();
+            return Ok(answer.body(BodyExt::boxed(StreamBody::new(endless)))?);
+        }
         ["grpc", code] => {
             let status = ("grpc-status".parse()?, code.parse()?);
             frames.push(Ok(Frame::trailers(HeaderMap::from_iter([status]))));
@@ -86,7 +90,7 @@ impl Rig {
     async fn call(&self, path: &str) -> Result<Response<ResponseBody<Body>>, BoxError> {
         let mut request = Request::get(format!("http://own{path}"));
         if path.starts_with("/grpc") {
-            request = request.header("content-type", "application/grpc");
+            request = (request.method("POST")).header("content-type", "application/grpc");
         }
         self.service
             .clone()
@@ -377,4 +381,50 @@ async fn a_refusal_frees_what_an_inner_limit_has_reserved() {
     let refused = tower::Service::call(idle.ready().await.unwrap(), Request::new(String::new()));
     assert!(refused.await.is_err());
     assert!(timeout(Duration::from_secs(1), rig.call("/")).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_follow_the_write_region_and_a_move_ends_their_streams() {
+    use rampmeter_api::v1;
+    let rig = Rig::new(TWO_REGIONS, "failover: {interchangeable: for_repeatable}");
+    let place = |term, region: &str| {
+        let decision = v1::WriteRegion {
+            service: "pay".to_owned(),
+            placement: Some(v1::WritePlacement {
+                term,
+                region: region.to_owned(),
+                ..Default::default()
+            }),
+            switch: None,
+        };
+        let (decisions, mut control) = (vec![decision], rig.control.lock());
+        let now = control.clock.now();
+        let list = v1::WriteRegions {
+            decisions,
+            ..Default::default()
+        };
+        control.take_write_regions(list, now);
+        let complete = v1::Decisions {
+            complete: true,
+            ..Default::default()
+        };
+        control.apply(&complete, now);
+    };
+    place(1, "west");
+    let watch = rig.call("/grpc/watch").await.unwrap();
+    assert_eq!(watch.extensions().get().map(Region::as_str), Some("west"));
+    let mut stream = watch.into_body();
+    let minute = Duration::from_mins(1);
+    assert!(timeout(minute, stream.frame()).await.is_err());
+
+    place(2, "east");
+    let rest = timeout(Duration::from_secs(3), stream.collect()).await;
+    assert_eq!(
+        rest.unwrap().unwrap().trailers().unwrap()["grpc-status"],
+        "14"
+    );
+    assert_eq!(
+        rig.repeat("/grpc/0", 1).await.unwrap(),
+        "http://east:80/grpc/0"
+    );
 }

@@ -41,10 +41,10 @@ use tokio::sync::{Notify, watch};
 pub(crate) use self::{
     drive::run,
     moves::{
-        Change, Request, after_drain, after_undrain, begin, catch_up, proposal, to_region,
-        until_settled,
+        Change, Request, after_drain, after_undrain, begin, catch_up, out_of_reach, proposal,
+        to_region, until_settled,
     },
-    status::{for_plan, share_of_reads, status},
+    status::{failed_changes, for_plan, share_of_reads, status},
 };
 use super::DecisionContext;
 use crate::{

@@ -22,7 +22,7 @@ const LONG: Duration = Duration::from_secs(1);
 
 /// The time within which connections that may carry writes are closed. A switch of the write region
 /// waits for them, and holds new writes meanwhile.
-const WRITES_END_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const WRITES_END_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub struct Departure {

@@ -21,7 +21,7 @@ pub(crate) mod samples;
 pub mod service;
 pub mod shed_order;
 pub mod snapshot;
-mod usable;
+pub mod usable;
 pub(crate) mod writes;
 
 #[doc(hidden)]

@@ -150,6 +150,11 @@ impl Permit {
         self.trial.is_some()
     }
 
+    /// Returns whether this request is a write for which a switch of the write region waits.
+    pub fn is_confined_write(&self) -> bool {
+        self.write.is_some()
+    }
+
     /// Returns the simulated fault that a running failure drill injects into this request, if any.
     pub fn fault(&self) -> Option<Fault> {
         self.fault

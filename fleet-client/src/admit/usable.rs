@@ -28,6 +28,12 @@ pub(in crate::admit) struct UsableRegions<'a> {
     pub(in crate::admit) write: Option<WriteInFlight>,
 }
 
+/// A request that another service serves in a traffic split.
+#[derive(Debug)]
+pub struct Lent {
+    _write: Option<WriteInFlight>,
+}
+
 impl Service {
     /// Returns the regions that a request may use. `is_unreachable` says that the request could not
     /// connect to its region.
@@ -66,6 +72,18 @@ impl Service {
             _ => &ONLY_REGION,
         };
         usable
+    }
+
+    /// Returns a guard if a traffic split may give one of this service's requests to `target`. Versions
+    /// of a service share its data, so the target must not take the request to a region of this
+    /// service that the request may not use. A switch waits for the guard.
+    pub fn lend(&self, core: usize, info: &RequestInfo, target: &Self) -> Option<Lent> {
+        let routing = self.way.load();
+        let usable = self.usable_regions(core, &routing, info, false);
+        let region = target.home(info).map(|home| home.name.region());
+        let has = |all: &[Arc<Backend>]| all.iter().any(|one| Some(one.name.region()) == region);
+        let _write = usable.write;
+        (has(usable.regions) || !has(&self.regions)).then_some(Lent { _write })
     }
 
     /// Returns the backend that gets this POP's writes, if the service has a write region.

@@ -99,7 +99,7 @@ impl Kinds {
                 } else {
                     "one URL"
                 };
-                tracing::info!(backend = %name, %url, "{what} keeps failing; trying other regions first for those requests");
+                tracing::info!(backend = %name, %url, "{what} keeps failing; those requests try other regions first, if they may leave this one");
                 self.traced.extend(failing.latest);
                 self.traced.truncate(MAX_TRACED);
             }

@@ -95,7 +95,7 @@ impl Control {
             let services = &self.services;
             self.steerings
                 .retain(|name| services.contains_key(name) || named(name.as_str()));
-            self.note_informed(now);
+            self.note_all_decisions(now);
         }
         for removed in &message.removed {
             self.decisions.remove(removed);

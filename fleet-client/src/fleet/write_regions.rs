@@ -19,11 +19,14 @@ use tokio::sync::Notify;
 
 pub(super) use self::state::WriteState;
 use self::state::{Inputs, Knowledge};
-use crate::{config::configuration::ConfigSource, fleet::control::Control};
+use crate::{
+    admit::departure::WRITES_END_WITHIN, config::configuration::ConfigSource,
+    fleet::control::Control,
+};
 
-/// How long a restarted agent holds writes for a control plane, because the write region may have
-/// moved while the agent was stopped.
-const ASKS_FOR: Duration = Duration::from_secs(3);
+/// How long a new agent holds writes while it looks for a replica that has its store. The write region
+/// may have moved while the agent was stopped, and no switch waits for an agent that the store lacks.
+const ASKS_FOR: Duration = Duration::from_secs(4);
 
 /// What this agent knows about the fleet's write regions.
 #[derive(Debug, Default)]
@@ -41,8 +44,9 @@ pub(crate) struct WriteRegions {
     is_informed: bool,
     /// Where the fleet file comes from, unless it is the fleet's own.
     file: Option<Knowledge>,
-    /// The time from which the decisions in the state directory apply without a control plane.
-    trusts_saved_at: Option<Timestamp>,
+    /// The time from which the decisions of the state directory or of a replica without its store
+    /// apply.
+    stops_asking_at: Option<Timestamp>,
     /// Whether the process that this one has replaced still serves requests. It hears of no switch.
     has_predecessor: bool,
     reported: v1::WriteRegionsReport,
@@ -134,7 +138,7 @@ impl Control {
     pub(crate) fn restore_write_regions(&mut self, saved: v1::WriteRegions, now: Timestamp) {
         let has_decisions = !(saved.decisions.is_empty() && self.decisions.is_empty());
         let known = &mut self.write_regions;
-        known.trusts_saved_at = has_decisions.then(|| now + ASKS_FOR);
+        known.stops_asking_at = has_decisions.then(|| now + ASKS_FOR);
         saved.decisions.into_iter().for_each(|one| known.merge(one));
         known.saved = Some(known.changes);
     }
@@ -148,8 +152,16 @@ impl Control {
         };
     }
 
-    /// Records that a control plane has sent all of its decisions.
-    pub(super) fn note_informed(&mut self, now: Timestamp) {
+    /// Records that a replica has sent all of its decisions.
+    pub(super) fn note_all_decisions(&mut self, now: Timestamp) {
+        if self.status.store_unavailable {
+            (self.write_regions.stops_asking_at).get_or_insert(now + ASKS_FOR);
+        } else {
+            self.note_informed(now);
+        }
+    }
+
+    fn note_informed(&mut self, now: Timestamp) {
         if !std::mem::replace(&mut self.write_regions.is_informed, true) {
             self.follow_all_write_regions(now);
         }
@@ -196,23 +208,23 @@ impl Control {
             state.writes.take_own_claims(claims);
             self.follow_write_region(&name, now);
         }
-        self.report_write_regions();
+        self.report_write_regions(now);
     }
 
     /// Does the periodic work: confirms switches, and ends a restarted agent's wait.
     pub(super) fn watch_write_regions(&mut self, now: Timestamp) {
         let known = &mut self.write_regions;
-        if !known.is_informed && known.trusts_saved_at.is_some_and(|at| at <= now) {
+        if !known.is_informed && known.stops_asking_at.is_some_and(|at| at <= now) {
             self.note_informed(now);
         }
-        self.report_write_regions();
+        self.report_write_regions(now);
     }
 
     fn follow_all_write_regions(&mut self, now: Timestamp) {
         for name in Vec::from_iter(self.services.keys().cloned()) {
             self.follow_write_region(&name, now);
         }
-        self.report_write_regions();
+        self.report_write_regions(now);
     }
 
     fn follow_write_region(&mut self, name: &ServiceName, now: Timestamp) {
@@ -268,14 +280,14 @@ impl Control {
                 }
             }
         }
-        if let Some(first) = service.regions.first() {
-            first.shared.queue.wake_all();
+        for backend in &service.regions {
+            backend.shared.queue.wake_all();
         }
         true
     }
 
     /// Tells the control plane about new confirmations and results of role checks.
-    fn report_write_regions(&mut self) {
+    fn report_write_regions(&mut self, now: Timestamp) {
         let known = &self.write_regions;
         let is_due = known.has_news || !known.switching.is_empty();
         let Some(link) = self.link.as_ref().filter(|_| is_due) else {
@@ -290,7 +302,7 @@ impl Control {
                 term,
             };
             let stands = known.reported.confirmations.contains(&confirmation);
-            (stands || (is_saved && self.has_finished_writes(service))).then_some(confirmation)
+            (stands || (is_saved && self.has_finished_writes(service, now))).then_some(confirmation)
         });
         let report = v1::WriteRegionsReport {
             confirmations: confirmations.collect(),
@@ -308,12 +320,14 @@ impl Control {
     }
 
     /// Returns whether a switch need not wait for this agent's writes. Those in a region that is
-    /// down may hang for long, and have been sent already.
-    fn has_finished_writes(&self, service: &str) -> bool {
+    /// down may hang for long, so they count as finished once its streams have been closed.
+    fn has_finished_writes(&self, service: &str, now: Timestamp) -> bool {
         self.services.get(service).is_none_or(|state| {
             let service = &state.service;
             let is_quiet = service.writes_in_flight() == 0 && !self.write_regions.has_predecessor;
-            is_quiet || service.write_region().is_some_and(|r| r.is_shut())
+            let are_hanging = state.writes.held_for(now) > WRITES_END_WITHIN
+                && service.write_region().is_some_and(|one| one.is_shut());
+            is_quiet || are_hanging
         })
     }
 }

@@ -229,7 +229,7 @@ impl Form {
                     None => "Traffic for all services will leave".to_owned(),
                 };
                 format!(
-                    "{who} {region}, including writes. Other regions take over up to their capacity."
+                    "{who} {region}, including writes that no role check steers. Other regions take over up to their capacity."
                 )
             }
             Kind::ClearDrain => match self.drained() {

@@ -79,7 +79,7 @@ pub(crate) fn details(status: &WriteRegionStatus, eye: Eye) -> String {
     }
     if !status.proposed_region.is_empty() {
         let (service, region) = (&status.service, &status.proposed_region);
-        let text = format!("{region}: rampctl primary {service} {region} --reason …");
+        let text = format!("{region}: rampctl plan approve {service} --reason …");
         fact("proposed", Word::new(text, Tone::Warn));
     }
     line(&[], &summary(status), eye.colour) + "\n" + &table.render(eye.colour)

@@ -141,6 +141,9 @@ async fn writes_stay_after_a_drains_expiry_an_edit_and_the_loss_of_the_control_p
     scene.run(drain).await.expect("drained");
     let moved = scene.only_writes_to(&scene.west, before).await;
     scene.comes_to_say("events", "expired").await;
+    for unrelated in ["drain east --for 1h --reason x", "undrain east --reason x"] {
+        scene.run(unrelated).await.expect(unrelated);
+    }
 
     let edited = scene.file.clone().timeout("total", "41s");
     edited.write(&scene.fleet.file).expect("written");
@@ -168,12 +171,47 @@ async fn writes_stay_after_a_drains_expiry_an_edit_and_the_loss_of_the_control_p
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rollout_that_is_taken_back_moves_no_write() {
+    let scene = Scene::set().await;
+    let before = Instant::now();
+    let moved = scene.run("primary pay west --reason x").await;
+    moved.expect("moved");
+    let moved = scene.only_writes_to(&scene.west, before).await;
+
+    let path = scene.fleet.file.with_file_name("next.yaml");
+    let failover = json!({"primary": "none"});
+    let next = (scene.file.clone()).of_service("pay", "failover", failover);
+    next.write(&path).expect("written");
+    let apply = format!("apply {} --staged --no-wait", path.display());
+    scene.run(&apply).await.expect("a rollout");
+    eventually("an agent has the staged file", SOON, || async {
+        for agent in &scene.fleet.agents {
+            if agent.state().await.ok()?["config"]["rollout"].is_string() {
+                return Some(());
+            }
+        }
+        None
+    })
+    .await;
+    scene.only_writes_to(&scene.west, Instant::now()).await;
+    let aborted = scene.run("rollout abort --reason x").await;
+    aborted.expect("taken back");
+    scene.only_writes_to(&scene.west, Instant::now()).await;
+    scene.other_has_none(&scene.west, moved);
+    scene.no_write_has_failed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_does_not_confirm_is_named_and_keeps_the_writes_in_place() {
     let start = Instant::now();
     let mut scene = Scene::set().await;
     let frozen = scene.fleet.agent("far-1");
     frozen.process.signal("STOP").expect("a signal");
     scene.switch_waits_only_for("far-1").await;
+    let moved = (scene.file.clone()).of_service("pay", "failover", json!({"primary": "west"}));
+    moved.write(&scene.fleet.file).expect("written");
+    let problem = "failover.primary has changed, but the writes of pay did not move";
+    scene.comes_to_say("status", problem).await;
     scene.only_writes_to(&scene.east, Instant::now()).await;
     scene.other_has_none(&scene.east, start);
 

@@ -152,9 +152,12 @@ impl Operator<'_> {
         read: impl FnOnce(&T) -> Outcome,
     ) -> Outcome {
         // A call must not keep a killed replica alive.
-        let Some(response) = self.replica(order).map(|replica| call(&replica)) else {
+        let called = |replica: Arc<WholeReplica>| (call(&replica), replica.is_isolated());
+        let Some((response, is_isolated)) = self.replica(order).map(called) else {
             return Outcome::Rejected;
         };
+        // An isolated replica tells the operator that a drain reaches only its own agents.
+        let is_partial = is_isolated && matches!(order.action, Action::Drain { .. });
         let begun = self.clock.now();
         let response = response.await;
         let outcome = match &response {
@@ -169,7 +172,7 @@ impl Operator<'_> {
             to,
             during: begun..self.clock.now(),
             outcome,
-            is_forced: force || self.stage.world.role_check,
+            is_forced: force || is_partial || self.stage.world.role_check,
         });
         outcome
     }

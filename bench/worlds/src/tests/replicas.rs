@@ -39,6 +39,26 @@ fn a_region_that_began_to_hang_without_a_store_is_left_after_the_store_returns()
 }
 
 #[test]
+fn an_isolated_replica_that_has_missed_a_move_does_not_accept_the_opposite_one() {
+    simulate("production:810427", None);
+}
+
+#[test]
+fn a_drain_takes_the_writes_out_of_the_region_that_a_running_switch_leads_to() {
+    simulate("production:810979", None);
+}
+
+#[test]
+fn an_agent_that_starts_at_a_replica_without_its_store_misses_no_move() {
+    simulate("production:810992", None);
+}
+
+#[test]
+fn status_names_a_write_region_in_which_one_path_fails() {
+    simulate("production:810022", None);
+}
+
+#[test]
 fn a_moved_url_that_the_senior_replica_has_missed_reaches_all_replicas() {
     simulate("production:4093577023 interchangeable=true active=0", None);
 }

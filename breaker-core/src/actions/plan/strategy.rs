@@ -71,12 +71,14 @@ impl Steering {
             .then(|| Strategy::Planned(Bands::new([(plan.shares[at], plan.headrooms[at])])))
     }
 
-    /// Returns the index of the region that has taken all requests from the first of `regions`, by a
-    /// drain or, if the traffic moves only as a `whole`, by a failover.
-    pub fn failed_over_to(&self, regions: &[&str], whole: bool, now: Timestamp) -> Option<usize> {
-        let is_drained = self.is_drained(regions.first()?, now);
-        let plan = self.origin_plan(regions).filter(|_| whole || is_drained)?;
-        plan.shares.iter().position(|share| *share > 0.0)
+    /// Returns the index of the region that gets the requests for the first of `regions`. That is
+    /// another one during a drain or, if the traffic moves only as a `whole`, during a failover.
+    pub fn serving_region(&self, regions: &[&str], whole: bool, now: Timestamp) -> usize {
+        let is_drained = regions.first().is_some_and(|one| self.is_drained(one, now));
+        let plan = self.origin_plan(regions).filter(|_| whole || is_drained);
+        let planned = plan.and_then(|plan| plan.shares.iter().position(|share| *share > 0.0));
+        let undrained = || self.undrained(regions, now).first().copied();
+        planned.or_else(undrained).unwrap_or(0)
     }
 
     /// Returns the part of the failover plan that applies to agents whose order of preferred

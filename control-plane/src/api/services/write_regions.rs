@@ -124,7 +124,9 @@ pub(super) async fn move_writes(
         wait: WAIT,
     };
     let statuses = switch(plane, fleet, changes, &request).await?;
-    let outcomes = statuses.iter().filter_map(last_switch);
+    let outcomes = statuses
+        .iter()
+        .filter_map(|status| last_switch(status).filter(|switch| switch.term() == term_of(status)));
     Ok(outcomes.map(|switch| switch.outcome.clone()).collect())
 }
 
@@ -135,6 +137,15 @@ async fn switch(
     changes: Vec<Change>,
     request: &write_regions::Request<'_>,
 ) -> Result<Vec<v1::WriteRegionStatus>, Status> {
+    let agents = write_regions::out_of_reach(plane, fleet, &changes).join(", ");
+    if !agents.is_empty() && !request.force {
+        let message = format!(
+            "no writes have moved, because replica {} cannot reach the store or these agents: \
+             {agents}. Use another replica, or go on without them with `rampctl primary --force`",
+            plane.name()
+        );
+        return Err(grpc_errors::precondition("WRITES_NOT_MOVED", message));
+    }
     let names = Vec::from_iter(changes.iter().map(|change| change.service.clone()));
     let begun = write_regions::begin(plane, fleet, changes, request).await;
     begun.map_err(|error| grpc_errors::of_store(&error))?;
@@ -143,7 +154,7 @@ async fn switch(
         statuses.extend(write_regions::until_settled(plane, fleet, name, begun).await);
     }
     for status in &statuses {
-        let term = status.decision.as_ref().map_or(0, v1::WriteRegion::term);
+        let term = term_of(status);
         let cancelled = last_switch(status).filter(|one| one.cancelled && one.term() > term);
         failures.extend(cancelled.map(|switch| switch.outcome.clone()));
         if status.state() == WriteState::Switching {
@@ -161,6 +172,10 @@ async fn switch(
     failures.extend((more > 0).then(|| format!("and {more} more: see `rampctl primary`")));
     let message = failures.join("; ");
     Err(grpc_errors::precondition("WRITES_NOT_MOVED", message))
+}
+
+fn term_of(status: &v1::WriteRegionStatus) -> u64 {
+    status.decision.as_ref().map_or(0, v1::WriteRegion::term)
 }
 
 fn last_switch(status: &v1::WriteRegionStatus) -> Option<&v1::WriteSwitch> {

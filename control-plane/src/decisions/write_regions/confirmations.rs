@@ -32,6 +32,18 @@ pub(super) fn unconfirmed(
     (ctx.write_regions().state.lock().unconfirmed.get(&key)).cloned()
 }
 
+/// Returns the first agents that may be sending writes, but are not this replica's.
+pub(super) fn elsewhere(ctx: &dyn DecisionContext) -> Vec<String> {
+    let agents = KnownAgents::of(ctx);
+    let all = agents
+        .of_others
+        .into_values()
+        .flatten()
+        .chain(agents.missing);
+    let all = BTreeSet::from_iter(all.filter(|one| !agents.own.contains(one)));
+    all.into_iter().take(NAMED).collect()
+}
+
 /// Updates what the other replicas read, and which agents each running switch waits for.
 pub(super) fn share(
     ctx: &dyn DecisionContext,

@@ -15,7 +15,7 @@ use rampmeter_api::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{drive, placement, publish::publish, status, switch, with_write_region};
+use super::{confirmations, drive, placement, publish::publish, status, switch, with_write_region};
 use crate::{
     decisions::{DecisionContext, health_checks},
     state::{commands, config::ActiveConfig, events::Caller, isolation::is_isolated, journal},
@@ -76,18 +76,35 @@ pub(crate) async fn catch_up(ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
     }
 }
 
-/// Returns the change that takes a service's writes out of a region that has been drained.
+/// Returns the change that takes a service's writes out of a region that has been drained. A running
+/// switch counts as complete. `is_extended` says that the region was drained already.
 pub(crate) fn after_drain(
     ctx: &dyn DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
-    region: &RegionName,
+    (region, is_extended): (&RegionName, bool),
 ) -> Option<Change> {
     let service = fleet.file.service(name.as_str());
-    let (from, orders) = (current(ctx, name, service)?, fleet.orders(name));
+    let (placed, orders) = (current(ctx, name, service)?, fleet.orders(name));
+    let published = ctx.write_regions().published();
+    let running = published.decisions.get(name.as_str())?.running_switch();
+    let coming = running.and_then(|switch| switch.target.as_ref());
+    let mut from = coming.unwrap_or(&placed).clone();
+    // The region may have become a replica since an earlier drain expired.
+    let returns = from.returns.len();
+    (from.returns).retain(|entry| is_extended || entry.region != region.as_str());
+    let leaves = |one: &str| one == region.as_str();
     let can_serve = |other: &RegionName| can_take_writes(ctx, fleet, service, other);
-    let mut to = placement::away(&from, &orders, |one| one == region.as_str(), can_serve)?;
-    placement::note_drain(&mut to, &from, &orders);
+    let is_leaving =
+        coming.is_some() && placement::regions(&placed, &orders).contains(region.as_str());
+    let to = match placement::away(&from, &orders, leaves, can_serve) {
+        Some(mut to) => {
+            placement::note_drain(&mut to, &from, &orders);
+            to
+        }
+        None if is_leaving || from.returns.len() < returns => from,
+        None => return None,
+    };
     let service = name.clone();
     Some(Change { service, to })
 }
@@ -207,7 +224,8 @@ fn is_unhealthy(ctx: &dyn DecisionContext, fleet: &ActiveConfig, backend: &Backe
 }
 
 /// Returns `record` with a switch to `to`. Nothing needs holding if no POP's write region changes,
-/// so the placement then applies at once, and ends any running switch.
+/// so the placement then applies at once, and ends any running switch. An isolated replica cannot
+/// know that, because it may have missed a move.
 pub(super) fn switched(
     ctx: &dyn DecisionContext,
     fleet: &ActiveConfig,
@@ -229,7 +247,8 @@ pub(super) fn switched(
     };
     let from = record.placement.clone().unwrap_or_default();
     let mut record = record.clone();
-    if placement::are_same(&from, &target, &fleet.orders(&name)) {
+    let may_have_missed = request.caller.is_some() && is_isolated(ctx);
+    if !may_have_missed && placement::are_same(&from, &target, &fleet.orders(&name)) {
         if let Some(mut switch) = record.running_switch().cloned() {
             switch.cancelled = true;
             switch.outcome = format!("the writes of {name} stay, because the switch was cancelled");
@@ -276,6 +295,24 @@ pub(super) fn stamped(
         create_time: Some(timestamp(now)),
         cause: cause.into(),
         ..placement
+    }
+}
+
+/// Returns the agents for which an isolated replica refuses to begin `changes`. They could not confirm,
+/// and the cancelled switch would replace one that another replica may have completed.
+pub(crate) fn out_of_reach(
+    ctx: &dyn DecisionContext,
+    fleet: &ActiveConfig,
+    changes: &[Change],
+) -> Vec<String> {
+    let is_fenced = |change: &Change| {
+        let service = fleet.file.service(change.service.as_str());
+        service.role_check.is_some()
+    };
+    if is_isolated(ctx) && !changes.iter().all(is_fenced) {
+        confirmations::elsewhere(ctx)
+    } else {
+        Vec::new()
     }
 }
 

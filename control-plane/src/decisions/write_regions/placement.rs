@@ -31,12 +31,13 @@ pub(super) fn first(
         service.moves_only_by_approval() || service.interchangeable == Interchangeable::Never;
     for order in orders.iter().filter(|_| service.primary.is_none()) {
         let names = Vec::from_iter(order.iter().map(RegionName::as_str));
-        let failed_over = steering.failed_over_to(&names, is_whole, now);
-        let at = failed_over.unwrap_or_else(|| steering.undrained(&names, now)[0]);
+        let at = steering.serving_region(&names, is_whole, now);
         if at > 0 {
             set(&mut placement, names[0], names[at]);
         }
     }
+    note_drain(&mut placement, &at(service.primary.as_ref()), orders);
+    (placement.returns).retain(|entry| steering.is_drained(&entry.region, now));
     placement
 }
 

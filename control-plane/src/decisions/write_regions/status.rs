@@ -8,9 +8,9 @@ use breaker_core::{
     plan::{RegionOrder, whole::WriteRegions},
 };
 use fleet_config::model::Service;
-use rampmeter_api::v1::{self, WriteState};
+use rampmeter_api::v1::{self, WriteMoveCause, WriteState};
 
-use super::{confirmations, drive, moves, placement, switch::Stage};
+use super::{confirmations, drive, moves, placement, service_of, switch::Stage};
 use crate::{
     aggregation::snapshots::BackendSnapshot, decisions::DecisionContext,
     state::config::ActiveConfig,
@@ -110,6 +110,22 @@ pub(crate) fn status(
         proposed_region: proposed,
         unconfirmed_agents: unconfirmed.unwrap_or_default(),
     })
+}
+
+/// Describes each change of `failover.primary` that the writes have not followed. Nobody waits for
+/// such a switch, and it is not repeated.
+pub(crate) fn failed_changes(ctx: &dyn DecisionContext, fleet: &ActiveConfig) -> Vec<String> {
+    let published = ctx.write_regions().published();
+    let failed = published.decisions.values().filter_map(|record| {
+        let (_, service) = service_of(fleet, record)?;
+        let switch = record.switch.as_ref()?;
+        let target = switch.target.as_ref()?;
+        let is_declared = target.cause() == WriteMoveCause::FleetFile
+            && target.declared_region == placement::at(service.primary.as_ref()).region;
+        (is_declared && switch.cancelled && target.term > record.term())
+            .then(|| format!("failover.primary has changed, but {}", switch.outcome))
+    });
+    failed.collect()
 }
 
 pub(super) fn list(regions: BTreeSet<&str>) -> String {

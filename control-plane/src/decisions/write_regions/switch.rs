@@ -78,12 +78,8 @@ pub(super) fn ended(
         Stage::Unconfirmed => format!(
             "the writes of {service} did not move to {regions}, because these agents did not \
              confirm: {agents}. They are unreachable, or still have writes in flight. To go on \
-             without them, use `rampctl primary {service} {} --force`",
-            if regions.contains(' ') {
-                "--home"
-            } else {
-                regions
-            }
+             without them, {}",
+            forcing(&switch, service, regions)
         ),
         Stage::WithoutRole => format!(
             "the writes of {service} did not move to {regions}, because it did not pass the role \
@@ -102,6 +98,17 @@ pub(super) fn ended(
         },
         switch: Some(switch),
     })
+}
+
+/// Says how to repeat a switch without waiting for agents.
+fn forcing(switch: &v1::WriteSwitch, service: &str, regions: &str) -> String {
+    let is_home = (switch.target.as_ref()).is_some_and(|target| target.moves.is_empty());
+    let to = match (regions.contains(' '), is_home) {
+        (false, _) => regions,
+        (true, true) => "--home",
+        (true, false) => return "drain the old region with `--break-glass`".to_owned(),
+    };
+    format!("run `rampctl primary {service} {to} --force --reason \"...\"`")
 }
 
 #[cfg(test)]

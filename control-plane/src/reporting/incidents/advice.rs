@@ -87,9 +87,12 @@ fn against_harm(facts: &Facts, slow: &[BackendName]) -> String {
         "Add instances and raise `capacity_rps`, because demand exceeds the capacity".into()
     } else if let Some(backend) = facts.find_used(State::Failing)
         && facts.find(State::Up).is_some()
-        && !facts.is_write_region(backend)
     {
-        format!("Check the logs of {backend}, and drain it if the other regions are healthy")
+        if facts.is_write_region(backend) {
+            format!("Check the logs of {backend}, its latest deployment and its dependencies")
+        } else {
+            format!("Check the logs of {backend}, and drain it if the other regions are healthy")
+        }
     } else {
         "Check the service's logs, its latest deployment and its dependencies".into()
     }

@@ -35,9 +35,10 @@ impl CoreGate {
         let request = self.admission_among(service, &routing, info, clock::instant(), is_down);
         match request.regions.iter().position(|one| one.index == failed) {
             Some(at) => request.elsewhere(at, refused, service),
-            // The write region has moved or recovered since the request was admitted.
+            // The write region has moved or recovered since the request was admitted. The old region
+            // may have applied a write, so only a read follows.
             None => {
-                let region = request.regions.first();
+                let region = request.regions.first().filter(|_| info.is_read());
                 request
                     .ask(region.filter(|one| !refused.contains(&one.index))?, false)
                     .ok()
@@ -54,8 +55,12 @@ impl CoreGate {
         let request = self.admission_request(service, &routing, &permit.info, clock::instant());
         let rule = permit.shard.shared.stance.load();
         let planned = matches!(request.course, Strategy::Planned(_));
+        // A switch waits for the writes in flight, so they may finish during its hold.
+        let is_awaited = request.is_held && service.write_gate.region() == Some(permit.backend());
         match rule.treatment(request.now, planned) {
-            _ if !permit.info.is_read() && !request.may_use(permit.backend()) => false,
+            _ if !(permit.info.is_read() || is_awaited || request.may_use(permit.backend())) => {
+                false
+            }
             _ if rule.shadow || permit.is_trial() => true,
             Treatment::Pass => true,
             Treatment::Share(share, reason) => request

@@ -1,7 +1,7 @@
 //! Decides where one service's writes go at this agent, and whether they must wait. The code is
 //! pure.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use breaker_core::{Steering, Timestamp, ids::RegionName, moves::Interchangeable};
 use fleet_config::model::Service;
@@ -57,8 +57,8 @@ pub(crate) struct WriteState {
     /// The last region that this agent has found to be the only one with the role, since the fleet
     /// last told it the result.
     last_only_claimant: Option<String>,
-    /// The current reason to wait, and when the wait ends.
-    hold: Option<(Hold, Timestamp)>,
+    /// The current reason to wait, and when the wait has begun and ends.
+    hold: Option<(Hold, Range<Timestamp>)>,
 }
 
 impl WriteState {
@@ -121,10 +121,15 @@ impl WriteState {
             _ => None,
         };
         self.hold = hold.map(|(why, longest)| {
-            let ongoing = self.hold.filter(|(before, _)| *before == why);
-            ongoing.unwrap_or((why, now + longest))
+            let ongoing = self.hold.take().filter(|(before, _)| *before == why);
+            ongoing.unwrap_or((why, now..now + longest))
         });
-        (at, self.hold.map(|(_, until)| until))
+        (at, self.hold.as_ref().map(|(_, wait)| wait.end))
+    }
+
+    /// Returns how long writes have been held for the current reason.
+    pub(super) fn held_for(&self, now: Timestamp) -> Duration {
+        (self.hold.as_ref()).map_or(Duration::ZERO, |(_, wait)| now.since(wait.start))
     }
 
     fn region<'a>(&'a self, inputs: &Inputs<'a>, now: Timestamp) -> Option<&'a str> {
@@ -140,10 +145,8 @@ impl WriteState {
             return Some(placement.region_of(first));
         }
         let is_whole = self.needs_approval || self.interchangeable == Some(Interchangeable::Never);
-        let at = inputs.steering.map_or(0, |steering| {
-            let failed_over = steering.failed_over_to(inputs.order, is_whole, now);
-            failed_over.unwrap_or_else(|| steering.undrained(inputs.order, now)[0])
-        });
+        let serving = |steering: &Steering| steering.serving_region(inputs.order, is_whole, now);
+        let at = inputs.steering.map_or(0, serving);
         declared.or(Some(inputs.order[at]))
     }
 

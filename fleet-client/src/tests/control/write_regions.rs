@@ -95,7 +95,7 @@ async fn a_switch_holds_new_writes_and_is_confirmed_when_the_old_ones_have_ended
     let mut held = pin!(gate.wait_in_queue(Waiter::new(&service, &info, None), denied, &|_| false));
     assert!(poll!(&mut held).is_pending());
     assert_eq!(rig.send(10, &read()), [10, 0, 0, 0]);
-    assert!(!gate.may_go_on(&service, &in_flight), "no further attempt");
+    assert!(gate.may_go_on(&service, &in_flight), "it may finish");
     assert!(confirmed().is_empty());
 
     in_flight.finish(OutcomeClass::Success, None);
@@ -165,10 +165,44 @@ fn a_restarted_agent_asks_the_control_plane_before_it_trusts_its_saved_region() 
         ..Default::default()
     };
     rig.control.restore_write_regions(saved, rig.now());
-    rig.pass(secs(2));
+    rig.pass(secs(3));
     assert_matches!(rig.info(&write()), Err(Denied::Full(_)));
     rig.pass(secs(1));
     assert_eq!(rig.send(10, &write()), [0, 10, 0, 0]);
+}
+
+#[test]
+fn a_new_agent_looks_for_a_replica_with_a_store_before_it_trusts_one_without() {
+    let mut rig = Rig::of(three_regions_by_default(""));
+    rig.connect();
+    tell(&mut rig, settled(7, "b"), None);
+    rig.apply(v1::Decisions {
+        complete: true,
+        store_unavailable: true,
+        ..v1::Decisions::default()
+    });
+    rig.pass(secs(3));
+    assert_matches!(rig.info(&write()), Err(Denied::Full(_)));
+    rig.pass(secs(1));
+    assert_eq!(rig.send(10, &write()), [0, 10, 0, 0]);
+}
+
+#[test]
+fn a_write_that_hangs_in_a_region_that_is_down_delays_a_switch_and_never_follows_it() {
+    let mut rig = informed("");
+    let hanging = rig.ask(false).unwrap();
+    rig.decide_for("a", decision(0, open()));
+    let mut confirmed = confirmations(&mut rig);
+    tell(&mut rig, switching(7, "a", "b"), None);
+    rig.pass(secs(2));
+    assert!(confirmed().is_empty(), "streams may still carry writes");
+    rig.pass(millis(1100));
+    assert_eq!(confirmed(), [7]);
+
+    tell(&mut rig, settled(7, "b"), None);
+    let (service, from) = (rig.service(), (hanging.backend(), false));
+    assert!(!rig.gate.may_go_on(&service, &hanging));
+    assert!(rig.gate.readmit(&service, &write(), from, &[]).is_none());
 }
 
 #[test]

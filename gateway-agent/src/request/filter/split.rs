@@ -215,7 +215,9 @@ pub(crate) async fn run(
         let target = &split.targets[at];
         let user = UserGroup::of(split.user(&own, &asked.parts.headers));
         let trip = Trip::new(context, &asked, deadline.as_deref());
-        let paid = gate.pay_quota(context.service(), &trip.info, clock::instant());
+        let lent = (own.service()).lend(gate.core(), &own_trip.info, context.service());
+        let paid = (lent.as_ref().ok_or(Denied::NoRegion))
+            .and_then(|_| gate.pay_quota(context.service(), &trip.info, clock::instant()));
         match paid.and_then(|()| trip.admit(clock::instant())) {
             Ok(permit) => {
                 let answer = attempts::forward(&trip, permit, asked, record);

@@ -4,7 +4,7 @@ mod site;
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use breaker_core::{Timestamp, breaker::TrialOutcome};
 use fleet_client::admit::rejection::RejectionReason;
 use http::StatusCode;
 
@@ -15,7 +15,7 @@ use super::{
     endpoints::Same,
     other_endpoint::near_and_far,
     retries::nobody,
-    rig::{Rig, Scripted},
+    rig::{Rig, Scripted, plain_fleet},
 };
 
 const TRUE: &str = "interchangeable: true";
@@ -263,6 +263,62 @@ async fn a_primary_gets_the_requests_that_may_not_use_the_nearest_region() {
         assert!(answer.is_served, "{setting} {kind:?}: {answer:?}");
         let expected = if is_free { [1, 0] } else { [0, 1] };
         assert_eq!(got, expected, "{setting} {kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_trial_that_fails_is_resent_if_it_may_leave_its_region() {
+    let (read, write) = (Kind::Http("GET", "/"), Kind::Http("POST", "/"));
+    for (setting, kind, leaves) in [
+        (TRUE, read, true),
+        (UNSET, read, true),
+        (FALSE, read, false),
+        (TRUE, write, false),
+    ] {
+        let near = Endpoint::start(StatusCode::INTERNAL_SERVER_ERROR).await;
+        let far = Endpoint::start(StatusCode::OK).await;
+        let rig = agent(&[near.address], &far, setting, "");
+        let trial = rig.grant_trial("r");
+        let answer = kind.send(&rig).await;
+        assert_eq!(answer.is_served, leaves, "{setting} {kind:?}: {answer:?}");
+        assert_eq!([near.requests(), far.requests()], [1, usize::from(leaves)]);
+        assert_eq!(trial.outcome(), Some(TrialOutcome::Failed));
+    }
+}
+
+#[tokio::test]
+async fn a_split_takes_no_request_to_a_region_that_its_route_may_not_use() {
+    let (read, write) = (Kind::Http("GET", "/"), Kind::Http("POST", "/"));
+    for (failover, region, kind, is_split) in [
+        ("primary: r", "r", write, true),
+        ("primary: far", "r", write, false),
+        ("primary: far", "r", read, false),
+        (
+            "primary: far, interchangeable: for_repeatable",
+            "r",
+            read,
+            true,
+        ),
+        ("primary: far", "own", write, true),
+        (TRUE, "far", write, true),
+    ] {
+        let old = Endpoint::start(StatusCode::OK).await;
+        let new = Endpoint::start(StatusCode::OK).await;
+        let settings = format!(
+            "routes: [{{path_prefix: /, split: {{v2: 100%}}}}]\n    failover: {{{failover}}}\n  \
+             v2: {{backends: {{{region}: {{endpoints: ['http://{}']}}}}}}",
+            new.address
+        );
+        let file = plain_fleet(&[("r", old.address), ("far", old.address)], &settings);
+        let order = if region == "own" {
+            "[r, far, own]"
+        } else {
+            "[r, far]"
+        };
+        let rig = Rig::start(&file.replace("[r, far]", order));
+        assert!(kind.send(&rig).await.is_served);
+        let case = format!("{failover}, {region}, {kind:?}");
+        assert_eq!(new.requests(), usize::from(is_split), "{case}");
     }
 }
 

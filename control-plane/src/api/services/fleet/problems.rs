@@ -83,6 +83,10 @@ pub(super) fn all(
     add(refusing(plane), "services are rejecting requests");
     if let Some(live) = plane.config() {
         add(
+            write_regions::failed_changes(plane, &live),
+            "services' writes have not followed failover.primary: `rampctl primary`",
+        );
+        add(
             required_features::unmet(plane, &live.file),
             "required features are unsupported",
         );

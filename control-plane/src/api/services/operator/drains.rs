@@ -99,15 +99,16 @@ pub(in crate::api) async fn set(
     let subject = format!("{region} of {}", names.join(", "));
     fields::audit("DrainRegion", &subject, &caller);
     write_regions::catch_up(plane, &fleet).await;
-    let mut changes = Vec::new();
-    for name in services {
-        match write_regions::after_drain(plane, &fleet, name, &region) {
-            Some(change) if fleet.file.services[name].role_check.is_none() => changes.push(change),
-            _ => warnings.extend(staying_writes(plane, &fleet, name, &region)),
-        }
-    }
-    let done = format!("{region} is drained");
+    let changes = done.iter().filter_map(|(known, before)| {
+        let is_extended = before.as_ref().is_some_and(|before| before.expires > now);
+        let follows_role = fleet.file.services[&known.name].role_check.is_some();
+        write_regions::after_drain(plane, &fleet, &known.name, (&region, is_extended))
+            .filter(|_| !follows_role)
+    });
+    let (changes, done) = (changes.collect(), format!("{region} is drained"));
     warnings.extend(follow(plane, &fleet, changes, request.break_glass, &caller, &done).await?);
+    let staying = services.iter();
+    warnings.extend(staying.filter_map(|name| staying_writes(plane, &fleet, name, &region)));
     let drain = Drain {
         break_glass: caller.broke_glass,
         ..drain
@@ -195,7 +196,7 @@ fn staying_writes(
     write_regions::is_write_region(plane, fleet, backend).then(|| {
         format!(
             "the writes of {name} stay in {region}, because {why}: move them with `rampctl \
-             primary {name} REGION`"
+             primary {name} REGION --reason \"...\"`"
         )
     })
 }

@@ -141,7 +141,11 @@ fn a_switch_is_no_incident_and_a_write_region_is_never_to_be_drained() {
         );
     }
     for (states, rates, advice) in [
-        ([Failing, Up], [6.0, 3.0, 0.0], "Check the service's logs"),
+        (
+            [Failing, Up],
+            [6.0, 3.0, 0.0],
+            "Check the logs of pay/east, its",
+        ),
         ([DownUnprotected, Up], [0.0, 9.0, 0.0], "Repair pay/east,"),
         (
             [Throttled, TakenOut],
