@@ -72,9 +72,9 @@ impl Operator<'_> {
             ..Default::default()
         };
         let call = |replica: &WholeReplica| replica.drain_region(request);
+        let may_stay = |warnings: &[String]| warnings.iter().any(|one| one.contains("stay in"));
         let read = |response: &v1::DrainRegionResponse| {
-            let stay = response.warnings.iter().any(|one| one.contains("stay in"));
-            if stay {
+            if may_stay(&response.warnings) {
                 Outcome::Rejected
             } else {
                 Outcome::Accepted
@@ -102,9 +102,9 @@ impl Operator<'_> {
         } else {
             before.or(Placement::all_in(region))
         };
-        let read = |_: &_| match drained {
-            Outcome::Accepted => Outcome::Accepted,
-            Outcome::Rejected | Outcome::Unknown => Outcome::Unknown,
+        let read = |response: &v1::ClearDrainResponse| match drained {
+            Outcome::Accepted if !may_stay(&response.warnings) => Outcome::Accepted,
+            _ => Outcome::Unknown,
         };
         self.command(order, (back, false), call, read).await;
     }
@@ -152,12 +152,9 @@ impl Operator<'_> {
         read: impl FnOnce(&T) -> Outcome,
     ) -> Outcome {
         // A call must not keep a killed replica alive.
-        let called = |replica: Arc<WholeReplica>| (call(&replica), replica.is_isolated());
-        let Some((response, is_isolated)) = self.replica(order).map(called) else {
+        let Some(response) = self.replica(order).map(|replica| call(&replica)) else {
             return Outcome::Rejected;
         };
-        // An isolated replica tells the operator that a drain reaches only its own agents.
-        let is_partial = is_isolated && matches!(order.action, Action::Drain { .. });
         let begun = self.clock.now();
         let response = response.await;
         let outcome = match &response {
@@ -172,7 +169,7 @@ impl Operator<'_> {
             to,
             during: begun..self.clock.now(),
             outcome,
-            is_forced: force || is_partial || self.stage.world.role_check,
+            is_forced: force || self.stage.world.role_check,
         });
         outcome
     }

@@ -44,6 +44,11 @@ fn an_isolated_replica_that_has_missed_a_move_does_not_accept_the_opposite_one()
 }
 
 #[test]
+fn an_isolated_replica_says_that_its_drain_may_leave_the_writes() {
+    simulate("production:920806", None);
+}
+
+#[test]
 fn a_drain_takes_the_writes_out_of_the_region_that_a_running_switch_leads_to() {
     simulate("production:810979", None);
 }

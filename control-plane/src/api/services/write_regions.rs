@@ -137,7 +137,9 @@ async fn switch(
     changes: Vec<Change>,
     request: &write_regions::Request<'_>,
 ) -> Result<Vec<v1::WriteRegionStatus>, Status> {
-    let agents = write_regions::out_of_reach(plane, fleet, &changes).join(", ");
+    let names = Vec::from_iter(changes.iter().map(|change| change.service.clone()));
+    // A switch would be cancelled, and would replace one that another replica may have completed.
+    let agents = write_regions::out_of_reach(plane, fleet, &names).join(", ");
     if !agents.is_empty() && !request.force {
         let message = format!(
             "no writes have moved, because replica {} cannot reach the store or these agents: \
@@ -146,7 +148,6 @@ async fn switch(
         );
         return Err(grpc_errors::precondition("WRITES_NOT_MOVED", message));
     }
-    let names = Vec::from_iter(changes.iter().map(|change| change.service.clone()));
     let begun = write_regions::begin(plane, fleet, changes, request).await;
     begun.map_err(|error| grpc_errors::of_store(&error))?;
     let (begun, mut statuses, mut failures) = (Instant::now(), Vec::new(), Vec::new());

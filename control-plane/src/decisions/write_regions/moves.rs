@@ -298,18 +298,16 @@ pub(super) fn stamped(
     }
 }
 
-/// Returns the agents for which an isolated replica refuses to begin `changes`. They could not confirm,
-/// and the cancelled switch would replace one that another replica may have completed.
-pub(crate) fn out_of_reach(
+/// Returns the agents that may send the writes of `services`, but that this replica cannot reach
+/// because it is isolated. They may follow a move that it has missed, and cannot confirm its own.
+/// A role check fences them, so its service does not count.
+pub(crate) fn out_of_reach<'a>(
     ctx: &dyn DecisionContext,
     fleet: &ActiveConfig,
-    changes: &[Change],
+    services: impl IntoIterator<Item = &'a ServiceName>,
 ) -> Vec<String> {
-    let is_fenced = |change: &Change| {
-        let service = fleet.file.service(change.service.as_str());
-        service.role_check.is_some()
-    };
-    if is_isolated(ctx) && !changes.iter().all(is_fenced) {
+    let mut services = services.into_iter().map(|name| &fleet.file.services[name]);
+    if is_isolated(ctx) && services.any(|one| one.has_write_region() && one.role_check.is_none()) {
         confirmations::elsewhere(ctx)
     } else {
         Vec::new()

@@ -107,6 +107,7 @@ pub(in crate::api) async fn set(
     });
     let (changes, done) = (changes.collect(), format!("{region} is drained"));
     warnings.extend(follow(plane, &fleet, changes, request.break_glass, &caller, &done).await?);
+    warnings.extend(unknown_writes(plane, &fleet, services.iter().copied()));
     let staying = services.iter();
     warnings.extend(staying.filter_map(|name| staying_writes(plane, &fleet, name, &region)));
     let drain = Drain {
@@ -144,6 +145,7 @@ pub(super) async fn clear(
         return Err(grpc_errors::precondition("NO_DRAIN", message));
     }
     write_regions::catch_up(plane, &fleet).await;
+    let unknown = unknown_writes(plane, &fleet, drained.iter().map(|known| &known.name));
     let (mut services, mut changes) = (Vec::new(), Vec::new());
     for known in drained {
         let known = put(plane, &fleet, known, &region, None, &caller).await?;
@@ -158,7 +160,8 @@ pub(super) async fn clear(
     let subject = format!("{region} of {}", services.join(", "));
     fields::audit("ClearDrain", &subject, &caller);
     let done = format!("the drain of {region} has ended");
-    let warnings = follow(plane, &fleet, changes, false, &caller, &done).await?;
+    let mut warnings = follow(plane, &fleet, changes, false, &caller, &done).await?;
+    warnings.extend(unknown);
     Ok(v1::ClearDrainResponse { services, warnings })
 }
 
@@ -177,6 +180,21 @@ async fn follow(
     moved.map_err(|error| {
         let message = format!("{done}, but {}", error.message());
         grpc_errors::precondition("WRITES_NOT_MOVED", message)
+    })
+}
+
+/// Returns a warning if this replica cannot know where the writes of `services` are.
+fn unknown_writes<'a>(
+    plane: &Plane,
+    fleet: &ActiveConfig,
+    services: impl IntoIterator<Item = &'a ServiceName>,
+) -> Option<String> {
+    (!write_regions::out_of_reach(plane, fleet, services).is_empty()).then(|| {
+        format!(
+            "writes may stay in their region, because replica {} cannot reach the store and may \
+             have missed a move: check `rampctl primary` at a replica that has agents",
+            plane.name()
+        )
     })
 }
 
