@@ -31,9 +31,11 @@ impl ClientOrigin {
         };
         let location = headers
             .get(header::LOCATION)
-            .and_then(|value| value.to_str().ok());
+            .and_then(|value| str::from_utf8(value.as_bytes()).ok());
         let corrected = location.and_then(|location| self.corrected(location, is_endpoint));
-        if let Some(corrected) = corrected.and_then(|text| HeaderValue::try_from(text).ok()) {
+        if let Some(corrected) =
+            corrected.and_then(|text| HeaderValue::try_from(text.into_bytes()).ok())
+        {
             headers.insert(header::LOCATION, corrected);
         }
     }

@@ -173,7 +173,9 @@ impl Renamed {
         let Ok(response) = answer else { return };
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let headers = response.headers_mut();
-            let location = headers.get(&name).and_then(|value| value.to_str().ok());
+            let location = headers
+                .get(&name)
+                .and_then(|value| str::from_utf8(value.as_bytes()).ok());
             let ours = location.and_then(|location| {
                 let asked = upstream.naming.host(&self.host, pool);
                 let asked = asked.to_str().ok()?;
@@ -184,7 +186,8 @@ impl Renamed {
                     upstream.naming.path.as_deref(),
                 )
             });
-            if let Some(ours) = ours.and_then(|ours| HeaderValue::try_from(ours).ok()) {
+            if let Some(ours) = ours.and_then(|ours| HeaderValue::try_from(ours.into_bytes()).ok())
+            {
                 headers.insert(name, ours);
             }
         }

@@ -1,6 +1,7 @@
 //! Tests the agent as the only proxy in front of an application: routes, filters, access rules and
 //! splits.
 
+mod accents;
 mod access;
 mod fields;
 mod gateway;

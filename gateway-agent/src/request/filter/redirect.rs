@@ -65,7 +65,7 @@ impl Redirect {
 pub(super) fn answer(status: u16, location: String, reason: HeaderValue) -> Stop {
     let (Ok(status), Ok(location)) = (
         StatusCode::from_u16(status),
-        HeaderValue::try_from(location),
+        HeaderValue::try_from(location.into_bytes()),
     ) else {
         return AgentError::Internal.into();
     };

@@ -67,10 +67,9 @@ impl Rewrite {
             let headers = request.headers_mut();
             // Append to any existing `X-Forwarded-Prefix` value. Such a value can only come from a
             // trusted proxy, because the header was already removed from other clients' requests.
-            let before = headers
-                .get(FORWARDED_PREFIX)
-                .and_then(|before| before.to_str().ok());
-            let all = HeaderValue::try_from(format!("{}{prefix}", before.unwrap_or_default()));
+            let before = headers.get(FORWARDED_PREFIX).map(HeaderValue::as_bytes);
+            let all =
+                HeaderValue::try_from([before.unwrap_or_default(), prefix.as_bytes()].concat());
             headers.insert(FORWARDED_PREFIX, all.map_err(|_| AgentError::Internal)?);
         }
         Ok(())

@@ -37,7 +37,7 @@ impl Issuer {
 
     /// Starts a gateway with one service that requires this issuer's tokens and has the additional
     /// configuration `keys`.
-    async fn gateway(&self, keys: &str) -> Gateway {
+    pub(crate) async fn gateway(&self, keys: &str) -> Gateway {
         let jwt = "issuer: id, audience: shop, jwks_file: DIR/keys, claims_to_headers: {sub: x-user, org.roles: x-roles}";
         let service = format!(
             "access: {{jwt: {{{jwt}}}}}, routes: [{{path_prefix: /}}, {{path: /open, access: none}}], {keys}"

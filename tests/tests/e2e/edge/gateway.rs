@@ -100,7 +100,7 @@ async fn answer(
     let mut response = Response::builder()
         .status(status.unwrap_or(200))
         .header("x-backend", name)
-        .header("x-target", target);
+        .header("x-target", target.as_bytes());
     for (name, value) in &parts.headers {
         response = match name.as_str().strip_prefix("answer-") {
             Some(name) => response.header(name, value),
@@ -265,7 +265,7 @@ pub(crate) fn request(line: &str) -> Request<Full<Bytes>> {
         .uri(path)
         .header("host", host);
     for (name, value) in parts.map(|field| field.split_once(": ").expect(line)) {
-        request = request.header(name.parse::<HeaderName>().expect(line), value);
+        request = request.header(name.parse::<HeaderName>().expect(line), value.as_bytes());
     }
     request.body(Full::default()).expect(line)
 }
@@ -273,7 +273,7 @@ pub(crate) fn request(line: &str) -> Request<Full<Bytes>> {
 /// Returns all values of a header, joined by commas.
 pub(crate) fn all(headers: &HeaderMap, name: &str) -> String {
     let values = headers.get_all(name).iter();
-    Vec::from_iter(values.map(|value| value.to_str().expect("text"))).join(", ")
+    Vec::from_iter(values.map(|value| str::from_utf8(value.as_bytes()).expect("text"))).join(", ")
 }
 
 /// Returns the `cookie` header that a browser would send after receiving `reply`.

@@ -265,7 +265,7 @@ fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, Stri
     let names = ours.map(|(name, _)| HeaderName::from_static(name));
     crate::request::header_aliases::strip_aliases(&mut fields, names.iter());
     for (name, (_, value)) in names.into_iter().zip(ours) {
-        fields.insert(name, HeaderValue::from_str(value).ok()?);
+        fields.insert(name, HeaderValue::from_bytes(value.as_bytes()).ok()?);
     }
     fields.insert(QUESTION, HeaderValue::from_static("1"));
     Some((fields, url))

@@ -83,7 +83,7 @@ impl Jwt {
             values: self
                 .claims
                 .iter()
-                .map(|(claim, _)| find(&claims, claim).and_then(as_field))
+                .map(|(claim, _)| forwarded(&claims, claim))
                 .collect(),
         });
         seen::add(&headers[header::AUTHORIZATION], verified.clone());
@@ -135,6 +135,21 @@ fn find<'v>(claims: &'v Value, name: &str) -> Option<&'v Value> {
     claims.get(name).or_else(nested)
 }
 
+/// Returns the header value of the claim `name`. Tokens are cached, so the warning is not repeated for
+/// every request.
+fn forwarded(claims: &Value, name: &str) -> Option<HeaderValue> {
+    let claim = find(claims, name).filter(|claim| !claim.is_null())?;
+    let value = as_field(claim);
+    if value.is_none() {
+        tracing::warn!(
+            claim = name,
+            "a token's claim is not forwarded, because it has a control character or begins or \
+             ends with a space"
+        );
+    }
+    value
+}
+
 /// Converts a claim to a header value: a string as it is, an array joined by commas, and anything
 /// else as JSON. Returns `None` if a header cannot carry the value unchanged.
 fn as_field(claim: &Value) -> Option<HeaderValue> {
@@ -144,7 +159,6 @@ fn as_field(claim: &Value) -> Option<HeaderValue> {
             .map_or_else(|| value.to_string(), str::to_owned)
     };
     let text = match claim {
-        Value::Null => return None,
         Value::Array(items) => {
             Vec::from_iter(items.iter().map(|item| as_item(&text(item)))).join(",")
         }
@@ -152,7 +166,7 @@ fn as_field(claim: &Value) -> Option<HeaderValue> {
     };
     // Do not forward a claim whose value has leading or trailing whitespace, because backends trim
     // header values and would read `admin ` as `admin`.
-    (text.trim_ascii() == text).then(|| HeaderValue::try_from(text).ok())?
+    (text.trim_ascii() == text).then(|| HeaderValue::from_bytes(text.as_bytes()).ok())?
 }
 
 /// Escapes one item of a JWT claim's array for a comma-separated header value. Commas, percent
