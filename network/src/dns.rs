@@ -9,7 +9,7 @@ use hickory_resolver::{
     config::{ConnectionConfig, LookupIpStrategy, NameServerConfig, ResolverConfig, ResolverOpts},
     lookup::Lookup,
     net::{NetError, runtime::TokioRuntimeProvider},
-    proto::rr::{RData, RecordType},
+    proto::rr::{Name, RData, RecordType},
     system_conf::{parse_resolv_conf, read_system_conf},
 };
 
@@ -103,7 +103,7 @@ impl Resolver {
         port: u16,
     ) -> BoxFuture<'a, Result<Answer, LookupError>> {
         Box::pin(async move {
-            let found = match self.names.lookup_ip(host).await {
+            let found = match self.names.lookup_ip(parse(host)?).await {
                 Ok(found) => found,
                 Err(error) => return Err(classify(error, self.confirm_no_address(host)).await),
             };
@@ -136,7 +136,7 @@ impl Resolver {
         // with dnsmasq. dnsmasq serves only a few connections at a time, and on each one keeps
         // returning the records that it had when the connection was opened.
         let asked = build((*self.records).clone()).map_err(failed)?;
-        let found = match asked.srv_lookup(name).await {
+        let found = match asked.srv_lookup(parse(name)?).await {
             Ok(found) => found,
             Err(error) => {
                 let denied = denial::confirm(&asked, &self.records.0, name, &[RecordType::SRV]);
@@ -191,6 +191,11 @@ impl Resolver {
         }
         missing.map_or(Ok(answer), Err)
     }
+}
+
+/// Parses a name. The resolver's own conversion rejects underscores, which containers' names have.
+fn parse(name: &str) -> Result<Name, LookupError> {
+    Name::from_ascii(name).map_err(failed)
 }
 
 impl Answer {

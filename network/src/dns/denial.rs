@@ -11,7 +11,7 @@ use hickory_resolver::{
     TokioResolver,
     config::ResolverConfig,
     net::{DnsError, NetError},
-    proto::rr::{IntoName, Name, RecordType},
+    proto::rr::{Name, RecordType},
 };
 use tokio::time::timeout;
 
@@ -26,7 +26,7 @@ pub(super) async fn confirm(
     name: &str,
     types: &[RecordType],
 ) -> Result<(), String> {
-    let name = name.into_name().map_err(|error| error.to_string())?;
+    let name = Name::from_ascii(name).map_err(|error| error.to_string())?;
     let queries = full_names(name, config).into_iter();
     let all = try_join_all(queries.map(|name| confirm_one(resolver, name, types)));
     let denied = timeout(TIMEOUT, all).await;

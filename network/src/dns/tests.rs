@@ -85,6 +85,7 @@ fn is_denied(result: Result<Answer, LookupError>) -> bool {
 async fn a_host_is_missing_only_if_every_name_that_it_may_stand_for_is_denied() {
     for (search, host, is_missing) in [
         ("gone", "pay.gone", true),
+        ("gone", "shop_pay.gone", true),
         ("gone empty", "pay", true),
         ("gone", "pay.gone-ipv6-failing", true),
         ("failing", "pay.gone.", true),
@@ -102,6 +103,14 @@ async fn a_host_is_missing_only_if_every_name_that_it_may_stand_for_is_denied() 
         let found = resolver.addresses(host, 80).await;
         assert_eq!(is_denied(found), is_missing, "{host} in {search}");
     }
+}
+
+#[tokio::test]
+async fn a_name_may_have_underscores() {
+    let resolver = resolver("gone").await;
+    let found = resolver.addresses("shop_pay.listed", 80).await.unwrap();
+    assert_eq!(found.addresses, ["127.0.0.2:80".parse().unwrap()]);
+    assert!(is_denied(resolver.service("_http._tcp.shop_pay").await));
 }
 
 #[tokio::test]
