@@ -246,10 +246,24 @@ impl Core {
         }
     }
 
-    /// Tells the tunnels to ejected and unhealthy endpoints about that.
+    /// Tells the tunnels to ejected and unhealthy endpoints about that, if their clients could
+    /// reconnect to a better one. A live server may ignore pings, so nothing else justifies the test.
     pub(crate) fn warn_tunnels(&self) {
-        for upstream in self.table.borrow().upstreams.values() {
-            upstream.endpoints.warn_tunnels();
+        let table = self.table();
+        let has_fit = |backend: &Arc<Backend>| {
+            let upstream = table.upstream(backend.index);
+            upstream.is_some_and(|one| one.endpoints.pools().iter().any(|pool| pool.is_fit()))
+        };
+        let upstreams = table.upstreams.values();
+        for upstream in upstreams.filter(|one| one.endpoints.has_doubtful_tunnels()) {
+            let service = table.snapshot.services.get(upstream.name.service());
+            let has_better = service.is_some_and(|service| match service.write_region() {
+                Some(only) => has_fit(only),
+                None => service.regions.iter().any(has_fit),
+            });
+            if has_better {
+                (upstream.endpoints.pools().iter()).for_each(|pool| pool.warn_tunnels());
+            }
         }
     }
 

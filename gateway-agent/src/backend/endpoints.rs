@@ -318,11 +318,19 @@ impl Endpoints {
         });
     }
 
-    /// Tells the tunnels to ejected and unhealthy endpoints about that.
-    pub(crate) fn warn_tunnels(&self) {
-        for pool in &*self.view.borrow().pools {
-            pool.warn_tunnels();
-        }
+    /// Returns the connection pools of the backend's endpoints.
+    pub(crate) fn pools(&self) -> Vec<Rc<Pool>> {
+        self.refresh();
+        self.view.borrow().pools.to_vec()
+    }
+
+    /// Returns whether a tunnel leads to an ejected or unhealthy endpoint.
+    pub(crate) fn has_doubtful_tunnels(&self) -> bool {
+        self.view
+            .borrow()
+            .pools
+            .iter()
+            .any(|pool| pool.has_doubtful_tunnels())
     }
 
     /// Takes all of the backend's connection pools out of use. Called when the backend has been

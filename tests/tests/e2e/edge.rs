@@ -7,6 +7,7 @@ mod fields;
 mod gateway;
 mod isolation;
 mod logins;
+mod pings;
 mod rollouts;
 mod routes;
 mod sharing;

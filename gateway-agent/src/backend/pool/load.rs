@@ -127,13 +127,20 @@ impl Pool {
         }
     }
 
-    /// Tells the endpoint's tunnels if it is ejected or unhealthy.
-    pub(crate) fn warn_tunnels(&self) {
+    /// Returns whether the endpoint is healthy and not ejected.
+    pub(crate) fn is_fit(&self) -> bool {
         let addresses = &self.shared.addresses;
-        if Arc::strong_count(&self.excluded) > 1
-            && (!addresses.is_healthy(&self.target)
-                || addresses.is_ejected(&self.target, clock::instant()))
-        {
+        addresses.is_healthy(&self.target) && !addresses.is_ejected(&self.target, clock::instant())
+    }
+
+    /// Returns whether the endpoint has tunnels although it is not fit.
+    pub(crate) fn has_doubtful_tunnels(&self) -> bool {
+        Arc::strong_count(&self.excluded) > 1 && !self.is_fit()
+    }
+
+    /// Makes the endpoint's tunnels test it, if it is not fit.
+    pub(crate) fn warn_tunnels(&self) {
+        if self.has_doubtful_tunnels() {
             self.excluded.notify_waiters();
         }
     }
