@@ -64,7 +64,10 @@ $1 ($version) unstable; urgency=medium
 
  -- $(sed -n 's/^Maintainer: //p' "$tree/DEBIAN/control")  $(date --rfc-email --date="@$SOURCE_DATE_EPOCH")
 EOF
-    if [ -d "$tree/etc" ]; then
+    local examples=$tree/usr/share/rampmeter/etc
+    if [ -d "$examples" ]; then
+        mkdir "$tree/etc"
+        cp -r "$examples" "$tree/etc/rampmeter"
         # Of the store's password, for example.
         chmod 640 "$tree"/etc/rampmeter/*.env
         cp "$root"/deploy/packages/service-scripts/* "$tree/DEBIAN"
@@ -88,7 +91,8 @@ EOF
     sed -i "s/@version@/$version/; s/@architecture@/$architecture/; s/@libraries@/$libraries/" "$tree/DEBIAN/control"
     echo "Installed-Size: $(du --summarize --apparent-size --block-size=K "$tree/usr" | cut -dK -f1)" >>"$tree/DEBIAN/control"
     dpkg-deb --root-owner-group --build "$tree" "$result" >/dev/null
-    cp -r "$tree"/[a-z]* "$work/$archive"
+    # Unlike dpkg, tar replaces edited files, so the archive has nothing in /etc.
+    cp -r "$tree/usr" "$work/$archive"
 }
 archive=rampmeter-$version-linux-$architecture
 mkdir "$work/$archive"
