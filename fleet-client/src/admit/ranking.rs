@@ -5,13 +5,24 @@
 //! * Its quota key, which identifies the client for quotas.
 
 use breaker_core::{Priority, shed::ShedKey};
-use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
+use fleet_config::{AddressRange, PriorityRule, Quota, RequestKey, model::Service};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
     admit::{latency::request_class::RequestClass, service::RequestInfo},
     chain::baggage::Member,
 };
+
+/// The loopback and private address ranges, and the shared range that some clusters give their pods.
+const INTERNAL: [&str; 7] = [
+    "127.0.0.0/8",
+    "10.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "100.64.0.0/10",
+    "::1",
+    "fc00::/7",
+];
 
 /// One route's rules for classifying requests. They determine a request's priority, the key that
 /// decides how early it is rejected when load is shed, and the key that identifies its client for
@@ -20,6 +31,8 @@ use crate::{
 pub struct Ranking {
     route: Option<Priority>,
     header: Option<HeaderName>,
+    /// The clients whose header may raise the priority. `None` means that clients cannot set it.
+    trusted: Option<Box<[AddressRange]>>,
     default: Priority,
     shed_key: Option<HeaderName>,
     /// The header that identifies the client for per-client quotas.
@@ -32,7 +45,22 @@ impl Ranking {
     /// Creates the rules for finding the priority and keys of requests on one route of `service`.
     /// `route` is the route's own priority, if the route sets one.
     pub fn of(route: Option<Priority>, service: &Service) -> Self {
-        Self::by(route, &service.priority, service.quota.as_ref())
+        let rules = service.routes.iter().flat_map(|one| &one.filters.access);
+        let mut verified = rules.flat_map(|access| access.identity_headers());
+        let is_forgeable = |name: &String| !verified.any(|one| one == name);
+        let trusted = service
+            .priority
+            .header
+            .clone()
+            .filter(is_forgeable)
+            .map(|_| {
+                let internal = INTERNAL.into_iter().filter_map(AddressRange::parse);
+                internal.chain(service.trusted_callers.clone()).collect()
+            });
+        Self {
+            trusted,
+            ..Self::by(route, &service.priority, service.quota.as_ref())
+        }
     }
 
     /// Creates the rules for finding the priority and keys of a route's requests. Unlike `of`, it
@@ -46,6 +74,7 @@ impl Ranking {
         Self {
             route,
             header: rule.header.as_deref().and_then(field),
+            trusted: None,
             default: rule.default,
             shed_key: rule.shed_key.as_ref().and_then(key_field),
             caller: caller.and_then(key_field),
@@ -74,6 +103,16 @@ impl Ranking {
             client: caller.bits(),
             caller: info.caller.or(self.by_address.then_some(caller)),
             ..info
+        }
+    }
+
+    /// Takes back a priority that the header has raised, unless the client `is_within` the trusted
+    /// ranges.
+    #[inline]
+    pub fn verify(&self, info: &mut RequestInfo, is_within: impl FnOnce(&[AddressRange]) -> bool) {
+        let usual = self.route.unwrap_or(self.default);
+        if info.priority < usual && !self.trusted.as_deref().is_none_or(is_within) {
+            info.priority = usual;
         }
     }
 
@@ -158,6 +197,7 @@ mod tests {
         Ranking {
             route,
             header: field("x-priority"),
+            trusted: None,
             default,
             shed_key: field("x-user-id"),
             caller: None,

@@ -25,7 +25,7 @@ use crate::{
     backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool, retry},
     core::{Retries, Upstream},
     request::{
-        agent_error::AgentError, client_request::ClientRequest, context::Context,
+        agent_error::AgentError, client_address, client_request::ClientRequest, context::Context,
         deadline::Deadline, rejection::Rejection, retries::NextTry,
     },
     serve::caller::Caller,
@@ -98,6 +98,9 @@ impl<'a> Trip<'a> {
         let class = class.with_wait_hint(context.destination.long_poll, grpc, head);
         let ranking = &context.destination.ranking;
         let mut info = ranking.info(headers, class, is_read, || client.address_key(headers));
+        ranking.verify(&mut info, |ranges| {
+            client_address::is_within(ranges, client, headers)
+        });
         if let Some(member) = context.hop.as_ref().and_then(|hop| hop.inherited()) {
             ranking.inherit(&mut info, headers, member);
         }

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use breaker_core::{Mix, Timestamp, shed::ByPriority, steering::Fault};
+use breaker_core::{Mix, Priority, Timestamp, shed::ByPriority, steering::Fault};
 use fleet_client::admit::{
     counts::recorder::Tally,
     routing::{Injection, RegionRouting, Strategy},
     steer::Bands,
 };
+use http::StatusCode;
 
 use super::{
     GET, OK,
+    endpoints::Same,
     rig::{Rig, Scripted, field, fleet},
 };
 
@@ -34,6 +36,27 @@ pub(super) fn drill(rig: &Rig, fault: Fault) {
             until: Timestamp::from_millis(u64::MAX),
         });
     });
+}
+
+#[tokio::test]
+async fn only_an_internal_or_trusted_client_can_raise_its_priority() {
+    for (callers, client, is_raised) in [
+        ("none", "10.1.2.3", true),
+        ("none", "198.51.100.7", false),
+        ("none", "10.1.2.3, 198.51.100.7", false),
+        ("[198.51.100.0/24]", "198.51.100.7", true),
+    ] {
+        let backend = Same::start(StatusCode::OK).await;
+        let keys = "header: x-priority, default: LOW";
+        let settings = format!("priority: {{{keys}, trusted_callers: {callers}}}");
+        let rig = Rig::in_front_of(backend.address, &settings);
+        let headers =
+            format!("x-priority: CRITICAL\r\nx-forwarded-for: {client}\r\nconnection: close");
+        rig.ask(&format!("GET / HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n"))
+            .await;
+        let wanted = [Priority::Critical, Priority::Low].map(|one| rig.served(Tally::wanted(one)));
+        assert_eq!(wanted, if is_raised { [1, 0] } else { [0, 1] }, "{client}");
+    }
 }
 
 #[tokio::test]
