@@ -21,6 +21,9 @@ const MAX_RANGES: usize = 1000;
 /// The maximum number of entries in `claims_to_headers`.
 const MAX_CLAIMS: usize = 100;
 
+/// The keys of `access`, in the order in which they are read.
+pub(crate) const CHECKS: [&str; 4] = ["allow", "deny", "jwt", "forward_auth"];
+
 /// The access checks of a service or route. A request must pass all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -34,6 +37,9 @@ pub struct Access {
     pub jwt: Option<Jwt>,
     /// The external service that must approve each request.
     pub forward_auth: Option<ForwardAuth>,
+    /// Whether `access` or one of its checks has no value. Nobody is admitted then, because only the
+    /// author knows who should be.
+    pub is_unfinished: bool,
 }
 
 /// The settings of `forward_auth`, an external service that approves or rejects each request.
@@ -89,6 +95,9 @@ impl Access {
     /// Returns whether the `allow` and `deny` lists admit a client. A client with an unknown
     /// address is rejected if either list is set.
     pub fn admits(&self, client: Option<IpAddr>) -> bool {
+        if self.is_unfinished {
+            return false;
+        }
         let Some(client) = client else {
             return self.allow.is_empty() && self.deny.is_empty();
         };
@@ -149,6 +158,7 @@ impl Access {
             ("deny", ranges(&self.deny)),
             ("jwt", jwt),
             ("forward_auth", forward_auth),
+            ("admits", self.is_unfinished.then(|| leaf("nobody"))),
         ])
     }
 }
@@ -172,6 +182,10 @@ pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
             or_none(|at| forward_auth(at).map(Some)),
         ),
     ];
+    access.is_unfinished |= CHECKS
+        .iter()
+        .zip(written)
+        .any(|(key, has_value)| fields.has(key) && !has_value);
     fields.finish();
     if !written.contains(&true) {
         at.error(

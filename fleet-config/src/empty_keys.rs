@@ -1,13 +1,13 @@
 //! Finds keys that have no value, as an unset template variable leaves them.
 //!
-//! Every version of the parser reads such a key as absent, and must continue to, so that stored
-//! files keep their meaning. Parsing therefore only warns. Where the absence removes a protection,
-//! a newly submitted file is rejected by a separate check. The exception is a breaker's `mode`,
-//! which is read as SHADOW.
+//! Stored files must still open, so parsing only warns, and reads such a key as absent. However, an
+//! empty `access` admits nobody, and an empty `mode` of a breaker is SHADOW. Where the absence would
+//! remove a protection, a newly submitted file is rejected by a separate check.
 
 use std::collections::HashSet;
 
 use crate::{
+    access,
     error::Report,
     read::At,
     spelling::plain_spaces,
@@ -34,10 +34,11 @@ struct EmptyKey<'a> {
 /// Warns about each key of a fleet or host file that should have a value and has none.
 pub(crate) fn warn(root: &At<'_>) {
     for key in find(root) {
-        let effect = if key.at.path.ends_with(".breaker.mode") {
-            "counts as SHADOW"
-        } else {
-            "is ignored"
+        let effect = match Vec::from_iter(key.at.path.rsplit('.').take(2))[..] {
+            ["mode", "breaker"] => "counts as SHADOW",
+            ["access", _] => "admits nobody",
+            [check, "access"] if access::CHECKS.contains(&check) => "admits nobody",
+            _ => "is ignored",
         };
         key.at.warn(format_args!(
             "has no value and {effect}: {}, or remove the key",

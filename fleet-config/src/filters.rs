@@ -43,7 +43,14 @@ impl Filters {
         );
         fields.read("request_id", &mut self.request_id, boolean);
         let inherited = self.access.as_deref();
-        if let Some(access) = fields.optional("access", |at| access::read(at, inherited)) {
+        let access = match fields.get("access") {
+            Some(at) => access::read(&at, inherited),
+            None => fields.has("access").then(|| Access {
+                is_unfinished: true,
+                ..inherited.cloned().unwrap_or_default()
+            }),
+        };
+        if let Some(access) = access {
             self.access = (access != Access::default()).then(|| Arc::new(access));
         }
         let own = ["request_headers", "response_headers"]

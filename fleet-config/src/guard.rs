@@ -59,7 +59,9 @@ impl Guard {
             (_, Some(Self::Blocked)) => true,
             (Self::Access(own), Some(Self::Access(met))) => {
                 own == met
-                    || ((own.allow.is_empty() || own.allow == met.allow)
+                    || met.is_unfinished
+                    || (!own.is_unfinished
+                        && (own.allow.is_empty() || own.allow == met.allow)
                         && (own.deny.is_empty() || own.deny == met.deny)
                         && (own.jwt.is_none() || own.jwt == met.jwt)
                         && (own.forward_auth.is_none() || own.forward_auth == met.forward_auth))

@@ -311,7 +311,18 @@ services: {{s: {{routes: [{{path: /, {route}}}], backends: {{r: {{endpoints: ['h
         } else {
             plain.clone()
         };
-        assert_eq!(fleet.services, parse(&meaning).services, "{text}");
+        if [route, service].concat().contains("access") {
+            let access = fleet.services["s"].routes[0].filters.access.as_ref();
+            assert!(!access.unwrap().admits("10.0.0.1".parse().ok()), "{text}");
+            assert!(
+                fleet
+                    .warnings
+                    .iter()
+                    .any(|one| one.contains("admits nobody"))
+            );
+        } else {
+            assert_eq!(fleet.services, parse(&meaning).services, "{text}");
+        }
         assert_eq!(!fleet.warnings.is_empty(), has_warning, "{text}");
         assert_eq!(
             rejects_empty_key(&text, Some(&plain)),
