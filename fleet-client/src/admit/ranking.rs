@@ -106,8 +106,8 @@ impl Ranking {
         }
     }
 
-    /// Takes back a priority that the header has raised, unless the client `is_within` the trusted
-    /// ranges.
+    /// Resets a priority that an untrusted client's header has raised. `is_within` says whether the
+    /// client's address is in the given ranges.
     #[inline]
     pub fn verify(&self, info: &mut RequestInfo, is_within: impl FnOnce(&[AddressRange]) -> bool) {
         let usual = self.route.unwrap_or(self.default);
