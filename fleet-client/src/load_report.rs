@@ -54,7 +54,7 @@ impl ReportedLoad {
         };
         let mut take = |name, format: Option<&str>| {
             let value = fields.remove(name)?;
-            let text = value.to_str().ok()?;
+            let text = str::from_utf8(value.as_bytes()).ok()?;
             let (format, text) = format.map(|f| (f, text)).or_else(|| text.split_once(' '))?;
             let read = |metric| parse(format, text.trim(), metric);
             match read(metric) {

@@ -427,8 +427,8 @@ impl Cache {
             store.invalidate(&place.key(service.as_str(), query.as_deref()));
             for name in [header::LOCATION, header::CONTENT_LOCATION] {
                 let named = response.headers().get(name);
-                let named = named.and_then(|value| str::from_utf8(value.as_bytes()).ok());
-                if let Some(key) = named.and_then(|named| place.key_of(service.as_str(), named)) {
+                let named = named.map(super::rewrite::url_text);
+                if let Some(key) = named.and_then(|named| place.key_of(service.as_str(), &named)) {
                     store.invalidate(&key);
                 }
             }

@@ -29,10 +29,8 @@ impl ClientOrigin {
                     .any(|endpoint| endpoint.port == port && endpoint.scheme.to_string() == scheme)
             })
         };
-        let location = headers
-            .get(header::LOCATION)
-            .and_then(|value| str::from_utf8(value.as_bytes()).ok());
-        let corrected = location.and_then(|location| self.corrected(location, is_endpoint));
+        let location = headers.get(header::LOCATION).map(super::rewrite::url_text);
+        let corrected = location.and_then(|location| self.corrected(&location, is_endpoint));
         if let Some(corrected) =
             corrected.and_then(|text| HeaderValue::try_from(text.into_bytes()).ok())
         {

@@ -173,14 +173,12 @@ impl Renamed {
         let Ok(response) = answer else { return };
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let headers = response.headers_mut();
-            let location = headers
-                .get(&name)
-                .and_then(|value| str::from_utf8(value.as_bytes()).ok());
+            let location = headers.get(&name).map(url_text);
             let ours = location.and_then(|location| {
                 let asked = upstream.naming.host(&self.host, pool);
                 let asked = asked.to_str().ok()?;
                 self.redirect(
-                    location,
+                    &location,
                     asked,
                     pool.endpoint(),
                     upstream.naming.path.as_deref(),
@@ -273,6 +271,15 @@ pub(crate) fn absolute(scheme: Scheme, host: &HeaderValue, target: PathAndQuery)
     };
     let uri = Uri::builder().scheme(scheme).authority(host.as_bytes());
     uri.path_and_query(target).build().ok()
+}
+
+/// Returns the URL in a header as text. Bytes that are not UTF-8, such as Latin-1, are percent-encoded.
+pub(super) fn url_text(value: &HeaderValue) -> String {
+    let pieces = value.as_bytes().utf8_chunks().map(|piece| {
+        let escapes = piece.invalid().iter().map(|byte| format!("%{byte:02X}"));
+        piece.valid().to_owned() + &String::from_iter(escapes)
+    });
+    pieces.collect()
 }
 
 #[cfg(test)]

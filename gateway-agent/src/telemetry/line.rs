@@ -79,7 +79,7 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         status: record.status.map(|status| status.as_u16()),
         grpc_status: record.grpc_status,
         protocol: protocol(record.version),
-        client: record.client.to_str().unwrap_or_default(),
+        client: str::from_utf8(record.client.as_bytes()).unwrap_or_default(),
         service: record.service.as_ref().map(|service| service.as_str()),
         backend: backend.or_else(|| ours?.backend.as_deref()),
         endpoint: last.map(|attempt| attempt.endpoint.to_string()),
@@ -94,7 +94,10 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         request_bytes: record.request_bytes,
         response_bytes: record.response_bytes,
         trace_id: record.trace.as_ref().map(|trace| trace.id.to_string()),
-        request_id: record.request_id.as_ref().and_then(|id| id.to_str().ok()),
+        request_id: record
+            .request_id
+            .as_ref()
+            .and_then(|id| str::from_utf8(id.as_bytes()).ok()),
         user_agent: record.user_agent.as_deref(),
         suppressed: record.suppressed,
     };

@@ -91,10 +91,14 @@ fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
     };
     let mut had_ours = false;
     for field in fields.iter_mut() {
-        let marked = field.to_str().ok().filter(|tags| tags.contains(MARK));
-        if let Some(Ok(own)) =
-            marked.map(|tags| String::from_iter(tags.split_inclusive(MARK).map(restore)).try_into())
-        {
+        let marked = str::from_utf8(field.as_bytes())
+            .ok()
+            .filter(|tags| tags.contains(MARK));
+        if let Some(Ok(own)) = marked.map(|tags| {
+            String::from_iter(tags.split_inclusive(MARK).map(restore))
+                .into_bytes()
+                .try_into()
+        }) {
             *field = own;
             had_ours = true;
         }
@@ -232,7 +236,7 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let texts = headers
         .get_all(name)
         .into_iter()
-        .filter_map(|value| value.to_str().ok());
+        .filter_map(|value| str::from_utf8(value.as_bytes()).ok());
     texts.flat_map(|text| text.split(',')).map(str::trim)
 }
 
