@@ -80,7 +80,8 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 /// The fields that were added to released messages, as (message, field). They exist on the wire and
 /// in reflection, but are left out of the generated structs, where they would break struct
 /// literals. `AgentMessage` and `PlaneMessage` have these fields instead.
-const NOT_IN_RUST: [(&str, &str); 16] = [
+const NOT_IN_RUST: [(&str, &str); 17] = [
+    ("ConnectRequest", "received_backup"),
     ("ConnectRequest", "write_regions"),
     ("ConnectResponse", "write_regions"),
     ("ConnectResponse", "replica_status"),

@@ -47,7 +47,7 @@ class Fleet:
         folder.mkdir()
         (folder / "fleet.yaml").write_text(FLEET)
         self.control_plane = self.start(
-            folder, "control-plane", "--config", "fleet.yaml", "--pki", "pki",
+            folder, "control-plane", "--config", "fleet.yaml", "--pki", "pki", "--insecure",
             "--listen", f"127.0.0.1:{self.port}", "--http", f"127.0.0.1:{self.http}",
         )
         time.sleep(1)

@@ -46,6 +46,9 @@ pub struct AgentMessage {
     /// The agent's confirmations of switches, and its role checks.
     #[prost(message, optional, boxed, tag = "13")]
     pub write_regions: Option<Box<v1::WriteRegionsReport>>,
+    /// The digest of a backup that the agent has just received.
+    #[prost(bytes = "vec", tag = "14")]
+    pub received_backup: Vec<u8>,
 }
 
 /// A message from the control plane to an agent, encoded as a `ConnectResponse`. It adds newer
@@ -144,10 +147,13 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 13);
+        assert_eq!(request.field.len(), 14);
         for field in &request.field {
-            // Encode a message in which only this field is present, with a length of zero.
-            let bytes = [(field.number() as u8) << 3 | 2, 0];
+            // Encode a message in which only this field is present, with as little content as possible.
+            let mut bytes = vec![(field.number() as u8) << 3 | 2, 0];
+            if field.name() == "received_backup" {
+                bytes.splice(1.., [1, 7]);
+            }
             let read = AgentMessage::decode(&bytes[..]).unwrap();
             assert_eq!(read.encode_to_vec(), bytes, "{}", field.name());
             assert_eq!(read.diversions.is_some(), field.name() == "diversions");

@@ -76,10 +76,11 @@ def _fleet(folder: Path) -> Iterator[tuple[str, dict[str, str]]]:
     with tempfile.TemporaryDirectory() as work, ThreadingHTTPServer(("127.0.0.1", 0), Backend) as backend:
         threading.Thread(target=backend.serve_forever, daemon=True).start()
         Path(work, "fleet.yaml").write_text(FLEET.replace("URL", f"http://127.0.0.1:{backend.server_port}"))
-        plane = ["--config", "fleet.yaml", "--pki", "pki", "--listen", ANY_PORT, "--http", ANY_PORT]
+        plane = ["--config", "fleet.yaml", "--pki", "pki", "--public-metrics", "--listen", ANY_PORT, "--http", ANY_PORT]
         with _running(folder / "control-plane", plane, work) as (grpc, http):
-            join = [str(folder / "rampctl"), "--control-plane", f"http://{grpc}", "join", "create", "--pop", "fra1"]
-            said = subprocess.run(join, env={"HOME": work, "USER": "ci"}, capture_output=True, text=True)
+            join = [str(folder / "rampctl"), "--control-plane", f"https://{grpc}", "join", "create", "--pop", "fra1"]
+            variables = {"HOME": work, "USER": "ci", "RAMPMETER_LOCAL_PKI": f"{work}/pki"}
+            said = subprocess.run(join, env=variables, capture_output=True, text=True)
             if said.returncode:
                 raise SystemExit(said.stderr)
             words = shlex.split(said.stdout)

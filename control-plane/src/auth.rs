@@ -94,15 +94,6 @@ impl Who {
     }
 }
 
-/// The addresses from which connections without TLS are accepted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PlainText {
-    /// Accept plain text from any address, because the network is trusted.
-    Everywhere,
-    /// Accept plain text only from the control plane's own machine.
-    ThisMachine,
-}
-
 /// The access control settings that a replica starts with.
 pub struct AccessOptions<'a> {
     /// The directory that holds the fleet's CA, or `None` to run without TLS.
@@ -113,11 +104,8 @@ pub struct AccessOptions<'a> {
     pub addresses: Vec<String>,
     /// The IP address that the replica listens on.
     pub listen: IpAddr,
-    /// The addresses from which connections without TLS are accepted.
-    pub plain_text: PlainText,
-    /// Whether API calls that make changes need a token even when they come from the control
-    /// plane's own machine.
-    pub requires_login: bool,
+    /// Whether the network is trusted, so that every client may use plain text without a credential.
+    pub is_insecure: bool,
     /// The external OpenID Connect provider whose tokens are accepted, if any.
     pub oidc: Option<Oidc>,
 }
@@ -139,11 +127,7 @@ pub struct Access {
     /// Whether a restart would lose the list of revoked credentials, because the list is saved to
     /// disk neither by the store nor in the `--pki` directory.
     forgets: AtomicBool,
-    plain_text: PlainText,
-    requires_login: bool,
-    /// Whether TLS is required from every address. If so, plain-text connections may only make
-    /// health checks.
-    pub(crate) requires_tls: bool,
+    is_insecure: bool,
     /// Whether `/metrics` can be read without credentials.
     pub(crate) has_public_metrics: bool,
     pub(crate) providers: Vec<Oidc>,
@@ -162,9 +146,7 @@ impl Default for Access {
             refusals: Rejections::default(),
             synced: Mutex::default(),
             forgets: AtomicBool::new(false),
-            plain_text: PlainText::Everywhere,
-            requires_login: false,
-            requires_tls: false,
+            is_insecure: true,
             has_public_metrics: false,
             providers: Vec::new(),
             store_files: None,
@@ -190,8 +172,7 @@ impl Access {
             pki,
             addresses: options.addresses,
             record: watch::Sender::new(Arc::new(kept)),
-            plain_text: options.plain_text,
-            requires_login: options.requires_login,
+            is_insecure: options.is_insecure,
             providers: options.oidc.into_iter().collect(),
             ..Self::default()
         })

@@ -11,7 +11,7 @@ use clap::Parser;
 use program::collector::Collector;
 
 use crate::{
-    auth::{Access, AccessOptions, Oidc, PlainText, RoleRule},
+    auth::{Access, AccessOptions, Oidc, RoleRule},
     reporting::links::Link,
     store::{EVENTS_KEPT, EventsKept, StoreFiles, StoreTls},
 };
@@ -21,7 +21,7 @@ pub use self::flags::{Flags, StartError};
 const AFTER_HELP: &str = "\
 Examples:
   control-plane --config fleet.yaml
-  control-plane --config fleet.yaml --store redis://10.0.0.5:6379/0 \\
+  control-plane --config fleet.yaml --store rediss://:PASSWORD@redis.example.com \\
     --listen 0.0.0.0:7700 --pki /var/lib/rampmeter/pki --require-tls \\
     --advertise cp-a.example.com:7700
 
@@ -49,8 +49,8 @@ pub struct Args {
     pub config: Option<PathBuf>,
 
     /// Store that replicas share: memory, redis://HOST:PORT/DB,
-    /// redis+sentinel://HOST:PORT,HOST:PORT/MASTER/DB or redis+cluster://HOST:PORT,HOST:PORT. For
-    /// TLS, use rediss instead of redis
+    /// redis+sentinel://HOST:PORT,HOST:PORT/MASTER/DB or redis+cluster://HOST:PORT,HOST:PORT. A
+    /// store on another machine needs TLS and a password, as in rediss://USER:PASSWORD@HOST
     #[arg(
         long,
         value_name = "STORE",
@@ -141,9 +141,9 @@ pub struct Args {
     #[arg(long, value_name = "NAME", env = "RAMPMETER_NAME")]
     pub name: Option<String>,
 
-    /// Enable TLS and authentication, using the fleet's CA (ca.pem, ca.key) in this directory. The
-    /// CA is created at the first start, and all replicas must share it. To use your own CA,
-    /// provide ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and tls.key
+    /// Require TLS and a credential from every client, using the fleet's CA (ca.pem, ca.key) in this
+    /// directory. The CA is created at the first start, and all replicas must share it. To use your
+    /// own CA, provide ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and tls.key
     #[arg(long, value_name = "DIR", env = "RAMPMETER_PKI")]
     pub pki: Option<PathBuf>,
 
@@ -158,10 +158,6 @@ pub struct Args {
         requires = "pki"
     )]
     pub advertise: Vec<String>,
-
-    /// Require a token for changes even from this machine, and for /metrics from other machines
-    #[arg(long, env = "RAMPMETER_REQUIRE_LOGIN", requires = "pki")]
-    pub require_login: bool,
 
     /// OpenID Connect provider whose tokens are accepted in addition to those from `rampctl token`.
     /// May be repeated
@@ -194,8 +190,8 @@ pub struct Args {
     )]
     pub oidc_role: Vec<RoleRule>,
 
-    /// Accept plain text from other machines too. Anyone who can reach the port can then read and
-    /// change the fleet, and send it false reports
+    /// Trust the whole network: accept plain text without a credential, even with --pki, and imply
+    /// --trust-store-network. Anyone who can reach the port can then read and change the fleet
     #[arg(long, env = "RAMPMETER_INSECURE")]
     pub insecure: bool,
 
@@ -248,12 +244,7 @@ impl Args {
             name,
             addresses: self.advertise.clone(),
             listen: self.listen.ip(),
-            plain_text: if self.insecure {
-                PlainText::Everywhere
-            } else {
-                PlainText::ThisMachine
-            },
-            requires_login: self.require_login,
+            is_insecure: self.insecure,
         })
     }
 

@@ -66,7 +66,8 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
     tokio::spawn(log_hang_ups(hang_ups, args.config.is_some()));
     let config = args.config.as_deref().map(ConfigFile::open);
     let config_error = config.as_ref().and_then(ConfigFile::error);
-    if let Some(error) = config_error.filter(|_| args.store == "memory") {
+    let hazards = config.as_ref().and_then(ConfigFile::hazards);
+    if let Some(error) = config_error.or(hazards).filter(|_| args.store == "memory") {
         return Err((USAGE, error.to_owned()));
     }
     let replica = args.replica();
@@ -83,6 +84,11 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         .map_err(with_code)?;
     if let Some(error) = config_error {
         start_without_file(store.as_ref(), error).await?;
+    }
+    if let Some(hazards) = hazards
+        && matches!(store.config().await, Ok(None))
+    {
+        return Err((USAGE, hazards.to_owned()));
     }
     let address = |listener: &TcpListener| listener.local_addr().map_err(|e| (1, e.to_string()));
     let grpc = address(&listeners.grpc)?;

@@ -221,6 +221,7 @@ impl Agents {
 fn start(source: impl Fn() -> anyhow::Result<Source>) -> anyhow::Result<Vec<Agent>> {
     let agent = |(name, pop): (String, &str)| {
         let settings = Settings {
+            admin_access: Default::default(),
             id: Some(AgentId::new(&name)?),
             pop: PopId::new(pop)?,
             cores: CORES,

@@ -4,21 +4,26 @@
 pub(crate) mod listing;
 mod sections;
 mod service;
+mod undone;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::ids::ServiceName;
 
-use crate::{model::Fleet, secrets, units::show_duration};
+use crate::{
+    model::Fleet,
+    secrets::{self, Sight},
+    units::show_duration,
+};
 
 impl Fleet {
     /// Returns one line for each key that `new` adds (`+`), removes (`-`) or changes (`~`), such as
     /// `~ services.pay.breaker.open_duration: 30s → 2s`. The result is empty if both configurations
-    /// mean the same, however they are written. Secrets are hidden.
-    pub(crate) fn diff(&self, new: &Self) -> Vec<String> {
+    /// mean the same, however they are written. Secrets, and routes out of `sight`, are hidden.
+    pub(crate) fn diff(&self, new: &Self, sight: &Sight) -> Vec<String> {
         let mut lines = Vec::new();
         let changed = self.changed_services(new);
-        let [was, is] = [self, new].map(|of| fleet(of, |name| changed.contains(name)));
+        let [was, is] = [self, new].map(|of| fleet(of, sight, |name| changed.contains(name)));
         compare("", &was, &is, &mut lines);
         lines.extend(changed_order(self, new));
         secrets::hide_in_diff(&mut lines, [self, new]);
@@ -27,12 +32,12 @@ impl Fleet {
 
     /// Returns one line for each setting that differs in the configuration `new`. A changed default
     /// that several services inherit is reported as one line, not once per service.
-    pub fn changes_to(&self, new: &Self) -> Vec<String> {
-        let mut lines = self.diff(new);
+    pub fn changes_to(&self, new: &Self, sight: &Sight) -> Vec<String> {
+        let mut lines = self.diff(new, sight);
         let mut of_defaults = Vec::new();
         let mut folded = Vec::new();
         let [was, is] = [self, new]
-            .map(|fleet| [("defaults".to_owned(), service::show(&fleet.defaults))].into());
+            .map(|fleet| [("defaults".to_owned(), service::show(&fleet.defaults, sight))].into());
         compare("", &was, &is, &mut of_defaults);
         secrets::hide_in_diff(&mut of_defaults, [self, new]);
         let [was, is] = [self, new].map(|fleet| show_duration(fleet.defaults.timeouts.total));
@@ -102,7 +107,7 @@ impl Fleet {
         for service in all.services.values_mut() {
             service.failover.get_or_insert_default();
         }
-        list_settings(&Shown::Branch(fleet(&all, |_| true)))
+        list_settings(&Shown::Branch(fleet(&all, &Sight::All, |_| true)))
     }
 }
 
@@ -117,9 +122,10 @@ fn add_settings(path: &str, shown: &Shown, all: &mut Vec<(String, String)>) {
     match shown {
         Shown::Branch(parts) => {
             for (key, shown) in parts {
-                add_settings(&join(path, key), shown, all);
+                add_settings(&join(path, shown.title().unwrap_or(key)), shown, all);
             }
         }
+        Shown::Titled(_, shown) => add_settings(path, shown, all),
         Shown::Leaf(value) | Shown::Fixed(value) => all.push((path.to_owned(), value.clone())),
         Shown::Secret(_) => all.push((path.to_owned(), secrets::HIDDEN.to_owned())),
     }
@@ -142,9 +148,38 @@ pub(crate) enum Shown {
     /// A secret value, which is compared but never printed.
     Secret(String),
     Branch(BTreeMap<String, Shown>),
+    /// Settings whose key is private, with the title that is printed instead.
+    Titled(String, Box<Shown>),
 }
 
 impl Shown {
+    fn title(&self) -> Option<&str> {
+        match self {
+            Self::Titled(title, _) => Some(title),
+            _ => None,
+        }
+    }
+
+    fn untitled(&self) -> &Self {
+        match self {
+            Self::Titled(_, shown) => shown,
+            shown => shown,
+        }
+    }
+
+    /// Makes the value of each of these `keys` secret, at any depth.
+    fn hide(&mut self, keys: &[&str]) {
+        let Self::Branch(parts) = self else { return };
+        for (key, shown) in parts {
+            match shown {
+                Self::Leaf(value) if keys.contains(&key.as_str()) => {
+                    *shown = Self::Secret(std::mem::take(value));
+                }
+                shown => shown.hide(keys),
+            }
+        }
+    }
+
     /// Adds the settings in `more` to this group of settings (a `Branch`). Any other variant is
     /// returned unchanged.
     fn with(mut self, more: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
@@ -181,8 +216,10 @@ fn compare(
     keys.sort_unstable();
     keys.dedup();
     for key in keys {
-        let path = join(path, key);
-        match (old.get(key), new.get(key)) {
+        let (old, new) = (old.get(key), new.get(key));
+        let title = new.into_iter().chain(old).find_map(Shown::title);
+        let path = join(path, title.unwrap_or(key));
+        match (old.map(Shown::untitled), new.map(Shown::untitled)) {
             (Some(Shown::Branch(old)), Some(Shown::Branch(new))) => compare(&path, old, new, lines),
             (Some(old), Some(new)) if old == new => {}
             (Some(Shown::Leaf(old)), Some(Shown::Fixed(new))) if old == new => {
@@ -212,7 +249,7 @@ fn line(sign: char, path: &str, shown: &Shown) -> String {
     match shown {
         Shown::Leaf(value) | Shown::Fixed(value) => format!("{sign} {path}: {value}"),
         Shown::Secret(_) => format!("{sign} {path}: {}", secrets::HIDDEN),
-        Shown::Branch(_) => format!("{sign} {path}"),
+        Shown::Branch(_) | Shown::Titled(..) => format!("{sign} {path}"),
     }
 }
 
@@ -246,7 +283,11 @@ pub(crate) fn list<T: ToString>(items: &[T]) -> String {
 }
 
 /// Formats the settings of a fleet file, with only the services that `is_shown` selects.
-fn fleet(fleet: &Fleet, is_shown: impl Fn(&ServiceName) -> bool) -> BTreeMap<String, Shown> {
+fn fleet(
+    fleet: &Fleet,
+    sight: &Sight,
+    is_shown: impl Fn(&ServiceName) -> bool,
+) -> BTreeMap<String, Shown> {
     let pops = fleet.pops.iter().map(|(name, pop)| {
         (
             name,
@@ -257,14 +298,18 @@ fn fleet(fleet: &Fleet, is_shown: impl Fn(&ServiceName) -> bool) -> BTreeMap<Str
         .services
         .iter()
         .filter(|(name, _)| is_shown(name))
-        .map(|(name, settings)| (name, service::show(settings)));
+        .map(|(name, settings)| (name, service::show(settings, sight)));
     let owners = fleet.owners.iter().map(|(name, owner)| {
         let routes = Vec::from_iter(owner.routes.iter().map(service::route_key));
+        let routes = match list(&routes) {
+            all if sight.includes(Some(name)) => Shown::Leaf(all),
+            all => Shown::Secret(all),
+        };
         let files = Vec::from_iter(owner.files.iter().map(|path| path.display()));
         (
             name,
             branch([
-                ("routes", leaf(list(&routes))),
+                ("routes", routes),
                 ("files", leaf(list(&files))),
                 ("identity_headers", leaf(list(&owner.identity_headers))),
                 ("envoy_clusters", leaf(list(&owner.envoy_clusters))),

@@ -1,18 +1,10 @@
 //! Finds keys that have no value, as an unset template variable leaves them.
 //!
-//! Stored files must still open, so parsing only warns, and reads such a key as absent. However, an
-//! empty `access` admits nobody, and an empty `mode` of a breaker is SHADOW. Where the absence would
-//! remove a protection, a newly submitted file is rejected by a separate check.
+//! Where the absence of such a key would remove a protection, a new file is rejected. Stored files
+//! must still open, so they read the key as absent. However, an empty `access` admits nobody, and an
+//! empty `mode` of a breaker is SHADOW.
 
-use std::collections::HashSet;
-
-use crate::{
-    access,
-    error::Report,
-    read::At,
-    spelling::plain_spaces,
-    tree::{self, Value},
-};
+use crate::{access, read::At, tree::Value};
 
 /// The sections and lists for which no value plainly means no entries.
 #[rustfmt::skip]
@@ -31,8 +23,8 @@ struct EmptyKey<'a> {
     remedy: Option<&'static str>,
 }
 
-/// Warns about each key of a fleet or host file that should have a value and has none.
-pub(crate) fn warn(root: &At<'_>) {
+/// Reports each key of a fleet or host file that should have a value and has none.
+pub(crate) fn check(root: &At<'_>) {
     for key in find(root) {
         let effect = match Vec::from_iter(key.at.path.rsplit('.').take(2))[..] {
             ["mode", "breaker"] => "counts as SHADOW",
@@ -44,27 +36,12 @@ pub(crate) fn warn(root: &At<'_>) {
             "has no value and {effect}: {}, or remove the key",
             key.remedy.unwrap_or("give a value")
         ));
+        if let Some(remedy) = key.remedy {
+            let message = format!("has no value: {remedy}, or remove the key");
+            let At { path, line, .. } = &key.at;
+            root.report.hazard(path.clone(), *line, path, message);
+        }
     }
-}
-
-/// Reports an error for each key that is unsafe to leave empty, unless it is also empty in the text
-/// of the `active` file.
-pub(crate) fn reject_new<'a>(roots: impl Iterator<Item = At<'a>>, active: Option<&str>) {
-    let keys = roots.flat_map(|root| find(&root));
-    let keys = Vec::from_iter(keys.filter_map(|key| Some((key.at, key.remedy?))));
-    let active = active.filter(|_| !keys.is_empty());
-    let known = active.and_then(paths_in).unwrap_or_default();
-    for (at, remedy) in keys.iter().filter(|(at, _)| !known.contains(&at.path)) {
-        at.error(format_args!("has no value: {remedy}, or remove the key"));
-    }
-}
-
-fn paths_in(text: &str) -> Option<HashSet<String>> {
-    let text = plain_spaces(text);
-    let root = tree::read(&text, "").ok()?;
-    let report = Report::new(&text, "", true);
-    let keys = find(&At::root(&root, &report));
-    Some(keys.into_iter().map(|key| key.at.path).collect())
 }
 
 fn find<'a>(root: &At<'a>) -> Vec<EmptyKey<'a>> {
@@ -124,6 +101,7 @@ fn remedy(section: &str, key: &str) -> Option<&'static str> {
         ("routes", "respond" | "redirect") => "indent its settings below it",
         ("routes", "repeatable") => "write true, false or idempotency_key",
         ("tls", "client_auth") => "write none, optional or required",
+        ("", "gateway_secret_file") => "name the file",
         ("", "rejection_status") => "write 429 or 503",
         _ => return None,
     })

@@ -85,7 +85,7 @@ cluster_manager:
             "\
 layered_runtime:
   layers:
-  - {{name: rampmeter, rtds_layer: {{name: rampmeter, rtds_config: {{initial_fetch_timeout: 0.5s, api_config_source: *rampmeter}}}}}}
+  - {{name: rampmeter, rtds_layer: {{name: rampmeter, rtds_config: {{initial_fetch_timeout: 5s, api_config_source: *rampmeter}}}}}}
   - {{name: admin, admin_layer: {{}}}}
 static_resources:
   clusters:

@@ -1,6 +1,6 @@
 //! Collects the errors in a configuration file, so that all of them can be reported at once.
 
-use std::{cell::RefCell, fmt};
+use std::{cell::RefCell, collections::HashSet, fmt};
 
 use breaker_core::text::escape;
 
@@ -104,6 +104,7 @@ pub(crate) struct Report<'t> {
     pub(crate) files: Vec<(u64, String)>,
     errors: RefCell<Vec<ConfigError>>,
     left_out: RefCell<usize>,
+    hazards: RefCell<Vec<(String, ConfigError)>>,
     warnings: RefCell<Vec<String>>,
     respelled: RefCell<Respelled>,
 }
@@ -118,6 +119,7 @@ impl<'t> Report<'t> {
             files: Vec::new(),
             errors: RefCell::default(),
             left_out: RefCell::default(),
+            hazards: RefCell::default(),
             warnings: RefCell::default(),
             respelled: RefCell::default(),
         }
@@ -134,6 +136,14 @@ impl<'t> Report<'t> {
             key: key.to_owned(),
             message,
         });
+    }
+
+    /// Records a mistake that is an error in a new file, but must not keep a stored one from opening.
+    /// `id` identifies the same mistake in another version of the file.
+    pub(crate) fn hazard(&self, id: String, line: u64, key: &str, message: String) {
+        let key = key.to_owned();
+        let error = ConfigError { line, key, message };
+        self.hazards.borrow_mut().push((id, error));
     }
 
     /// Formats a line number as `line 7`, or as `pay.yaml:7` if there are several files.
@@ -165,27 +175,81 @@ impl<'t> Report<'t> {
         }
     }
 
-    /// Ends parsing, and fails with the collected errors if there are any. On success, returns the
-    /// warnings and the text replacements that make the file readable by older Rampmeter versions.
-    pub(crate) fn finish(self) -> Result<(Vec<String>, Respelled), ConfigErrors> {
-        let mut errors = self.errors.into_inner();
-        if !errors.is_empty() {
-            errors.sort_by_key(|error| error.line);
-            let files = errors.iter_mut().map(|error| {
-                let (file, line) =
-                    locate(&self.files, error.line).unwrap_or((&self.source, error.line));
-                error.line = line;
-                file.to_owned()
-            });
-            return Err(ConfigErrors {
-                files: files.collect(),
-                source: self.source,
-                errors,
-                left_out: self.left_out.into_inner(),
-            });
+    /// Ends parsing, and fails with the collected errors if there are any.
+    pub(crate) fn finish(self) -> Result<Findings, ConfigErrors> {
+        let mut hazards = self.hazards.take();
+        hazards.sort_by_key(|(_, error)| error.line);
+        let (ids, errors) = hazards.into_iter().unzip();
+        match self.located(self.errors.take(), self.left_out.take()) {
+            Some(errors) => Err(errors),
+            None => Ok(Findings {
+                hazards: Hazards {
+                    ids,
+                    errors: self.located(errors, 0),
+                },
+                warnings: self.warnings.into_inner(),
+                respelled: self.respelled.into_inner(),
+            }),
         }
-        Ok((self.warnings.into_inner(), self.respelled.into_inner()))
     }
+
+    /// Sorts `errors`, and finds the file and line of each. Returns `None` if there are none.
+    fn located(&self, mut errors: Vec<ConfigError>, left_out: usize) -> Option<ConfigErrors> {
+        errors.sort_by_key(|error| error.line);
+        let files = Vec::from_iter(errors.iter_mut().map(|error| {
+            let (file, line) =
+                locate(&self.files, error.line).unwrap_or((&self.source, error.line));
+            error.line = line;
+            file.to_owned()
+        }));
+        (!errors.is_empty()).then(|| ConfigErrors {
+            source: self.source.clone(),
+            errors,
+            files,
+            left_out,
+        })
+    }
+}
+
+/// The mistakes for which a file is rejected if they are new.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Hazards {
+    errors: Option<ConfigErrors>,
+    /// The ID of each error.
+    ids: Vec<String>,
+}
+
+impl Hazards {
+    /// Fails with the mistakes that are not among the `known` ones.
+    pub(crate) fn check(&self, known: &Self) -> Result<(), ConfigErrors> {
+        let Some(all) = &self.errors else {
+            return Ok(());
+        };
+        let known = HashSet::<_>::from_iter(&known.ids);
+        let new = all
+            .with_files()
+            .zip(&self.ids)
+            .filter(|(_, id)| !known.contains(id));
+        let (files, errors): (Vec<_>, Vec<_>) = new
+            .map(|((file, error), _)| (file.to_owned(), error.clone()))
+            .unzip();
+        if errors.is_empty() {
+            return Ok(());
+        }
+        Err(ConfigErrors {
+            errors,
+            files,
+            ..all.clone()
+        })
+    }
+}
+
+/// What parsing has found in a valid file.
+pub(crate) struct Findings {
+    pub(crate) warnings: Vec<String>,
+    pub(crate) hazards: Hazards,
+    /// The text replacements that make the file readable by older Rampmeter versions.
+    pub(crate) respelled: Respelled,
 }
 
 /// Maps a line number in [concatenated files](Report::files) to a file name and a line in that

@@ -8,12 +8,10 @@ use std::collections::{BTreeSet, HashMap};
 
 pub use self::folder::read;
 use crate::{
-    empty_keys,
     error::{ConfigErrors, Report, locate},
     fleet,
     model::Fleet,
     owners::classes,
-    read::At,
     rewrite,
     spelling::{Span, plain_spaces, respell},
     tree::{self, Entry, Node, Value},
@@ -111,7 +109,7 @@ impl Files {
     /// Returns the owners that are listed under `owners` but have no services in these files. When
     /// the files are applied, those owners' services are kept as they are in the active
     /// configuration.
-    fn absent_owners(&self) -> BTreeSet<String> {
+    pub fn absent_owners(&self) -> BTreeSet<String> {
         let listed = self
             .roots
             .iter()
@@ -132,22 +130,6 @@ impl Files {
     /// Returns all errors in the files at once.
     pub fn check(self) -> Result<Fleet, ConfigErrors> {
         self.read(None, self.are_partial()).map(|(fleet, _)| fleet)
-    }
-
-    /// Checks newly submitted fleet, team or host files for keys that are unsafe to leave without
-    /// a value, such as `mode:` and `access:`. A key that is also empty in the text of the `active`
-    /// configuration passes, so that what already runs can be applied again.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error for each such key.
-    pub fn check_empty_keys(&self, active: Option<&str>) -> Result<(), ConfigErrors> {
-        let source = self.starts.first().map_or("", |(_, name)| name);
-        let mut report = Report::new(&self.text, source, false);
-        report.files.clone_from(&self.starts);
-        let roots = self.roots.iter().map(|root| At::root(root, &report));
-        empty_keys::reject_new(roots, active);
-        report.finish().map(drop)
     }
 
     /// Merges the files with the active configuration (`in_force`). Returns the resulting fleet,
@@ -195,6 +177,7 @@ impl Files {
         Ok((
             Fleet {
                 warnings: checked.warnings,
+                hazards: checked.hazards,
                 ..fleet
             },
             text.into_owned(),

@@ -6,8 +6,8 @@ use breaker_core::ids::{PopId, RegionName, ServiceName};
 
 use crate::{
     backends, empty_keys,
-    error::{ConfigErrors, Report},
-    features, guard,
+    error::{ConfigErrors, Findings, Hazards, Report},
+    features, gateway_bypass, guard,
     model::{Backend, Fleet, Pop, Route, Scheme, Service},
     naming::warn_of_names,
     owners,
@@ -20,7 +20,9 @@ use crate::{
     settings::UpstreamProtocol,
     slips,
     spelling::{Respelled, plain_spaces, respell},
-    split, ties, tree, write_region,
+    split, ties, tree,
+    values::boolean,
+    write_region,
 };
 
 /// The maximum numbers of services and POPs. More would not fit into one agent's memory or one
@@ -39,6 +41,19 @@ impl Fleet {
     /// Returns all errors in the file at once. Unknown keys do not count as errors.
     pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         read(text, source, true).map(|(fleet, _)| fleet)
+    }
+
+    /// Checks a newly submitted file for mistakes that open a door, such as an empty `access` or a
+    /// route that outranks an access rule. A mistake that the `active` configuration has too passes,
+    /// so that it cannot block other changes.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error for each new mistake.
+    pub fn check_hazards(&self, active: Option<&Self>) -> Result<(), ConfigErrors> {
+        let none = Hazards::default();
+        self.hazards
+            .check(active.map_or(&none, |active| &active.hazards))
     }
 }
 
@@ -62,15 +77,26 @@ pub(crate) fn read_tree(
     report: Report<'_>,
 ) -> Result<(Fleet, Respelled), ConfigErrors> {
     let fleet = sections(&At::root(root, &report)).unwrap_or_default();
-    let (warnings, respelled) = report.finish()?;
-    Ok((Fleet { warnings, ..fleet }, respelled))
+    let Findings {
+        warnings,
+        hazards,
+        respelled,
+    } = report.finish()?;
+    Ok((
+        Fleet {
+            warnings,
+            hazards,
+            ..fleet
+        },
+        respelled,
+    ))
 }
 
 /// Parses the top-level sections. Returns `None` if the file is not a mapping.
 fn sections(root: &At<'_>) -> Option<Fleet> {
     let mut fields = root.fields()?;
     fields.skip_extensions();
-    empty_keys::warn(root);
+    empty_keys::check(root);
     let [pops, defaults, services] = ["pops", "defaults", "services"].map(|key| fields.get(key));
     let rollout = fields.optional("rollout", rollout::read);
     // An empty `rollout:` key also enables staged rollouts, with the default settings.
@@ -115,6 +141,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     split::check(&services);
     check_regions(&pops, &services);
     write_region::settle(&mut services, &pops, defaults.written);
+    gateway_bypass::check(&services);
     slips::misspelt_owners(&services, owners.keys().chain(&defaults.owner));
     slips::srv_targets(&services);
     slips::catch_all_regexes(&services);
@@ -139,13 +166,14 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         rollout,
         owners,
         warnings: Vec::new(),
+        hazards: Hazards::default(),
     };
     // Check for redirect loops and access bypasses only if the file has no errors so far. Invalid
     // routes have been dropped, and a redirect chain that ends at a dropped route could be mistaken
     // for a loop.
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
-        guard::warnings::check(&fleet, &places);
+        guard::bypasses::check(&fleet, &places);
         service_header::warn(&fleet, &places);
         // Warn about CORS preflight requests that no route matches, but only if the configuration
         // is complete, because another file may have the matching route.
@@ -323,6 +351,7 @@ fn service<'a>(
     settings.owner = fields
         .optional("owner", owners::name)
         .or(defaults.owner.clone());
+    fields.read(gateway_bypass::KEY, &mut settings.gateway_bypass, boolean);
     fields.finish();
     let inherited = &defaults.settings.service;
     let has_own_failover = settings.failover != inherited.failover

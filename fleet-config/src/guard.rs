@@ -5,16 +5,16 @@
 //! reach such a path through another route, by spelling the path differently or by having it
 //! rewritten. The router rejects that request unless it has passed the same checks.
 //!
-//! The fleet file can also expose a protected path on purpose, with a route that names the path or
-//! that takes precedence over the access rule. Such requests are served, and validation gives a
-//! warning.
+//! A route can open a part of the protected paths on purpose, with its own `access`. Any other route
+//! that would serve protected paths is an error in a new file. In a stored file, the rule keeps every
+//! request that it matches.
 
+pub(crate) mod bypasses;
 mod hosts;
 pub(crate) mod reach;
 pub(crate) mod servers;
 #[cfg(test)]
 mod tests;
-pub(crate) mod warnings;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -50,6 +50,12 @@ impl Guard {
             Self::Access(_) => "access",
             Self::Blocked => "respond",
         }
+    }
+
+    /// Returns whether a route that lies wholly within this rule's paths is a deliberate exception.
+    /// Within a blocked area, every route is one, because it would have no purpose otherwise.
+    pub(crate) fn excepts(&self, route_has_own_access: bool) -> bool {
+        route_has_own_access || *self == Self::Blocked
     }
 
     /// Returns whether the access rule `met` includes all checks of this rule, so that a request

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 
 use crate::{
     empty_keys,
-    error::{ConfigErrors, Report},
+    error::{ConfigErrors, Findings, Report},
     model::Scheme,
     read::{At, Fields},
     sections::section,
@@ -125,6 +125,11 @@ impl AddressRange {
         })
     }
 
+    /// Returns whether the range has at most 16 addresses, so that it names machines and not a network.
+    pub fn is_narrow(&self) -> bool {
+        self.prefix >= if self.address.is_ipv4() { 28 } else { 124 }
+    }
+
     /// Returns whether the range contains `address`. IPv4-mapped IPv6 addresses count as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         IpNet::new(self.address, self.prefix)
@@ -183,7 +188,10 @@ impl HostConfig {
         let root = tree::read(&text, source)?;
         let report = Report::new(&text, source, false);
         let (config, options) = host(&At::root(&root, &report));
-        let (warnings, _) = report.finish()?;
+        let Findings {
+            warnings, hazards, ..
+        } = report.finish()?;
+        hazards.check(&Default::default())?;
         Ok((Self { warnings, ..config }, options))
     }
 }
@@ -194,7 +202,7 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
         return Default::default();
     };
     fields.skip_extensions();
-    empty_keys::warn(root);
+    empty_keys::check(root);
     if let Some(at) = fields.get("listeners") {
         config.listeners = listeners(&at);
     }

@@ -23,6 +23,7 @@ pub mod features;
 pub mod files;
 mod filters;
 mod fleet;
+mod gateway_bypass;
 mod guard;
 mod headers;
 mod host;

@@ -238,6 +238,9 @@ pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
             );
         }
     };
+    if at.is_hidden(text) {
+        return None;
+    }
     let groups = PathMatcher::of(&route.path).regex;
     let groups = groups.map_or(0, |regex| regex.captures_len() - 1);
     let is_group = |part| group_number(part).is_some_and(|(number, _)| number <= groups);

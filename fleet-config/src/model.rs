@@ -43,6 +43,8 @@ pub struct Fleet {
     /// Warnings about settings in the fleet file that are valid but probably unintended, one
     /// sentence each.
     pub warnings: Vec<String>,
+    /// The mistakes that [`check_hazards`](Self::check_hazards) rejects.
+    pub(crate) hazards: crate::error::Hazards,
 }
 
 /// A POP (point of presence), which is one edge location.

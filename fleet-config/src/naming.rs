@@ -74,7 +74,9 @@ pub(crate) fn host_with_port(at: &At<'_>) -> Option<String> {
 pub(crate) fn prefix_rewrite(fields: &mut Fields<'_>, out: &mut Option<String>) {
     let mut strips = false;
     let strip = fields.read("strip_prefix", &mut strips, boolean);
-    let rewrite = fields.read("prefix_rewrite", out, |at| path(at).map(Some));
+    let rewrite = fields.read("prefix_rewrite", out, |at| {
+        path(at).filter(|path| !at.is_hidden(path)).map(Some)
+    });
     match (strip && strips, rewrite) {
         (true, true) => fields
             .at

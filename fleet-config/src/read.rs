@@ -104,6 +104,16 @@ impl<'a> At<'a> {
         self.report.warn(format!("{}: {message}", self.path));
     }
 
+    /// Reports a mistake of a route that can open a door. A new file is rejected for it, and a stored file
+    /// gets a warning. `id` identifies the mistake within its service, wherever the route is listed.
+    pub(crate) fn hazard(&self, id: impl fmt::Debug, message: impl fmt::Display) {
+        let (routes, _) = self.path.rsplit_once('[').unwrap_or((&self.path, ""));
+        let id = format!("{routes} {id:?}");
+        self.report
+            .hazard(id, self.line, &self.path, message.to_string());
+        self.warn(message);
+    }
+
     /// Returns this value as a mapping, or reports an error. A null value counts as an empty
     /// mapping.
     pub(crate) fn fields(&self) -> Option<Fields<'a>> {
@@ -154,11 +164,11 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Returns whether `text` is the `<hidden>` placeholder, and reports an error if so. Users with
+    /// Returns whether `text` is a placeholder such as `<hidden>`, and reports an error if so. Users with
     /// the viewer role get a copy of the fleet file in which this placeholder replaces each secret,
     /// and such a copy must not be applied.
     pub(crate) fn is_hidden(&self, text: &str) -> bool {
-        let is_hidden = text.starts_with(secrets::HIDDEN) && !self.report.lenient;
+        let is_hidden = secrets::is_placeholder(text) && !self.report.lenient;
         if is_hidden {
             self.error("the secret is hidden in this copy of the file: read the file as an admin");
         }

@@ -38,9 +38,8 @@ pub(crate) fn check_routes(services: &Services<'_>) {
             });
             if let Some((first, owner)) = clash {
                 at.error(format_args!(
-                    "{} is already the route {} of service {owner} ({}): a request could go \
+                    "has the same conditions as {} of service {owner} ({}): a request could go \
                      to either",
-                    route.path,
                     first.path,
                     first.report.line(first.line)
                 ));

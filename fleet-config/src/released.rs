@@ -174,7 +174,7 @@ pub fn diff_with_options(
     old: (&FleetConfig, &FleetOptions),
     new: (&FleetConfig, &FleetOptions),
 ) -> Vec<String> {
-    Fleet::of_views(old.0, old.1).diff(&Fleet::of_views(new.0, new.1))
+    Fleet::of_views(old.0, old.1).diff(&Fleet::of_views(new.0, new.1), &crate::secrets::Sight::All)
 }
 
 /// Returns every setting that has a value, including defaults, as pairs such as

@@ -9,8 +9,11 @@
 //! 4. A method condition beats none.
 //! 5. More query conditions beat fewer.
 //! 6. The route that comes first in the file wins.
+//!
+//! However, no route can outrank an access rule by accident.
 
 mod index;
+mod outranking;
 pub(crate) mod preflight;
 mod teams;
 
@@ -105,7 +108,7 @@ pub struct Router<T> {
     has_rewrites: bool,
     /// Maps a backend server's ID to the routes that send requests to that server and have both an
     /// access rule and a `hosts` condition. Used to detect rewritten requests that would reach a
-    /// protected path through another host. Empty unless `has_rewrites` is set.
+    /// protected path through another host.
     guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
     /// Set only by [`Self::avoiding_teams`].
     teams: Option<Box<TeamRoutes>>,
@@ -170,10 +173,10 @@ struct Rule<T> {
     conditions: Option<Box<Route>>,
     specificity: [usize; 5],
     guard: Option<Guard>,
+    has_own_access: bool,
     own_preflights: OwnPreflights,
     /// The paths on backend servers that requests can reach through this route, used to check that
-    /// a rewritten path does not bypass an access rule. Set only if the router has both access
-    /// rules and rewrites.
+    /// they do not bypass an access rule. Set only if the router has access rules.
     reach: Option<Box<Reach>>,
     target: T,
 }
@@ -202,7 +205,7 @@ impl<T> Router<T> {
             has_rewrites: has_guards && has_rewrites(fleet),
             ..Self::default()
         };
-        let roots = router.has_rewrites.then(|| Roots::new(fleet));
+        let roots = has_guards.then(|| Roots::new(fleet));
         for entry in fleet.routes() {
             if let Some(target) = target(entry) {
                 router.add(entry, roots.as_ref(), target);
@@ -237,10 +240,11 @@ impl<T> Router<T> {
             service: entry.name.clone(),
             path: PathMatcher::of(&route.path),
             loose_path: self.has_guards.then(|| PathMatcher::loose(&route.path)),
-            conditions: has_conditions.then(|| Box::new(route.clone())),
+            conditions: has_conditions.then(|| Box::new(with_head(entry))),
             specificity: route.specificity(),
             own_preflights: OwnPreflights::of(entry.service),
             guard: Guard::of(route),
+            has_own_access: route.has_own_access,
             reach: roots.map(|roots| Box::new(Reach::new(entry, roots))),
             target,
         });
@@ -317,7 +321,7 @@ impl<T> Router<T> {
         };
         let reach = own
             .and_then(|rule| rule.reach.as_deref())
-            .filter(|reach| reach.forwards);
+            .filter(|reach| reach.forwards && self.has_rewrites);
         (is_near_guard && paths::any_reading(sent, is_guarded))
             || reach.is_some_and(|reach| self.evades_at_backend(request, reach, met, sent))
     }
@@ -407,22 +411,32 @@ impl<T> Router<T> {
     /// Finds the route that matches `path` when case and trailing slashes are ignored. `path` must
     /// already have been converted to canonical form by `paths::fold`.
     fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
+        let matches = |rule: &Rule<T>| rule.matches_loosely(path);
+        let best = self.find(request, path, |rules| &rules.by_loose_path, matches)?;
+        Some(self.protect(request, (path, path), best, matches))
+    }
+
+    /// Returns the target of the most specific matching route, even if an access rule keeps the request.
+    pub(crate) fn most_specific(&self, request: &RouteRequest<'_>, path: &str) -> Option<&T> {
+        self.find_best(request, path).map(|rule| &rule.target)
+    }
+
+    #[inline]
+    fn find_best(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
         self.find(
             request,
             path,
-            |rules| &rules.by_loose_path,
-            |rule| rule.matches_loosely(path),
+            |rules| &rules.by_path,
+            |rule| rule.path.matches(path),
         )
     }
 
     #[inline]
     fn find_exactly(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
-        let rule = self.find(
-            request,
-            path,
-            |rules| &rules.by_path,
-            |rule| rule.path.matches(path),
-        );
+        let mut rule = self.find_best(request, path);
+        if self.has_guards {
+            rule = rule.map(|best| self.protect_exactly(request, path, best));
+        }
         match request.requested_method {
             None => rule,
             Some(method) => self.find_for_preflight(request, path, method, rule),
@@ -486,6 +500,21 @@ impl<T> Rule<T> {
     }
 }
 
+/// Returns a copy of a route that also matches HEAD if it has its own access rule for GET, because
+/// servers run the same code for both methods. A route for HEAD on the same path prevents that.
+fn with_head(entry: RouteEntry<'_>) -> Route {
+    let lists = |route: &Route, method: &str| route.methods.iter().any(|own| own == method);
+    let mut route = entry.route.clone();
+    let mut others = entry.service.routes.iter();
+    if Guard::of(&route).is_some_and(|guard| route.has_own_access || guard == Guard::Blocked)
+        && lists(&route, "GET")
+        && !others.any(|other| other.path == route.path && lists(other, "HEAD"))
+    {
+        route.methods.push("HEAD".to_owned());
+    }
+    route
+}
+
 /// Returns whether any route or backend is configured to change request paths before they are
 /// forwarded.
 fn has_rewrites(fleet: &Fleet) -> bool {
@@ -497,7 +526,7 @@ fn has_rewrites(fleet: &Fleet) -> bool {
 
 /// Returns whether a request meets a route's method, header and query conditions. If a query
 /// parameter is repeated, only its first value counts.
-fn meets_conditions(request: &RouteRequest<'_>, route: &Route) -> bool {
+pub(crate) fn meets_conditions(request: &RouteRequest<'_>, route: &Route) -> bool {
     let has_parameter = |(name, value): &(String, String)| {
         let mut parameters = form_urlencoded::parse(request.query.as_bytes());
         let first = parameters.find(|(sent, _)| sent == name);

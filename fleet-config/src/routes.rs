@@ -72,9 +72,7 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     fields.read("methods", &mut route.methods, |at| {
         distinct(at, "method", method)
     });
-    fields.read("headers", &mut route.headers, |at| {
-        headers(at).inspect(|fields| slips::conditions(at, fields))
-    });
+    fields.read("headers", &mut route.headers, headers);
     fields.read("query", &mut route.query, query);
     route.query.sort_unstable();
     fields.read("priority", &mut route.priority, |at| {
@@ -99,9 +97,10 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     route.long_poll = fields.optional("long_poll", boolean);
     route.filters = service.filters.clone();
     route.filters.read(&mut fields);
+    route.has_own_access = fields.has("access");
     fields.finish();
     check_combination(at, &route);
-    slips::path_regex(at, &route);
+    slips::conditions(at, &route);
     (at.report.count() == errors).then_some(route)
 }
 
@@ -139,11 +138,13 @@ fn check_combination(at: &At<'_>, route: &Route) {
 }
 
 fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
-    let path = |at: &At<'_>| path(at).inspect(|path| slips::path_parameter(at, path));
+    let path = |at: &At<'_>| path(at).filter(|path| !at.is_hidden(path));
     let exact = fields.read("path", out, |at| path(at).map(PathMatch::Exact));
     let prefix = fields.read("path_prefix", out, |at| path(at).map(prefix));
     let regex = fields.read("path_regex", out, |at| {
-        matcher::regex(at).map(PathMatch::Regex)
+        matcher::regex(at)
+            .filter(|regex| !at.is_hidden(regex))
+            .map(PathMatch::Regex)
     });
     fields.at.error(match (exact, prefix, regex) {
         (true, true, _) => "path and path_prefix are both given: use one of them",

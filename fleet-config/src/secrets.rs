@@ -1,9 +1,9 @@
-//! Keeps a fleet file's secrets out of diffs, error messages, and API responses to users with the
-//! viewer role.
+//! Keeps a fleet file's secrets out of diffs, messages and API responses.
 //!
-//! All values of `health_check.headers`, `role_check.headers` and `request_headers` count as
-//! secrets. A value in a route's `headers` or `query` conditions counts as one if its name suggests
-//! a secret, such as `x-api-key`.
+//! The values of `health_check.headers`, `role_check.headers` and `request_headers` are secrets, which
+//! only admins get. A route's paths, and the values of its `headers` and `query` conditions, are private:
+//! its owner sees them too. Text that is logged or stored names a route by its
+//! [title](crate::model::RouteEntry::title) instead.
 
 use std::{
     cmp::Reverse,
@@ -13,8 +13,59 @@ use std::{
 use crate::{
     model::Fleet,
     rewrite,
-    tree::{self, Entry, Value},
+    tree::{Entry, Value},
 };
+
+/// Whose routes a reader may see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Sight {
+    /// The reader is an admin.
+    All,
+    /// The reader has a role in these teams.
+    Owners(BTreeSet<String>),
+}
+
+impl Sight {
+    /// The sight for text that every viewer can read.
+    pub const PUBLIC: Self = Self::Owners(BTreeSet::new());
+
+    /// Returns whether the reader may see the routes of a service with this owner.
+    pub fn includes(&self, owner: Option<&str>) -> bool {
+        match self {
+            Self::All => true,
+            Self::Owners(teams) => owner.is_some_and(|owner| teams.contains(owner)),
+        }
+    }
+}
+
+/// The placeholder that is shown instead of a private path. It is valid wherever a path is.
+const HIDDEN_PATH: &str = "/(hidden)";
+
+/// The keys of a route, and of its `redirect`, whose values are paths.
+pub(crate) const PATH_KEYS: [&str; 5] = [
+    "path",
+    "path_prefix",
+    "path_regex",
+    "path_rewrite",
+    "prefix_rewrite",
+];
+
+/// Returns whether `text` stands for a value that the reader of a file may not see.
+pub fn is_placeholder(text: &str) -> bool {
+    text.starts_with(HIDDEN) || text.starts_with(HIDDEN_PATH)
+}
+
+/// Returns the placeholder for the value at a key path, if that value is a private part of a route.
+fn placeholder_at(path: &str) -> Option<&'static str> {
+    let (_, below) = path.split_once(".routes[")?.1.split_once("].")?;
+    if PATH_KEYS.contains(&below.trim_start_matches("redirect.")) {
+        Some(HIDDEN_PATH)
+    } else {
+        let is_private =
+            below.starts_with("headers.") || below.starts_with("query.") || below == "respond.body";
+        is_private.then_some(HIDDEN)
+    }
+}
 
 /// The placeholder that is shown instead of a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
@@ -23,7 +74,8 @@ pub(crate) const HIDDEN: &str = "<hidden>";
 /// are treated as secrets.
 pub const PROBE_HEADERS: &str = "health_check.headers";
 
-/// Substrings of header and query parameter names that suggest a secret value.
+/// Substrings of header and query parameter names that suggest a credential. Such a condition's value is
+/// hidden from its owner too. Stored route keys depend on this list, so it must not change.
 const SECRET_NAMES: [&str; 9] = [
     "auth",
     "cookie",
@@ -68,7 +120,17 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
 /// not quote it. This covers more keys than [`is_secret_at`], because a typing mistake can move a
 /// secret to a neighbouring key.
 pub(crate) fn may_be_secret_at(path: &str) -> bool {
-    holds_secrets(path) || is_secret_at(path) || path.contains(HIDDEN)
+    holds_secrets(path)
+        || is_secret_at(path)
+        || placeholder_at(path).is_some()
+        || holds_paths(path)
+        || path.contains(HIDDEN)
+}
+
+/// Returns whether `path` is that of a route, of a list of routes or of a redirect.
+fn holds_paths(path: &str) -> bool {
+    let list = path.trim_end_matches(|c: char| c.is_ascii_digit() || "[]".contains(c));
+    list.ends_with(".routes") || path.ends_with("].redirect")
 }
 
 /// Returns whether the mapping at `path` may have secrets among its values.
@@ -86,6 +148,9 @@ fn holds_secrets(path: &str) -> bool {
 /// the space after a colon is missing. In a mapping that may contain secrets, a key is therefore
 /// shown only if it is an ordinary name and has a value.
 pub(crate) fn shown_key<'e>(parent: &str, entry: &'e Entry) -> &'e str {
+    if holds_paths(parent) {
+        return entry.key.split([':', '=', '/']).next().unwrap_or_default();
+    }
     if !holds_secrets(parent) {
         return &entry.key;
     }
@@ -113,64 +178,72 @@ pub(crate) fn hide_in_url(text: &str) -> Option<String> {
     }
 }
 
-/// Returns the text of a fleet file with its secrets replaced by placeholders. If the file has
-/// secrets, it is serialised anew, which also drops its comments and YAML anchors.
-pub fn hide_in_file(text: &str) -> String {
+/// Returns the text of a fleet file for a reader who is not an admin, with placeholders for its secrets
+/// and for the routes that are out of `sight`. Comments and YAML anchors could contain either, so they
+/// are left out.
+pub fn hide_in_file(text: &str, sight: &Sight) -> String {
+    let owner_in = |value: &Value| match value.get("owner") {
+        Some(Value::Text(owner)) => Some(owner.clone()),
+        _ => None,
+    };
     let hide = || {
         let mut file = rewrite::read(text)?;
+        let of_file = owner_in(&file);
         let mut hidden = HashMap::new();
-        hide_below("", &mut file, &mut hidden);
-        if hidden.is_empty() && !has_anchored_secret(text) {
-            Some(text.to_owned())
-        } else {
-            rewrite::write(&file)
+        for section in file.entries_mut() {
+            if !["services", "owners"].contains(&section.key.as_str()) {
+                hide_below(&section.key, &mut section.node.value, false, &mut hidden);
+                continue;
+            }
+            for entry in section.node.value.entries_mut() {
+                let owner = match section.key.as_str() {
+                    "owners" => Some(entry.key.clone()),
+                    _ => owner_in(&entry.node.value).or(of_file.clone()),
+                };
+                let sees_routes = sight.includes(owner.as_deref());
+                hide_below(
+                    &section.key,
+                    &mut entry.node.value,
+                    sees_routes,
+                    &mut hidden,
+                );
+            }
         }
+        rewrite::write(&file)
     };
     hide().unwrap_or_default()
-}
-
-/// Returns whether a top-level `x-` key, which holds YAML anchors, may contain a secret. For
-/// example, an anchor may still hold the value of a header that has been removed.
-fn has_anchored_secret(text: &str) -> bool {
-    fn has_secret(entry: &Entry) -> bool {
-        let value = &entry.node.value;
-        is_secret_name(&entry.key)
-            || ["headers", "request_headers", "set", "add"].contains(&entry.key.as_str())
-            || value.entries().iter().any(has_secret)
-    }
-    let is_anchor = |entry: &&Entry| entry.key.starts_with("x-");
-    text.contains("x-")
-        && tree::read(text, "").is_ok_and(|root| {
-            root.value
-                .entries()
-                .iter()
-                .filter(is_anchor)
-                .any(has_secret)
-        })
 }
 
 /// Replaces the secrets below `path` with placeholders. Different secrets get differently numbered
 /// placeholders, because two routes that differ only in a secret would otherwise look like
 /// duplicates.
-fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>) {
+fn hide_below(
+    path: &str,
+    value: &mut Value,
+    sees_routes: bool,
+    hidden: &mut HashMap<String, usize>,
+) {
     match value {
         Value::Map(entries) => {
             for entry in entries {
-                hide_below(
-                    &format!("{path}.{}", entry.key),
-                    &mut entry.node.value,
-                    hidden,
-                );
+                let path = format!("{path}.{}", entry.key);
+                hide_below(&path, &mut entry.node.value, sees_routes, hidden);
             }
         }
         Value::List(items) => {
             for item in items {
-                hide_below(&format!("{path}[]"), &mut item.value, hidden);
+                hide_below(&format!("{path}[]"), &mut item.value, sees_routes, hidden);
             }
         }
-        Value::Text(text) if is_secret_at(path) => {
-            let next = hidden.len() + 1;
-            *text = format!("{HIDDEN}{}", hidden.entry(text.clone()).or_insert(next));
+        Value::Text(text) => {
+            let of_route = placeholder_at(path).filter(|_| !sees_routes && text != "/");
+            if let Some(placeholder) = is_secret_at(path).then_some(HIDDEN).or(of_route) {
+                let next = hidden.len() + 1;
+                *text = format!(
+                    "{placeholder}{}",
+                    hidden.entry(text.clone()).or_insert(next)
+                );
+            }
         }
         _ => {}
     }
@@ -216,12 +289,26 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     }
 }
 
-/// Removes secrets from a stored summary of a configuration change, by cutting the summary off
-/// where it starts to list health check headers. This is needed because the release at commit
-/// e8bd73a stored the values of those headers without hiding them.
+/// Removes secrets from a sentence that an earlier release has stored, by cutting it off where it starts
+/// to list health check headers or a route's conditions.
 pub fn hide_in_summary(summary: &mut String) {
     let key = format!("{PROBE_HEADERS}: [");
     if let Some(at) = summary.find(&key).filter(|_| !summary.contains(HIDDEN)) {
         summary.replace_range(at + key.len().., &format!("{HIDDEN}] …"));
+    }
+    let is_private = |at: &usize| {
+        let (before, conditions) = summary.split_at(*at);
+        let rest = ["path /", "path_prefix /", "path_regex "]
+            .iter()
+            .find_map(|key| conditions.strip_prefix(key));
+        before.ends_with(['[', '"', '('])
+            && rest.is_some_and(|rest| !rest.starts_with([']', '"', ')']))
+    };
+    if let Some(at) = summary
+        .match_indices("path")
+        .map(|(at, _)| at)
+        .find(is_private)
+    {
+        summary.replace_range(at.., &format!("{HIDDEN} …"));
     }
 }

@@ -39,6 +39,7 @@ pub(crate) fn imply_routes(services: &mut Services<'_>) {
                 headers: vec![(SERVICE_HEADER.to_owned(), name.to_string())],
                 normalize_path: true,
                 filters: service.settings.filters.clone(),
+                has_own_access: service.at.value.get("access").is_some(),
                 is_implied: true,
                 ..Route::default()
             };

@@ -44,76 +44,86 @@ pub(crate) fn thousands(at: &At<'_>, number: f64) {
     }
 }
 
-/// Warns about path segments such as `{id}` or `:id`, which look like parameters but are matched
-/// literally.
-pub(crate) fn path_parameter(at: &At<'_>, path: &str) {
-    let is_parameter = |part: &&str| {
-        let in_braces = part.contains('{') && part.contains('}') && !part.contains("${");
-        in_braces || (part.len() > 1 && part.starts_with(':'))
-    };
-    if let Some(part) = path.split('/').find(is_parameter) {
-        let start: Vec<_> = path.split('/').take_while(|p| !is_parameter(p)).collect();
-        at.warn(format_args!(
-            "{part} matches only itself, as paths have no parameters: path_prefix: {}/ matches everything below",
-            start.join("/")
-        ));
-    }
-}
-
-/// Warns about three kinds of header conditions on a route that do not work as people expect:
-///
-/// - The value `*`, which is matched literally rather than as a wildcard.
-/// - A variable such as `$proxy_host`, which is also matched literally.
-/// - A condition on `x-forwarded-proto`, which tests the header that the client sends rather than
-///   the client's connection.
-pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
-    for (name, value) in fields {
-        if value == "*" {
-            at.warn(format_args!(
-                "{name}: \"*\" matches only a star, as values have no wildcards: write the value that clients send"
-            ));
-        } else if has_variable(value) {
-            at.warn(format_args!(
-                "the value of {name} is matched literally, because there are no variables: write \
-                 the value that requests arrive with"
-            ));
-        } else if name == "x-forwarded-proto" {
-            at.warn(
-                "x-forwarded-proto is compared with what the client sends, not with its \
-                 connection: this route does not match a direct HTTPS client, and any client can \
-                 forge the header",
-            );
+/// Reports the conditions of a route that do not match what their author probably expects. An access
+/// rule with such a condition protects too little, so that is an error.
+pub(crate) fn conditions(at: &At<'_>, route: &Route) {
+    // An inherited check usually covers the route that gets the missed requests too, but a service that
+    // is chosen by a regular expression often has no other route.
+    let guard = Guard::of(route)
+        .filter(|_| route.has_own_access || route.respond.is_some() || route.regex().is_some());
+    let of_headers = route
+        .headers
+        .iter()
+        .filter_map(|(name, value)| header(name, value));
+    for slip in path(route).map(str::to_owned).into_iter().chain(of_headers) {
+        match &guard {
+            Some(guard) => at.hazard(
+                (route.key(), &slip),
+                format_args!(
+                    "the route's {} protects too little, because {slip}",
+                    guard.key()
+                ),
+            ),
+            None => at.warn(slip),
         }
     }
+    if route
+        .headers
+        .iter()
+        .any(|(name, _)| name == "x-forwarded-proto")
+    {
+        at.warn(
+            "x-forwarded-proto is compared with what the client sends, not with its connection: \
+             this route does not match a direct HTTPS client, and any client can forge the header",
+        );
+    }
 }
 
-/// Warns about regular expressions such as `\.php$` or `^/admin/`. nginx would search for them
-/// within a path, but here they must match the whole path.
-pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
-    let Some(regex) = route.regex() else { return };
-    let guard = Guard::of(route);
+/// Describes the mistake in a header condition with a wildcard, or with a variable such as `$proxy_host`.
+fn header(name: &str, value: &str) -> Option<String> {
+    let why = match value {
+        "*" => {
+            "matches only a star, as values have no wildcards: write the value that clients send"
+        }
+        _ if has_variable(value) => {
+            "is matched literally, as there are no variables: write the value that requests arrive with"
+        }
+        _ => return None,
+    };
+    Some(format!("the value of {name} {why}"))
+}
+
+/// Describes the mistake in a path with a segment such as `{id}` or `:id`, or in a regular expression
+/// such as `\.php$` or `^/admin/`, for which nginx would search within a path.
+fn path(route: &Route) -> Option<&'static str> {
+    let Some(regex) = route.regex() else {
+        let is_parameter = |part: &str| {
+            (part.contains('{') && part.contains('}')) || (part.len() > 1 && part.starts_with(':'))
+        };
+        return route.path.as_str().split('/').any(is_parameter).then_some(
+            "a segment such as {id} or :id matches only itself, as paths have no parameters: a \
+             path_prefix that ends before it matches everything below",
+        );
+    };
+    if !regex.is_ascii() {
+        return Some(
+            "path_regex has a character that browsers send percent-encoded: write it that way, \
+             such as %C3%A9 for é",
+        );
+    }
     let Some(path) = pattern::examples(regex).pop() else {
-        let effect =
-            guard.map(|guard| format!(", so the route's {} protects nothing", guard.key()));
-        return at.warn(format_args!(
-            "path_regex can never match{}: it must match the whole path, starting at the first \
-             slash and without the query; start it with .* to allow any prefix",
-            effect.unwrap_or_default()
-        ));
+        return Some(
+            "path_regex can never match: it must match the whole path, starting at the first slash \
+             and without the query; start it with .* to allow any prefix",
+        );
     };
     let is_anchored = regex.trim_start_matches("(?i)").starts_with('^');
     let is_like_prefix = regex.ends_with('/') || (is_anchored && !regex.ends_with('$'));
     let below = format!("{}/x", path.trim_end_matches('/'));
-    if is_like_prefix && !PathMatcher::of(&route.path).matches(&below) {
-        let effect = match guard {
-            Some(guard) => format!("the route's {} does not protect", guard.key()),
-            None => "this route does not match".to_owned(),
-        };
-        at.warn(format_args!(
-            "path_regex must match the whole path, so {effect} {below}: \
-             use path_prefix, or end the expression with .* (or with $ if this is intended)"
-        ));
-    }
+    (is_like_prefix && !PathMatcher::of(&route.path).matches(&below)).then_some(
+        "path_regex must match the whole path, so it does not match the paths below: use \
+         path_prefix, or end the expression with .* (or with $ if this is intended)",
+    )
 }
 
 /// Warns about a misspelt service owner, such as `owner: paymnets`. Owners need not be listed under

@@ -32,6 +32,7 @@ use tokio::{
 
 pub use crate::sockets::{Handover, Sockets};
 use crate::{
+    admin::access::AdminAccess,
     admin::{port, port::HostInForce},
     attached::{Proxy, Serving},
     backend::discovery,
@@ -65,6 +66,8 @@ pub struct Settings {
     pub state_dir: Option<PathBuf>,
     /// The host file, which holds this machine's listeners and limits.
     pub host: HostFile,
+    /// Who may read the admin port without a credential.
+    pub admin_access: AdminAccess,
 }
 
 /// Where an agent's configuration and breaker decisions come from.
@@ -229,6 +232,7 @@ impl Agent {
             outputs,
             proxy_detector: edge.proxy_detector.clone(),
             admin: sockets.admin,
+            admin_access: settings.admin_access,
             address: agent.listen,
             reload,
             stopping,
@@ -374,6 +378,7 @@ struct ControlParts {
     collector: Option<Collector>,
     state_dir: Option<StateDir>,
     admin: TcpListener,
+    admin_access: AdminAccess,
     address: SocketAddr,
     host: HostFile,
     outputs: Outputs,
@@ -423,10 +428,11 @@ impl ControlParts {
             host: self.host.host().clone(),
             listen: self.address,
         };
-        alone.spawn_local(port::serve_with(
+        alone.spawn_local(port::serve(
             self.admin,
             control.clone(),
-            Some(host),
+            host,
+            self.admin_access,
             self.link.credentials(),
             self.stopping.clone(),
             leaving.clone(),

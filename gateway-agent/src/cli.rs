@@ -16,6 +16,7 @@ use identity::{Claims, JoinToken};
 use program::collector::Collector;
 
 use crate::{
+    admin::access::AdminAccess,
     agent::{Settings, Source},
     config::host::{Host, HostFile},
 };
@@ -119,7 +120,7 @@ pub struct Cli {
     pub host_config: Option<PathBuf>,
 
     /// Address to serve /metrics, /healthz, /readyz and /state on, as IP:PORT. Port 0 picks a free
-    /// port. There is no authentication by default, so use a loopback address or a private network.
+    /// port. Without TLS and a token or certificate, other machines get only /healthz and /readyz.
     #[arg(
         long,
         value_parser = address,
@@ -128,11 +129,6 @@ pub struct Cli {
         default_value = "127.0.0.1:9901"
     )]
     pub admin: SocketAddr,
-
-    /// Require TLS, and a token or client certificate, for admin requests from other machines.
-    /// /healthz and /readyz stay open. The agent needs a certificate: see --join.
-    #[arg(long, env = "RAMPMETER_ADMIN_LOGIN")]
-    pub admin_login: bool,
 
     /// Export metrics to this OpenTelemetry collector every 30 s, using OTLP over gRPC:
     /// http://HOST:PORT.
@@ -176,12 +172,12 @@ struct Newer {
     #[arg(long, env = "RAMPMETER_BOOTSTRAP_CONFIG", value_name = "FILE")]
     bootstrap_config: Option<PathBuf>,
 
-    /// Like --admin-login, but also for requests from this machine: without TLS, only /healthz and
-    /// /readyz are served. Use this behind any proxy or sidecar.
+    /// Treat this machine's clients of the admin port like those on other machines. Use this if a
+    /// proxy or sidecar forwards to that port. The agent needs a certificate: see --join.
     #[arg(long, env = "RAMPMETER_ADMIN_REQUIRE_TLS")]
     admin_require_tls: bool,
 
-    /// Allow anyone to read /metrics, even with --admin-require-tls or --admin-login.
+    /// Allow anyone to read /metrics, without TLS or a token.
     #[arg(long, env = "RAMPMETER_PUBLIC_METRICS")]
     public_metrics: bool,
 }
@@ -282,6 +278,10 @@ impl Cli {
             },
             state_dir: self.state_dir,
             host,
+            admin_access: AdminAccess {
+                requires_tls: newer.admin_require_tls,
+                has_public_metrics: newer.public_metrics,
+            },
         })
     }
 }
@@ -313,9 +313,6 @@ impl Cli {
                          get one"
                         .to_owned(),
                 ),
-                () if self.admin_login => {
-                    Err("--admin-login needs a certificate: join a fleet with --join".to_owned())
-                }
                 () if is_unplaced => Err(NO_POP.to_owned()),
                 () => Ok(()),
             };
@@ -325,10 +322,7 @@ impl Cli {
                 "https:// control planes need --state-dir, where the agent stores its certificate";
             return Err(why.to_owned());
         };
-        let mut credentials = Credentials::open(&dir, token.as_deref(), self.admin_login)?;
-        credentials.admin.requires_tls = newer.admin_require_tls;
-        credentials.admin.has_public_metrics = newer.public_metrics;
-        let credentials = Arc::new(credentials);
+        let credentials = Arc::new(Credentials::open(&dir, token.as_deref())?);
         match credentials.pop() {
             Some(pop) if is_unplaced => self.pop = pop,
             None if is_unplaced => return Err(NO_POP.to_owned()),

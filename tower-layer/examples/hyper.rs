@@ -21,9 +21,7 @@ async fn main() -> Result<(), BoxError> {
         .layer(fleet.layer("payments"))
         .timeout(Duration::from_secs(5))
         .service(Client::builder(TokioExecutor::new()).build_http());
-    // Wait for the fleet file and decisions, because this example makes only one call. A
-    // long-running service need not wait: until the fleet is ready, requests go to the host in
-    // their URI.
+    // Wait for the fleet file and decisions. Until then, even writes would go to the host in their URI.
     tokio::time::timeout(Duration::from_secs(5), fleet.ready()).await?;
 
     let request = http::Request::get("/payments/7").body(Empty::<Bytes>::new())?;

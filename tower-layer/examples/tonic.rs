@@ -25,8 +25,7 @@ async fn main() -> Result<(), BoxError> {
     }
     let fleet = Fleet::builder(pop).control_plane(control_plane).start()?;
     let mut payments = HealthClient::new(fleet.layer("payments").layer(ByRegion::new(channels)));
-    // Wait for the fleet file and decisions, because this example makes only one call. A
-    // long-running service need not wait: until the fleet is ready, calls go to the first channel.
+    // Wait for the fleet file and decisions. Until then, even writes would go to the first channel.
     tokio::time::timeout(Duration::from_secs(5), fleet.ready()).await?;
 
     match payments.check(HealthCheckRequest::default()).await {

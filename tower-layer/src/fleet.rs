@@ -274,7 +274,7 @@ impl Builder {
                 "https:// control planes need a state_dir, where the certificate is stored",
             ));
         };
-        let credentials = Credentials::open(dir, self.token.as_deref(), false);
+        let credentials = Credentials::open(dir, self.token.as_deref());
         let credentials =
             Arc::new(credentials.map_err(|why| setting(why.replace("--join", "join")))?);
         if let Some(other) = credentials.pop().filter(|other| other != pop) {

@@ -55,6 +55,8 @@ pub struct Inbound {
     pub(crate) usage: Option<v1::UsageReport>,
     /// The agent's confirmations of switches, and its role checks.
     pub(crate) write_regions: Option<Box<v1::WriteRegionsReport>>,
+    /// The digest of a backup that the agent has just received.
+    pub(crate) received_backup: Vec<u8>,
     /// The agent's description of its machine.
     pub(crate) host: Option<v1::HostReport>,
     /// The backup of control plane state that the agent keeps. In a `Hello` message, this holds
@@ -78,6 +80,7 @@ impl Inbound {
             waits: Vec::new(),
             attempts: Vec::new(),
             write_regions: None,
+            received_backup: Vec::new(),
             usage: None,
             host: None,
             backup: first.backup,
@@ -95,6 +98,7 @@ impl Inbound {
             waits: request.waits,
             attempts: request.attempts,
             write_regions: request.write_regions,
+            received_backup: request.received_backup,
             usage: request.usage,
             host: request.host,
             backup: request.backup,
@@ -335,6 +339,7 @@ mod tests {
             waits: Vec::new(),
             attempts: Vec::new(),
             write_regions: None,
+            received_backup: Vec::new(),
             usage: None,
             host: None,
             backup: None,

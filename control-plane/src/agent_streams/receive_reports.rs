@@ -186,6 +186,9 @@ impl Reader<'_> {
         if let Some(report) = &inbound.host {
             hosts::record(self.ctx.as_ref(), &self.session.who.agent, report);
         }
+        if !inbound.received_backup.is_empty() {
+            self.ctx.backups().note_received(&inbound.received_backup);
+        }
         if let Some(backup) = inbound.backup
             && let Some(asked) = self.backup.take()
         {

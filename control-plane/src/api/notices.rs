@@ -1,4 +1,5 @@
-//! Adds response headers that tell operators when a replica does not speak for the whole fleet.
+//! Adds response headers that tell operators when a replica does not speak for the whole fleet, or
+//! could lose a change.
 //! Headers are used because the released response messages cannot gain fields.
 
 use std::{sync::Arc, time::Duration};
@@ -10,6 +11,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 use crate::{
     auth::rules,
     decisions::DecisionContext,
+    recovery::{RecoveryContext, backup::receipts},
     state::{StateContext, isolation, sessions::Session, stores},
 };
 
@@ -28,21 +30,36 @@ const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// The maximum number of agents in one list, which keeps the header small.
 const NAMED: usize = 20;
 
+const NO_BACKUP: &str = "no agent has a backup of this change yet, so a restart of the control plane \
+     would lose it; a Redis as --store prevents that";
+
 /// The kind of call that a response belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
+    /// A change whose effect agents acknowledge.
     Command,
+    /// Any other change of the fleet's decisions or configuration.
+    Change,
+    /// A call about tokens or revocations, which the `--pki` directory keeps too.
+    Credentials,
     Other,
 }
 
 impl Call {
     /// Returns `None` for agents' calls and unauthenticated calls, which get no notices.
     pub(super) fn of(path: &str) -> Option<Self> {
-        let (_, method) = path.rsplit_once('/').filter(|_| rules::needs_role(path))?;
+        let (service, method) = path.rsplit_once('/').filter(|_| rules::needs_role(path))?;
         Some(if COMMANDS.contains(&method) {
             Self::Command
-        } else {
+        } else if rules::is_for_viewers(path) {
             Self::Other
+        } else if ["IdentityService", "TokenService", "RevocationService"]
+            .iter()
+            .any(|name| service.ends_with(name))
+        {
+            Self::Credentials
+        } else {
+            Self::Change
         })
     }
 }
@@ -55,11 +72,18 @@ pub(super) fn warnings(ctx: &dyn StateContext) -> Vec<String> {
         .collect()
 }
 
-pub(super) async fn add(ctx: &dyn DecisionContext, call: Call, headers: &mut HeaderMap) {
+pub(super) async fn add(ctx: &dyn RecoveryContext, call: Call, headers: &mut HeaderMap) {
     // Only a failed call has its status in the headers.
-    if call == Call::Command && isolation::is_isolated(ctx) && !headers.contains_key("grpc-status")
-    {
+    let has_changed = call != Call::Other && !headers.contains_key("grpc-status");
+    if has_changed && call == Call::Command && isolation::is_isolated(ctx) {
         append(headers, REACHED_HEADER, &reached(ctx).await);
+    }
+    if has_changed
+        && ctx.store_name() == "memory"
+        && !receipts::secure(ctx).await
+        && call != Call::Credentials
+    {
+        append(headers, WARNING_HEADER, NO_BACKUP);
     }
     for warning in warnings(ctx) {
         append(headers, WARNING_HEADER, &warning);

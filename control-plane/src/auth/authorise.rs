@@ -9,7 +9,7 @@ use identity::{Certificate, Claims, Holder, JoinToken, OwnerToken, PersonToken, 
 use tonic::Status;
 
 use super::{
-    Access, Known, Oidc, Peer, Pki, PlainText, Proof, Subject, Who, aliases, bearer,
+    Access, Known, Oidc, Peer, Pki, Proof, Subject, Who, aliases, bearer,
     oidc::provider_of,
     revocations::lockout,
     rules::{Need, is_health_check, need},
@@ -43,19 +43,15 @@ impl Access {
             },
         };
         let who = who.map_err(Status::unauthenticated)?;
-        let may = self.may(need, &who, peer);
-        may.map(|()| who).map_err(Status::permission_denied)
+        may_call(need, &who).map_err(Status::permission_denied)?;
+        Ok(who)
     }
 
     /// Returns the role of a client that presents neither a token nor a certificate, or `None` if
     /// such a client has no access.
     pub fn role_without_token(&self, peer: &Peer) -> Option<Role> {
         let is_trusted = matches!(peer.proof, Proof::Plain) && self.expects(peer);
-        is_trusted.then_some(if self.requires_login {
-            Role::Viewer
-        } else {
-            Role::Admin
-        })
+        is_trusted.then_some(Role::Admin)
     }
 
     /// Returns whether a connection is trusted, meaning that it has a valid certificate or uses
@@ -64,8 +60,7 @@ impl Access {
     pub fn expects(&self, peer: &Peer) -> bool {
         match &peer.proof {
             Proof::Certificate(_) => true,
-            Proof::Plain if self.requires_tls => false,
-            Proof::Plain => self.plain_text == PlainText::Everywhere || peer.is_local(),
+            Proof::Plain => self.is_insecure || self.pki.is_none() && peer.is_local(),
             Proof::Nothing | Proof::Refused(_) => false,
         }
     }
@@ -85,10 +80,15 @@ impl Access {
             return Ok(());
         }
         self.check_tls(peer)?;
-        let is_plain = matches!(peer.proof, Proof::Plain);
-        let is_local = is_plain && peer.is_local() && !network::is_forwarded(headers);
-        if !(self.requires_login || self.requires_tls) || is_local {
+        if self.is_insecure
+            || self.pki.is_none() && peer.is_local() && !network::is_forwarded(headers)
+        {
             return Ok(());
+        }
+        if self.pki.is_none() {
+            let why = "without --pki, only the control plane's own machine may read this page. To \
+                 let everyone read /metrics, add --public-metrics";
+            return Err(why.to_owned());
         }
         let need = Need::Role(Role::Viewer);
         let who = match (bearer(headers), &peer.proof) {
@@ -100,15 +100,17 @@ impl Access {
             }
             (None, _) => self.without_token(need, headers, peer, now)?,
         };
-        self.may(need, &who, peer)
+        may_call(need, &who)
     }
 
-    /// Rejects plain-text connections if `--require-tls` is set.
+    /// Rejects plain text if the control plane has a CA. An address proves nothing then, because a
+    /// proxy or a sidecar on this machine connects from the loopback address too.
     pub(crate) fn check_tls(&self, peer: &Peer) -> Result<(), String> {
-        if self.requires_tls && matches!(peer.proof, Proof::Plain) {
-            let why = "this control plane runs with --require-tls: use https:// with a token or a \
+        if self.pki.is_some() && !self.is_insecure && matches!(peer.proof, Proof::Plain) {
+            let why = "this control plane runs with --pki, so use https:// with a token or a \
                  certificate. On the control plane's machine, you can run rampctl --local-pki \
-                 DIR, where DIR is its --pki directory";
+                 DIR, where DIR is its --pki directory. To connect an agent, use the command \
+                 that rampctl join create prints";
             return Err(why.to_owned());
         }
         Ok(())
@@ -264,20 +266,18 @@ impl Access {
         now: SystemTime,
     ) -> Result<Who, String> {
         match &peer.proof {
-            Proof::Plain if self.plain_text == PlainText::Everywhere => Ok(Who::Anybody),
+            Proof::Plain if self.is_insecure => Ok(Who::Anybody),
             Proof::Plain if need == Need::Envoy && self.expects(peer) && network::is_forwarded_for_this_machine(headers) => Ok(Who::Anybody),
             Proof::Plain if network::is_forwarded(headers) => Err(
-                "this call came through a proxy, so it needs a token or a certificate".to_owned(),
+                "this call came through a proxy, so it needs a credential: start the control plane with --pki".to_owned(),
             ),
             Proof::Plain if self.expects(peer) => Ok(Who::Anybody),
             Proof::Plain | Proof::Nothing if need == Need::Envoy => Err(
                 "an Envoy on another machine needs TLS and a join token: see rampctl envoy bootstrap --help".to_owned(),
             ),
             Proof::Plain => Err(
-                "plain text is accepted only on 127.0.0.1 of the control plane's machine; other \
-                 connections need TLS. To log in, run rampctl login --control-plane \
-                 https://HOST:PORT. To connect an agent, start it with the command that rampctl \
-                 join create prints"
+                "plain text is accepted only on 127.0.0.1 of the control plane's machine: start \
+                 the control plane with --pki, and use https://"
                     .to_owned(),
             ),
             Proof::Nothing => Err(match need {
@@ -311,31 +311,20 @@ impl Access {
             }
         }
     }
+}
 
-    fn may(&self, need: Need, who: &Who, peer: &Peer) -> Result<(), String> {
-        match (need, who.holder()) {
-            (Need::Nothing, _)
-            | (Need::Agent | Need::Envoy, None | Some(Holder::Agent { .. }))
-            | (Need::Certificate, Some(Holder::Agent { .. })) => Ok(()),
-            (Need::Agent | Need::Envoy | Need::Certificate, _) => {
-                Err("only agents may make this call, using their certificates".to_owned())
-            }
-            (Need::Role(role), None) => {
-                if self.requires_login && role > Role::Viewer {
-                    Err(format!(
-                        "a token is needed even from {}, because the control plane runs with \
-                     --require-login: run rampctl login",
-                        peer.shown()
-                    ))
-                } else {
-                    Ok(())
-                }
-            }
-            (Need::Role(needed), Some(Holder::Person { role, .. })) if *role >= needed => Ok(()),
-            (Need::Role(needed), Some(holder)) => Err(format!(
-                "{} may not make this call: it needs the role {needed}",
-                holder.in_words()
-            )),
+fn may_call(need: Need, who: &Who) -> Result<(), String> {
+    match (need, who.holder()) {
+        (Need::Nothing, _)
+        | (Need::Agent | Need::Envoy | Need::Role(_), None)
+        | (Need::Agent | Need::Envoy | Need::Certificate, Some(Holder::Agent { .. })) => Ok(()),
+        (Need::Agent | Need::Envoy | Need::Certificate, _) => {
+            Err("only agents may make this call, using their certificates".to_owned())
         }
+        (Need::Role(needed), Some(Holder::Person { role, .. })) if *role >= needed => Ok(()),
+        (Need::Role(needed), Some(holder)) => Err(format!(
+            "{} may not make this call: it needs the role {needed}",
+            holder.in_words()
+        )),
     }
 }

@@ -84,6 +84,11 @@ pub(super) fn is_open_to_owners(path: &str) -> bool {
     need(path) == Need::Role(Role::Operator) || path == "/rampmeter.v1.ConfigService/ChangeConfig"
 }
 
+/// Returns whether every viewer may make the call at `path`, which therefore changes nothing.
+pub(crate) fn is_for_viewers(path: &str) -> bool {
+    need(path) == Need::Role(Role::Viewer)
+}
+
 /// Returns whether `path` is a gRPC health check.
 pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/grpc.health.v1.Health/")

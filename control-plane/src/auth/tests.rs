@@ -27,15 +27,14 @@ struct Fleet {
     _dir: tempfile::TempDir,
 }
 
-fn fleet(plain_text: PlainText, requires_login: bool) -> Fleet {
+fn fleet(is_insecure: bool) -> Fleet {
     let dir = tempfile::tempdir().expect("a folder");
     let options = AccessOptions {
         pki: Some(dir.path()),
         name: "cp-a",
         addresses: vec!["cp-a.example:7700".to_owned()],
         listen: [127, 0, 0, 1].into(),
-        plain_text,
-        requires_login,
+        is_insecure,
         oidc: None,
     };
     let access = Access::open(options).expect("a new authority");
@@ -98,9 +97,15 @@ fn plain(address: [u8; 4]) -> Peer {
 const HERE: [u8; 4] = [127, 0, 0, 1];
 const THERE: [u8; 4] = [10, 0, 0, 9];
 
+fn without_pki() -> Fleet {
+    let mut fleet = fleet(false);
+    fleet.access.pki = None;
+    fleet
+}
+
 #[test]
-fn this_machine_may_speak_plain_text_and_others_may_not() {
-    let fleet = fleet(PlainText::ThisMachine, false);
+fn without_pki_this_machine_may_speak_plain_text_and_others_may_not() {
+    let fleet = without_pki();
     for path in [CONNECT, STATUS, OVERRIDE, APPLY] {
         assert_eq!(
             fleet.ask(path, &plain(HERE), None),
@@ -125,26 +130,16 @@ fn this_machine_may_speak_plain_text_and_others_may_not() {
 }
 
 #[test]
-fn on_a_trusted_network_everybody_may_and_with_require_login_nobody_changes_anything() {
-    let trusted = fleet(PlainText::Everywhere, false);
-    assert_eq!(trusted.ask(OVERRIDE, &plain(THERE), None), Ok(Who::Anybody));
-    let strict = fleet(PlainText::ThisMachine, true);
-    assert!(strict.ask(STATUS, &plain(HERE), None).is_ok());
-    assert!(strict.ask(CONNECT, &plain(HERE), None).is_ok());
-    let (code, why) = strict
-        .ask(OVERRIDE, &plain(HERE), None)
-        .expect_err("no token");
-    assert!(
-        code == Code::PermissionDenied && why.contains("rampctl login"),
-        "{why}"
+fn on_a_trusted_network_everybody_may() {
+    assert_eq!(
+        fleet(true).ask(OVERRIDE, &plain(THERE), None),
+        Ok(Who::Anybody)
     );
-    let token = strict.token(Role::Operator);
-    assert!(strict.ask(OVERRIDE, &plain(HERE), Some(&token)).is_ok());
 }
 
 #[test]
 fn a_role_may_do_what_those_below_it_may() {
-    let fleet = fleet(PlainText::ThisMachine, false);
+    let fleet = fleet(false);
     let nobody = fleet.peer(THERE, &[]);
     assert!(fleet.ask(STATUS, &nobody, None).is_err());
     for (role, may) in [(Role::Viewer, 1), (Role::Operator, 2), (Role::Admin, 3)] {
@@ -158,13 +153,13 @@ fn a_role_may_do_what_those_below_it_may() {
         let as_agent = fleet.ask(CONNECT, &nobody, Some(&token));
         assert_matches!(as_agent, Err((Code::PermissionDenied, _)));
     }
-    let wrong = fleet.ask(STATUS, &plain(HERE), Some("rmt1.a.b.c"));
+    let wrong = fleet.ask(STATUS, &nobody, Some("rmt1.a.b.c"));
     assert_matches!(wrong, Err((Code::Unauthenticated, _)));
 }
 
 #[test]
 fn an_agent_needs_a_valid_certificate_and_can_renew_one_that_expired_lately() {
-    let fleet = fleet(PlainText::ThisMachine, false);
+    let fleet = fleet(false);
     let now = SystemTime::now();
     let ours = fleet.peer(THERE, &signed(&fleet.authority, now));
     let who = fleet.ask(CONNECT, &ours, None).expect("ours");
@@ -194,7 +189,7 @@ fn an_agent_needs_a_valid_certificate_and_can_renew_one_that_expired_lately() {
 
 #[test]
 fn what_was_revoked_does_not_count_and_what_came_after_does() {
-    let fleet = fleet(PlainText::ThisMachine, false);
+    let fleet = fleet(false);
     let now = SystemTime::now();
     let old = fleet.peer(THERE, &signed(&fleet.authority, now));
     let at = now + Duration::from_secs(1);
@@ -229,7 +224,7 @@ fn what_was_revoked_does_not_count_and_what_came_after_does() {
 
 #[test]
 fn a_token_that_is_revoked_by_its_id_ends_though_its_makers_clock_was_ahead() {
-    let fleet = fleet(PlainText::ThisMachine, false);
+    let fleet = fleet(false);
     let now = SystemTime::now();
     let token = PersonToken::new("ana", Role::Admin, now + DAY);
     let revocation = Revocation {
@@ -243,7 +238,7 @@ fn a_token_that_is_revoked_by_its_id_ends_though_its_makers_clock_was_ahead() {
     record.revocations.insert(subject, revocation);
     fleet.access.record.send_replace(Arc::new(record));
     let token = token.sign(&fleet.authority).expect("signed").to_string();
-    let asked = fleet.ask(STATUS, &plain(HERE), Some(&token));
+    let asked = fleet.ask(STATUS, &fleet.peer(HERE, &[]), Some(&token));
     let (_, why) = asked.expect_err("revoked");
     assert!(why.contains("revoked by ben: pasted"), "{why}");
 }
@@ -286,10 +281,11 @@ fn an_authority_is_made_once_and_half_of_one_is_named() {
 
 #[test]
 fn a_sidecar_and_a_proxy_that_says_so_are_not_this_machine() {
-    let fleet = fleet(PlainText::ThisMachine, true);
+    let fleet = without_pki();
     let now = SystemTime::now();
     let forwarded = HeaderMap::from_iter([(header::VIA, "1.1 proxy".parse().unwrap())]);
     for (peer, headers) in [
+        (plain(THERE), HeaderMap::new()),
         (plain([127, 0, 0, 6]), HeaderMap::new()),
         (plain(HERE), forwarded),
     ] {
@@ -306,9 +302,8 @@ fn a_sidecar_and_a_proxy_that_says_so_are_not_this_machine() {
 }
 
 #[test]
-fn with_require_tls_no_call_is_open_to_plain_text_even_with_a_token() {
-    let mut fleet = fleet(PlainText::ThisMachine, false);
-    fleet.access.requires_tls = true;
+fn with_pki_no_call_is_open_to_plain_text_even_with_a_token() {
+    let mut fleet = fleet(false);
     let token = fleet.token(Role::Admin);
     for service in rampmeter_api::json::pool().services() {
         for method in service.methods() {

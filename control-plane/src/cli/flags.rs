@@ -33,12 +33,11 @@ struct Newer {
     #[command(flatten)]
     log_format: program::log::LogFormat,
 
-    /// Require TLS from every address, including 127.0.0.1, except for health checks. Needed behind
-    /// any proxy or sidecar. An admin on this machine can use `rampctl --local-pki DIR`
+    /// Refuse to start unless every client needs TLS, which means with --pki and without --insecure
     #[arg(long, env = "RAMPMETER_REQUIRE_TLS", requires = "pki")]
     require_tls: bool,
 
-    /// Allow anyone to read /metrics, even with --require-tls or --require-login
+    /// Allow anyone to read /metrics, without TLS or a token
     #[arg(long, env = "RAMPMETER_PUBLIC_METRICS")]
     public_metrics: bool,
 
@@ -50,6 +49,11 @@ struct Newer {
     /// region holds every replica
     #[arg(long, value_name = "NAME", env = "RAMPMETER_REGION", value_parser = RegionName::new)]
     region: Option<RegionName>,
+
+    /// Allow a store on another machine without TLS or a password. Anyone who can reach that store,
+    /// or watch its network, can then read the fleet file's secrets
+    #[arg(long, env = "RAMPMETER_TRUST_STORE_NETWORK")]
+    trust_store_network: bool,
 
     /// Timeout for each call to the store. Defaults to four round trips, within 300ms to 2s
     #[arg(long, value_name = "DURATION", env = "RAMPMETER_STORE_TIMEOUT", value_parser = timeout)]
@@ -139,6 +143,11 @@ impl Flags {
                 "--require-tls (RAMPMETER_REQUIRE_TLS) and --insecure cannot be used together";
             return Err(StartError::Usage(why.to_owned()));
         }
+        // This variable used to restrict `--insecure`, so ignoring it would make everyone an admin.
+        if self.args.insecure && std::env::var_os("RAMPMETER_REQUIRE_LOGIN").is_some() {
+            let why = "RAMPMETER_REQUIRE_LOGIN no longer restricts --insecure: remove one of them";
+            return Err(StartError::Usage(why.to_owned()));
+        }
         let providers = self.providers.open().map_err(StartError::Usage)?;
         let pki = self.args.pki.as_deref();
         if let Some(dir) = pki.filter(|_| self.newer.wait_for_pki) {
@@ -151,14 +160,7 @@ impl Flags {
                 StartError::Usage(why)
             }
         })?;
-        if pki.is_some() && !self.newer.require_tls {
-            tracing::info!(
-                "calls in plain text from 127.0.0.1 are trusted: add --require-tls if a proxy or \
-                 a sidecar forwards calls to this control plane"
-            );
-        }
         access.providers = providers;
-        access.requires_tls = self.newer.require_tls;
         access.has_public_metrics = self.newer.public_metrics;
         access.store_files = Some(Arc::new(
             self.args.store_files().map_err(StartError::Usage)?,
@@ -187,6 +189,7 @@ impl Flags {
                 .store_sentinel_password
                 .clone()
                 .map(|password| (newer.store_sentinel_user.clone(), password)),
+            trusts_network: newer.trust_store_network || args.insecure,
             timeouts: Timeouts {
                 connect: newer.store_connect_timeout,
                 call: newer.store_timeout,

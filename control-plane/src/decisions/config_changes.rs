@@ -5,6 +5,7 @@
 mod candidate;
 mod change;
 mod commit;
+mod description;
 mod file;
 mod impact;
 mod removed_services;
@@ -13,6 +14,7 @@ pub(crate) mod undo;
 mod waiting;
 mod warnings;
 
+use fleet_config::secrets::Sight;
 use fleet_config::{ConfigErrors, files::File};
 
 use super::DecisionContext;
@@ -107,6 +109,7 @@ pub(crate) async fn apply(
         caller,
         expected,
         is_dry_run: validate_only,
+        sight: Some(Sight::All),
         ..Change::default()
     };
     let mut changed = change.make(ctx).await.map_err(|error| match error {

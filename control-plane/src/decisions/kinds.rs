@@ -225,7 +225,8 @@ fn describe(fleet: &ActiveConfig, name: &BackendName, change: &Change) -> String
         .requests_in(group)
         .unwrap_or_else(|| "requests".to_owned());
     if kind != u64::from(group) {
-        requests = format!("{requests} for one URL (hash {kind:016x})");
+        // The whole hash would let a reader test guesses for the URL.
+        requests = format!("{requests} for one URL (hash {:04x})", kind >> 48);
     }
     match change {
         Change::Moved(failing) => format!(

@@ -8,6 +8,7 @@
 //! them.
 
 mod kinds;
+pub(crate) mod receipts;
 mod signing;
 pub(crate) mod stream;
 
@@ -63,6 +64,8 @@ pub(crate) struct Backups {
     /// backup is created, so that an older backup never replaces a newer one.
     state: Mutex<State>,
     asking: Semaphore,
+    /// The number of the newest backup that an agent has confirmed.
+    received: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +75,8 @@ struct State {
     known: VecDeque<Outline>,
     /// The kinds of decisions that did not fit into the newest backup.
     left_out: Vec<Kind>,
+    /// The numbers and digests of the last backups that this replica has created, most recent first.
+    made: VecDeque<(u64, Vec<u8>)>,
 }
 
 /// The digests of a backup and of its parts.
@@ -100,6 +105,7 @@ impl Default for Backups {
             newest: watch::Sender::default(),
             state: Mutex::default(),
             asking: Semaphore::new(ASKED_AT_ONCE),
+            received: watch::Sender::default(),
         }
     }
 }
@@ -186,6 +192,7 @@ fn make(ctx: &dyn RecoveryContext) {
     }
     signing::sign(ctx.access(), &mut backup);
     state.remember(&backup);
+    state.number(&backup);
     ctx.backups().newest.send_if_modified(|newest| {
         let is_same = |newest: &Arc<v1::Backup>| {
             (&newest.digest, &newest.certificate) == (&backup.digest, &backup.certificate)

@@ -7,8 +7,8 @@ use crate::{auth, plane::Plane, store::AccessRecord};
 pub use crate::{
     api::guard::{Guard, Guarded},
     auth::{
-        Access, AccessOptions, Known, Oidc, Peer, Pki, PlainText, Proof,
-        RejectedClient as RefusedCaller, Rejections as Refusals, RoleRule, Subject, Who,
+        Access, AccessOptions, Known, Oidc, Peer, Pki, Proof, RejectedClient as RefusedCaller,
+        Rejections as Refusals, RoleRule, Subject, Who,
     },
 };
 

@@ -1,12 +1,14 @@
 //! Reports the requests that match no route, across all replicas.
 
+use fleet_config::secrets::Sight;
 use prost::Message;
 use rampmeter_api::v1;
 
 use crate::decisions::DecisionContext;
 
-/// Returns the rate of requests that match no route, summed over all replicas.
-pub(crate) fn unrouted(ctx: &dyn DecisionContext) -> v1::Unrouted {
+/// Returns the rate of requests that match no route, summed over all replicas. Only admins see
+/// the example's path, because it may be that of a route which was removed by mistake.
+pub(crate) fn unrouted(ctx: &dyn DecisionContext, sight: &Sight) -> v1::Unrouted {
     let mut all = ctx.route_usage().unrouted(ctx.clock().now());
     for (_, theirs) in ctx
         .shared_resources()
@@ -15,17 +17,22 @@ pub(crate) fn unrouted(ctx: &dyn DecisionContext) -> v1::Unrouted {
         all.requests_per_second += theirs.requests_per_second;
         all.example = all.example.max(theirs.example);
     }
+    if *sight != Sight::All
+        && let Some(path) = all.example.find('/')
+    {
+        all.example.replace_range(path.., "/…");
+    }
     all
 }
 
 /// Returns a warning for `rampctl status` if more than 1% of requests match no route. Smaller
 /// amounts are normal, because scanners always request unknown paths.
-pub(crate) fn problem(ctx: &dyn DecisionContext) -> Option<String> {
+pub(crate) fn problem(ctx: &dyn DecisionContext, sight: &Sight) -> Option<String> {
     let v1::Unrouted {
         requests_per_second: lost,
         example,
         ..
-    } = unrouted(ctx);
+    } = unrouted(ctx, sight);
     let all = lost
         + ctx
             .snapshots()

@@ -296,11 +296,11 @@ pub fn id(millis: u64) -> String {
     uuid::Uuid::new_v7(at).to_string()
 }
 
-/// Redacts the values of health check headers from a stored event about a fleet file, because they
-/// may be secrets. Control planes built from commit e8bd73a wrote those headers into such events.
+/// Redacts the values of health check headers and routes' conditions from an event that an earlier
+/// release has stored.
 pub(crate) fn hide_secrets(stored: &mut Bytes) {
-    let key = secrets::PROBE_HEADERS.as_bytes();
-    if stored.windows(key.len()).any(|part| part == key)
+    let has = |key: &str| stored.windows(key.len()).any(|part| part == key.as_bytes());
+    if (has(secrets::PROBE_HEADERS) || has("path"))
         && let Ok(mut event) = v1::Event::decode(stored.clone())
     {
         secrets::hide_in_summary(&mut event.summary);

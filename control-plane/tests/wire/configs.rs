@@ -345,8 +345,8 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
             .then_some(())
     })
     .await;
-    // A file that has never been applied counts as a new revision and reaches both replicas.
-    let news = FLEET.replace("ramp_duration: 1s", "ramp_duration: 2s");
+    // A new file that has the manual change too becomes a revision, and reaches both replicas.
+    let news = without_west().replace("ramp_duration: 1s", "ramp_duration: 2s");
     std::fs::write(&file, &news).expect("a file");
     for replica in [&first, &second] {
         soon("revision 3", async || {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use control_plane::{
-    access::{Access, AccessOptions, PlainText},
+    access::{Access, AccessOptions},
     store::{ReplicaId, memory::MemoryStore},
 };
 use identity::{Authority, Claims, PersonToken, Role};
@@ -184,8 +184,8 @@ async fn roles_count_as_over_grpc() {
         name: "one",
         addresses: Vec::new(),
         listen: [127, 0, 0, 1].into(),
-        plain_text: PlainText::ThisMachine,
-        requires_login: true,
+        // The test client has no TLS.
+        is_insecure: true,
         oidc: None,
     });
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).expect("made");
@@ -215,15 +215,17 @@ async fn roles_count_as_over_grpc() {
         "{set:?}"
     );
     for (headers, status, code) in [
-        (&[][..], 403, "permission_denied"),
-        (&[&*viewer], 403, "permission_denied"),
+        (&[&*viewer][..], 403, "permission_denied"),
         (&["authorization: Bearer nonsense"], 401, "unauthenticated"),
     ] {
         let (got, answer) = call(replica.http, OVERRIDE, headers, &force_open(EAST)).await;
         assert_eq!((got, &answer["code"]), (status, &json!(code)), "{answer}");
     }
     let who = "/rampmeter.v1.IdentityService/GetCaller";
-    for (headers, name, role) in [(&[][..], "", "viewer"), (&[&*operator], "otto", "operator")] {
+    for (headers, name, role) in [
+        (&[&*viewer], "vera", "viewer"),
+        (&[&*operator], "otto", "operator"),
+    ] {
         let (_, answer) = call(replica.http, who, headers, &json!({})).await;
         assert_eq!(
             (&answer["name"], &answer["role"]),

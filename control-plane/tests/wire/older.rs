@@ -1,5 +1,8 @@
 //! Tests what a control plane does with agents and fleet files of older releases.
 
+use std::sync::Arc;
+
+use control_plane::store::{ConfigRecord, ReplicaId, Store, memory::MemoryStore};
 use fleet_config::features;
 use rampmeter_api::v1::{self, config_service_client::ConfigServiceClient};
 
@@ -72,10 +75,14 @@ async fn an_empty_mode_is_rejected_only_where_it_is_new() {
         let breaker = format!("breaker:\n      mode: {mode}");
         format!("{PLATFORM}{}", service("a", &breaker))
     };
-    let replica = Replica::alone(&with_mode("")).await;
-    let events = replica.events("").await;
-    let is_warning = |event: &v1::Event| event.summary.contains("mode: has no value");
-    assert!(events.iter().any(is_warning), "{events:?}");
+    let store = Arc::new(MemoryStore::new(ReplicaId::new("one")));
+    let stored = ConfigRecord {
+        revision: 1,
+        yaml: with_mode(""),
+        ..ConfigRecord::default()
+    };
+    store.put_config(0, stored, Vec::new()).await.unwrap();
+    let replica = Replica::start("one", store, None).await;
     let changed = with_mode("") + "    retry: {}\n";
     apply(&replica, &changed, 0).await.unwrap();
     apply(&replica, &service("b", "owner: b"), 0).await.unwrap();

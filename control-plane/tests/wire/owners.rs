@@ -8,7 +8,7 @@ use std::{
 };
 
 use control_plane::{
-    access::{Access, AccessOptions, PlainText},
+    access::{Access, AccessOptions},
     store::{ReplicaId, memory::MemoryStore},
 };
 use futures_util::future::join_all;
@@ -21,7 +21,7 @@ use crate::{
 };
 
 const PLATFORM: &str = "pops: {p: {region_order: [east, west]}}\nowners: {pay: {}}";
-const SHOP: &str = "owner: shop\nservices: {shop: {routes: [{path_prefix: /shop}], request_headers: {set: {x-key: hush}}, backends: {west: {endpoints: ['http://shop']}}}}";
+const SHOP: &str = "owner: shop\nservices: {shop: {routes: [{path_prefix: /shop}, {path: /shop/private, headers: {x-a: private}, query: {b: private}, path_rewrite: /private}], request_headers: {set: {x-key: hush}}, backends: {west: {endpoints: ['http://shop']}}}}";
 const PAY: &str = "owner: pay
 services:
   pay: {routes: [{path_prefix: /pay, split: {pay-v2: 1%}}], failover: {interchangeable: true}, backends: {east: {endpoints: ['http://a', 'http://b']}, west: {endpoints: ['http://c']}}}
@@ -51,7 +51,7 @@ const READERS: [&str; 5] = [
 const CALLS: &str = r#"
 +++++++ GetServiceSettings {"service": "shop"}
 +++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListStandbys ListWriteRegions ListRevocations GetCaller {}
-++-++++ CheckConfig {"files": [PAY]}
+-+-+-++ CheckConfig {"files": [PAY]}
 -----++ ChangeConfig {"files": [CHANGED]}
 ---++++ RevertConfig {}
 ------+ RevertConfig {"revision": 1}
@@ -99,8 +99,8 @@ impl Site {
                 name,
                 addresses: Vec::new(),
                 listen: [127, 0, 0, 1].into(),
-                plain_text: PlainText::ThisMachine,
-                requires_login: true,
+                // The test client has no TLS, but every call has a token.
+                is_insecure: true,
                 oidc: None,
             };
             let store = Arc::new(store.join(ReplicaId::new(name)));
@@ -218,11 +218,64 @@ async fn every_call_is_open_to_just_these_tokens() {
                     who == TOKENS[6] || !answer.to_string().contains("hush"),
                     "{name} by {who:?}: {answer}"
                 );
+                assert!(
+                    who == TOKENS[6] || who.1 == "shop" || !answer.to_string().contains("private"),
+                    "{name} by {who:?}: {answer}"
+                );
                 drill = answer.pointer("/drill/id").cloned().unwrap_or(drill);
             }
         }
     }
     assert_eq!(tried, methods().map(|(_, name)| name).collect());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_its_owner_and_admins_see_a_routes_conditions() {
+    let site = Site::start(&["one"]).await;
+    let owner = (Role::Admin, "shop");
+    for (text, staged) in [("private2", false), ("private3", true)] {
+        let change = json!({"files": [{"text": SHOP.replace("private", text)}], "staged": staged});
+        let response = site.expect(200, 0, owner, "ChangeConfig", &change).await;
+        assert!(response["changes"].to_string().contains(text), "{response}");
+    }
+    let shop = json!({"service": "shop"});
+    for (name, body, has_routes) in [
+        ("GetConfig", json!({}), true),
+        ("GetConfig", json!({"revision": 1}), true),
+        ("GetServiceSettings", shop.clone(), true),
+        ("ListRoutes", shop, true),
+        ("ListRoutes", json!({"filter": "priv"}), true),
+        ("ListServices", json!({}), true),
+        ("GetService", json!({"name": "shop"}), true),
+        ("ListEvents", json!({}), false),
+        ("ListRollouts", json!({}), false),
+        ("GetFleet", json!({}), false),
+    ] {
+        for who in TOKENS.into_iter().chain([(Role::Viewer, "shop")]) {
+            let text = site.expect(200, 0, who, name, &body).await.to_string();
+            let may_see = has_routes && (who == TOKENS[6] || who.1 == "shop");
+            assert_eq!(
+                text.contains("private"),
+                may_see,
+                "{name} by {who:?}: {text}"
+            );
+        }
+    }
+    // Neither an operator's revert nor another team's probe shows them.
+    let reverted = site
+        .expect(200, 0, TOKENS[4], "RevertConfig", &json!({"reason": "x"}))
+        .await;
+    assert!(
+        reverted["changes"].to_string().contains("routes.[1]"),
+        "{reverted}"
+    );
+    assert!(!reverted.to_string().contains("private"), "{reverted}");
+    let probe = async |regex: &str| {
+        let route = format!("[{{hosts: [a.test], path_regex: '{regex}'}}, {{path_prefix: /pay,");
+        let files = json!({"files": [{"text": PAY.replace("[{path_prefix: /pay,", &route)}]});
+        site.call(0, TOKENS[1], "CheckConfig", &files).await
+    };
+    assert_eq!(probe("/sh.*").await, probe("/sx.*").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,8 @@
 //! * Its shed key, which decides how early the request is rejected when load is shed.
 //! * Its quota key, which identifies the client for quotas.
 
+use std::{net::IpAddr, sync::LazyLock};
+
 use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{AddressRange, PriorityRule, Quota, RequestKey, model::Service};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -23,6 +25,17 @@ const INTERNAL: [&str; 7] = [
     "::1",
     "fc00::/7",
 ];
+
+/// Returns whether `address` is a loopback or private address.
+pub fn is_internal(address: IpAddr) -> bool {
+    static RANGES: LazyLock<Vec<AddressRange>> = LazyLock::new(|| {
+        INTERNAL
+            .into_iter()
+            .filter_map(AddressRange::parse)
+            .collect()
+    });
+    RANGES.iter().any(|range| range.contains(address))
+}
 
 /// One route's rules for classifying requests. They determine a request's priority, the key that
 /// decides how early it is rejected when load is shed, and the key that identifies its client for

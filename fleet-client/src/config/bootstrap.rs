@@ -23,7 +23,8 @@ const USED_AFTER: Duration = Duration::from_secs(3);
 /// Returns all errors in the file, each with the file's `name`.
 pub fn parse(name: &str, text: String) -> Result<Fleet, String> {
     Files::parse(&[File::new(name, text)])
-        .and_then(|files| files.check_empty_keys(None).and_then(|()| files.check()))
+        .and_then(Files::check)
+        .and_then(|fleet| fleet.check_hazards(None).map(|()| fleet))
         .map_err(|errors| errors.to_string())
 }
 

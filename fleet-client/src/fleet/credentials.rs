@@ -72,7 +72,7 @@ pub struct Credentials {
     token: Option<(JoinToken, String)>,
     /// Whether the join token was rejected, and the agent uses its existing certificate instead.
     refused: AtomicBool,
-    pub admin: AdminGuard,
+    admin: AdminGuard,
     in_use: Mutex<InUse>,
     /// Notified when the set of trusted CAs changes.
     trusts_others: Notify,
@@ -114,7 +114,7 @@ impl Credentials {
     /// # Errors
     /// Fails if the agent has never joined, and has neither a certificate nor a valid token. Also
     /// fails if the directory belongs to a control plane.
-    pub fn open(dir: &Path, token: Option<&str>, guards_admin: bool) -> Result<Self, String> {
+    pub fn open(dir: &Path, token: Option<&str>) -> Result<Self, String> {
         let read = token.map(JoinToken::unchecked).transpose();
         let credentials = Self {
             folder: Folder::open(dir).map_err(|error| error.to_string())?,
@@ -123,7 +123,7 @@ impl Credentials {
                 _ => None,
             },
             refused: AtomicBool::new(false),
-            admin: AdminGuard::new(guards_admin),
+            admin: AdminGuard::default(),
             in_use: Mutex::default(),
             trusts_others: Notify::new(),
         };

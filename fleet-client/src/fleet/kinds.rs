@@ -93,7 +93,7 @@ impl Kinds {
         (self.has_news, self.judged) = (false, now);
         for failing in self.evidence.take_failing(rule) {
             if moved.add(failing.kind, now, rule.policy.open_duration) {
-                let url = format_args!("{:016x}", failing.kind);
+                let url = format_args!("{:04x}", failing.kind >> 48);
                 let what = if failing.is_group() {
                     "one method on one route"
                 } else {

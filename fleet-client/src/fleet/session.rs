@@ -297,7 +297,11 @@ impl<'a> Session<'a> {
             control.enter_stage(*stage, file, now);
         }
         if let Some(backup) = message.backup {
+            let mut receipt = AgentMessage::default();
+            receipt.received_backup.clone_from(&backup.digest);
             self.control.lock().backup.replace(*backup);
+            // A lost receipt only makes the control plane wait for another agent's.
+            let _ = self.up.try_send(receipt);
         }
         if message.backup_request.is_some() {
             let mut answer = AgentMessage::default();

@@ -2,9 +2,8 @@
 
 use super::{list_settings, service};
 use crate::{
-    filters::Filters,
-    model::{Route, Service},
-    secrets,
+    model::Service,
+    secrets::{self, Sight},
 };
 
 /// Keys with their values, such as (`timeouts.total`, `30s`).
@@ -14,7 +13,7 @@ type Settings = Vec<(String, String)>;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct ServiceListing {
-    /// Each route's match conditions, with the settings that the route adds to the service's.
+    /// Each route's match conditions or title, with the settings that the route adds to the service's.
     pub routes: Vec<(String, Settings)>,
     /// The settings whose values differ from the built-in defaults.
     pub configured: Settings,
@@ -23,16 +22,26 @@ pub struct ServiceListing {
 }
 
 impl ServiceListing {
-    /// Lists the routes and settings of `service`.
-    pub fn of(service: &Service) -> Self {
+    /// Lists the routes and settings of `service`, for a reader with this `sight`.
+    pub fn of(service: &Service, sight: &Sight) -> Self {
         let mut service = service.clone();
         // `list_settings` hides the values of `request_headers` by itself.
-        let checks = service.health_check.iter_mut();
+        let checks = service
+            .health_check
+            .iter_mut()
+            .chain(&mut service.role_check);
         for (_, value) in checks.flat_map(|check| &mut check.headers) {
             secrets::HIDDEN.clone_into(value);
         }
-        let routes = std::mem::take(&mut service.routes).into_iter();
-        let routes = routes.map(|one| route(one, &service.filters)).collect();
+        let is_visible = sight.includes(service.owner.as_deref());
+        let routes = service.routes.iter().enumerate().map(|(index, route)| {
+            let shown = service::show_route(route, &service.filters, is_visible);
+            let mut settings = list_settings(&shown);
+            settings.retain(|(key, value)| key != "normalize_path" || value != "true");
+            (service.describe_route(index, sight), settings)
+        });
+        let routes = routes.collect();
+        service.routes.clear();
         let built_in = settings(Service::default());
         let (defaults, configured) = settings(service)
             .into_iter()
@@ -47,14 +56,5 @@ impl ServiceListing {
 
 fn settings(mut service: Service) -> Settings {
     service.failover.get_or_insert_default();
-    list_settings(&service::show(&service))
-}
-
-fn route(mut route: Route, inherited: &Filters) -> (String, Settings) {
-    for (name, value) in route.headers.iter_mut().chain(&mut route.query) {
-        *value = secrets::shown(name, value).to_owned();
-    }
-    let mut settings = list_settings(&service::show_route(&route, inherited));
-    settings.retain(|(key, value)| key != "normalize_path" || value != "true");
-    (service::conditions(&route), settings)
+    list_settings(&service::show(&service, &Sight::PUBLIC))
 }

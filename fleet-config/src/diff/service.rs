@@ -7,17 +7,19 @@ use crate::{
     cors,
     filters::Filters,
     model::{Backend, Route, SameSite, Service},
+    secrets::{self, Sight},
     sections::UNLIMITED,
     settings::UpstreamTls,
     split,
     units::{show_bytes, show_duration},
 };
 
-pub(super) fn show(service: &Service) -> Shown {
+pub(super) fn show(service: &Service, sight: &Sight) -> Shown {
     // Destructure every field, so that adding a service setting without showing it here is a
     // compile error.
     let Service {
         owner,
+        gateway_bypass,
         routes,
         backends,
         timeouts,
@@ -83,9 +85,18 @@ pub(super) fn show(service: &Service) -> Shown {
     let trusted = trusted_callers.iter();
     let trusted = Vec::from_iter(trusted.map(|one| format!("{}/{}", one.address, one.prefix)));
     let priority = sections::priority(priority).and("trusted_callers", any(&trusted));
-    let routes = routes
-        .iter()
-        .map(|route| (route_key(route), show_route(route, filters)));
+    let is_visible = sight.includes(owner.as_deref());
+    let routes = routes.iter().enumerate().map(|(index, route)| {
+        let shown = show_route(route, filters, is_visible);
+        if is_visible || route.matches_everything() {
+            return (route_key(route), shown);
+        }
+        let title = route.name.clone().unwrap_or_else(|| index.to_string());
+        (
+            route_key(route),
+            Shown::Titled(format!("[{title}]"), shown.into()),
+        )
+    });
     let backends = backends
         .iter()
         .map(|(region, backend)| (region, show_backend(backend)));
@@ -123,6 +134,7 @@ pub(super) fn show(service: &Service) -> Shown {
     ])
     .fixed("upgrades", *fixed_upgrades && upgrades.is_empty())
     .with(filters.show(&Filters::default()))
+    .and("gateway_bypass", gateway_bypass.then(|| leaf(true)))
     .and("owner", owner.as_ref().map(leaf))
     .and(
         "tls",
@@ -164,7 +176,7 @@ pub(super) fn route_key(route: &Route) -> String {
     format!("[{}]", conditions(route))
 }
 
-pub(super) fn conditions(route: &Route) -> String {
+fn conditions(route: &Route) -> String {
     let mut key = route.path.to_string();
     if !route.hosts.is_empty() {
         key += &format!(" hosts {}", list(&route.hosts));
@@ -182,8 +194,19 @@ pub(super) fn conditions(route: &Route) -> String {
     key
 }
 
-pub(super) fn show_route(route: &Route, inherited: &Filters) -> Shown {
-    actions(route, inherited)
+/// Formats a route's settings. Its paths and its fixed response are secret unless it `is_visible`.
+pub(super) fn show_route(route: &Route, inherited: &Filters, is_visible: bool) -> Shown {
+    let mut shown = actions(route, inherited);
+    if !is_visible {
+        shown.hide(&secrets::PATH_KEYS);
+        shown.hide(&["body"]);
+    }
+    let opens = route.has_own_access
+        && !route.is_implied
+        && route.filters.access.is_none()
+        && inherited.access.is_none();
+    shown
+        .and("access", opens.then(|| leaf("none")))
         .with([("normalize_path", leaf(route.normalize_path))])
         .fixed("normalize_path", route.fixed_normalize_path)
         .and("name", route.name.as_ref().map(leaf))

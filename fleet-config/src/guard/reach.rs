@@ -90,6 +90,8 @@ pub(crate) struct Reach {
     /// Whether the route can forward requests to a backend, rather than always responding or
     /// redirecting.
     pub(crate) forwards: bool,
+    /// The host to which the route redirects the requests for all other hosts.
+    only_host: Option<String>,
     pub(crate) matcher: PathMatcher,
     rewrite: Option<Rewrite>,
     /// Example paths that the route matches, as clients would send them.
@@ -126,11 +128,17 @@ impl Reach {
             hosts: BackendHosts::new(entry, roots.fleet),
             forwards: route.respond.is_none()
                 && route.redirect.as_ref().is_none_or(|to| !to.changes_path()),
+            only_host: route.redirect.as_ref().and_then(|to| to.host.clone()),
             matcher: PathMatcher::of(&route.path),
             examples: route.path.examples(),
             rewrite,
             paths,
         }
+    }
+
+    /// Returns whether the route can forward a request for `host` to a backend.
+    pub(crate) fn forwards_for(&self, host: &str) -> bool {
+        self.forwards && self.only_host.as_ref().is_none_or(|only| only == host)
     }
 
     pub(crate) fn rewrites(&self) -> bool {

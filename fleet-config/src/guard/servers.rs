@@ -146,7 +146,7 @@ pub(crate) fn addresses(backend: &Backend) -> impl Iterator<Item = Address<'_>> 
 /// endpoints.
 pub(crate) fn checked_addresses<'f>(service: &Service, backend: &'f Backend) -> Vec<Address<'f>> {
     let address = |endpoint: &'f Endpoint, port| Address::Endpoint {
-        host: without_final_dot(&endpoint.host),
+        host: host_of(endpoint),
         port,
     };
     let of_role = &backend.role_check_endpoints;
@@ -164,10 +164,18 @@ pub(crate) fn checked_addresses<'f>(service: &Service, backend: &'f Backend) -> 
     all
 }
 
+/// Returns an endpoint's host, with one spelling for the agent's own machine.
+fn host_of(endpoint: &Endpoint) -> &str {
+    match without_final_dot(&endpoint.host) {
+        "localhost" | "::1" => "127.0.0.1",
+        host => host,
+    }
+}
+
 fn addresses_with_ports(backend: &Backend) -> impl Iterator<Item = (Address<'_>, Port<'_>)> {
     let endpoints = backend.endpoints.iter().map(|endpoint| {
         let address = Address::Endpoint {
-            host: without_final_dot(&endpoint.host),
+            host: host_of(endpoint),
             port: endpoint.port,
         };
         (address, Port::Any)

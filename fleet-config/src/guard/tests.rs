@@ -1,4 +1,4 @@
-use crate::{FleetFile, RouteRequest, Router};
+use crate::{FleetFile, RouteRequest, Router, model::Fleet};
 
 /// Builds a fleet file with one service for each pair of routes and backend keys. `GUARD` in a
 /// route is replaced by an access check.
@@ -39,6 +39,170 @@ fn warnings(routes: &[&str]) -> String {
         .join("\n")
 }
 
+fn stored(routes: &[&str]) -> std::sync::Arc<Fleet> {
+    let file = file(&[(&routes.join(", "), SERVER)]);
+    Fleet::of_views(&file.config, &file.options)
+}
+
+/// Returns the index of the route that gets a request, or `None` if agents reject it.
+fn winner(fleet: &Fleet, method: &str, path: &str) -> Option<usize> {
+    let router = Router::of(fleet, |entry| Some(entry.index));
+    let request = RouteRequest::new("shop.test", method, "a=1", &|_, _| true);
+    let index = *router.route(&request, path)?;
+    (!router.evades_guard(&request, path, path)).then_some(index)
+}
+
+#[test]
+fn a_route_that_outranks_a_guard_is_an_error_and_leaves_it_the_request() {
+    const CSV: &str = "{path_regex: '.*[.]csv'}";
+    for route in [
+        CSV,
+        "{path_regex: '.*[.]csv', access: none}",
+        "{path: /admin/users.csv}",
+        "{path_prefix: /admin/users.csv, timeouts: {total: 5m}}",
+        "{hosts: [shop.test], path_prefix: /}",
+        "{hosts: ['*.test'], path_prefix: /, access: none}",
+        "{path_prefix: /admin, methods: [GET]}",
+        "{path_prefix: /admin, headers: {x-a: b}}",
+        "{path_prefix: /admin, query: {a: '1'}}",
+    ] {
+        for guard in [ADMIN, "{path_prefix: /admin, access: }"] {
+            let fleet = stored(&[guard, route, "{path_prefix: /}", STRIP]);
+            let errors = fleet.check_hazards(None).unwrap_err().to_string();
+            assert!(
+                errors.contains("routes[1]: outranks the access of"),
+                "{route}: {errors}"
+            );
+            assert_eq!(fleet.check_hazards(Some(&fleet)), Ok(()));
+            assert_eq!(
+                winner(&fleet, "GET", "/admin/users.csv"),
+                Some(0),
+                "{route}"
+            );
+            for path in ["/ADMIN/users.csv", "/admin%2Fusers.csv"] {
+                assert_eq!(winner(&fleet, "GET", path), None, "{route} {path}");
+            }
+        }
+    }
+    let fleet = stored(&[ADMIN, CSV]);
+    assert_eq!(winner(&fleet, "GET", "/shop/a.csv"), Some(1));
+    let fleet = stored(&["{path_prefix: /admin, respond: {status: 404}}", CSV]);
+    assert_eq!(winner(&fleet, "GET", "/admin/a.csv"), Some(0));
+    let fleet = stored(&[
+        ADMIN,
+        "{path_prefix: /admin/x}",
+        "{path_prefix: /admin/x/y}",
+        STRIP,
+    ]);
+    assert_eq!(winner(&fleet, "GET", "/admin/x/y"), Some(0));
+    assert_eq!(winner(&fleet, "GET", "/v1/admin/x/y"), None);
+}
+
+#[test]
+fn a_deliberate_exception_keeps_its_requests() {
+    for (routes, path) in [
+        (
+            &[ADMIN, "{path: /admin/login, access: none}"][..],
+            "/admin/login",
+        ),
+        (&[ADMIN, "{path_regex: '.*[.]csv', GUARD}"], "/admin/a.csv"),
+        (
+            &[
+                ADMIN,
+                "{path_prefix: /admin/a, access: {allow: [192.0.2.1]}}",
+            ],
+            "/admin/a",
+        ),
+        (
+            &[
+                ADMIN,
+                "{path_prefix: /admin/a, access: none}",
+                "{path: /admin/a/b}",
+            ],
+            "/admin/a/b",
+        ),
+        (
+            &[
+                "{path_prefix: /, respond: {status: 404}}",
+                "{path_prefix: /api}",
+            ],
+            "/api/a",
+        ),
+        (
+            &[
+                ADMIN,
+                "{hosts: [shop.test], path_prefix: /, redirect: {host: a.example}}",
+            ],
+            "/admin",
+        ),
+    ] {
+        let fleet = stored(routes);
+        assert_eq!(fleet.warnings, [""; 0], "{routes:?}");
+        assert_eq!(
+            winner(&fleet, "GET", path),
+            Some(routes.len() - 1),
+            "{routes:?}"
+        );
+    }
+}
+
+#[test]
+fn a_route_that_forwards_nothing_lifts_no_guard() {
+    for between in [
+        "respond: {status: 404}",
+        "respond: {status: 200}",
+        "redirect: {path: /a}",
+    ] {
+        let between = format!("{{path_prefix: /admin/api, {between}}}");
+        let fleet = stored(&[ADMIN, &between, "{path_prefix: /admin/api/users}"]);
+        assert!(fleet.check_hazards(None).is_err(), "{between}");
+        assert_eq!(
+            winner(&fleet, "GET", "/admin/api/users"),
+            Some(1),
+            "{between}"
+        );
+    }
+    let fleet = stored(&[
+        "{path_regex: '/admin/[^/]+', GUARD}",
+        "{hosts: [shop.test], path_prefix: /}",
+    ]);
+    assert_eq!(winner(&fleet, "GET", "/admin/a%2Fb"), Some(0));
+}
+
+#[test]
+fn an_active_mistake_may_move_but_excuses_no_other() {
+    let active = stored(&[ADMIN, "{path: /admin/a}"]);
+    let check = |routes| stored(routes).check_hazards(Some(&active));
+    assert!(check(&["{path: /new}", ADMIN, "{path: /admin/a}"]).is_ok());
+    assert!(check(&[ADMIN, "{path: /admin/b}"]).is_err());
+}
+
+#[test]
+fn a_service_without_routes_can_be_open_beside_a_protected_one() {
+    let text = format!(
+        "pops: {{p: {{region_order: [r]}}}}
+services:
+  api: {{access: {{allow: [10.0.0.0/8]}}, backends: {{r: {{{SERVER}}}}}}}
+  hooks: {{access: none, backends: {{r: {{{SERVER}}}}}}}"
+    );
+    assert_eq!(Fleet::parse_lenient(&text, "").unwrap().warnings, [""; 0]);
+}
+
+#[test]
+fn a_guard_for_get_covers_head_unless_that_has_a_route() {
+    let fleet = stored(&[
+        "{path: /up, methods: [GET], GUARD}",
+        "{path: /up, methods: [HEAD], access: none}",
+    ]);
+    assert_eq!(winner(&fleet, "HEAD", "/up"), Some(1));
+    let fleet = stored(&[
+        "{path_prefix: /admin, methods: [GET], GUARD}",
+        "{path_prefix: /}",
+    ]);
+    let winners = ["GET", "HEAD", "POST"].map(|method| winner(&fleet, method, "/admin"));
+    assert_eq!(winners, [0, 0, 1].map(Some));
+}
+
 #[test]
 fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
     let all = "{path_prefix: /, GUARD}";
@@ -54,7 +218,7 @@ fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
         (
             &[
                 all,
-                "{path_regex: '/docs(?:-(de))?(/.*)?', path_rewrite: '/$1/docs/$2'}",
+                "{path_regex: '/docs(?:-(de))?(/.*)?', path_rewrite: '/$1/docs/$2', access: none}",
             ],
             "",
             "/docs /docs/a /docs-de/a",
@@ -65,7 +229,7 @@ fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
             "/v1 /v1/x/admin /admin",
         ),
         (
-            &[ADMIN, STRIP, "{path: /admin/login}"],
+            &[ADMIN, STRIP, "{path: /admin/login, access: none}"],
             "/v1/admin/x",
             "/v1/admin/login",
         ),
@@ -79,7 +243,11 @@ fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
             "/v1/admin",
         ),
         (
-            &[ADMIN, STRIP, "{hosts: [shop.test], path_prefix: /admin}"],
+            &[
+                ADMIN,
+                STRIP,
+                "{hosts: [shop.test], path_prefix: /admin, access: none}",
+            ],
             "",
             "/v1/admin",
         ),
@@ -97,13 +265,16 @@ fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
         (
             &[
                 all,
-                "{path_regex: '/files(.*)', path_rewrite: '/public/$1'}",
+                "{path_regex: '/files(.*)', path_rewrite: '/public/$1', access: none}",
             ],
             "/files..%2Fadmin",
             "/files /files/a.txt",
         ),
         (
-            &[all, "{path_regex: '/i/(.+)', path_rewrite: '/img-$1.png'}"],
+            &[
+                all,
+                "{path_regex: '/i/(.+)', path_rewrite: '/img-$1.png', access: none}",
+            ],
             "",
             "/i/7",
         ),
@@ -155,52 +326,51 @@ fn a_guard_holds_at_its_own_servers_whichever_service_leads_there() {
 }
 
 #[test]
-fn a_route_that_gets_around_a_guard_is_named_with_a_request() {
+fn a_route_that_gets_around_a_guard_is_an_error_unless_agents_reject_its_requests() {
     insta::assert_snapshot!(
         warnings(&[ADMIN, "{path_regex: '.*[.]csv'}"]),
-        @"services.s0.routes[1]: GET /admin/.csv reaches the backend as /admin/.csv without the access of services.s0.routes[0] (line 3): narrow this route, or add one for such requests with their own access"
+        @"services.s0.routes[1]: outranks the access of services.s0.routes[0] (line 3), and lacks its checks: narrow this route, or add one for such requests with their own access"
     );
     for (routes, expected) in [
-        (
-            [ADMIN, STRIP],
-            "GET /v1/admin would reach the backend as /admin",
-        ),
+        ([ADMIN, STRIP], "with 400"),
         (
             [ADMIN, "{path_regex: '/go/(.+)', path_rewrite: '/$1'}"],
-            "GET /go/admin would reach",
+            "with 400",
         ),
-        (
-            [ADMIN, "{hosts: [shop.test], path_prefix: /}"],
-            "GET shop.test/admin reaches",
-        ),
-        ([ADMIN, "{path_regex: '/.*'}"], "GET /admin reaches"),
-        (
-            [ADMIN, "{path_prefix: /admin, methods: [POST]}"],
-            "POST /admin reaches",
-        ),
+        ([ADMIN, "{path_regex: '/.*'}"], "outranks"),
         (
             [ADMIN, "{path_prefix: /admin/export}"],
             "or access: none if this is intended",
+        ),
+        (
+            [ADMIN, "{path: /up, path_rewrite: /admin/up}"],
+            "lets requests reach",
         ),
         (
             [
                 "{path_prefix: /, headers: {x-view: staff}, prefix_rewrite: /staff, GUARD}",
                 "{path_prefix: /}",
             ],
-            "GET /staff",
+            "lets requests reach",
         ),
         (
             [
                 "{hosts: [shop.test], path_prefix: /admin, GUARD}",
                 "{path_prefix: /}",
             ],
-            "GET ANOTHER-HOST/admin reaches",
+            "for other hosts",
         ),
     ] {
+        let fleet = stored(&routes);
         assert!(
-            warnings(&routes).contains(expected),
-            "{routes:?}: {}",
-            warnings(&routes)
+            fleet.warnings.concat().contains(expected),
+            "{routes:?}: {:?}",
+            fleet.warnings
+        );
+        assert_eq!(
+            fleet.check_hazards(None).is_ok(),
+            expected == "with 400",
+            "{routes:?}"
         );
     }
 }
@@ -231,11 +401,29 @@ fn routes_that_say_what_they_open_get_no_warning() {
 }
 
 #[test]
-fn a_guard_that_is_written_for_nginx_gets_a_warning() {
+fn a_guard_that_is_written_for_another_proxy_is_an_error() {
+    for (condition, why) in [
+        ("path_regex: '^/admin/'", "does not match the paths below"),
+        (
+            "path_regex: '^/(admin|ops)'",
+            "does not match the paths below",
+        ),
+        (r"path_regex: '\.php$'", "can never match"),
+        ("path_regex: '/café/.*'", "percent-encoded"),
+        ("path: '/users/{id}'", "matches only itself"),
+        ("path_prefix: '/${ADMIN}'", "matches only itself"),
+        ("path: /, headers: {x-a: '*'}", "only a star"),
+    ] {
+        let guard = stored(&[&format!("{{{condition}, GUARD}}")]);
+        let errors = guard.check_hazards(None).unwrap_err().to_string();
+        assert!(
+            errors.contains("access protects too little") && errors.contains(why),
+            "{errors}"
+        );
+        let open = stored(&[&format!("{{{condition}}}")]);
+        assert!(open.check_hazards(None).is_ok() && open.warnings.concat().contains(why));
+    }
     let of = |regex| warnings(&[&format!("{{path_regex: '{regex}', GUARD}}")]);
-    assert!(of("^/admin/").contains("the route's access does not protect /admin/x"));
-    assert!(of("^/(admin|ops)").contains("the route's access does not protect /admin/x"));
-    assert!(of(r"\.php$").contains("can never match, so the route's access protects nothing"));
     assert_eq!(
         ["^/admin/.*", "^/admin$", r".*\.php$", "/u/[0-9]+"].map(of),
         [""; 4]
@@ -268,6 +456,11 @@ fn a_guard_holds_at_every_backend_that_may_be_the_same_server() {
         (named("shop.internal"), named("endpoint"), true),
         (named("shop.internal"), named("'shop.internal.:80'"), true),
         (named("shop.internal"), named("blog.internal"), false),
+        (
+            "endpoints: ['http://localhost']".to_owned(),
+            "endpoints: ['http://127.0.0.1']".to_owned(),
+            true,
+        ),
         (
             SERVER.to_owned(),
             "endpoints: ['http://a.:80']".to_owned(),

@@ -33,6 +33,8 @@ pub struct HostOptions {
     /// The addresses of the gateways in front of the agent. They are trusted proxies that choose the
     /// service, and whose requests reach it unchanged.
     pub behind_gateway: Vec<AddressRange>,
+    /// The file with the secrets by which gateways prove that a request is theirs.
+    pub gateway_secret_file: Option<PathBuf>,
 }
 
 /// The status with which an agent rejects requests that a service cannot take.
@@ -86,6 +88,12 @@ impl HostOptions {
                 "behind_gateway",
                 (!gateways.is_empty()).then(|| leaf(list(&gateways))),
             ),
+            (
+                "gateway_secret_file",
+                self.gateway_secret_file
+                    .as_ref()
+                    .map(|path| leaf(path.display())),
+            ),
             ("kubernetes", kubernetes),
             ("dns", dns),
             ("rejection_status", status),
@@ -105,13 +113,34 @@ impl HostOptions {
             &mut options.rejection_status,
             rejection_status,
         );
-        fields.read(
-            "behind_gateway",
-            &mut options.behind_gateway,
-            super::proxies,
+        let has_secret = fields.read(
+            "gateway_secret_file",
+            &mut options.gateway_secret_file,
+            |at| file(at).map(Some),
         );
+        fields.read("behind_gateway", &mut options.behind_gateway, |at| {
+            gateways(at, has_secret)
+        });
+        if has_secret && !fields.has("behind_gateway") {
+            fields
+                .at
+                .error("gateway_secret_file needs behind_gateway: list the gateways' addresses");
+        }
         options
     }
+}
+
+/// Parses the gateways' addresses. A wide range, such as a pod network, also contains other clients, so
+/// an address in it proves nothing.
+fn gateways(at: &At<'_>, has_secret: bool) -> Option<Vec<AddressRange>> {
+    let ranges = super::proxies(at)?;
+    if !has_secret && !ranges.iter().all(AddressRange::is_narrow) {
+        at.error(
+            "any client in a range of more than 16 addresses could pose as a gateway: list the \
+             gateways' own addresses, or set gateway_secret_file",
+        );
+    }
+    Some(ranges)
 }
 
 fn rejection_status(at: &At<'_>) -> Option<RejectionStatus> {

@@ -11,6 +11,7 @@ use crate::{
     repeatable::Repeatable,
     respond::Respond,
     router::RouteRequest,
+    secrets::Sight,
     settings::{Priority, Timeouts},
     split::Shares,
 };
@@ -51,6 +52,8 @@ pub struct Route {
     /// The route's filters, such as access checks and header changes, including those inherited
     /// from its service.
     pub filters: Filters,
+    /// Whether the route itself has the key `access`, which may be `none`.
+    pub(crate) has_own_access: bool,
     /// The redirect that the route returns instead of forwarding requests.
     pub redirect: Option<Redirect>,
     /// The fixed response that the route returns instead of forwarding requests.
@@ -135,8 +138,31 @@ impl Route {
         ]
     }
 
-    /// Describes the route's match conditions with secrets hidden, such as
-    /// `path_prefix /pay; methods GET`.
+    /// Returns whether the route has access checks, or responds with an error.
+    pub fn is_access_rule(&self) -> bool {
+        crate::guard::Guard::of(self).is_some()
+    }
+
+    /// Returns whether the route has no condition, and thus nothing to hide.
+    pub fn matches_everything(&self) -> bool {
+        self.path == PathMatch::default()
+            && self.hosts.is_empty()
+            && self.methods.is_empty()
+            && self.headers.is_empty()
+            && self.query.is_empty()
+    }
+
+    /// Names the route without revealing its conditions. `index` is its position in its service.
+    pub fn title(&self, index: usize) -> String {
+        match &self.name {
+            Some(name) => name.clone(),
+            None if self.matches_everything() => self.conditions(),
+            None => format!("routes[{index}]"),
+        }
+    }
+
+    /// Describes the route's match conditions for its owner, such as `path_prefix /pay; methods GET`.
+    /// [`key`](Self::key) is stored and depends on this text, so the text must not change.
     pub fn conditions(&self) -> String {
         let hosts = Vec::from_iter(self.hosts.iter().map(ToString::to_string));
         let mut parts = vec![self.path.to_string()];
@@ -261,6 +287,16 @@ pub struct RouteEntry<'f> {
 }
 
 impl<'f> RouteEntry<'f> {
+    /// Names the route in text that every viewer can read.
+    pub fn title(&self) -> String {
+        self.route.title(self.index)
+    }
+
+    /// Returns the route's conditions if they are in `sight`, and otherwise its title.
+    pub fn describe(&self, sight: &Sight) -> String {
+        self.service.describe_route(self.index, sight)
+    }
+
     /// Returns the services that receive the route's requests: its own service, and its split and
     /// mirror targets.
     pub fn services(self) -> impl Iterator<Item = &'f ServiceName> {

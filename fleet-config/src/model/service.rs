@@ -29,6 +29,8 @@ use crate::{
 pub struct Service {
     /// The team that owns the service.
     pub owner: Option<String>,
+    /// Whether a gateway sends requests straight to the service while all agents are down.
+    pub gateway_bypass: bool,
     /// The routes that direct requests to the service. If several match a request, the most
     /// specific one wins. Empty if the service only receives split or mirrored traffic.
     pub routes: Vec<Route>,
@@ -137,6 +139,16 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns the conditions of the route at `index` if they are in `sight`, and otherwise its title.
+    pub fn describe_route(&self, index: usize, sight: &crate::secrets::Sight) -> String {
+        let route = &self.routes[index];
+        if sight.includes(self.owner.as_deref()) {
+            route.conditions()
+        } else {
+            route.title(index)
+        }
+    }
+
     /// Returns whether the service's writes may use only one of several regions.
     pub fn has_write_region(&self) -> bool {
         self.backends.len() > 1 && self.interchangeable != Interchangeable::Always

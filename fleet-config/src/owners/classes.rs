@@ -124,7 +124,7 @@ const TABLE: &[(Rule, Keys)] = &[
 
 #[rustfmt::skip]
 const CONFINED: Keys = &[
-    ("", "affinity affinity_same_site check_connections gzip preserve_header_case protocol request_id requires upgrades"),
+    ("", "affinity affinity_same_site check_connections gateway_bypass gzip preserve_header_case protocol request_id requires upgrades"),
     ("access.forward_auth", "fail_open login_url timeout"),
     ("access.jwt", "audience_claim jwks_url"),
     ("backends", "capacity_rps capacity_rps_per_endpoint scheme"),

@@ -37,6 +37,20 @@ fn claims(route: &Route, number: usize) -> impl Iterator<Item = Claim<'_>> {
     })
 }
 
+/// Returns `route` with a `path_regex` replaced by the whole segments that its matches start with. With
+/// the expression itself, dry runs could spell out another team's secret path letter by letter.
+fn with_whole_segments(route: &Route) -> Route {
+    let Some(regex) = route.regex() else {
+        return route.clone();
+    };
+    let start = pattern::literals(regex).start;
+    let (segments, _) = start.rsplit_once('/').unwrap_or_default();
+    Route {
+        path: PathMatch::Prefix(if segments.is_empty() { "/" } else { segments }.to_owned()),
+        ..route.clone()
+    }
+}
+
 /// Returns whether one request may match both routes, ignoring their header conditions.
 pub(crate) fn overlap_without_headers(one: &Route, other: &Route) -> bool {
     claims(one, 0).any(|one| claims(other, 0).any(|other| one.overlaps_without_headers(&other)))
@@ -86,13 +100,15 @@ impl Change<'_> {
             claims(after.route, after.number).map(move |claim| (before, claim))
         }));
         let found = changed.into_iter().filter_map(|(entry, _)| {
-            let (victim, _) = claims(entry.route, entry.number).find_map(|new| {
+            let widened = with_whole_segments(entry.route);
+            let mut own = claims(entry.route, entry.number).zip(claims(&widened, entry.number));
+            let (victim, _) = own.find_map(|(new, widened)| {
                 let covering = Vec::from_iter(held.iter().filter(|old| old.covers(&new)));
-                others.iter().find(|(before, other)| new.beats(other, other.number) && !covering.iter().any(|old| old.beats(other, before.number)) && new.overlaps(other))
+                others.iter().find(|(before, other)| new.beats(other, other.number) && !covering.iter().any(|old| old.beats(other, before.number)) && widened.overlaps(other))
             })?;
             Some(format!(
                 "services.{}.routes[{}] could take requests away from {}, whose route is {}: narrow your route, or have an admin list it under owners.{}.routes",
-                entry.name, entry.index, whose(victim.name, victim.service), victim.route.conditions(), entry.service.owner.as_ref()?
+                entry.name, entry.index, whose(victim.name, victim.service), victim.title(), entry.service.owner.as_ref()?
             ))
         });
         found.collect()

@@ -12,6 +12,7 @@ use crate::{
     read::At,
     references::or_any,
     router::Router,
+    secrets,
 };
 
 /// The number of redirects after which a chain counts as a loop. Browsers give up after about this
@@ -30,7 +31,7 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         Some((entry, PathMatcher::of(&entry.route.path)))
     });
     for entry in redirects {
-        let Some(redirect) = &entry.route.redirect else {
+        let Some(redirect) = entry.route.redirect.as_ref().filter(|to| !is_hidden(to)) else {
             continue;
         };
         let at = &places[entry.name][entry.index];
@@ -39,17 +40,22 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
                 "redirect loop: the target is the requested URL itself; give another scheme, \
                  host, port or path",
             );
-        } else if let Some(urls) = starts(entry.route, redirect)
+        } else if let Some(hops) = starts(entry.route, redirect)
             .into_iter()
             .find_map(|start| follow(&router, entry.route, start))
         {
             at.error(format_args!(
                 "redirect loop: {} → …; add a route that serves the target",
-                urls.join(" → ")
-                    .replace(&HostPattern::example(None), "HOST")
+                hops.join(" → ")
             ));
         }
     }
+}
+
+/// Returns whether the reader of the file may not see where a redirect leads.
+fn is_hidden(redirect: &Redirect) -> bool {
+    let mut paths = redirect.path.iter().chain(&redirect.path_prefix);
+    paths.any(|path| secrets::is_placeholder(path))
 }
 
 fn changes_nothing(redirect: &Redirect, route: &Route) -> bool {
@@ -72,7 +78,7 @@ fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
 }
 
 /// Follows redirects from `start`, using a request that meets the conditions of `route`. If the
-/// redirects form a loop, returns the first few URLs for the error message.
+/// redirects form a loop, returns the first few routes for the error message.
 fn follow(
     router: &Router<(RouteEntry<'_>, PathMatcher)>,
     route: &Route,
@@ -80,6 +86,7 @@ fn follow(
 ) -> Option<Vec<String>> {
     let mut method = route.methods.first().map_or("GET", String::as_str);
     let mut urls = vec![start];
+    let mut hops = Vec::new();
     while urls.len() <= MAX_HOPS {
         let start = urls.first()?;
         let url = urls.last()?;
@@ -93,7 +100,10 @@ fn follow(
         }
         let to_https = entry.route.filters.https_redirect.as_ref();
         let to_https = to_https.filter(|_| url.scheme == Scheme::Http);
-        let redirect = to_https.or(entry.route.redirect.as_ref())?;
+        let redirect = to_https
+            .or(entry.route.redirect.as_ref())
+            .filter(|to| !is_hidden(to))?;
+        hops.push(format!("services.{}.routes[{}]", entry.name, entry.index));
         let next = redirect.target(url, matcher)?;
         if next.path.len() > 1 << 16 {
             break;
@@ -103,5 +113,6 @@ fn follow(
         }
         urls.push(next);
     }
-    Some(urls.iter().take(3).map(Location::to_string).collect())
+    hops.truncate(3);
+    Some(hops)
 }

@@ -196,7 +196,7 @@ fn an_agent_survives_keys_of_a_newer_version() {
     assert!(FleetConfig::parse(&text, "fleet.yaml").is_err());
     let (config, warnings) = FleetConfig::parse_lenient(&text, "fleet.yaml").expect("lenient");
     assert_eq!(config.services.len(), 1);
-    insta::assert_snapshot!(warnings.join("\n"), @"services.pay.teleport: unknown key: allowed are routes, backends, timeouts, breaker, limits, load_report, protocol, host_header, preserve_header_case, tls, upgrades, ejection, affinity, affinity_same_site, retry, quota, throttle, priority, fallback, cors, failover, health_check, check_connections, https_redirect, request_id, access, request_headers, response_headers, gzip, requires, owner");
+    insta::assert_snapshot!(warnings.join("\n"), @"services.pay.teleport: unknown key: allowed are routes, backends, timeouts, breaker, limits, load_report, protocol, host_header, preserve_header_case, tls, upgrades, ejection, affinity, affinity_same_site, retry, quota, throttle, priority, fallback, cors, failover, health_check, check_connections, https_redirect, request_id, access, request_headers, response_headers, gzip, requires, owner, gateway_bypass");
 }
 
 #[test]

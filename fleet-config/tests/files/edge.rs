@@ -1,7 +1,7 @@
 //! Tests the keys for routes, filters, splits and discovery: their error messages, the hiding of
 //! secrets, and the file that older agents get.
 
-use fleet_config::{FleetFile, diff_with_options, features, secrets};
+use fleet_config::{FleetFile, diff_with_options, features, secrets, secrets::Sight};
 
 fn file(keys: &str) -> String {
     format!(
@@ -81,7 +81,7 @@ fn viewers_and_diffs_get_no_value_of_request_headers() {
             "{changes}, routes: [{{path: /, query: {{token: {value}}}, {changes}}}]"
         ))
     };
-    let hidden = secrets::hide_in_file(&with("hush"));
+    let hidden = secrets::hide_in_file(&with("hush"), &Sight::PUBLIC);
     assert!(
         hidden.contains("x-a") && !hidden.contains("hush"),
         "{hidden}"

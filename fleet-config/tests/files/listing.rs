@@ -1,6 +1,6 @@
 //! Tests the listing of a service that the dashboard shows to viewers.
 
-use fleet_config::{ServiceListing, model::Fleet};
+use fleet_config::{ServiceListing, model::Fleet, secrets::Sight};
 
 const FILE: &str = "pops: {p: {region_order: [r]}}
 defaults:
@@ -20,10 +20,17 @@ services:
 #[test]
 fn a_listing_has_every_route_and_setting_but_no_secret() {
     let fleet = Fleet::parse_lenient(FILE, "fleet.yaml").unwrap();
-    let listing = ServiceListing::of(fleet.service("pay"));
+    let listing = ServiceListing::of(fleet.service("pay"), &Sight::All);
     let text = format!("{listing:?}");
     assert!(!text.contains("s3cret"), "{text}");
-    for part in ["x-probe", "set.x-a", "add.x-b", "set.x-c", "?token", "gold"] {
+    for part in [
+        "x-probe",
+        "set.x-a",
+        "add.x-b",
+        "set.x-c",
+        "query token",
+        "gold",
+    ] {
         assert!(text.contains(part), "{part} in {text}");
     }
     assert_eq!(listing.routes.len(), 3);

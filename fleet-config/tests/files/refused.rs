@@ -64,11 +64,11 @@ services:
     fleet.yaml:8: defaults.routes: must be set on each service: services that shared this key could not be told apart
     fleet.yaml:9: servises: unknown key: did you mean "services"?
     fleet.yaml:13: services.payments.routes[0].hosts[0]: "https://pay.example.com" is not a host: use a name without scheme and port such as pay.example.com or *.example.com
-    fleet.yaml:13: services.payments.routes[0].path_prefix: "payments" is not a path: start with a slash; no query, wildcard, space, empty or dot segment; at most 1024 characters
+    fleet.yaml:13: services.payments.routes[0].path_prefix: the value is not a path: start with a slash; no query, wildcard, space, empty or dot segment; at most 1024 characters
     fleet.yaml:14: services.payments.routes[1]: path and path_prefix are both given: use one of them
     fleet.yaml:14: services.payments.routes[1].methods[0]: "get" is not a method: use capital letters, for example GET
     fleet.yaml:14: services.payments.routes[1].priority: "URGENT" is not allowed: use CRITICAL, HIGH, NORMAL, LOW
-    fleet.yaml:15: services.payments.routes[2].headers.x-beta: 1 is not text: put it in quotation marks
+    fleet.yaml:15: services.payments.routes[2].headers.x-beta: the value is not text: put it in quotation marks
     fleet.yaml:15: services.payments.routes[2].max_request_bytes: "1 megabyte" is not a size: use a number with B, KiB, MiB or GiB, for example 1MiB
     fleet.yaml:17: services.payments.backends.us-east.endpoints[2]: "ftp://c" is not an endpoint: use http://HOST:PORT or https://HOST:PORT, for example http://10.0.0.10:8080
     fleet.yaml:17: services.payments.backends.us-east.endpoints[3]: http://a:8080 is in the list twice
@@ -163,8 +163,8 @@ services:
     backends: {r: {endpoints: ["http://three"]}}
 "#;
     insta::assert_snapshot!(errors(text), @r"
-    fleet.yaml:8: services.two.routes[0]: path_prefix /a is already the route services.one.routes[0] of service one (line 5): a request could go to either
-    fleet.yaml:8: services.two.routes[1]: path_prefix /b is already the route services.three.routes[0] of service three (line 11): a request could go to either
+    fleet.yaml:8: services.two.routes[0]: has the same conditions as services.one.routes[0] of service one (line 5): a request could go to either
+    fleet.yaml:8: services.two.routes[1]: has the same conditions as services.three.routes[0] of service three (line 11): a request could go to either
     ");
 }
 

@@ -1,6 +1,9 @@
 //! Tests ties between routes, required features, and the hiding of secrets.
 
-use fleet_config::{FleetFile, diff, diff_with_options, features, secrets, with_services_of};
+use fleet_config::{
+    FleetFile, diff, diff_with_options, features, model::Fleet, secrets, secrets::Sight,
+    with_services_of,
+};
 
 /// Builds a fleet file from (service name, route conditions, other keys) tuples.
 fn file(services: &[(&str, &str, &str)]) -> String {
@@ -114,21 +117,104 @@ fn a_diff_names_a_changed_secret_and_does_not_show_it() {
     let mut stored = "~ services.a.health_check.headers: [] → [x-probe: hunter]".to_owned();
     secrets::hide_in_summary(&mut stored);
     assert_eq!(stored, "~ services.a.health_check.headers: [<hidden>] …");
+    for (stored, is_kept) in [
+        ("+ services.a.routes.[path /hunter]", false),
+        ("+ services.a.routes.[path_prefix / x-a=\"hunter\"]", false),
+        (
+            "GET requests on the route \"path_regex .*hunter\" fail",
+            false,
+        ),
+        ("GET requests on the route \"path_prefix /\" fail", true),
+        ("routes[0]: path_regex can never match", true),
+    ] {
+        let mut shown = stored.to_owned();
+        secrets::hide_in_summary(&mut shown);
+        assert!(
+            !shown.contains("hunter") && (shown == stored) == is_kept,
+            "{shown}"
+        );
+    }
 }
 
 #[test]
 fn a_file_with_hidden_secrets_can_be_read_and_cannot_be_applied() {
-    let hidden = secrets::hide_in_file(&with_secret("hunter"));
+    let hidden = secrets::hide_in_file(&with_secret("hunter"), &Sight::All);
     assert!(
         hidden.contains("blue") && !hidden.contains("hunter"),
         "{hidden}"
     );
     FleetFile::parse_lenient(&hidden, "f").unwrap();
     assert!(refusal(&hidden).contains("read the file as an admin"));
+    let with_extras = file(&[A]) + "x-old: {path: /hunter}\n# {path: /hunter}";
+    assert!(!secrets::hide_in_file(&with_extras, &Sight::All).contains("hunter"));
+}
+
+/// A file whose team `t` has a route with each kind of private value, all of which contain `word`.
+fn with_private(word: &str) -> String {
+    "pops: {p: {region_order: [r]}}
+owners: {t: {routes: [{path_prefix: /WORD}]}}
+services:
+  s:
+    owner: t
+    backends: {r: {endpoints: ['http://a']}}
+    routes:
+      - {path_prefix: /, redirect: {path: /WORD/start}}
+      - {path_prefix: /WORD, headers: {x-a: WORD}, query: {code: WORD}, prefix_rewrite: /WORD/b}
+      - {path_prefix: /WORD/start}
+      - {path_regex: '/WORD-([0-9]+)', path_rewrite: '/WORD/$1'}
+      - {path: /WORD.txt, name: proof, respond: {body: WORD}}
+      - {path_prefix: /old, redirect: {path_prefix: /WORD/start}}"
+        .replace("WORD", word)
+}
+
+#[test]
+fn only_a_routes_owner_sees_its_paths_and_values() {
+    let text = with_private("hunter");
+    let [old, new] =
+        [&text, &with_private("hunter2")].map(|text| Fleet::parse_lenient(text, "f").unwrap());
+    for (team, may_see) in [("t", true), ("other", false)] {
+        let sight = Sight::Owners([team.to_owned()].into());
+        let file = secrets::hide_in_file(&text, &sight);
+        let listing = format!(
+            "{:?}",
+            fleet_config::ServiceListing::of(old.service("s"), &sight)
+        );
+        for shown in [&file, &listing, &old.changes_to(&new, &sight).join("\n")] {
+            assert_eq!(shown.contains("hunter"), may_see, "{shown}");
+        }
+        Fleet::parse_lenient(&file, "f").unwrap();
+        assert_eq!(FleetFile::parse(&file, "f").is_ok(), may_see);
+    }
+    let changes = old.changes_to(&new, &Sight::PUBLIC);
     assert!(
-        !secrets::hide_in_file(&(file(&[A]) + "x-old: {authorization: hunter}")).contains("hunter")
+        changes.contains(&"+ services.s.routes.[proof]".to_owned()),
+        "{changes:?}"
     );
-    assert_eq!(secrets::hide_in_file(&file(&[A])), file(&[A]));
+}
+
+#[test]
+fn no_message_quotes_a_routes_path_or_value() {
+    for routes in [
+        "{path: hunter}",
+        "/hunter, 'path:/hunter', {path_prefix:/hunter}, {path: /a, redirect: /hunter}",
+        "{path_regex: '/hunter('}",
+        "{path: /a, path_rewrite: 'hunter'}",
+        "{path: /a, headers: {x-a: 123456}, query: {b: 123456}}",
+        "{path: /hunter}, {path: /hunter}",
+        "{path: /hunter/:hunter}, {path_regex: '^/hunter/'}",
+        "{path: /hunter, redirect: {path: /hunter2}}, {path: /hunter2, redirect: {path: /hunter}}",
+        "{path_prefix: /hunter, access: {allow: [10.0.0.0/8]}}, {path_regex: '.*hunter'}",
+    ] {
+        let text = format!(
+            "pops: {{p: {{region_order: [r]}}}}\nservices: {{s: {{routes: [{routes}], backends: {{r: {{endpoints: ['http://a']}}}}}}}}"
+        );
+        let said = Fleet::parse_lenient(&text, "f")
+            .map_or_else(|errors| errors.to_string(), |fleet| fleet.warnings.concat());
+        assert!(
+            !said.is_empty() && !said.contains("hunter") && !said.contains("123456"),
+            "{routes}: {said}"
+        );
+    }
 }
 
 #[test]

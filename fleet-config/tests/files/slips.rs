@@ -23,16 +23,16 @@ services:
 fn a_path_has_no_parameters() {
     insta::assert_snapshot!(
         warnings("path: '/users/{id}/orders'", "", ""),
-        @"services.pay.routes[0].path: {id} matches only itself, as paths have no parameters: path_prefix: /users/ matches everything below"
+        @"services.pay.routes[0]: a segment such as {id} or :id matches only itself, as paths have no parameters: a path_prefix that ends before it matches everything below"
     );
-    assert!(warnings("path_prefix: '/:tenant'", "", "").contains(":tenant matches only itself"));
+    assert!(warnings("path_prefix: '/:tenant'", "", "").contains("matches only itself"));
     assert_eq!(warnings("path: '/v1/orders:cancel'", "", ""), "");
 }
 
 #[test]
 fn a_header_condition_has_no_wildcard_and_does_not_see_the_connection() {
     let of = |field: &str| warnings(&format!("path_prefix: /, headers: {{{field}}}"), "", "");
-    assert!(of("x-canary: '*'").contains("x-canary: \"*\" matches only a star"));
+    assert!(of("x-canary: '*'").contains("the value of x-canary matches only a star"));
     assert!(of("X-Forwarded-Proto: https").contains("not with its connection"));
     assert_eq!(of("accept: '*/*'"), "");
 }
@@ -67,7 +67,7 @@ fn an_expression_in_the_style_of_nginx_gets_a_warning_on_any_route() {
     let of = |regex: &str| warnings(&format!("path_regex: '{regex}'"), "", "");
     for regex in ["^/api/[0-9]+/", "/api/[0-9]+/", "^/api", "(?i)^/api"] {
         assert!(
-            of(regex).contains("this route does not match /api/"),
+            of(regex).contains("does not match the paths below"),
             "{regex}"
         );
     }
@@ -260,8 +260,10 @@ fn a_star_in_an_envoy_cluster_works_only_at_the_end_of_a_grant() {
 }
 
 fn rejects_empty_key(text: &str, active: Option<&str>) -> bool {
-    let files = Files::parse(&[File::new("fleet.yaml", text)]).expect("it is YAML");
-    files.check_empty_keys(active).is_err()
+    let parse = |text| Fleet::parse_lenient(text, "").expect("it loads");
+    parse(text)
+        .check_hazards(active.map(parse).as_ref())
+        .is_err()
 }
 
 #[test]
@@ -334,13 +336,89 @@ services: {{s: {{routes: [{{path: /, {route}}}], backends: {{r: {{endpoints: ['h
 }
 
 #[test]
-fn a_host_file_with_an_empty_key_still_loads() {
-    for (text, is_rejected) in [
-        ("rejection_status:", true),
-        ("listeners: [{address: '127.0.0.1:1', tls: }]", false),
+fn a_host_file_with_an_empty_key_is_rejected_if_that_is_unsafe() {
+    let parse = |text| HostConfig::parse(text, "host.yaml");
+    for text in ["rejection_status:", "gateway_secret_file:"] {
+        assert!(
+            parse(text)
+                .unwrap_err()
+                .to_string()
+                .contains("has no value"),
+            "{text}"
+        );
+    }
+    let warnings = parse("listeners: [{address: '127.0.0.1:1', tls: }]")
+        .unwrap()
+        .warnings;
+    assert!(warnings[0].contains("has no value"));
+}
+
+#[test]
+fn a_wide_range_of_gateways_needs_a_secret() {
+    for (text, error) in [
+        (
+            "behind_gateway: [10.0.0.0/28, 10.1.0.1, '2001:db8::/124']",
+            None,
+        ),
+        (
+            "behind_gateway: [10.0.0.1, 10.244.0.0/16]",
+            Some("could pose as a gateway"),
+        ),
+        (
+            "behind_gateway: ['2001:db8::/64']",
+            Some("could pose as a gateway"),
+        ),
+        (
+            "behind_gateway: [10.244.0.0/16]\ngateway_secret_file: /a",
+            None,
+        ),
+        ("gateway_secret_file: /a", Some("needs behind_gateway")),
     ] {
-        let warnings = HostConfig::parse(text, "host.yaml").unwrap().warnings;
-        assert!(warnings[0].contains("has no value"), "{text}");
-        assert_eq!(rejects_empty_key(text, None), is_rejected, "{text}");
+        let found = HostConfig::parse(text, "host.yaml")
+            .err()
+            .map(|errors| errors.to_string());
+        assert_eq!(found.is_some(), error.is_some(), "{text}: {found:?}");
+        assert!(
+            found
+                .unwrap_or_default()
+                .contains(error.unwrap_or_default()),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_service_that_needs_the_agents_cannot_be_bypassed() {
+    const STANDBY: &str = ", b: {endpoints: ['http://b']}";
+    for (settings, standby, lost) in [
+        ("gzip: true", "", None),
+        ("failover: {interchangeable: true}", STANDBY, None),
+        ("gzip: true", STANDBY, Some("write region")),
+        ("access: {allow: [10.0.0.0/8]}", "", Some("access rules")),
+        (
+            "routes: [{path_prefix: /}, {path: /a, respond: {status: 403}}]",
+            "",
+            Some("access rules"),
+        ),
+        (
+            "request_headers: {remove: [x-user]}",
+            "",
+            Some("request_headers"),
+        ),
+    ] {
+        let text = format!(
+            "pops: {{p: {{region_order: [a, b]}}}}
+services:
+  s: {{gateway_bypass: true, {settings}, backends: {{a: {{endpoints: ['http://a']}}{standby}}}}}
+  t: {{backends: {{b: {{endpoints: ['http://t']}}}}}}"
+        );
+        let error = Fleet::parse_lenient(&text, "")
+            .err()
+            .map(|errors| errors.to_string());
+        assert_eq!(error.is_some(), lost.is_some(), "{settings}: {error:?}");
+        assert!(
+            error.unwrap_or_default().contains(lost.unwrap_or_default()),
+            "{settings}"
+        );
     }
 }

@@ -4,6 +4,7 @@ use fleet_config::{
     files::{File, Files},
     model::Fleet,
     owners,
+    secrets::Sight,
 };
 
 const PLATFORM: &str = "pops: {p: {region_order: [r]}}
@@ -99,7 +100,7 @@ fn each_file_is_valid_alone_and_leaves_the_services_of_others_as_they_are() {
         assert_eq!(assemble(&file, Some(&text)).unwrap().1, text);
     }
     let (next, _) = assemble(&[File::new("pay.yaml", "owner: pay")], Some(&text)).unwrap();
-    assert_eq!(live.changes_to(&next), ["- services.pay"]);
+    assert_eq!(live.changes_to(&next, &Sight::All), ["- services.pay"]);
 }
 
 #[test]
@@ -171,7 +172,7 @@ fn one_changed_default_is_one_line() {
     let (live, _) = assemble(&files, None).unwrap();
     files[0].text += "defaults: {gzip: true}";
     assert_eq!(
-        live.changes_to(&assemble(&files, None).unwrap().0),
+        live.changes_to(&assemble(&files, None).unwrap().0, &Sight::All),
         ["+ defaults.gzip: true (3 services)"]
     );
 }
@@ -230,6 +231,6 @@ fn a_region_s_headers_are_secrets_and_older_agents_do_not_serve_without_new_keys
                     .flat_map(|all| &all.access)
                     .all(|access| access.jwt.is_none())
         );
-        assert!(!fleet_config::secrets::hide_in_file(&text).contains("hush"));
+        assert!(!fleet_config::secrets::hide_in_file(&text, &Sight::All).contains("hush"));
     }
 }

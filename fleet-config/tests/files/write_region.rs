@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use fleet_config::{Probe, features, model::Fleet, owners, secrets};
+use fleet_config::{Probe, features, model::Fleet, owners, secrets, secrets::Sight};
 
 const ONE_ORDER: &str = "{a: {region_order: [east, west]}}";
 const NEAREST: &str = "{a: {region_order: [east, west]}, b: {region_order: [west, east]}}";
@@ -141,14 +141,14 @@ fn a_diff_shows_the_keys_but_not_a_role_checks_secrets() {
     let old = parse(&file(ONE_ORDER, "", "role_check: {}", ""));
     let own = "interchangeable: false, primary: west, role_check: {port: 1, headers: {x: s3cret}}";
     let text = file(ONE_ORDER, "", own, "role_check_endpoints: ['http://db']");
-    insta::assert_snapshot!(old.changes_to(&parse(&text)).join("\n"), @r"
+    insta::assert_snapshot!(old.changes_to(&parse(&text), &Sight::All).join("\n"), @r"
     + services.db.backends.west.role_check_endpoints: [http://db:1]
     ~ services.db.failover.interchangeable: not set → false
     + services.db.failover.primary: west
     ~ services.db.failover.role_check.headers: [] → [x: <hidden>]
     + services.db.failover.role_check.port: 1
     ");
-    assert!(!secrets::hide_in_file(&text).contains("s3cret"));
+    assert!(!secrets::hide_in_file(&text, &Sight::All).contains("s3cret"));
     assert!(!errors(&text.replace("x: s3cret", "x: [s3cret], s3cret")).contains("s3cret"));
 }
 

@@ -1,6 +1,7 @@
 //! The agent's read-only admin port, which serves metrics, health endpoints and a JSON view of the
 //! agent's state.
 
+pub mod access;
 mod diversions;
 mod edge;
 mod listed;

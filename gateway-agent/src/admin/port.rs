@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    admin::{metrics, state},
+    admin::{access::AdminAccess, metrics, state},
     attached::Dialing,
     config::host::SharedHost,
     serve::listener,
@@ -50,6 +50,10 @@ const LAST_ANSWERS: Duration = Duration::from_millis(250);
 
 /// The maximum time from accepting a connection to receiving the complete request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The response to other machines of an agent that has no certificate, and so cannot check tokens.
+const ONLY_THIS_MACHINE: &str = "only the agent's own machine may read this page. To use a token, \
+     join a fleet with --join. To let everyone read /metrics, add --public-metrics";
 
 /// The settings of this machine that are currently in effect, such as listeners and limits, for
 /// display on the `/state` page.
@@ -82,23 +86,13 @@ impl HostInForce {
     }
 }
 
-/// Serves the admin port without TLS until `finish` is set. `stopping` is set when the agent begins
-/// to shut down, and makes `/readyz` report that the agent is not ready.
-pub async fn serve(
+/// Serves the admin port until `finish` is set, also over TLS if `credentials` are given. `stopping`
+/// is set when the agent begins to shut down, and makes `/readyz` report that it is not ready.
+pub(crate) async fn serve(
     socket: TcpListener,
     control: Shared,
-    stopping: watch::Receiver<bool>,
-    finish: watch::Receiver<bool>,
-) {
-    serve_with(socket, control, None, None, stopping, finish).await;
-}
-
-/// Serves the admin port like [`serve`], but also shows this machine's settings (`host`) on
-/// `/state`, and accepts TLS connections if `credentials` are given.
-pub(crate) async fn serve_with(
-    socket: TcpListener,
-    control: Shared,
-    host: Option<HostInForce>,
+    host: HostInForce,
+    access: AdminAccess,
     credentials: Option<Arc<Credentials>>,
     stopping: watch::Receiver<bool>,
     mut finish: watch::Receiver<bool>,
@@ -141,17 +135,20 @@ pub(crate) async fn serve_with(
             let service = service_fn(async |request: Request<Incoming>| {
                 let draining = *stopping.borrow();
                 let path = request.uri().path();
-                if let Some(guard) = &credentials
-                    && let Err(why) = guard
-                        .authorise_page(path, request.headers(), address.ip(), tls.as_deref())
-                        .await
-                {
-                    return Ok(unauthorized(why));
-                }
+                let headers = request.headers();
                 let own = credentials.as_deref();
-                let host = host.as_ref();
-                let answer = answer(request.method(), path, &control, draining, host, own);
-                Ok::<_, !>(answer)
+                let admitted = match own {
+                    _ if tls.is_none() && access.trusts(address.ip(), headers) => Ok(()),
+                    Some(own) => own.authenticate(headers, tls.as_deref()).await,
+                    None => Err(ONLY_THIS_MACHINE.to_owned()),
+                };
+                Ok::<_, !>(match admitted {
+                    Err(why) if !access.is_public(path) => unauthorized(why),
+                    _ if path == "/readyz" && is_read(request.method()) => {
+                        ready(&control, draining, admitted.is_ok())
+                    }
+                    _ => answer(request.method(), path, &control, &host, own),
+                })
             });
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
@@ -169,15 +166,18 @@ pub(crate) async fn serve_with(
     let _ = timeout(LAST_ANSWERS, last).await;
 }
 
+fn is_read(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+}
+
 fn answer(
     method: &Method,
     path: &str,
     control: &Shared,
-    draining: bool,
-    host: Option<&HostInForce>,
+    host: &HostInForce,
     credentials: Option<&Credentials>,
 ) -> Response<Full<Bytes>> {
-    if !matches!(*method, Method::GET | Method::HEAD) {
+    if !is_read(method) {
         let reason = "the admin port is read-only: use GET or HEAD\n";
         let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, reason);
         let allowed = HeaderValue::from_static("GET, HEAD");
@@ -186,12 +186,9 @@ fn answer(
     }
     match path {
         "/healthz" => text(StatusCode::OK, "ok\n"),
-        "/readyz" => ready(control, draining),
         "/metrics" | "/metrics/all" => {
             let page = match path {
-                "/metrics" => {
-                    families(control, host.map(|host| &host.host), credentials).to_string()
-                }
+                "/metrics" => families(control, Some(&host.host), credentials).to_string(),
                 _ => metrics::page_of_all(&control.lock()),
             };
             respond(
@@ -202,9 +199,7 @@ fn answer(
         }
         "/state" => {
             let mut state = state::state(&control.lock());
-            if let Some(host) = host {
-                state["host"]["settings"] = host.settings();
-            }
+            state["host"]["settings"] = host.settings();
             respond(StatusCode::OK, "application/json", format!("{state:#}\n"))
         }
         _ => text(
@@ -245,7 +240,9 @@ fn unauthorized(why: String) -> Response<Full<Bytes>> {
     refusal
 }
 
-fn ready(control: &Shared, draining: bool) -> Response<Full<Bytes>> {
+/// Builds the `/readyz` page. A connection error names internal addresses, so only a client that
+/// `is_admitted` to the other pages sees it.
+fn ready(control: &Shared, draining: bool, is_admitted: bool) -> Response<Full<Bytes>> {
     if draining {
         return text(StatusCode::SERVICE_UNAVAILABLE, "draining\n");
     }
@@ -259,8 +256,9 @@ fn ready(control: &Shared, draining: bool) -> Response<Full<Bytes>> {
     if control.is_ready() {
         return text(StatusCode::OK, "ready\n");
     }
-    let refused = control.config_error.as_ref();
-    let why = refused.or(control.status.last_error.as_ref());
+    let rejected = control.config_error.as_ref().map(|_| state::REJECTED);
+    let unreachable = control.status.last_error.as_deref();
+    let why = rejected.or(unreachable.filter(|_| is_admitted));
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     respond(
         StatusCode::SERVICE_UNAVAILABLE,

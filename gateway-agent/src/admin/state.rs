@@ -1,7 +1,11 @@
 //! Builds the `/state` page: a JSON view of what this agent is doing and why, for on-call operators
 //! and for tests.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, RandomState},
+    sync::{Arc, LazyLock},
+};
 
 use breaker_core::{
     Circuit, Mode, Timestamp, admission::Shares, breaker::StateName, steering::Fault,
@@ -36,10 +40,12 @@ use crate::{
     attached::Serving,
 };
 
-/// Stands for the error in a bootstrap file. The error itself can quote a route's secret path, and
-/// everyone can read this page by default.
-const BOOTSTRAP_REJECTED: &str =
-    "the bootstrap file was rejected; see this agent's log or `rampctl status` for the cause";
+/// Stands for the error in a file. The error itself can quote a secret, which viewers must not see.
+pub(crate) const REJECTED: &str = "the file was rejected; see this agent's log for the cause";
+
+/// The key for the hashes on this page. Without one, a reader could hash guessed addresses, paths
+/// and API keys, and compare the results.
+static HASH_KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Returns the complete JSON document served at `/state`.
 pub fn state(control: &Control) -> Value {
@@ -57,10 +63,10 @@ pub fn state(control: &Control) -> Value {
             "revision": control.config_revision(),
             "rollout": control.rollout(),
             "source": control.source.as_str(),
-            "error": control.config_error,
+            "error": control.config_error.as_ref().map(|_| REJECTED),
         },
-        "host": {"error": control.host_error, "warning": control.host_warning()},
-        "bootstrap": {"error": control.bootstrap_error().map(|_| BOOTSTRAP_REJECTED)},
+        "host": {"error": control.host_error.as_ref().map(|_| REJECTED), "warning": control.host_warning()},
+        "bootstrap": {"error": control.bootstrap_error().map(|_| REJECTED)},
         "problems": control.problems(),
         "control_plane": link(control),
         "errors": errors(control),
@@ -283,7 +289,7 @@ fn accused(accused: &CandidateCounts) -> Value {
             GroupBy::Url => "URL",
             GroupBy::Caller => "CALLER",
         },
-        "hash": format!("{:016x}", accused.hash),
+        "hash": format!("{:016x}", HASH_KEY.hash_one(accused.hash)),
         "requests": outcomes.requests,
         "failures": outcomes.failures,
         "overloads": outcomes.overloads,

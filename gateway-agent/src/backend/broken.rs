@@ -36,11 +36,7 @@ pub(super) fn copy_to_resend(
     }
     let suspects = &upstream.state().suspects;
     if suspects.add(&trip.info.kind, trip.core.gate.now()) {
-        let (method, path) = copy
-            .as_ref()
-            .map(|copy| copy.method_and_path())
-            .unwrap_or_default();
-        tracing::warn!(backend = %upstream.name, method, path, breaks, "a request's connection broke \
+        tracing::warn!(backend = %upstream.name, breaks, "a request's connection broke \
              each time that it was sent, so it is not sent again; it may crash endpoints");
     }
     None

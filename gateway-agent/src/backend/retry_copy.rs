@@ -34,10 +34,6 @@ impl RetryCopy {
         &self.body
     }
 
-    pub(crate) fn method_and_path(&self) -> (&str, &str) {
-        (self.method.as_str(), self.uri.path())
-    }
-
     /// Rebuilds the original request from this saved copy, so that it can be sent as a retry.
     pub(crate) fn unpack(self) -> Box<Request<Upload>> {
         let mut request = Request::new(self.body);

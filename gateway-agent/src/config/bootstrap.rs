@@ -110,7 +110,7 @@ mod tests {
             fs::write(&path, valid.replace("routes", "rutes")).unwrap();
             expect("rutes").await;
             fs::write(&path, valid.replace("path: /", "path: hooks/secret")).unwrap();
-            expect("hooks/secret").await;
+            expect("is not a path").await;
             File::create(&path).unwrap().set_len(700 << 20).unwrap();
             expect("larger than the limit").await;
             fs::write(&path, valid).unwrap();

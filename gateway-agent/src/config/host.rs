@@ -5,6 +5,7 @@
 //! new connections.
 
 mod files;
+mod gateway_secrets;
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -26,7 +27,7 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use self::files::Files;
+use self::{files::Files, gateway_secrets::GatewaySecrets};
 use crate::serve::{tls, tls::ServerTls};
 
 /// How often to check the host file and its certificates for changes.
@@ -52,6 +53,8 @@ pub struct Host {
     pub(crate) options: HostOptions,
     /// The validity periods of the certificates that the host file refers to.
     pub(crate) expiries: Vec<Expiry>,
+    /// The secrets of which a gateway must send one, or `None` if its address is proof enough.
+    pub(crate) gateway_secrets: Option<GatewaySecrets>,
 }
 
 /// Settings of one listener.
@@ -89,8 +92,13 @@ impl Host {
         trusted.any(|range| range.contains(client)) || self.is_gateway(client)
     }
 
-    /// Returns whether `client` is listed under `behind_gateway`.
+    /// Returns whether the address `client` alone proves that a gateway has sent a request.
     pub(crate) fn is_gateway(&self, client: std::net::IpAddr) -> bool {
+        self.gateway_secrets.is_none() && self.may_be_gateway(client)
+    }
+
+    /// Returns whether `client` is listed under `behind_gateway`.
+    pub(crate) fn may_be_gateway(&self, client: std::net::IpAddr) -> bool {
         let mut gateways = self.options.behind_gateway.iter();
         gateways.any(|range| range.contains(client))
     }
@@ -121,7 +129,12 @@ impl Host {
         for why in expiries.iter().filter_map(|expiry| expiry.check().err()) {
             tracing::error!("{why}: clients will reject this certificate");
         }
+        let secrets = options.gateway_secret_file.as_ref().map(|file| {
+            let secrets = GatewaySecrets::parse(&files.text(file)?);
+            secrets.map_err(|why| format!("gateway_secret_file {}: {why}", file.display()))
+        });
         Ok(Self {
+            gateway_secrets: secrets.transpose()?,
             options,
             expiries,
             listeners: listeners?,
@@ -141,8 +154,6 @@ pub struct HostFile {
     /// The contents of the host file and its certificate files from which the active settings were
     /// loaded. If a renewed certificate is not valid, the version kept here stays in use.
     in_use: Files,
-    /// The text of the last host file that was accepted.
-    accepted: String,
     hasher: RandomState,
     host: SharedHost,
 }
@@ -158,12 +169,11 @@ impl HostFile {
         let Some(path) = path else {
             return Ok(Self::default());
         };
-        let files = Files::read(&path, &HostConfig::default());
+        let files = Files::read(&path, &Host::default());
         let host = Host::load(&path, files.config(&path)?, files.options(&path), &files)?;
         let hasher = RandomState::new();
         Ok(Self {
             seen: hasher.hash_one((&files, files.validity(&path))),
-            accepted: files.text(&path)?,
             path: Some(path),
             in_use: files,
             hasher,
@@ -189,16 +199,13 @@ impl HostFile {
             return Ok(false);
         };
         let running = self.host.load_full();
-        let mut files = Files::read(path, &running.config);
+        let mut files = Files::read(path, &running);
         let seen = self.hasher.hash_one((&files, files.validity(path)));
         if seen == std::mem::replace(&mut self.seen, seen) {
             return Ok(false);
         }
         let refused = files.keep_valid(&self.in_use, &running.config);
-        let text = files.text(path).unwrap_or_default();
-        let config = files.config(path).and_then(|config| {
-            super::local_file::check_empty_keys(path, &text, &self.accepted).map(|()| config)
-        });
+        let config = files.config(path);
         let config = config.and_then(|config| fits(path, &running, config));
         let config = config.and_then(|config| {
             check_replacement(&running.expiries, &files.expiries(&config)).map(|()| config)
@@ -206,7 +213,6 @@ impl HostFile {
         match config.and_then(|config| Host::load(path, config, files.options(path), &files)) {
             Ok(next) => {
                 self.host.store(Arc::new(next));
-                self.accepted = text;
                 self.in_use = files;
                 if refused.is_empty() {
                     Ok(true)
@@ -347,11 +353,12 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_key_is_rejected_only_if_the_running_file_had_a_value() {
+    fn an_empty_key_is_rejected_at_the_start_and_later() {
         let (_dir, path) = file("rejection_status:\n");
-        let mut file = HostFile::open(Some(path.clone())).expect("it loaded before");
+        assert!(HostFile::open(Some(path.clone())).is_err());
+        fs::write(&path, "{}").expect("written");
+        let mut file = HostFile::open(Some(path.clone())).expect("a good file");
         for (text, is_accepted) in [
-            ("rejection_status:\ntrusted_proxies: []\n", true),
             ("rejection_status: 429\n", true),
             ("rejection_status:\n", false),
             ("rejection_status:\n# Again.\n", false),

@@ -11,10 +11,7 @@ use fleet_client::{
     config::configuration::cut,
     fleet::drive::{Shared, stopped},
 };
-use fleet_config::{
-    FleetConfig, FleetFile,
-    files::{File, Files},
-};
+use fleet_config::{FleetConfig, FleetFile, model::Fleet};
 use tokio::{
     sync::{Notify, watch},
     time::interval,
@@ -42,6 +39,8 @@ pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
     let text =
         read_text(path).map_err(|error| format!("--config {named} cannot be read: {error}"))?;
     let file = FleetFile::parse(&text, &named).map_err(|errors| errors.to_string())?;
+    let safe = Fleet::of_views(&file.config, &file.options).check_hazards(None);
+    safe.map_err(|errors| errors.to_string())?;
     for warning in &file.config.warnings {
         tracing::warn!("{warning}");
     }
@@ -62,8 +61,7 @@ pub async fn watch(
     reload: Arc<Notify>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut seen = Ok(text.clone());
-    let mut active = text;
+    let mut seen = Ok(text);
     let mut tick = interval(LOOK);
     loop {
         tokio::select! {
@@ -76,28 +74,16 @@ pub async fn watch(
         let now_there = now_there.unwrap_or_else(|panic| Err(panic.to_string()));
         if now_there != seen {
             seen = now_there;
-            take(&control, &path, &mut active);
+            take(&control, &path);
         }
     }
 }
 
-/// Rejects the changed fleet or host file `text` if it newly leaves a key such as `access` without
-/// a value. At start-up such keys are only warnings, because the file may have run before.
-pub(super) fn check_empty_keys(path: &Path, text: &str, active: &str) -> Result<(), String> {
-    Files::parse(&[File::new(path.display().to_string(), text)])
-        .and_then(|files| files.check_empty_keys(Some(active)))
-        .map_err(|errors| errors.to_string())
-}
-
-fn take(control: &Shared, path: &Path, active: &mut String) {
-    let read = read_file(path)
-        .and_then(|(text, file)| check_empty_keys(path, &text, active).map(|()| (text, file)));
+fn take(control: &Shared, path: &Path) {
+    let read = read_file(path);
     let mut control = control.lock();
     let now = control.clock.now();
-    let taken = read.and_then(|(text, file)| {
-        let installed = control.install_local(&text, file, now);
-        installed.map(|_| *active = text)
-    });
+    let taken = read.and_then(|(text, file)| control.install_local(&text, file, now));
     if let Err(error) = &taken {
         tracing::error!("rejected the changed fleet file, keeping the previous one: {error}");
     }

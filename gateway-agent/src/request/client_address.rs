@@ -18,10 +18,8 @@ const MAX_BYTES: usize = 64;
 /// entry that is not a trusted proxy, or the first entry if all are trusted. Call this only for
 /// requests that come from a trusted proxy.
 pub(crate) fn forwarded<'h>(host: &Host, headers: &'h HeaderMap) -> Option<&'h [u8]> {
-    let fields = headers.get_all(FORWARDED_FOR).into_iter().rev();
-    let hops = fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b','));
     let mut client = None;
-    for hop in hops.map(<[u8]>::trim_ascii).filter(|hop| !hop.is_empty()) {
+    for hop in entries(headers) {
         let Some((address, text)) = parse(hop) else {
             // The list is read from right to left. Stop at an entry that is not an IP address,
             // because the client may have forged everything to its left.
@@ -33,6 +31,18 @@ pub(crate) fn forwarded<'h>(host: &Host, headers: &'h HeaderMap) -> Option<&'h [
         }
     }
     client
+}
+
+/// Returns the entries of `X-Forwarded-For`, the nearest first.
+fn entries(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let fields = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let hops = fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b','));
+    hops.map(<[u8]>::trim_ascii).filter(|hop| !hop.is_empty())
+}
+
+/// Returns the addresses in `X-Forwarded-For`, the nearest first, with `None` for any other entry.
+pub(super) fn hops(headers: &HeaderMap) -> impl Iterator<Item = Option<IpAddr>> {
+    entries(headers).map(|hop| Some(parse(hop)?.0))
 }
 
 /// Returns whether a request began at an address in `ranges`, and passed only through such addresses and

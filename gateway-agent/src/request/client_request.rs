@@ -1,6 +1,6 @@
 //! The types for an incoming request and for the client that sent it.
 
-use std::sync::Arc;
+use std::{rc::Rc, sync::Arc};
 
 use breaker_core::shed::ShedKey;
 use fleet_client::{admit::latency::request_class::RequestClass, classify};
@@ -29,6 +29,8 @@ pub(crate) struct Client {
     pub(crate) trusted: bool,
     /// Whether the client is a [gateway](super::gateway). A gateway is a trusted proxy too.
     pub(crate) is_gateway: bool,
+    /// The same client as a gateway, for the requests in which it sends the gateways' secret.
+    pub(crate) with_secret: Option<Rc<Self>>,
     /// The settings from the agent's host file that were active when the client connected. Later
     /// reloads do not affect this connection.
     pub(crate) host: Arc<Host>,

@@ -67,6 +67,9 @@ pub(crate) struct Destination {
     /// route lacks. If so, headers that override the request path are removed even if a trusted
     /// proxy sent them, because they could be used to reach the other route's protected paths.
     pub(crate) is_beside_guard: bool,
+    /// Whether the route has access checks, or responds with an error.
+    pub(crate) is_guarded: bool,
+    pub(crate) has_write_region: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) long_poll: Option<bool>,
     pub(crate) sharing: Sharing,
@@ -160,6 +163,8 @@ impl Builder<'_> {
             upgrades: AllowedUpgrades::of(entry, self.snapshot.fleet()),
             path_rule: PathRule::of(entry, self.snapshot.fleet()),
             is_beside_guard: self.beside_guards.contains(&entry.number),
+            is_guarded: route.is_access_rule(),
+            has_write_region: settings.has_write_region(),
             repeatable: entry.route.repeatable,
             long_poll: entry.route.long_poll,
             sharing: Sharing::new(entry, settings),

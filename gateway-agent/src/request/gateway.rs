@@ -3,13 +3,15 @@
 //! The application and its clients must not notice the agent. The gateway therefore keeps all its jobs:
 //! it chooses the service, describes the client, times out requests and shows error pages.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 use fleet_config::{SERVICE_HEADER, Timeouts};
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, request::Parts};
 
+use crate::config::host::SharedHost;
 use crate::request::{
-    agent_error::AgentError, body::Body, client_request::Client, validate::Invalid,
+    agent_error::AgentError, body::Body, client_request::Client, destination::Destination,
+    validate::Invalid,
 };
 
 const SERVICE: HeaderName = HeaderName::from_static(SERVICE_HEADER);
@@ -18,11 +20,57 @@ const SERVICE: HeaderName = HeaderName::from_static(SERVICE_HEADER);
 const ERROR_PAGES: HeaderName = HeaderName::from_static("x-rampmeter-error-pages");
 const ACCEL_REDIRECT: HeaderName = HeaderName::from_static("x-accel-redirect");
 
+/// The request header with which a gateway proves that it is one.
+const SECRET: HeaderName = HeaderName::from_static("x-rampmeter-secret");
+
+/// The request header with which a gateway says that it bypasses the agents while they are down.
+const BYPASS: HeaderName = HeaderName::from_static("x-rampmeter-bypass");
+
 /// The headers that a gateway addresses to the agent.
-pub(super) static FOR_AGENT: [HeaderName; 2] = [SERVICE, ERROR_PAGES];
+pub(super) static FOR_AGENT: [HeaderName; 3] = [SERVICE, ERROR_PAGES, BYPASS];
 
 /// The wait for a response if neither the fleet file nor the gateway ends it.
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+
+/// Returns `client` as a gateway if the request has the gateways' secret, and removes that secret. The
+/// secrets come from the current `host` file, because a gateway keeps its connections open for days.
+#[inline]
+pub(super) fn verify(client: Rc<Client>, host: &SharedHost, headers: &mut HeaderMap) -> Rc<Client> {
+    let Some(gateway) = &client.with_secret else {
+        if client.trusted {
+            headers.remove(SECRET);
+        }
+        return client;
+    };
+    let is_right = |sent: &HeaderValue| {
+        let secrets = &host.load().gateway_secrets;
+        secrets
+            .as_ref()
+            .is_some_and(|all| all.contains(sent.as_bytes()))
+    };
+    if !headers.get_all(SECRET).iter().any(is_right) {
+        return client;
+    }
+    headers.remove(SECRET);
+    gateway.clone()
+}
+
+/// Rejects a request that its gateway would let pass unchecked while the agents are down. The mistake
+/// then shows at once, and not during an outage.
+#[inline]
+pub(super) fn check_bypass(
+    client: &Client,
+    destination: &Destination,
+    parts: &Parts,
+) -> Result<(), AgentError> {
+    let needs_agents =
+        destination.is_guarded || (destination.has_write_region && !parts.method.is_safe());
+    if client.is_gateway && needs_agents && parts.headers.contains_key(BYPASS) {
+        let why = "the gateway's bypass would ignore this service's access rule or write region: remove the bypass";
+        return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
+    }
+    Ok(())
+}
 
 /// Returns the service that a gateway has named, or `None` if `client` is no gateway or names none.
 #[inline]
@@ -30,10 +78,14 @@ pub(super) fn named_service<'h>(
     client: &Client,
     headers: &'h HeaderMap,
 ) -> Result<Option<&'h str>, AgentError> {
-    if !client.is_gateway {
-        return Ok(None);
+    if client.is_gateway {
+        return only_service(headers);
     }
-    only_service(headers)
+    if client.host.gateway_secrets.is_some() && headers.contains_key(SECRET) {
+        let why = "X-Rampmeter-Secret is wrong, or its sender is not listed under behind_gateway";
+        return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
+    }
+    Ok(None)
 }
 
 /// Returns the value of `X-Service`. A gateway may repeat it, but a second name could be the client's.

@@ -317,6 +317,7 @@ mod tests {
             scheme: HeaderValue::from_static("https"),
             trusted,
             is_gateway: false,
+            with_secret: None,
             host: std::sync::Arc::default(),
             ties: Default::default(),
             has_certificate: false,

@@ -40,8 +40,9 @@ use crate::{
 pub(crate) async fn serve(
     core: Rc<Core>,
     client: Rc<Client>,
-    asked: Box<ClientRequest>,
+    mut asked: Box<ClientRequest>,
 ) -> BoxedResponse {
+    let client = gateway::verify(client, &core.edge.host, &mut asked.parts.headers);
     let version = asked.parts.version;
     let grpc = asked.grpc;
     let head = asked.parts.method == Method::HEAD;

@@ -265,6 +265,7 @@ fn fit(
     body: &ClientBody,
     path: &str,
 ) -> Result<(Option<String>, Offer), AgentError> {
+    gateway::check_bypass(client, destination, parts)?;
     check_declared_length(destination, body)?;
     let is_allowed = |protocol: &str| destination.upgrades.allows(protocol, client.trusted);
     let offer = Offer::of(parts, body.is_end_stream(), is_allowed)?;

@@ -1,7 +1,7 @@
 //! Opens an accepted connection: reads the PROXY header, does the TLS handshake and detects the
 //! HTTP version.
 
-use std::{io, net::IpAddr, sync::Arc};
+use std::{io, net::IpAddr, rc::Rc, sync::Arc};
 
 use breaker_core::shed::ShedKey;
 use bytes::BytesMut;
@@ -99,10 +99,20 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
         Some(agreed) => agreed == tls::H2,
         None => first.starts_with(PREFACE),
     };
-    let client = Client {
-        has_certificate: stream.has_peer_certificate(),
-        ..client(peer, scheme, host)?
+    let plain = || {
+        client(peer, scheme, host.clone()).map(|client| Client {
+            has_certificate: stream.has_peer_certificate(),
+            ..client
+        })
     };
+    let mut client = plain()?;
+    if host.may_be_gateway(peer) && !client.is_gateway {
+        client.with_secret = Some(Rc::new(Client {
+            trusted: true,
+            is_gateway: true,
+            ..plain()?
+        }));
+    }
     Ok(Opened {
         stream,
         first,
@@ -120,6 +130,7 @@ pub(crate) fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io:
         scheme: HeaderValue::from_static(scheme),
         trusted: host.trusts(peer),
         is_gateway: host.is_gateway(peer),
+        with_secret: None,
         host,
         ties: Ties::default(),
         has_certificate: false,
@@ -159,7 +170,7 @@ async fn first_bytes(stream: &mut Stream) -> io::Result<BytesMut> {
 /// Returns the maximum number of connections allowed from `peer`. A trusted proxy has no limit,
 /// because it carries many clients.
 pub(super) fn most_connections(host: &Host, peer: IpAddr) -> u32 {
-    if host.trusts(peer.to_canonical()) {
+    if host.trusts(peer) || host.may_be_gateway(peer) {
         u32::MAX
     } else {
         host.limits.max_connections_per_address

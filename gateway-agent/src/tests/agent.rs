@@ -21,6 +21,7 @@ use tokio::{
 };
 
 use crate::{
+    admin::state::REJECTED,
     agent::{Agent, Settings, Sockets, Source, StartError},
     config::host::HostFile,
     serve::listener::Listeners,
@@ -46,6 +47,7 @@ fn start_on(
     state_dir: Option<PathBuf>,
 ) -> Result<Agent, StartError> {
     let settings = Settings {
+        admin_access: Default::default(),
         id: AgentId::new("a1").ok(),
         pop: PopId::new(pop).expect("a name"),
         cores: 2,
@@ -127,7 +129,7 @@ async fn an_agent_serves_on_all_its_listeners_and_shows_a_host_file_that_it_refu
     agent.reload();
     eventually("the bad file is shown", &agent, |state| {
         let error = state["host"]["error"].as_str();
-        error.is_some_and(|error| error.contains("max_headers"))
+        error.is_some_and(|error| error == REJECTED)
     })
     .await;
     fs::write(&host_path, host).expect("written");
@@ -248,7 +250,7 @@ async fn a_changed_file_is_taken_up_and_a_bad_one_refused() {
     let complains = |state: &Value| {
         state["config"]["error"]
             .as_str()
-            .is_some_and(|e| e.contains("us-west"))
+            .is_some_and(|e| e == REJECTED)
     };
     eventually("the complaint", &agent, complains).await;
     assert!(both(&state(&agent).await), "the one before stays");

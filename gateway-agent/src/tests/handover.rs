@@ -34,6 +34,7 @@ fn settings(dir: &Path, cores: usize) -> Settings {
     let path = dir.join("fleet.yaml");
     fs::write(&path, fleet("")).expect("written");
     Settings {
+        admin_access: Default::default(),
         id: AgentId::new("a1").ok(),
         pop: PopId::new("fra1").expect("a name"),
         cores,

@@ -19,6 +19,7 @@ fn start(dir: &Path) -> Agent {
     let path = dir.join("fleet.yaml");
     fs::write(&path, fleet("")).expect("written");
     let settings = Settings {
+        admin_access: Default::default(),
         id: AgentId::new("a1").ok(),
         pop: PopId::new("fra1").expect("a name"),
         cores: 2,

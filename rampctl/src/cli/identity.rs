@@ -82,8 +82,7 @@ pub enum Token {
         #[arg(long, env = "RAMPMETER_CTL_TTL", default_value = "90d", value_parser = life)]
         ttl: Duration,
         /// Sign the token with the CA in this directory, without contacting a control plane. Use
-        /// this to create the first token when the control plane runs with --require-tls or
-        /// --require-login
+        /// this to create the first token
         #[arg(long, env = "RAMPMETER_CTL_PKI", value_name = "DIR")]
         pki: Option<PathBuf>,
         /// The person who creates the token, and the reason.

@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 pub(crate) struct Notices(Arc<Mutex<Vec<String>>>);
 
 impl Notices {
-    pub(super) fn record(&self, headers: &MetadataMap) {
+    pub(crate) fn record(&self, headers: &MetadataMap) {
         let values = [WARNING_HEADER, REACHED_HEADER]
             .into_iter()
             .flat_map(|name| headers.get_all(name));

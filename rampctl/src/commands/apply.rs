@@ -244,7 +244,9 @@ impl Job<'_> {
             (false, true) => configs.revert_config(request).await,
             (false, false) => configs.change_config(request).await,
         };
-        answer.map(tonic::Response::into_inner)
+        let answer = answer?;
+        self.client.notices.record(answer.metadata());
+        Ok(answer.into_inner())
     }
 
     /// Sends the configuration change through the API of older control planes, which accept only a

@@ -69,6 +69,26 @@ pub(super) async fn run(
         }
     };
     let file = file.map_err(|errors| Failure::Refused(format!("the file is invalid\n{errors}")))?;
+    let host = request
+        .uri
+        .host()
+        .unwrap_or_default()
+        .trim_end_matches('.')
+        .to_lowercase();
+    let is_hidden = |entry: fleet_config::model::RouteEntry<'_>| {
+        let values = entry.route.headers.iter().chain(&entry.route.query);
+        let mut texts = values
+            .map(|(_, value)| value.as_str())
+            .chain([entry.route.path.as_str()]);
+        let hosts = &entry.route.hosts;
+        let has_host = hosts.is_empty() || hosts.iter().any(|own| own.matches(&host));
+        has_host && texts.any(fleet_config::secrets::is_placeholder)
+    };
+    if file.routes().any(is_hidden) {
+        let why = "some routes are hidden from you, and could match this request: use an admin's \
+             token, or --file with your own copy";
+        return Err(Failure::Refused(why.to_owned()));
+    }
     if let Some(pop) = route
         .pop
         .as_ref()

@@ -129,10 +129,9 @@ fn check(files: &[File]) -> Checked {
     } else {
         "fleet"
     };
-    let empty_keys = parsed.check_empty_keys(None);
     let (of_fleet, file) = match (parsed.check(), files) {
         (Ok(fleet), _) => {
-            return empty_keys.map(|()| Valid {
+            return fleet.check_hazards(None).map(|()| Valid {
                 kind,
                 note: waiting_writes(&fleet),
                 warnings: [unreadable_files(&fleet), fleet.warnings].concat(),
@@ -145,7 +144,7 @@ fn check(files: &[File]) -> Checked {
         (Err(errors), _) => return Err(errors),
     };
     match HostConfig::parse(&file.text, &file.name) {
-        Ok(config) => empty_keys.map(|()| Valid {
+        Ok(config) => Ok(Valid {
             kind: "host",
             warnings: [invalid_certificates(&config), config.warnings].concat(),
             note: None,

@@ -47,7 +47,7 @@ async fn a_bad_fleet_file_is_refused_with_the_sentence_that_says_why() {
                 r#"[{"path_prefix":"/"}]"#,
                 r#"[{"path_prefix":"/"},{"path_prefix":"/"}]"#,
             ),
-            vec!["services.pay.routes", "already"],
+            vec!["services.pay.routes", "same conditions"],
         ),
         (
             "a missing region",

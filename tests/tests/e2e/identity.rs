@@ -50,7 +50,8 @@ impl Place {
         file.write(&path).expect("written");
         let pki = dir.path().join("control-plane");
         prepare(&Folder::open(&pki).expect("made"));
-        let flags = ["--pki".as_ref(), pki.as_os_str()];
+        // As while a fleet moves to TLS, the test's own clients may still use plain text.
+        let flags = ["--pki".as_ref(), pki.as_os_str(), "--insecure".as_ref()];
         let control_plane = ControlPlane::start_with(&path, "memory", flags).await;
         Self {
             control_plane: control_plane.expect("it starts"),
@@ -406,7 +407,7 @@ async fn an_agent_that_has_joined_serves_though_its_certificate_is_damaged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_text_on_this_machine_works_beside_tls() {
+async fn with_insecure_plain_text_works_beside_tls() {
     let place = Place::start().await;
     let reply = get(place.control_plane.http, "/metrics")
         .await

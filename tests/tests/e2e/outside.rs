@@ -9,6 +9,7 @@ mod gateways;
 mod issuer;
 mod kubernetes;
 mod logins;
+mod manual_changes;
 mod names;
 mod proxies;
 pub(crate) mod site;

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::BackendName;
 use bytes::Bytes;
+use fleet_config::secrets::Sight;
 use prost::Message;
 use rampmeter_api::{json, v1};
 use serde_json::{Map, Value};
@@ -181,7 +182,7 @@ impl DashboardState {
                 one.name.clone()
             }),
         );
-        let mut unrouted = unrouted::unrouted(plane);
+        let mut unrouted = unrouted::unrouted(plane, &Sight::PUBLIC);
         unrouted.requests_per_second = two_digits(unrouted.requests_per_second);
         compare(
             "unrouted",

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use fleet_config::secrets::Sight;
 use program::metrics::{Families, Labels};
 
 use crate::{decisions::rollouts, plane::Plane, reporting::unrouted, state::StateContext};
@@ -37,7 +38,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "rampmeter_control_unrouted_per_second",
         "Requests per second that match no route, summed over all gateways.",
     )
-    .set(unrouted::unrouted(plane).requests_per_second);
+    .set(unrouted::unrouted(plane, &Sight::PUBLIC).requests_per_second);
     let file = plane
         .config()
         .map(|live| live.file.clone())

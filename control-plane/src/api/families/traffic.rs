@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use fleet_config::secrets::Sight;
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1::{self, EndpointState as State};
 
@@ -34,7 +35,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     if let (Some(fleet), Some(reader)) = (fleet, &reader) {
         endpoints.extend(fleet.backends().map(|(name, ..)| reader.endpoints(name)));
         let services = fleet.file.services.keys();
-        routes.extend(services.flat_map(|name| reader.routes(name.as_str())));
+        routes.extend(services.flat_map(|name| reader.routes(name.as_str(), &Sight::PUBLIC)));
     }
     add_states(&endpoints, all);
     add_addresses(&Vec::from_iter(endpoints.into_iter().flat_map(few)), all);

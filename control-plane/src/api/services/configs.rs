@@ -8,13 +8,13 @@ use std::{
 };
 
 use breaker_core::text::escape;
-use fleet_config::{MAX_FILE_BYTES, files::File};
+use fleet_config::{MAX_FILE_BYTES, files::File, secrets::Sight};
 use rampmeter_api::v1::{self, config_service_server::ConfigService};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::ErrorDetails;
 
 use super::operator::{
-    configs::{apply_status, earlier, is_admin},
+    configs::{apply_status, earlier, is_admin, sight},
     fields,
 };
 use crate::{
@@ -58,13 +58,16 @@ impl ConfigService for Configs {
     }
 
     async fn check_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
-        // If the client may change only the services of certain owners (teams), enforce that in
-        // this dry run too, so that a team's CI job learns what a real apply would reject.
-        let OwnerRoles(roles) = request.extensions().get().cloned().unwrap_or_default();
-        if !roles.is_empty() && !is_admin(&self.0, &request) {
-            request
-                .extensions_mut()
-                .insert(OnlyOwners(roles.into_keys().collect()));
+        // A team gets the same checks as in a real change. Nobody else may compare a file with the
+        // active one, because the result would show its routes and confirm guessed secrets.
+        if let Sight::Owners(teams) = sight(&self.0, &request) {
+            if teams.is_empty() {
+                return Err(Status::permission_denied(
+                    "a dry run compares secrets, so it needs the role admin, or any role in the \
+                     team that owns the file: rampctl validate checks a file without a token",
+                ));
+            }
+            request.extensions_mut().insert(OnlyOwners(teams));
         }
         self.change(request, Action::Check).await
     }
@@ -122,14 +125,16 @@ impl ConfigService for Configs {
         &self,
         request: Request<v1::GetServiceSettingsRequest>,
     ) -> Result<Response<v1::ServiceSettings>, Status> {
-        super::settings::of_service(&self.0, &request.get_ref().service).map(Response::new)
+        let sight = sight(&self.0, &request);
+        super::settings::of_service(&self.0, &request.get_ref().service, &sight).map(Response::new)
     }
 
     async fn get_unrouted(
         &self,
-        _: Request<v1::GetUnroutedRequest>,
+        request: Request<v1::GetUnroutedRequest>,
     ) -> Result<Response<v1::Unrouted>, Status> {
-        Ok(Response::new(unrouted::unrouted(self.0.as_ref())))
+        let sight = sight(&self.0, &request);
+        Ok(Response::new(unrouted::unrouted(self.0.as_ref(), &sight)))
     }
 }
 
@@ -216,6 +221,7 @@ impl Configs {
         let plane = &self.0;
         let from = fields::origin(&request);
         let timeout = timeout(&request);
+        let sight = Some(sight(plane, &request));
         let mut asked = request.into_inner();
         let only = from.only.clone();
         let mut caller = fields::caller_with_any_reason(&asked.actor, &asked.reason, from)?;
@@ -249,6 +255,7 @@ impl Configs {
             is_dry_run,
             staged,
             patience,
+            sight,
             only: only.as_ref().map(|only| only.0.clone()),
         };
         let changed = change

@@ -23,6 +23,7 @@ use rampmeter_api::{
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
+use super::operator::configs::sight;
 use super::paging;
 use crate::{
     aggregation::AggregationContext,
@@ -87,21 +88,25 @@ impl Reader {
 impl FleetService for Reader {
     async fn get_fleet(
         &self,
-        _: Request<v1::GetFleetRequest>,
+        request: Request<v1::GetFleetRequest>,
     ) -> Result<Response<v1::GetFleetResponse>, Status> {
-        Ok(Response::new(render::fleet(&self.plane)))
+        Ok(Response::new(render::fleet(
+            &self.plane,
+            &sight(&self.plane, &request),
+        )))
     }
 
     async fn list_services(
         &self,
-        _: Request<v1::ListServicesRequest>,
+        request: Request<v1::ListServicesRequest>,
     ) -> Result<Response<v1::ListServicesResponse>, Status> {
+        let sight = sight(&self.plane, &request);
         let fleet = self.fleet()?;
         let services = fleet.file.services.iter();
         let services = services
             .map(|(name, service)| {
                 let seen = self.plane.snapshots().services.get(name.as_str());
-                render::service(name, service, &seen.unwrap_or_default().figures)
+                render::service(name, service, &seen.unwrap_or_default().figures, &sight)
             })
             .collect();
         Ok(Response::new(v1::ListServicesResponse { services }))
@@ -119,6 +124,7 @@ impl FleetService for Reader {
             &fleet,
             name,
             self.backends(&fleet, name)?,
+            &sight(&self.plane, &request),
         )))
     }
 

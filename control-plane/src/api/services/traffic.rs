@@ -51,11 +51,12 @@ impl TrafficService for Traffic {
         &self,
         request: Request<v1::ListRoutesRequest>,
     ) -> Result<Response<v1::ListRoutesResponse>, Status> {
+        let sight = super::operator::configs::sight(&self.0, &request);
         let request = request.into_inner();
         let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
         let services = services(&fleet, &request.service)?;
         let reader = Reader::new(self.0.as_ref(), &fleet);
-        let rows = services.iter().flat_map(|name| reader.routes(name));
+        let rows = services.iter().flat_map(|name| reader.routes(name, &sight));
         let rows = select(rows, &request.filter, request.sort_by_name)?;
         let mut response = v1::ListRoutesResponse::default();
         response.total_size = rows.len() as u32;

@@ -140,7 +140,7 @@ mod tests {
             let (start, _) = text.split_once(" occupied").expect("a sentence");
             start.replace("the slow requests of one ", "")
         };
-        let route = "(GET requests on the route \"path_prefix /users\")";
+        let route = "(GET requests on the route \"routes[0]\")";
         let key = u64::MAX;
         assert_eq!(whose(key, Some((key, true))), format!("client {route}"));
         assert_eq!(whose(key, Some((key, false))), format!("URL {route}"));

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use breaker_core::BackendName;
 use bytes::Bytes;
+use fleet_config::secrets::Sight;
 use fleet_config::{
     files::{File, Files},
     model,
@@ -51,8 +52,13 @@ pub(crate) async fn set_candidate(
     let known = live.clone();
     let read = move || {
         let (file, text) = Files::parse(&files)?.assemble(Some(&known.yaml))?;
-        check_backends(&known.file, &file)
-            .map(|()| (known.file.changes_to(&file), Arc::new(file), text))
+        check_backends(&known.file, &file).map(|()| {
+            (
+                known.file.changes_to(&file, &Sight::PUBLIC),
+                Arc::new(file),
+                text,
+            )
+        })
     };
     let (changes, file, text) = off_runtime(yaml.len() + live.yaml.len(), read).await?;
     let warnings = Vec::from_iter(not_judged(&changes));

@@ -7,10 +7,14 @@ use fleet_config::{
     ConfigErrors, Kind,
     files::{File, Files},
     model, owners,
+    secrets::Sight,
 };
 use rampmeter_api::v1;
 
-use super::{Applied, ApplyError, InUse, Patience, Revision, impact, required_features, warnings};
+use super::{
+    Applied, ApplyError, InUse, Patience, Revision, description::Description, required_features,
+    warnings,
+};
 use crate::{
     aggregation::{AggregationContext, route_usage},
     decisions::{
@@ -57,6 +61,8 @@ pub(crate) struct Change {
     /// anything.
     pub(crate) only: Option<BTreeSet<String>>,
     pub(crate) patience: Patience,
+    /// Whose routes the response may show, or `None` if there is no client to respond to.
+    pub(crate) sight: Option<Sight>,
 }
 
 #[derive(Debug)]
@@ -176,10 +182,10 @@ impl Change {
         let parts = files.clone();
         let known = live.clone();
         let has_envoys = self.only.is_some() && has_envoys(ctx);
-        let (mut next, empty_keys) = off_runtime(size, move || {
+        let mut next = off_runtime(size, move || {
             let next = own.assemble(&parts, known.as_ref(), has_envoys)?;
-            let warning = own.check_empty_keys(&parts, known.as_deref(), &next)?;
-            Ok::<_, ChangeError>((next, warning))
+            own.check_hazards(known.as_deref(), &next)?;
+            Ok::<_, ChangeError>(next)
         })
         .await?;
         refreshed?;
@@ -201,13 +207,7 @@ impl Change {
         }
         self.check_required_stages(live.as_deref(), &next.file)?;
         required_features::check(ctx, live.as_ref(), &next.file)?;
-        let mut warnings = Vec::from_iter(empty_keys);
-        warnings.extend(warnings::all(
-            ctx,
-            live.as_ref(),
-            &next.file,
-            &self.confirmations,
-        ));
+        let mut warnings = warnings::all(ctx, live.as_ref(), &next.file, &self.confirmations);
         let teams = files.teams();
         warnings.extend(required_features::ignored_keys(
             ctx,
@@ -228,37 +228,37 @@ impl Change {
             rollout: None,
         };
         let applied = &mut changed.applied;
-        applied.changes = match &live {
-            None => next
-                .file
-                .backends()
-                .map(|backend| format!("+ {}", backend.name))
-                .collect(),
+        let (public, for_client) = match &live {
+            None => (Description::of_first(&next.file), None),
             Some(live) => {
                 self.guard_services(ctx, live, &mut next, applied).await?;
                 let routes =
                     route_usage::by_route(ctx, live, &ctx.shared_resources().other_replicas());
-                let old = live.file.clone();
-                let new = next.file.clone();
-                let confirmations = self.confirmations.clone();
-                let (changes, warnings, predictions) = off_runtime(size, move || {
-                    let changes = old.changes_to(&new);
-                    let impact = impact::predict(&old, &new, &routes);
-                    let predictions = impact.predictions(&confirmations);
-                    let mut warnings = impact.warnings(&confirmations);
-                    // A script that applies the same file twice must not fail the second time.
-                    if !changes.is_empty() {
-                        warnings.extend(confirmations.warn_of_unused(&predictions));
-                    }
-                    (changes, warnings, predictions)
+                let (old, new, own) = (live.file.clone(), next.file.clone(), self.clone());
+                off_runtime(size, move || {
+                    let describe = |sight: &Sight| {
+                        Description::of(&old, &new, &routes, &own.confirmations, sight)
+                    };
+                    let public = describe(&Sight::PUBLIC);
+                    let sight = own.sight.as_ref();
+                    let for_client = sight.map(|sight| match public.predictions[..] {
+                        [] => Description {
+                            changes: old.changes_to(&new, sight),
+                            ..public.clone()
+                        },
+                        _ => describe(sight),
+                    });
+                    (public, for_client)
                 })
-                .await;
-                applied.warnings.extend(warnings);
-                changed.predictions = predictions;
-                changes
+                .await
             }
         };
-        next.changes = in_words(&applied.changes);
+        let for_client = for_client.unwrap_or_else(|| public.clone());
+        let warnings = [applied.warnings.clone(), public.warnings].concat();
+        applied.changes = for_client.changes;
+        applied.warnings.extend(for_client.warnings);
+        changed.predictions = for_client.predictions;
+        next.changes = in_words(&public.changes);
         if self.is_dry_run || live.as_ref().is_some_and(|live| live.yaml == next.text) {
             return Ok(changed);
         }
@@ -274,8 +274,8 @@ impl Change {
                         live,
                         next,
                         files.teams().or_else(|| self.only.clone()),
-                        (&self.confirmations, &changed.predictions),
-                        &applied.warnings,
+                        (&self.confirmations, &public.predictions),
+                        &warnings,
                         ticket,
                     )
                     .await?,
@@ -287,30 +287,23 @@ impl Change {
                     None => None,
                 };
                 ticket.begin_storing()?;
-                applied.revision = next.commit(ctx, live.as_ref(), &applied.warnings).await?;
+                applied.revision = next.commit(ctx, live.as_ref(), &warnings).await?;
                 applied.applied = true;
             }
         }
         Ok(changed)
     }
 
-    /// Rejects files that newly leave a key such as `mode` without a value. An earlier revision can
-    /// always be restored. A file on disk that fills an empty store may have run before, so its
-    /// empty keys are only returned as a warning.
-    fn check_empty_keys(
+    /// Rejects files with a new mistake that opens a door. An earlier revision can always be restored.
+    fn check_hazards(
         &self,
-        files: &Files,
         live: Option<&ActiveConfig>,
         next: &Revision,
-    ) -> Result<Option<String>, ConfigErrors> {
-        let has_run = self.is_earlier || live.is_some_and(|live| live.has_run(&next.input_digest));
-        match files.check_empty_keys(live.map(|live| live.yaml.as_str())) {
-            Err(errors) if live.is_none() && next.is_on_disk() => {
-                Ok(Some(errors.to_string().replace('\n', "; ")))
-            }
-            Err(errors) if !has_run => Err(errors),
-            _ => Ok(None),
+    ) -> Result<(), ConfigErrors> {
+        if self.is_earlier || live.is_some_and(|live| live.has_run(&config::digest(&next.text))) {
+            return Ok(());
         }
+        next.file.check_hazards(live.map(|live| &*live.file))
     }
 
     /// Rejects a team's attempt to skip the stages if the active configuration requires them.

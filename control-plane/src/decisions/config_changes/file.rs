@@ -10,7 +10,9 @@
 //!
 //! A file that changes while the replica is running is applied. The exception is a file that
 //! reaches this host late, after other replicas have already applied it and moved on to a newer
-//! one.
+//! one. A file that would undo a change made through the API is rejected, until it has that change too.
+
+mod manual_changes;
 
 use std::{
     path::{Path, PathBuf},
@@ -23,6 +25,7 @@ use bytes::Bytes;
 use fleet_config::{
     ConfigErrors,
     files::{self, File, Files},
+    model::Fleet,
 };
 use prost::Message;
 use rampmeter_api::v1;
@@ -65,6 +68,8 @@ pub struct ConfigFile {
     digest: String,
     /// Why the file was unreadable or invalid at start-up.
     error: Option<String>,
+    /// The mistakes in the file that are errors unless the stored configuration has them too.
+    hazards: Option<String>,
 }
 
 impl ConfigFile {
@@ -74,7 +79,10 @@ impl ConfigFile {
     /// Returns why the file cannot be read, or a list of all errors in it.
     pub fn read(path: &Path) -> Result<Self, String> {
         let mut file = Self::open(path);
-        file.error.take().map_or(Ok(file), Err)
+        file.error
+            .take()
+            .or(file.hazards.take())
+            .map_or(Ok(file), Err)
     }
 
     /// Like [`Self::read`], but also returns a file that is unreadable or invalid. A replica that
@@ -82,16 +90,24 @@ impl ConfigFile {
     #[doc(hidden)]
     pub fn open(path: &Path) -> Self {
         let files = read(path);
-        let digest = match &files {
-            Ok(files) => digest_of(files).map_err(|errors| errors.to_string()),
+        let checked = match &files {
+            Ok(files) => check(files).map_err(|errors| errors.to_string()),
             Err(error) => Err(error.clone()),
         };
+        let error = checked.as_ref().err().cloned();
+        let (fleet, digest) = checked.unwrap_or_default();
         Self {
             path: path.to_owned(),
             files: files.unwrap_or_default(),
-            error: digest.as_ref().err().cloned(),
-            digest: digest.unwrap_or_default(),
+            error,
+            hazards: fleet.check_hazards(None).err().map(|all| all.to_string()),
+            digest,
         }
+    }
+
+    /// Returns the mistakes for which the file cannot fill an empty store.
+    pub fn hazards(&self) -> Option<&str> {
+        self.hazards.as_deref()
     }
 
     /// Returns why the file was unreadable or invalid when it was opened.
@@ -112,6 +128,7 @@ impl ConfigFile {
         &self,
         ctx: &dyn DecisionContext,
         at_start: bool,
+        expected: u64,
     ) -> Result<Changed, ChangeError> {
         let reason = if at_start { AT_START } else { "" }.to_owned();
         let caller = Caller {
@@ -122,11 +139,14 @@ impl ConfigFile {
             files: self.files.clone(),
             source: self.source(),
             caller,
+            expected,
             ..Change::default()
         };
         match change.clone().make(ctx).await {
             // Another replica committed first, possibly the same file, so try once more.
-            Err(ChangeError::Apply(ApplyError::Conflict { .. })) => change.make(ctx).await,
+            Err(ChangeError::Apply(ApplyError::Conflict { .. })) if expected == 0 => {
+                change.make(ctx).await
+            }
             done => done,
         }
     }
@@ -136,13 +156,15 @@ fn read(path: &Path) -> Result<Vec<File>, String> {
     files::read(path).map_err(|(path, why)| format!("{}: {why}", path.display()))
 }
 
-/// Validates `files`, and returns the digest that identifies them in the configuration history.
-fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
+/// Validates `files`. Also returns the digest that identifies them in the configuration history.
+fn check(files: &[File]) -> Result<(Fleet, String), ConfigErrors> {
     let parsed = Files::parse(files)?;
     if parsed.are_partial() {
-        parsed.check().map(|_| digest_of_parts(files))
+        parsed.check().map(|fleet| (fleet, digest_of_parts(files)))
     } else {
-        parsed.assemble(None).map(|(_, text)| digest(&text))
+        parsed
+            .assemble(None)
+            .map(|(fleet, text)| (fleet, digest(&text)))
     }
 }
 
@@ -206,9 +228,15 @@ struct WatchedFile {
     /// The revision that this file was applied as, and the services that were kept in that revision
     /// because they still had traffic, although the file omits them.
     kept: (u64, InUse),
-    /// The cached result of comparing the file with the active configuration: the file's digest,
-    /// the revision it was compared with, and whether the two are equivalent apart from formatting.
-    means_the_same: Option<(String, u64, bool)>,
+    /// The cached result of [`Self::agreement`], with the file's digest and the revision that it is for.
+    agreement: Option<(String, u64, Option<String>)>,
+    /// The last earlier content of the file that was accepted, if this replica has seen one.
+    base: Option<Vec<File>>,
+    /// The time from which manual changes may be missing from `base`. Another replica's file does not
+    /// move it, because that file may have changes that this replica's lacks.
+    unchecked_since: Option<Timestamp>,
+    /// The revision whose manual changes the file would undo, for as long as that is so.
+    undoes: Option<u64>,
 }
 
 impl WatchedFile {
@@ -224,7 +252,10 @@ impl WatchedFile {
             waits_for: None,
             refused: file.error.clone().unwrap_or_default(),
             kept: Default::default(),
-            means_the_same: None,
+            agreement: None,
+            base: None,
+            unchecked_since: None,
+            undoes: None,
             file,
         }
     }
@@ -250,14 +281,62 @@ impl WatchedFile {
             // restart.
             if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
                 // Ignore a failed write, because the next check of the file tries again.
-                let _ = sync::remember_disk_file(ctx, &self.file.digest).await;
+                let (digest, now) = (&self.file.digest, ctx.clock().now());
+                let _ = sync::edit_disk_files(ctx, |files| files.add(digest, now)).await;
             }
+            self.remember_agreement(ctx, &fleet).await;
             problem = self.problem(ctx, &fleet).await;
         }
         ctx.config_file().send_replace(FileStanding {
             path: self.file.path.display().to_string(),
             problem: problem.unwrap_or_default(),
         });
+    }
+
+    /// Records in the store that the file has all manual changes so far, so that a replica that starts
+    /// with a later version of the file may apply it.
+    async fn remember_agreement(&mut self, ctx: &dyn StateContext, fleet: &Arc<ActiveConfig>) {
+        if manual_changes::last(fleet, manual_changes::last_from_disk(fleet)).is_some()
+            && let Some(fingerprint) = self.agreement(fleet).await
+            && !manual_changes::is_agreed(fleet, &fingerprint)
+        {
+            let now = ctx.clock().now().max(manual_changes::last_from_disk(fleet));
+            // Ignore a failed write, because the next check of the file tries again.
+            let _ = sync::edit_disk_files(ctx, |files| files.set_agreed(&fingerprint, now)).await;
+        }
+    }
+
+    /// Returns whether the file's content was accepted, and was not rolled back by its own rollout.
+    fn was_accepted(&self, ctx: &dyn DecisionContext) -> bool {
+        let rollout = rollouts::of_input(ctx, &self.file.digest);
+        self.settled
+            && !self.file.digest.is_empty()
+            && rollout.is_none_or(|last| last.state() == v1::RolloutState::Done)
+    }
+
+    /// Rejects the file if it would undo changes that were made through the API, and returns whether it
+    /// would.
+    async fn undoes_manual_changes(
+        &mut self,
+        ctx: &dyn DecisionContext,
+        live: &Arc<ActiveConfig>,
+    ) -> bool {
+        if self.undoes == Some(live.revision) {
+            return true;
+        }
+        let (files, base, own) = (self.file.files.clone(), self.base.clone(), live.clone());
+        let kept = Vec::from_iter(self.kept.1.names().cloned());
+        let since = *self
+            .unchecked_since
+            .get_or_insert_with(|| manual_changes::last_from_disk(live));
+        let check = move || manual_changes::check(&own, &files, (base.as_deref(), since), &kept);
+        let Err(why) = off_runtime(self.file.size() + live.yaml.len(), check).await else {
+            self.undoes = None;
+            return false;
+        };
+        self.undoes = Some(live.revision);
+        self.refuse(ctx, why).await;
+        true
     }
 
     /// Handles the case where this replica wrote its file to an empty store, and a configuration
@@ -280,10 +359,14 @@ impl WatchedFile {
         match &self.seen {
             Err(error) => return self.refuse(ctx, error.clone()).await,
             Ok(files) if *files != self.file.files => {
-                self.file.files.clone_from(files);
                 let files = files.clone();
+                let before = std::mem::replace(&mut self.file.files, files.clone());
+                if self.was_accepted(ctx) {
+                    self.base = Some(before);
+                }
+                self.undoes = None;
                 let digest = off_runtime(self.file.size(), move || {
-                    digest_of(&files).unwrap_or_default()
+                    check(&files).unwrap_or_default().1
                 })
                 .await;
                 let before = std::mem::replace(&mut self.file.digest, digest);
@@ -316,16 +399,24 @@ impl WatchedFile {
         if !self.settled && self.was_valid && self.is_old(ctx).await {
             self.settled = true;
             self.has_run = true;
+            self.refused.clear();
             return;
         }
-        match self.file.apply(ctx, !self.started).await {
+        let live = ctx.config();
+        if let Some(live) = live.as_ref().filter(|_| !self.settled)
+            && self.undoes_manual_changes(ctx, live).await
+        {
+            return;
+        }
+        let checked = live.map_or(0, |live| live.revision);
+        match self.file.apply(ctx, !self.started, checked).await {
             Ok(Changed {
                 applied, rollout, ..
             }) => {
                 self.provisional = ctx
                     .config()
                     .and_then(|fleet| fleet.changes.first().cloned())
-                    .filter(merge::is_provisional);
+                    .filter(merge::is_first_file);
                 self.settled = true;
                 self.started = true;
                 self.was_valid = true;
@@ -333,6 +424,8 @@ impl WatchedFile {
                 self.refused.clear();
                 self.file.digest = applied.digest;
                 self.reached = ctx.config().map(|fleet| fleet.applied);
+                // A provisional file may yet be replaced by a backup with earlier manual changes.
+                self.unchecked_since = self.reached.filter(|_| self.provisional.is_none());
                 let revision = rollout.map_or(applied.revision, |rollout| rollout.revision);
                 let kept = applied.kept;
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
@@ -441,7 +534,8 @@ impl WatchedFile {
                  drain it first, or run `rampctl apply --break-glass`"
             ));
         }
-        if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {
+        if fleet.digests.first() == Some(&self.file.digest) || self.agreement(fleet).await.is_some()
+        {
             return None;
         }
         if let Some(other) = &self.waits_for {
@@ -467,26 +561,22 @@ impl WatchedFile {
         ))
     }
 
-    /// Returns whether the file is equivalent to the active configuration. The result is cached,
+    /// Returns the fingerprint of the file's settings if they are the active ones. The result is cached,
     /// because parsing is slow.
-    async fn means(&mut self, fleet: &Arc<ActiveConfig>) -> bool {
-        let known = self.means_the_same.as_ref();
+    async fn agreement(&mut self, fleet: &Arc<ActiveConfig>) -> Option<String> {
+        let known = self.agreement.as_ref();
         let known = known.filter(|(digest, revision, _)| {
             (digest, *revision) == (&self.file.digest, fleet.revision)
         });
-        if let Some((.., same)) = known {
-            return *same;
+        if let Some((.., agreed)) = known {
+            return agreed.clone();
         }
         let files = self.file.files.clone();
         let live = fleet.clone();
-        let compare = move || {
-            Files::parse(&files)
-                .and_then(|files| files.assemble(Some(&live.yaml)))
-                .is_ok_and(|(file, _)| live.file.changes_to(&file).is_empty())
-        };
-        let same = off_runtime(self.file.size() + fleet.yaml.len(), compare).await;
-        self.means_the_same = Some((self.file.digest.clone(), fleet.revision, same));
-        same
+        let compare = move || manual_changes::agreement(&live, &files);
+        let agreed = off_runtime(self.file.size() + fleet.yaml.len(), compare).await;
+        self.agreement = Some((self.file.digest.clone(), fleet.revision, agreed.clone()));
+        agreed
     }
 
     async fn refuse(&mut self, ctx: &dyn DecisionContext, errors: String) {

@@ -15,6 +15,7 @@ use breaker_core::{ids::ServiceName, rollout::Effect, traffic::Method};
 use fleet_config::{
     Router,
     model::{Fleet, HostPattern, Route, RouteEntry},
+    secrets::Sight,
 };
 use rampmeter_api::v1::{self, RequestSample, RouteTraffic};
 
@@ -53,17 +54,24 @@ struct Predictor<'f> {
     after: Router<RouteEntry<'f>>,
     next: &'f Fleet,
     traffic: &'f BTreeMap<u64, RouteTraffic>,
+    sight: &'f Sight,
     impact: Impact,
 }
 
 /// Predicts the effects of replacing `live` with `next`. `traffic` has the recent traffic of each
-/// route key, in requests per second.
-pub(super) fn predict(live: &Fleet, next: &Fleet, traffic: &BTreeMap<u64, RouteTraffic>) -> Impact {
+/// route key, in requests per second. The descriptions are for a reader with this `sight`.
+pub(super) fn predict(
+    live: &Fleet,
+    next: &Fleet,
+    traffic: &BTreeMap<u64, RouteTraffic>,
+    sight: &Sight,
+) -> Impact {
     let mut predictor = Predictor {
         before: Router::of(live, Some),
         after: Router::of(next, Some),
         next,
         traffic,
+        sight,
         impact: Impact::default(),
     };
     live.routes().for_each(|old| predictor.try_traffic(old));
@@ -118,7 +126,7 @@ impl<'f> Predictor<'f> {
         let new = route(&self.after, of, request);
         let latencies = self.traffic.get(&old.route.key());
         let latencies = latencies.map_or(&[][..], |used| &used.latencies[..]);
-        let mut outcomes = effects::between(old, new, request, latencies);
+        let mut outcomes = effects::between(old, new, request, latencies, self.sight);
         // A removed service is meant to lose its requests, and `removed_services.rs` checks it.
         if !self.next.services.contains_key(old.name) {
             outcomes.retain(|one| !matches!(one.effect, Effect::Unrouted | Effect::Move));
@@ -132,7 +140,7 @@ impl<'f> Predictor<'f> {
                 *affected.keys.entry(entry.route.key()).or_default() |= method;
             }
             let requests = affected.routes.entry(old.number);
-            let requests = requests.or_insert_with(|| Requests::on(old));
+            let requests = requests.or_insert_with(|| Requests::on(old, self.sight));
             requests.per_second += per_second;
             requests.methods |= method;
         }
@@ -141,7 +149,7 @@ impl<'f> Predictor<'f> {
 }
 
 impl Requests {
-    fn on(entry: RouteEntry<'_>) -> Self {
+    fn on(entry: RouteEntry<'_>, sight: &Sight) -> Self {
         let listed = entry.route.methods.iter().map(|name| Method::of(name));
         let methods = if entry.route.methods.is_empty() {
             Method::ALL.to_vec()
@@ -149,7 +157,7 @@ impl Requests {
             listed.collect()
         };
         Self {
-            name: format!("{} ({})", entry.name, entry.route.conditions()),
+            name: format!("{} ({})", entry.name, entry.describe(sight)),
             route_methods: methods
                 .into_iter()
                 .fold(0, |all, one| all | method_bit(one)),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use fleet_config::{ConfigErrors, model::Fleet, reach::Reach, three_way};
+use fleet_config::{ConfigErrors, model::Fleet, reach::Reach, secrets::Sight, three_way};
 
 use super::{ApplyError, InUse, Revision};
 use crate::{
@@ -92,7 +92,7 @@ pub(crate) async fn roll_back(
                 .kept_in(next, &active)
                 .ok_or(ApplyError::InUse(in_use))?
         };
-        next.changes = config::in_words(&active.file.changes_to(&next.file));
+        next.changes = config::in_words(&active.file.changes_to(&next.file, &Sight::PUBLIC));
         Ok::<_, ApplyError>(next)
     })
     .await?;

@@ -56,7 +56,7 @@ pub(super) async fn record(
         let requests = fleet.requests_in(group);
         let summary = format!(
             "one of the {} broke a connection to {name} each time that it was sent, and was not \
-             sent again; if endpoints crashed, the agents' logs have the path that may be the cause",
+             sent again; if endpoints crashed, the agents' access logs have the path that may be the cause",
             requests.as_deref().unwrap_or("requests")
         );
         tracing::warn!(backend = %name, "{summary}");

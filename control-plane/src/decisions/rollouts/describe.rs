@@ -138,11 +138,15 @@ pub(super) fn sentence(stored: &Rollout) -> String {
 }
 
 pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> Rollout {
+    fleet_config::secrets::hide_in_summary(&mut rollout.changes);
+    fleet_config::secrets::hide_in_summary(&mut rollout.reason);
     rollout.summary = sentence(&rollout);
     if rollout.is_open() || rollout.is_watched() {
         ctx.rollouts().add_counts(&mut rollout);
     }
     let mut rollout = for_clients(rollout);
+    // With these, a viewer could test guesses for a file's secrets.
+    [rollout.digest, rollout.base_digest, rollout.input_digest] = Default::default();
     let stage_time = rollout
         .stage_time
         .and_then(|time| Duration::try_from(time).ok())

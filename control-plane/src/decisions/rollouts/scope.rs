@@ -151,13 +151,13 @@ impl Scope {
     pub(super) fn changed_routes<'s>(
         &'s self,
         service: &str,
-    ) -> impl Iterator<Item = &'s Route> + use<'s> {
+    ) -> impl Iterator<Item = (usize, &'s Route)> + use<'s> {
         let [old, new] = self.versions(service);
         let mut with_new_routes = old.clone();
         with_new_routes.routes.clone_from(&new.routes);
         let has_only_route_edits = old != new && with_new_routes == *new;
-        let routes = new.routes.iter();
-        routes.filter(move |route| !has_only_route_edits || !old.routes.contains(route))
+        let routes = new.routes.iter().enumerate();
+        routes.filter(move |(_, route)| !has_only_route_edits || !old.routes.contains(route))
     }
 
     /// Returns whether a service can lose requests to other routes. Only the stages can measure the

@@ -163,11 +163,11 @@ fn idle_routes(
     if scope.new.service(name).routes.len() == 1 {
         return None;
     }
-    let idle = scope.changed_routes(name).filter(|route| {
+    let idle = scope.changed_routes(name).filter(|(_, route)| {
         let forwards = route.respond.is_none() && route.redirect.is_none();
         forwards && !has_traffic(route.key())
     });
-    let idle = Vec::from_iter(idle.map(|route| route.conditions()));
+    let idle = Vec::from_iter(idle.map(|(index, route)| route.title(index)));
     of_routes(name, "routes without earlier requests", &idle)
 }
 
@@ -192,7 +192,7 @@ impl Remainder {
                 .map(|(key, method, is_checked)| ((key, method), is_checked)),
         );
         let (mut quiet, mut unseen) = (Vec::new(), Vec::new());
-        for route in scope.changed_routes(name) {
+        for (index, route) in scope.changed_routes(name) {
             let result = |method| checked.get(&(route.key(), method));
             let has_requests = Method::ALL.into_iter().any(|one| result(one).is_some());
             for method in Method::ALL {
@@ -202,7 +202,7 @@ impl Remainder {
                     None if is_listed && has_requests => &mut unseen,
                     _ => continue,
                 };
-                list.push(format!("{} {}", method.as_str(), route.conditions()));
+                list.push(format!("{} {}", method.as_str(), route.title(index)));
             }
         }
         // The key 0 stands for all routes of a service whose routes the change has redefined.

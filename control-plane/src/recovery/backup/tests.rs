@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     api::services::operator::Operator,
-    auth::{self, Access, AccessOptions, PlainText, durability},
+    auth::{self, Access, AccessOptions, durability},
     decisions::{commit::ServiceRecord, config_changes},
     plane::Plane,
     recovery::empty_store,
@@ -45,8 +45,7 @@ async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
         name: "r",
         addresses: Vec::new(),
         listen: [127, 0, 0, 1].into(),
-        plain_text: PlainText::ThisMachine,
-        requires_login: false,
+        is_insecure: false,
         oidc: None,
     });
     let plane = Plane::new(name, Arc::new(store), String::new()).with(access.unwrap());

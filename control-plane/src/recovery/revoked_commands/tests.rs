@@ -19,7 +19,7 @@ use tower::{Layer, ServiceBuilder, util::BoxCloneService};
 use super::*;
 use crate::{
     api::{guard::Guard, services},
-    auth::{Access, AccessOptions, Peer, PlainText, Proof},
+    auth::{Access, AccessOptions, Peer, Proof},
     decisions::{commit::BackendRecord, config_changes},
     housekeeping,
     plane::Plane,
@@ -64,8 +64,7 @@ impl Fleet {
                 name,
                 addresses: Vec::new(),
                 listen: [127, 0, 0, 1].into(),
-                plain_text: PlainText::ThisMachine,
-                requires_login: false,
+                is_insecure: false,
                 oidc: None,
             });
             let name = ReplicaId::new(name);

@@ -7,7 +7,7 @@
 //! The hash is keyed with the fleet's ID, so that a reader cannot use it to confirm a guess. That ID
 //! is random, all replicas share it, and agents restore it after a loss of data.
 
-use fleet_config::model::{PathMatch, Route};
+use fleet_config::model::Route;
 use ring::hmac;
 
 use crate::state::StateContext;
@@ -31,7 +31,7 @@ impl Labeller {
         if let Some(name) = &route.name {
             return Some(name.clone());
         }
-        if matches_everything(route) {
+        if route.matches_everything() {
             return Some(route.conditions());
         }
         // The service is included, so that a team cannot test a guess with a route of its own.
@@ -40,13 +40,4 @@ impl Labeller {
         let bytes = hash.as_ref().iter().take(ID_BYTES);
         Some(bytes.fold("id:".to_owned(), |id, byte| format!("{id}{byte:02x}")))
     }
-}
-
-/// Returns whether a route has no condition, and thus nothing to hide.
-fn matches_everything(route: &Route) -> bool {
-    route.path == PathMatch::default()
-        && route.hosts.is_empty()
-        && route.methods.is_empty()
-        && route.headers.is_empty()
-        && route.query.is_empty()
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use breaker_core::traffic::{Summary, Table};
+use fleet_config::secrets::Sight;
 use rampmeter_api::v1;
 
 use super::{Reader, Row, rank, statistics};
@@ -10,7 +11,7 @@ use super::{Reader, Row, rank, statistics};
 impl Reader<'_> {
     /// Returns a row for each route and method that has had requests, and one for each of the
     /// service's other routes, worst first.
-    pub(crate) fn routes(&self, service: &str) -> Vec<v1::RouteRow> {
+    pub(crate) fn routes(&self, service: &str, sight: &Sight) -> Vec<v1::RouteRow> {
         let (period, summaries) = self.read_service(service, |table| {
             let period = self.period(table);
             let all = table.routes();
@@ -18,8 +19,14 @@ impl Reader<'_> {
             (period, Vec::from_iter(all))
         });
         let mut routes = BTreeMap::<u64, BTreeMap<&str, Summary>>::new();
-        for route in &self.fleet.file.service(service).routes {
-            routes.entry(route.key()).or_default();
+        let configured = self.fleet.file.service(service);
+        let mut names = BTreeMap::new();
+        for (index, route) in configured.routes.iter().enumerate() {
+            let key = route.key();
+            routes.entry(key).or_default();
+            names
+                .entry(key)
+                .or_insert_with(|| configured.describe_route(index, sight));
         }
         for ((key, method), summary) in summaries {
             if summary.tally.requests() > 0 && (key == 0 || routes.contains_key(&key)) {
@@ -36,7 +43,7 @@ impl Reader<'_> {
             rows.extend(methods.into_iter().map(|(method, summary)| {
                 let mut row = v1::RouteRow::default();
                 row.service = service.to_owned();
-                row.route = self.fleet.route_name(key).unwrap_or_default().to_owned();
+                row.route = names.get(&key).cloned().unwrap_or_default();
                 row.label = labels.get(&key).cloned().unwrap_or_default();
                 row.method = method.to_owned();
                 row.statistics = statistics(&summary, period);

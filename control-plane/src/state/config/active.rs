@@ -42,7 +42,7 @@ pub(crate) struct ActiveConfig {
     pub(crate) backends_since: BTreeMap<String, Timestamp>,
     /// The keys of all routes, by which agents report which routes are in use.
     pub(crate) route_keys: Arc<HashSet<u64>>,
-    /// The conditions of each route by its key, built when they are first needed.
+    /// The title of each route by its key, built when they are first needed.
     route_names: Arc<OnceLock<HashMap<u64, String>>>,
     /// Reduced fleet files for older agents, indexed by the agent's feature level. Each file omits
     /// the services that agents of that level cannot serve.
@@ -110,7 +110,7 @@ impl ActiveConfig {
         Some((service, service.backends.get(name.region())?))
     }
 
-    /// Returns the conditions of the route with this key, or `None` if there is no such route. Key
+    /// Returns the title of the route with this key, or `None` if there is no such route. Key
     /// 0 stands for requests without a route, and has an empty name.
     pub(crate) fn route_name(&self, key: u64) -> Option<&str> {
         self.route_names().get(&key).map(String::as_str)
@@ -132,7 +132,7 @@ impl ActiveConfig {
     fn route_names(&self) -> &HashMap<u64, String> {
         self.route_names.get_or_init(|| {
             let routes = self.file.routes();
-            let names = routes.map(|entry| (entry.route.key(), entry.route.conditions()));
+            let names = routes.map(|entry| (entry.route.key(), entry.title()));
             names.chain([(0, String::new())]).collect()
         })
     }

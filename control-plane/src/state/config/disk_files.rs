@@ -6,7 +6,7 @@
 //! record's `digests`. That field is used because older control planes preserve it, and a single
 //! entry because they reject backups with more than 32 entries there.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use breaker_core::Timestamp;
 
@@ -16,6 +16,9 @@ use crate::store::ConfigChange;
 /// The prefix that marks the list of files applied from disk among a configuration record's
 /// `digests`. The list follows the prefix in the form `DIGEST@MILLISECONDS,…`.
 const PREFIX: &str = "on-disk:";
+
+/// The prefix of the one item in the list that is a fingerprint of settings, and not a file's digest.
+const AGREED: &str = "agreed-";
 
 /// The maximum number of fleet files that are remembered as applied from disk. If a running
 /// replica's file is dropped from the list, the replica adds the file again.
@@ -54,7 +57,32 @@ impl DiskFiles {
         self.0.get(digest).copied()
     }
 
-    pub(super) fn add(&mut self, digest: &str, at: Timestamp) {
+    /// Returns when the active settings last agreed with a file on disk, if they had this fingerprint then.
+    pub(crate) fn agreed_at(&self, fingerprint: &str) -> Option<Timestamp> {
+        self.first_run(&format!("{AGREED}{fingerprint}"))
+    }
+
+    /// Records that the active settings, which have this fingerprint, agree with a file on disk.
+    pub(crate) fn set_agreed(&mut self, fingerprint: &str, now: Timestamp) {
+        let after = self
+            .last_agreement()
+            .map_or(now, |(at, _)| now.max(at + Duration::from_millis(1)));
+        self.add(&format!("{AGREED}{fingerprint}"), after);
+    }
+
+    fn last_agreement(&self) -> Option<(Timestamp, &str)> {
+        let (key, at) = self.0.iter().find(|(key, _)| key.starts_with(AGREED))?;
+        Some((*at, key))
+    }
+
+    /// Adds a file, or an agreement. Only a file's first run is kept, and only the last agreement.
+    pub(crate) fn add(&mut self, digest: &str, at: Timestamp) {
+        if digest.starts_with(AGREED) {
+            if self.last_agreement() >= Some((at, digest)) {
+                return;
+            }
+            self.0.retain(|key, _| !key.starts_with(AGREED));
+        }
         let first = self.0.entry(digest.to_owned()).or_insert(at);
         *first = at.min(*first);
     }

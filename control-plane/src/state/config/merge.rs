@@ -98,11 +98,23 @@ fn follows(one: &ConfigRecord, other: &ConfigRecord) -> bool {
     one.changes.iter().any(is_it)
 }
 
+/// Returns whether `one` is only a file that filled an empty store, and must be applied again on top of
+/// `other`. That also holds if `other` ends with an operator's change, which the file could undo.
 fn gives_way(one: &ConfigRecord, other: &ConfigRecord) -> bool {
-    one.changes.first().is_some_and(is_provisional) && other.applied < one.applied
+    let is_manual = other
+        .changes
+        .first()
+        .is_some_and(|last| !last.actor.is_empty());
+    let yields = |own| is_provisional(own) || (is_first_file(own) && is_manual);
+    one.changes.first().is_some_and(yields) && other.applied < one.applied
 }
 
-pub(crate) fn is_provisional(change: &ConfigChange) -> bool {
+/// Returns whether a replica made `change` by writing its file to an empty store.
+pub(crate) fn is_first_file(change: &ConfigChange) -> bool {
+    change.actor.is_empty() && change.revision == 1
+}
+
+fn is_provisional(change: &ConfigChange) -> bool {
     change.actor.is_empty() && change.reason.starts_with(PROVISIONAL)
 }
 
@@ -215,10 +227,17 @@ mod tests {
             ("two old files", "As1 Bd2", "Bs3 As4", Several, "B3"),
             (
                 "a new file on an empty store",
-                "As1 Bh2",
+                "As1 Bd2",
                 "Cs3",
                 Several,
                 "C3",
+            ),
+            (
+                "a new file that could undo a manual change",
+                "As1 Bh2",
+                "Cs3",
+                Several,
+                "B2",
             ),
             (
                 "a change since the loss",

@@ -82,18 +82,17 @@ async fn join(ctx: &dyn StateContext, fork: Fork, base: Option<String>) -> Confi
     joined.record
 }
 
-/// Records in the store that the fleet file with this digest has been applied from a replica's
-/// disk, so that the file is not mistaken for a new one after a restart. This creates no new
+/// Changes the stored list of the files that replicas have applied from their disks. This creates no new
 /// revision.
-pub(crate) async fn remember_disk_file(
+pub(crate) async fn edit_disk_files(
     ctx: &dyn StateContext,
-    digest: &str,
+    edit: impl FnOnce(&mut DiskFiles),
 ) -> Result<(), StoreError> {
     let Some(mut record) = store_calls::read(ctx, "config", ctx.store().config()).await? else {
         return Ok(());
     };
     let mut files = DiskFiles::read(&record.digests);
-    files.add(digest, ctx.clock().now());
+    edit(&mut files);
     record.digests = history::with_disk_files(&record.digests, &files);
     let put = ctx.store().put_config(record.revision, record, Vec::new());
     store_calls::write(ctx, "put_config", put).await?;

@@ -409,6 +409,8 @@ impl Builder {
             Servers::Watched(sentinels) => {
                 let at = sentinels.master(connect).await?;
                 let info = self.target.at(&at);
+                let checked = self.target.check_exposure(info.addr());
+                checked.map_err(StoreError::Wrong)?;
                 self.at = Some(at);
                 info
             }
@@ -437,7 +439,14 @@ impl Builder {
                         "timed out connecting to the cluster's nodes".to_owned(),
                     )
                 })?;
-                return connected.map(Connection::Cluster).map_err(explain_cluster);
+                let mut cluster = connected.map_err(explain_cluster)?;
+                if !self.target.may_be_remote {
+                    let mut nodes = redis::cmd("CLUSTER");
+                    let nodes = nodes.arg("NODES").query_async::<String>(&mut cluster).await;
+                    let checked = self.target.check_nodes(&nodes.map_err(explain_cluster)?);
+                    checked.map_err(StoreError::Wrong)?;
+                }
+                return Ok(Connection::Cluster(cluster));
             }
         };
         let config = AsyncConnectionConfig::new()

@@ -27,6 +27,8 @@ pub(crate) struct Settings {
     /// The user and password for the sentinels. `None` means that they need no login or accept the
     /// credentials in the URL.
     pub(crate) sentinel: Option<(Option<String>, String)>,
+    /// Whether a server on another machine may be used without TLS or a credential.
+    pub(crate) trusts_network: bool,
     pub(crate) timeouts: Timeouts,
 }
 

@@ -24,6 +24,9 @@ pub(super) struct Target {
     pub(super) shown: String,
     /// The Redis database number.
     pub(super) db: i64,
+    /// Whether servers may be on other machines. The store holds the fleet file's secrets, so that
+    /// takes TLS and a credential, or a network that the operator trusts.
+    pub(super) may_be_remote: bool,
 }
 
 /// The role of the hosts listed in the URL.
@@ -62,6 +65,36 @@ impl Target {
         next
     }
 
+    /// Checks that the fleet's secrets may be sent to the server `at`.
+    pub(super) fn check_exposure(&self, at: &ConnectionAddr) -> Result<(), String> {
+        match at {
+            ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. }
+                if !self.may_be_remote && !network::is_loopback_host(host) =>
+            {
+                Err(format!(
+                    "{at} is on another machine and would hold the fleet file's secrets, so it \
+                     needs TLS and a password, as in rediss://USER:PASSWORD@HOST, or TLS and \
+                     --store-cert. If only trusted machines can reach that network, add \
+                     --trust-store-network"
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the exposure of each node in the response to `CLUSTER NODES`. A node that has met no other
+    /// reports no host.
+    pub(super) fn check_nodes(&self, nodes: &str) -> Result<(), String> {
+        let mut addresses = nodes.lines().filter_map(|line| {
+            let (address, _) = line.split(' ').nth(1)?.split_once('@')?;
+            let (host, port) = address
+                .rsplit_once(':')
+                .filter(|(host, _)| !host.is_empty())?;
+            Some(ConnectionAddr::Tcp(host.to_owned(), port.parse().ok()?))
+        });
+        addresses.try_for_each(|at| self.check_exposure(&at))
+    }
+
     /// Returns the connection settings for the server at the given host and port.
     pub(super) fn at(&self, (host, port): &Address) -> ConnectionInfo {
         self.info.clone().set_addr(address(
@@ -96,7 +129,12 @@ fn address(host: String, port: u16, tls: bool) -> ConnectionAddr {
 /// Parses and validates a Redis URL, and combines it with the TLS and sentinel `settings` into the
 /// details needed to connect.
 pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError> {
-    let Settings { tls, sentinel, .. } = settings;
+    let Settings {
+        ref tls,
+        ref sentinel,
+        trusts_network,
+        ..
+    } = *settings;
     let shown = without_password(url);
     let refuse = |reason: String| OpenError::Url {
         url: shown.clone(),
@@ -165,6 +203,8 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
             "the --store-ca file contains no certificate".to_owned(),
         ));
     }
+    let has_credential = info.redis_settings().password().is_some() || tls.client.is_some();
+    let may_be_remote = trusts_network || secure && has_credential;
     let tls = secure.then(|| certificates(tls));
     if tls.is_some() {
         let checked = client(info.clone(), tls.as_ref());
@@ -197,24 +237,27 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
                     .collect()
             };
             Servers::Watched(Sentinels::new(
-                hosts.into_iter().map(each).collect(),
+                hosts.iter().cloned().map(each).collect(),
                 master,
                 tls.clone(),
             ))
         }
         "cluster" => {
-            let nodes = hosts.into_iter().map(|at| info.clone().set_addr(at));
+            let nodes = hosts.iter().map(|at| info.clone().set_addr(at.clone()));
             Servers::Cluster(nodes.collect())
         }
         _ => Servers::One,
     };
-    Ok(Target {
+    let target = Target {
         servers,
         info,
         tls,
-        shown,
+        shown: shown.clone(),
         db,
-    })
+        may_be_remote,
+    };
+    let checked = hosts.iter().try_for_each(|at| target.check_exposure(at));
+    checked.map(|()| target).map_err(refuse)
 }
 
 /// A store URL split into its hosts and a plain Redis URL that names only the first host.
@@ -329,7 +372,48 @@ mod tests {
     use super::*;
 
     fn parse(url: &str) -> Result<Target, OpenError> {
-        super::parse(url, &Settings::default())
+        let settings = Settings {
+            trusts_network: true,
+            ..Settings::default()
+        };
+        super::parse(url, &settings)
+    }
+
+    #[test]
+    fn a_store_on_another_machine_needs_tls_and_a_password() {
+        for (url, is_allowed) in [
+            ("redis://127.0.0.1", true),
+            ("redis://localhost", true),
+            ("redis+cluster://[::1]:7000,127.0.0.2", true),
+            ("rediss://:secret@10.0.0.5", true),
+            ("rediss+sentinel://ramp:secret@a,b/main", true),
+            ("redis://10.0.0.5", false),
+            ("redis://:secret@redis", false),
+            ("rediss://redis", false),
+            ("rediss://ramp:@redis", false),
+            ("redis+sentinel://:secret@127.0.0.1,b/main", false),
+            ("redis+cluster://:secret@127.0.0.1,b", false),
+        ] {
+            let error = super::parse(url, &Settings::default()).err();
+            let error = error.map(|error| error.to_string());
+            assert_eq!(error.is_none(), is_allowed, "{url}");
+            assert!(error.is_none_or(|why| why.contains("--trust-store-network")));
+            assert!(parse(url).is_ok(), "{url}");
+        }
+    }
+
+    #[test]
+    fn a_local_sentinel_or_node_cannot_send_the_secrets_to_another_machine() {
+        let target = super::parse("redis+sentinel://127.0.0.1/main", &Settings::default()).unwrap();
+        let check = |host: &str| target.check_exposure(target.at(&(host.to_owned(), 1)).addr());
+        assert!(check("127.0.0.1").is_ok() && check("10.0.0.7").is_err());
+        let local = "a :7000@17000 myself,master\nb 127.0.0.1:7001@17001,name master\n";
+        assert!(target.check_nodes(local).is_ok());
+        assert!(
+            target
+                .check_nodes(&format!("{local}c 10.0.0.7:7000@17000 master"))
+                .is_err()
+        );
     }
 
     fn refusal(url: &str) -> String {

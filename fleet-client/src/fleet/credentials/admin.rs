@@ -1,8 +1,7 @@
-//! Decides who may read the pages of the agent's admin port.
+//! Verifies the tokens and certificates that clients present at the agent's admin port.
 
 use std::{
     collections::HashMap,
-    net::IpAddr,
     sync::{Arc, Weak},
     time::{Duration, SystemTime},
 };
@@ -28,17 +27,9 @@ const ASK_WITHIN: Duration = Duration::from_secs(1);
 /// fleet's CA are checked and cached.
 const MAX_CACHED_TOKENS: usize = 1000;
 
-/// The access rules of the admin port.
+/// Knows which access tokens have been revoked.
 #[derive(Default)]
-pub struct AdminGuard {
-    /// Whether clients on other machines need a token or a certificate to read the admin port's
-    /// pages.
-    requires_login: bool,
-    /// Whether all clients of the admin port, including those on this machine, must use TLS and
-    /// present a token or a certificate.
-    pub requires_tls: bool,
-    /// Whether anyone may read the metrics without authentication.
-    pub has_public_metrics: bool,
+pub(crate) struct AdminGuard {
     revocations: Mutex<Revocations>,
 }
 
@@ -50,13 +41,6 @@ struct Revocations {
 }
 
 impl AdminGuard {
-    pub(super) fn new(requires_login: bool) -> Self {
-        Self {
-            requires_login,
-            ..Self::default()
-        }
-    }
-
     /// Uses `channel` to ask the control plane whether access tokens have been revoked, for as long
     /// as the caller keeps the returned `Arc`.
     pub(super) fn ask_over(&self, channel: Channel) -> Arc<Channel> {
@@ -99,29 +83,16 @@ impl AdminGuard {
 }
 
 impl Credentials {
-    /// Checks whether a client may read a page of the admin port. `tls` holds the client's
+    /// Checks the token or certificate of a client of the admin port. `tls` holds the client's
     /// certificates, if any, and is `None` for a plaintext connection.
     ///
     /// # Errors
     /// Fails if access is denied, with a message that says how to get access.
-    pub async fn authorise_page(
+    pub async fn authenticate(
         &self,
-        path: &str,
         headers: &HeaderMap,
-        from: IpAddr,
         tls: Option<&[CertificateDer<'_>]>,
     ) -> Result<(), String> {
-        let guard = &self.admin;
-        let is_local =
-            tls.is_none() && network::is_this_machine(from) && !network::is_forwarded(headers);
-        let is_open = match path {
-            "/healthz" | "/readyz" => true,
-            "/metrics" | "/metrics/all" if guard.has_public_metrics => true,
-            _ => !guard.requires_tls && (is_local || !guard.requires_login),
-        };
-        if is_open {
-            return Ok(());
-        }
         let now = SystemTime::now();
         let token = headers
             .get(AUTHORIZATION)
@@ -129,7 +100,7 @@ impl Credentials {
         match (tls, token.map(|(_, token)| token.trim())) {
             (Some(_), Some(token)) => {
                 let checked = PersonToken::check(token, &self.files()?.roots, now);
-                guard
+                self.admin
                     .check_revoked(checked.map_err(|why| why.to_string())?.id, token)
                     .await
             }

@@ -44,6 +44,7 @@ const OF_CONTROL_PLANE: &[(&str, Since)] = &[
     ("backends.NAME.envoy_clusters", Level(4)),
     ("backends.NAME.envoy_weights", Level(6)),
     ("check_connections", Level(7)),
+    ("gateway_bypass", Level(9)),
     ("owner", Level(6)),
     ("owners", Level(6)),
     ("owners.NAME.envoy_clusters", During(6)),

@@ -10,6 +10,8 @@ use std::{
 use fleet_config::{HostConfig, HostOptions};
 use identity::expiry::{Expiry, check_replacement};
 
+use super::Host;
+
 /// The maximum size of the host file, and of each file that it refers to, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
@@ -27,12 +29,13 @@ impl fmt::Debug for Files {
 
 impl Files {
     /// Reads the host file and all files that either it or the `running` configuration refers to.
-    pub(super) fn read(path: &Path, running: &HostConfig) -> Self {
+    pub(super) fn read(path: &Path, running: &Host) -> Self {
         let mut files = Self::default();
         files.0.insert(path.to_owned(), read_host_file(path));
         // Parse errors are ignored here, and reported when the host file is loaded.
-        files.add_named_by(&files.config(path).unwrap_or_default());
-        files.add_named_by(running);
+        let (config, options) = files.parse(path).unwrap_or_default();
+        files.add_named_by(&config, &options);
+        files.add_named_by(&running.config, &running.options);
         files
     }
 
@@ -90,7 +93,10 @@ impl Files {
         refused
     }
 
-    fn add_named_by(&mut self, config: &HostConfig) {
+    fn add_named_by(&mut self, config: &HostConfig, options: &HostOptions) {
+        if let Some(path) = &options.gateway_secret_file {
+            self.add(path);
+        }
         for tls in config.listeners.iter().filter_map(|l| l.tls.as_ref()) {
             for pair in &tls.certificates {
                 self.add(&pair.cert_file);

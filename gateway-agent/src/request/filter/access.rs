@@ -7,6 +7,8 @@ mod seen;
 
 use std::{net::IpAddr, pin::pin, sync::Arc};
 
+use fleet_client::admit::ranking;
+use fleet_config::AddressRange;
 use http::HeaderMap;
 
 use self::{forward_auth::ForwardAuth, jwt::Jwt};
@@ -16,6 +18,7 @@ use crate::{
     config::external::External,
     request::{
         agent_error::AgentError,
+        client_address,
         client_request::{Client, ClientRequest},
         context::Context,
     },
@@ -48,10 +51,7 @@ impl Access {
         asked: &'a mut ClientRequest,
         notes: &'a mut Notes,
     ) -> Step<'a> {
-        if !self
-            .settings
-            .admits(address(&context.client, &asked.parts.headers))
-        {
+        if !admits(&self.settings, &context.client, &asked.parts.headers) {
             return Step::Done(Err(AgentError::Forbidden.into()));
         }
         let is_known = notes
@@ -99,11 +99,33 @@ pub(super) fn is_same_login(one: &fleet_config::Access, other: &fleet_config::Ac
     one.jwt == other.jwt && one.forward_auth == other.forward_auth
 }
 
-/// Returns the client's IP address, or `None` if a trusted proxy forwarded a value that is not an
-/// address.
-fn address(client: &Client, headers: &HeaderMap) -> Option<IpAddr> {
-    let text = client
+/// Checks the client's address. A load balancer that is not a trusted proxy must not lend its private
+/// address to its clients, so those that it names must pass too. A forged name can only lock out its
+/// sender. A balancer that `allow` names by its own address is meant to pass for all its clients.
+fn admits(access: &fleet_config::Access, client: &Client, headers: &HeaderMap) -> bool {
+    let address = client
         .forwards_for(headers)
         .unwrap_or(client.address.as_bytes());
-    str::from_utf8(text).ok()?.parse().ok()
+    let address = str::from_utf8(address)
+        .ok()
+        .and_then(|text| text.parse::<IpAddr>().ok());
+    let may_be_balancer = |address: IpAddr| {
+        let is_named = |range: &AddressRange| range.is_narrow() && range.contains(address);
+        ranking::is_internal(address) && !access.allow.iter().any(is_named)
+    };
+    if !access.admits(address) {
+        return false;
+    }
+    if client.trusted || !address.is_some_and(may_be_balancer) {
+        return true;
+    }
+    for hop in client_address::hops(headers) {
+        if !access.admits(hop) {
+            return false;
+        }
+        if !hop.is_some_and(may_be_balancer) {
+            break;
+        }
+    }
+    true
 }

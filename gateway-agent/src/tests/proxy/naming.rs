@@ -219,7 +219,8 @@ async fn a_trusted_proxys_path_is_rejected_if_it_could_reach_another_service_or_
     let paths = ["/x/../other", "/other/../x", "//other", "/%6fther"];
     check_paths(&rig, "path_prefix: /", "", &paths.map(|path| (path, None))).await;
 
-    let guarded = "path_prefix: /, access: {deny: [127.0.0.0/8]}}, {path_prefix: /open";
+    let guarded =
+        "path_prefix: /, access: {deny: [127.0.0.0/8]}}, {path_prefix: /open, access: none";
     let paths = [
         ("/open/%61", Some("/open/%61")),
         ("/%6fpen/a", None),

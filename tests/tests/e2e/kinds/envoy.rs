@@ -283,7 +283,12 @@ async fn envoys_that_cannot_obey_or_be_mapped_are_listed_with_the_reason_and_ref
 
 #[tokio::test(flavor = "multi_thread")]
 async fn over_tls_an_envoy_needs_a_join_token_and_its_revocation_ends_the_streams() {
-    let site = Site::start_with(&["east", "west"], |file| file, ["--pki", "PKI"]).await;
+    let site = Site::start_with(
+        &["east", "west"],
+        |file| file,
+        ["--pki", "PKI", "--insecure"],
+    )
+    .await;
     let invitation = site.rampctl(&[
         "join", "create", "--pop", "pop1", "--ttl", "365d", "-o", "json",
     ]);

@@ -83,6 +83,7 @@ async fn haproxy_with_timeout(
         .collect();
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let config = example
+        .replace("#server", "server")
         .replace(
             "agent-addr 10.0.9.1 agent-port 7702",
             &format!("agent-addr 127.0.0.1 agent-port {}", checks.port()),

@@ -89,7 +89,12 @@ async fn an_agent_an_envoy_and_a_service_have_one_breaker_and_one_history() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_joins_over_tls_and_starts_again_without_the_control_plane() {
-    let mut site = Site::start_with(&["east", "west"], |file| file, ["--pki", "PKI"]).await;
+    let mut site = Site::start_with(
+        &["east", "west"],
+        |file| file,
+        ["--pki", "PKI", "--insecure"],
+    )
+    .await;
     let invitation = site.rampctl(&["join", "create", "--pop", "pop0"]);
     let join = invitation.split(' ').nth(2).unwrap();
     let state = site.dir.path().join("service");

@@ -115,6 +115,7 @@ impl World {
             let flags = [
                 "--pki".as_ref(),
                 pki.as_os_str(),
+                "--insecure".as_ref(),
                 "--store-timeout=10s".as_ref(),
             ];
             let replica = ControlPlane::start_with(&file, &world.redis.url(), flags)

@@ -120,7 +120,7 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
 #[tokio::test]
 async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
     let site = Site::new();
-    let routed = FLEET.replace("prefix: /", "prefix: /, headers: {x-api-key: hunter0}");
+    let routed = FLEET.replace("prefix: /", "prefix: /hunter, headers: {x-origin: hunter0}");
     let with = |secret| format!("{routed}    health_check: {{headers: {{x-probe: {secret}}}}}");
     site.write("fleet.yaml", with("hunter1"));
     site.write("next.yaml", with("hunter2"));
@@ -141,6 +141,7 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
         "config --revision 1",
         "config --history",
         "config --defaults",
+        "routes",
     ] {
         for output in ["table", "json"] {
             seen += &call(&site, &plane, &viewer, &format!("-o {output} {command}")).unwrap();
@@ -148,7 +149,10 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
     }
     plane.process.line("was created for viewer").await.unwrap();
     seen += &plane.process.output();
-    let feed = format!("127.0.0.1:{}/dashboard/feed", plane.http);
+    let feed = format!(
+        "-k --oauth2-bearer {viewer} https://127.0.0.1:{}/dashboard/feed",
+        plane.http
+    );
     seen += &site
         .spawn(&format!("curl -N -H accept:text/event-stream {feed}"))
         .line("data: ")
@@ -158,6 +162,10 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
         assert!(!seen.contains(raw), "{raw:?} in {seen}");
     }
     assert!(seen.contains(r"a\nFAKE"));
+    refuses(
+        call(&site, &plane, &viewer, "route http://a.test/"),
+        "hidden from you",
+    );
     assert_eq!(site.admin(&plane, "config").find(&with("hunter2")), Some(0));
 }
 

@@ -214,8 +214,23 @@ impl Scene {
         self.until_all("/search", &through_agent(2)).await;
         self.agents.pop();
         self.until_all("/search", "service=search.").await;
+        assert_eq!(self.count("/payments", "at="), 0, "it has no bypass");
         self.start_agent("127.0.0.11").await;
         self.until_all("/payments", "HTTP/1.1 503").await;
+        self.check_unsafe_bypass().await;
+    }
+
+    /// Gives the service that the gateway bypasses an access rule.
+    async fn check_unsafe_bypass(&self) {
+        let apply = |fleet: String| {
+            self.site
+                .write("next.yaml", on_loopback(&(fleet + INTERNAL), self.ports));
+            self.rampctl("apply next.yaml --reason test")
+        };
+        let guarded = example("fleet.yaml") + "    access: {deny: [192.0.2.1]}\n";
+        refuses(apply(guarded.clone()), "bypass the agents would ignore");
+        apply(guarded.replace("gateway_bypass: true", "")).unwrap();
+        self.until_all("/search", "remove the bypass").await;
     }
 }
 
@@ -267,6 +282,69 @@ async fn agents_work_behind_haproxy() {
 #[ignore = ".ci/traefik installs Traefik and runs this test"]
 async fn agents_work_behind_traefik() {
     check_behind(TRAEFIK).await;
+}
+
+#[tokio::test]
+async fn in_a_wide_range_only_requests_with_the_secret_come_from_a_gateway() {
+    const SECRET: &str = "0123456789abcdef";
+    let site = Site::new();
+    let port = free_port();
+    let echo = "return 200 'for=$http_x_forwarded_for secret=$http_x_rampmeter_secret.';";
+    let _service = site
+        .nginx(
+            port,
+            &format!("server {{ listen 127.0.0.1:{port}; {echo} }}"),
+        )
+        .await;
+    let backends = format!("backends: {{r: {{endpoints: ['http://127.0.0.1:{port}']}}}}");
+    site.write("fleet.yaml", format!(
+        "pops: {{p: {{region_order: [r]}}}}
+services:
+  ledger: {{access: {{allow: [10.8.0.0/16]}}, host_header: ledger, {backends}}}
+  internal: {{routes: [{{path: /internal}}], access: {{allow: [127.0.0.0/16, 127.2.0.1]}}, host_header: internal, {backends}}}"
+    ));
+    site.write("secret", format!("{SECRET}\n"));
+    let file = site.path("secret");
+    site.write(
+        "host.yaml",
+        format!(
+            "behind_gateway: [127.0.0.0/16]\ngateway_secret_file: {}",
+            file.display()
+        ),
+    );
+    let agent = site
+        .agent("--config fleet.yaml --pop p --host-config host.yaml")
+        .await;
+    let ask = |from: &str, secret: &str, client: &str| {
+        site.curl(&format!(
+            "--interface {from} -H x-service:ledger -H x-rampmeter-secret:{secret} -H x-forwarded-for:{client} 127.0.0.1:{}",
+            agent.port
+        ))
+    };
+    says(
+        ask("127.0.0.5", SECRET, "10.8.0.5"),
+        "for=10.8.0.5 secret=.",
+    );
+    refuses(ask("127.0.7.7", "", "10.8.0.5"), "404");
+    refuses(
+        ask("127.0.7.7", "fedcba9876543210", "10.8.0.5"),
+        "Secret is wrong",
+    );
+    refuses(ask("127.1.0.1", SECRET, "10.8.0.5"), "not listed");
+    // A pod that calls through the gateway cannot pass for one either.
+    refuses(ask("127.0.0.5", SECRET, "10.8.0.5,127.0.7.7"), "403");
+
+    // An Ingress does not lend its private address to its clients.
+    let internal = |flags: &str| site.curl(&format!("{flags} 127.0.0.1:{}/internal", agent.port));
+    says(internal(""), "for=127.0.0.1");
+    says(internal("-H x-forwarded-for:127.0.7.7"), "for=127.0.0.1");
+    for hops in ["127.0.7.7,198.51.100.7", "198.51.100.7,127.0.7.7"] {
+        refuses(internal(&format!("-H x-forwarded-for:{hops}")), "403");
+    }
+    says(
+        internal("--interface 127.2.0.1 -H x-forwarded-for:198.51.100.7"),
+        "for=127.2.0.1",
+    );
 }
 
 #[tokio::test]

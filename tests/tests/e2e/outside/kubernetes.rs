@@ -115,7 +115,7 @@ impl Cluster {
             self.url
         );
         self.site.run(&format!(
-            "helm install {release} ./chart -n t -f values.json {login}"
+            "helm upgrade --install {release} ./chart -n t -f values.json {login}"
         ))
     }
 }
@@ -131,7 +131,7 @@ async fn the_chart_installs_its_pods_are_admitted_and_mistyped_values_are_refuse
         ("b", json!({"kind": "DaemonSet", "pkiVolume": csi})),
         (
             "c",
-            json!({"kind": "StatefulSet", "host": {"listeners": null}}),
+            json!({"kind": "Deployment", "host": {"listeners": null}}),
         ),
         (&"d".repeat(53), json!({"host": {"listeners": listeners}})),
     ] {
@@ -142,11 +142,16 @@ async fn the_chart_installs_its_pods_are_admitted_and_mistyped_values_are_refuse
     }
     for workload in [
         "deployments/a-control-plane",
-        "deployments/a-agent",
+        "statefulsets/a-agent",
+        "deployments/c-agent",
         "daemonsets/b-agent",
     ] {
         let found = cluster.get(&format!("apis/apps/v1/namespaces/t/{workload}"));
-        let pod = &found["spec"]["template"]["spec"];
+        let mut pod = found["spec"]["template"]["spec"].clone();
+        if found["kind"] == "StatefulSet" {
+            let claim = json!({"name": "state", "persistentVolumeClaim": {"claimName": "state"}});
+            pod["volumes"].as_array_mut().unwrap().push(claim);
+        }
         cluster.post(
             "api/v1/namespaces/t/pods",
             json!({"metadata": {"generateName": "p"}, "spec": pod}),
@@ -157,6 +162,16 @@ async fn the_chart_installs_its_pods_are_admitted_and_mistyped_values_are_refuse
         assert!(command.iter().any(|flag| flag.ends_with("-require-tls")));
         says(cluster.site.run(&(command.join(" ") + " --help")), "Usage");
     }
+    // A release that has a Deployment keeps it.
+    says(
+        cluster.install("c", &json!({"publicMetrics": true})),
+        "deployed",
+    );
+    cluster.get("apis/apps/v1/namespaces/t/deployments/c-agent");
+    says(
+        cluster.install("f", &example("httproute-values.yaml")),
+        "deployed",
+    );
     says(
         cluster.install("rampmeter", &example("helm-values.yaml")),
         "deployed",
@@ -180,25 +195,24 @@ async fn the_chart_installs_its_pods_are_admitted_and_mistyped_values_are_refuse
 
 #[test]
 #[ignore = ".ci/kubernetes installs what it needs, and runs it"]
-fn the_chart_checks_the_fleet_file_and_does_not_bootstrap_a_fleet_with_teams_by_default() {
+fn the_chart_checks_the_fleet_file_and_keeps_it_out_of_config_maps_and_exposed_stores() {
     let site = Site::new();
     let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/rampmeter");
     std::os::unix::fs::symlink(chart, site.path("chart")).unwrap();
-    let bootstraps = |more: &str, flags: &str| {
+    let render = |more: &str, flags: &str| {
         let fleet = format!("{FLEET}{more}").replace('\n', "\n  ");
         site.write("values.yaml", format!("fleet:\n  {fleet}"));
-        let manifests = site.run(&format!("helm template ./chart -f values.yaml {flags}"));
-        manifests.map(|text| text.contains("--bootstrap-config").to_string())
+        site.run(&format!("helm template ./chart -f values.yaml {flags}"))
     };
-    let teams = "owners: {team: {}}";
-    says(bootstraps("", ""), "true");
-    says(bootstraps("", "--set agent.bootstrap=false"), "false");
-    says(bootstraps(teams, ""), "false");
-    says(bootstraps(teams, "--set agent.bootstrap=true"), "true");
     let unusual = "    breaker: {mode: shadow, min_request_volume: '20', overload_throttle: 'no'}";
-    says(bootstraps(unusual, ""), "true");
-    refuses(bootstraps("    acess: {allow: [10.0.0.0/8]}", ""), "acess");
-    refuses(bootstraps("    breaker: {mode: shadw}", ""), "mode");
+    let manifests = render(unusual, "").unwrap();
+    assert!(!manifests.contains("bootstrap") && !manifests.contains("region_order"));
+    refuses(render("    acess: {allow: [10.0.0.0/8]}", ""), "acess");
+    refuses(render("    breaker: {mode: shadw}", ""), "mode");
+    let plain = "--set controlPlane.store=redis://redis";
+    refuses(render("", plain), "has no TLS");
+    let trusted = format!("{plain},controlPlane.trustStoreNetwork=true");
+    says(render("", &trusted), "--trust-store-network");
 }
 
 #[tokio::test]
@@ -238,7 +252,7 @@ async fn no_request_fails_while_pods_are_replaced_or_scaled_to_zero_or_the_api_s
     let values = json!({"agent": {"kubernetes": {"region": "east"}}});
     says(cluster.install("a", &values), "deployed");
     let pod =
-        &cluster.get("apis/apps/v1/namespaces/t/deployments/a-agent")["spec"]["template"]["spec"];
+        &cluster.get("apis/apps/v1/namespaces/t/statefulsets/a-agent")["spec"]["template"]["spec"];
     assert_eq!(pod["automountServiceAccountToken"], true);
     let account = pod["serviceAccountName"].as_str().unwrap();
     let token = cluster.post(

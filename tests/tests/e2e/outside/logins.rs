@@ -8,7 +8,7 @@ use test_support::{free_port, until};
 
 use super::{
     issuer::unix_time,
-    site::{Server, Site, refuses, says, token_in},
+    site::{FLEET, Server, Site, refuses, says, token_in},
 };
 
 /// Starts a web server for the identity providers' files. The server requires a User-Agent header,
@@ -79,7 +79,9 @@ async fn each_provider_has_its_own_rules_and_a_new_key_works_at_the_first_call()
     let issuers = format!("--oidc-issuer {} --oidc-issuer {}", people.url, ci.url);
     let rules = format!("groups=CN=sre,DC=com=admin,{}#sub=job=viewer", ci.url);
     let plane = site
-        .control_plane(&format!("--pki pki {issuers} --oidc-role {rules}"))
+        .control_plane(&format!(
+            "--pki pki --public-metrics {issuers} --oidc-role {rules}"
+        ))
         .await;
     let who =
         |of: &Provider, claims: &Value| call(&site, &plane, &of.token(claims.clone()), "whoami");
@@ -128,7 +130,9 @@ async fn a_provider_is_reached_through_the_proxy_of_the_environment() {
         format!("http://{}", proxy.local_addr().unwrap()),
     ));
     let plane = site
-        .control_plane("--pki pki --oidc-issuer https://idp.invalid --oidc-role a=b=admin")
+        .control_plane(
+            "--pki pki --public-metrics --oidc-issuer https://idp.invalid --oidc-role a=b=admin",
+        )
         .await;
     let (mut asked, _) = test_support::within("it connects", proxy.accept())
         .await
@@ -139,6 +143,44 @@ async fn a_provider_is_reached_through_the_proxy_of_the_environment() {
         .unwrap();
     assert_eq!(&start, b"CONNECT idp.invalid:443");
     assert_eq!(site.metric(&plane, "control_oidc_provider_up"), Some(0));
+}
+
+#[tokio::test]
+async fn a_name_with_accents_is_kept_or_rejected_but_never_changed() {
+    let site = Site::new();
+    let (_nginx, port) = web_server(&site).await;
+    let provider = Provider::publish(&site, port, "people");
+    let flags = format!(
+        "--pki pki --oidc-issuer {} --oidc-role équipe=sûreté=admin",
+        provider.url
+    );
+    let plane = site.control_plane(&flags).await;
+    let token = provider.token(json!({"sub": "josé", "équipe": "sûreté"}));
+    let as_jose = |command: &str| call(&site, &plane, &token, command);
+    as_jose("override s/r --mode SHADOW --for 1m --reason 東京").unwrap();
+    let events = as_jose("events").unwrap();
+    assert!(
+        events.contains("josé") && events.contains("東京"),
+        "{events}"
+    );
+    site.write(
+        "named.yaml",
+        FLEET.replace("prefix: /", "prefix: /, name: café"),
+    );
+    for command in [
+        "token create --role viewer --name josé",
+        "join create --pop münchen",
+        "apply named.yaml --reason test",
+    ] {
+        let why = if command.starts_with("apply") {
+            "a-z"
+        } else {
+            "letters"
+        };
+        refuses(as_jose(command), why);
+    }
+    site.admin(&plane, "revoke person josé --reason left");
+    refuses(as_jose("status"), "revoked");
 }
 
 #[tokio::test]
@@ -207,8 +249,12 @@ async fn a_token_that_is_made_while_the_store_is_away_goes_with_its_maker() {
     refuses(site.rampctl("https", port, &blind), "store");
     redis.restart();
     until("the store is back", || {
-        site.rampctl("http", other.port, "revoke person ana --reason left")
-            .is_ok()
+        site.rampctl(
+            "https",
+            other.port,
+            "--local-pki pki revoke person ana --reason left",
+        )
+        .is_ok()
     })
     .await;
     until("it is revoked", || {

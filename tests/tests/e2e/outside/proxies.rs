@@ -45,23 +45,77 @@ async fn envoy(site: &Site, to: u16, from: &str) -> (Process, u16) {
 #[tokio::test]
 async fn a_sidecars_callers_are_no_admins() {
     let site = Site::new();
-    let plane = site.control_plane("--pki pki").await;
+    let plane = site.control_plane("").await;
     let (_envoy, port) = envoy(&site, plane.port, "127.0.0.6").await;
-    refuses(site.rampctl("http", port, MAKE_ADMIN), "only on 127.0.0.1");
-    says(site.rampctl("http", plane.port, MAKE_ADMIN), "rmt1.");
+    refuses(site.rampctl("http", port, "config"), "only on 127.0.0.1");
+    says(site.rampctl("http", plane.port, "config"), "pops");
 }
 
 #[tokio::test]
-async fn with_require_tls_a_tcp_proxy_lends_its_callers_nothing() {
+async fn other_machines_get_only_health_checks_and_public_metrics() {
     let site = Site::new();
-    let plane = site.control_plane("--pki pki --require-tls").await;
+    for public in ["", "--public-metrics"] {
+        let plane = site.control_plane(&format!("--pki pki {public}")).await;
+        let join = token_in(&site.admin(&plane, "join create --pop p"));
+        let joined = format!(
+            "{public} --state-dir a --join {join}@127.0.0.1:{}",
+            plane.port
+        );
+        let servers = [
+            (site.control_plane(public).await, ""),
+            (site.agent(&joined).await, "state"),
+            (
+                site.agent(&format!("{public} --config fleet.yaml --pop p"))
+                    .await,
+                "state",
+            ),
+        ];
+        for (server, private) in servers {
+            let get = |flags: &str, page: &str| {
+                site.curl(&format!("{flags} 127.0.0.1:{}/{page}", server.http))
+            };
+            get("", private).unwrap();
+            for outsider in ["--interface 127.0.0.6", "-H x-forwarded-for:192.0.2.1"] {
+                get(outsider, "healthz")
+                    .and(get(outsider, "readyz"))
+                    .unwrap();
+                refuses(get(outsider, private), "401");
+                assert_eq!(get(outsider, "metrics").is_ok(), !public.is_empty());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_control_plane_does_not_start_with_an_exposed_store_or_without_required_tls() {
+    let site = Site::new();
+    for (flags, why) in [
+        (
+            "--store redis://:secret@redis.invalid",
+            "--trust-store-network",
+        ),
+        ("--require-tls", "--pki"),
+        (
+            "--require-tls --pki pki --insecure",
+            "cannot be used together",
+        ),
+    ] {
+        let ports = "--listen 127.0.0.1:0 --http 127.0.0.1:0";
+        refuses(site.run(&format!("control-plane {ports} {flags}")), why);
+    }
+}
+
+#[tokio::test]
+async fn with_pki_a_tcp_proxy_lends_its_callers_nothing() {
+    let site = Site::new();
+    let plane = site.control_plane("--pki pki").await;
     let viewer = token_in(&site.admin(&plane, "token create --name v --role viewer"));
     for (_proxy, port) in [
         haproxy(&site, plane.port).await,
         envoy(&site, plane.port, "127.0.0.1").await,
     ] {
         for command in [MAKE_ADMIN, "config"] {
-            refuses(site.rampctl("http", port, command), "--require-tls");
+            refuses(site.rampctl("http", port, command), "runs with --pki");
             refuses(
                 site.rampctl("https", port, &format!("--ca pki/ca.pem {command}")),
                 "this call needs a token",
@@ -75,13 +129,13 @@ async fn with_require_tls_a_tcp_proxy_lends_its_callers_nothing() {
         let mut agent = site.spawn(&format!(
             "gateway-agent {flags} --control-plane http://127.0.0.1:{port}"
         ));
-        agent.line("--require-tls").await.unwrap();
+        agent.line("runs with --pki").await.unwrap();
     }
     let (_proxy, port) = haproxy(&site, plane.http).await;
     for path in ["", "metrics", "dashboard/feed", "dashboard/main.js"] {
         refuses(
             site.curl(&format!("127.0.0.1:{port}/{path}")),
-            "--require-tls",
+            "runs with --pki",
         );
     }
     says(site.curl(&format!("127.0.0.1:{port}/healthz")), "ok");
@@ -90,7 +144,7 @@ async fn with_require_tls_a_tcp_proxy_lends_its_callers_nothing() {
 #[tokio::test]
 async fn an_agents_admin_port_wants_a_token_that_is_not_revoked() {
     let site = Site::new();
-    let plane = site.control_plane("--pki pki --require-tls").await;
+    let plane = site.control_plane("--pki pki").await;
     let join = token_in(&site.admin(&plane, "join create --pop p"));
     let flags = format!(
         "--admin-require-tls --state-dir a --join {join}@127.0.0.1:{}",
@@ -119,7 +173,7 @@ async fn an_agents_admin_port_wants_a_token_that_is_not_revoked() {
 async fn the_dashboard_works_behind_default_nginx_and_asks_for_a_token() {
     let site = Site::new();
     let port = free_port();
-    let plane = site.control_plane("--pki pki --require-tls").await;
+    let plane = site.control_plane("--pki pki").await;
     let location = format!(
         "location / {{ proxy_pass https://127.0.0.1:{}; }}",
         plane.http

@@ -2,6 +2,7 @@
 //! candidate is evaluated alongside the live configuration, but is not enforced.
 
 use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
+use fleet_config::secrets::Sight;
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
@@ -41,7 +42,7 @@ pub(super) fn render(
         .into_iter()
         .map(|name| backend(plane, fleet, candidate, name, now))
         .collect();
-    let changes = fleet.file.changes_to(&candidate.file);
+    let changes = fleet.file.changes_to(&candidate.file, &Sight::PUBLIC);
     let rest = config_changes::not_judged(&changes).map(|rest| format!("; but {rest}"));
     v1::GetCandidateResponse {
         source: candidate.source.clone(),

@@ -1,5 +1,6 @@
 //! Collects the state of the whole fleet in one pass, for the dashboard.
 
+use fleet_config::secrets::Sight;
 use rampmeter_api::v1;
 
 use super::{Reader, render, services};
@@ -21,7 +22,7 @@ impl Reader {
     pub(in crate::api) fn overview(&self) -> Overview {
         let agents = render::agents(&self.plane);
         let mut overview = Overview {
-            fleet: render::fleet_with(&self.plane, agents.clone()),
+            fleet: render::fleet_with(&self.plane, agents.clone(), &Sight::PUBLIC),
             refused: render::refused(&self.plane),
             agents,
             ..Overview::default()
@@ -30,7 +31,8 @@ impl Reader {
             return overview;
         };
         let names = fleet.file.services.keys();
-        let of = |name: &str| services::service(&self.plane, &fleet, name, Vec::new());
+        let of =
+            |name: &str| services::service(&self.plane, &fleet, name, Vec::new(), &Sight::PUBLIC);
         overview.services = names.map(|name| of(name.as_str())).collect();
         // Listing the backends fails only for an unknown service name, and the empty name used here
         // selects all services.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{explain, ids::ServiceName, incident::rejections_matter};
+use fleet_config::secrets::Sight;
 use rampmeter_api::v1::{self, WriteState};
 
 use super::render;
@@ -40,6 +41,7 @@ pub(super) fn all(
     plane: &Plane,
     fleet: Option<&ActiveConfig>,
     agents: &[v1::Agent],
+    sight: &Sight,
 ) -> Vec<String> {
     let mut all = notices::warnings(plane);
     let mut add = |found: Vec<String>, what: &str| {
@@ -72,7 +74,7 @@ pub(super) fn all(
         lost_decisions::sentences(plane.journal()),
         "decisions were lost: `rampctl events`",
     );
-    add(Vec::from_iter(unrouted::problem(plane)), "");
+    add(Vec::from_iter(unrouted::problem(plane, sight)), "");
     add(
         rollouts::problems(plane)
             .iter()

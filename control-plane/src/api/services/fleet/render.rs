@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::SystemTime};
 
 use breaker_core::{BackendName, Circuit, Steering, ids::ServiceName};
+use fleet_config::secrets::Sight;
 use prost::Message;
 use rampmeter_api::{
     convert::{self, duration, timestamp},
@@ -79,11 +80,9 @@ pub(super) fn service(
     name: &ServiceName,
     service: &fleet_config::model::Service,
     figures: &ServiceView,
+    sight: &Sight,
 ) -> v1::Service {
-    let routes = service
-        .routes
-        .iter()
-        .map(fleet_config::model::Route::conditions);
+    let routes = (0..service.routes.len()).map(|index| service.describe_route(index, sight));
     v1::Service {
         name: name.as_str().to_owned(),
         backends: service
@@ -136,15 +135,19 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
     rendered.collect()
 }
 
-pub(super) fn fleet(plane: &Plane) -> v1::GetFleetResponse {
-    fleet_with(plane, agents(plane))
+pub(super) fn fleet(plane: &Plane, sight: &Sight) -> v1::GetFleetResponse {
+    fleet_with(plane, agents(plane), sight)
 }
 
 /// Builds the fleet summary for `GetFleet`. `all` lists every known agent, including disconnected
 /// ones, as returned by [`agents`].
-pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResponse {
+pub(super) fn fleet_with(
+    plane: &Plane,
+    all: Vec<v1::Agent>,
+    sight: &Sight,
+) -> v1::GetFleetResponse {
     let fleet = plane.config();
-    let problems = problems::all(plane, fleet.as_deref(), &all);
+    let problems = problems::all(plane, fleet.as_deref(), &all, sight);
     let agents: Vec<_> = all.into_iter().filter(|agent| !agent.lost).collect();
     let board = plane.snapshots().all();
     let services = plane.snapshots().services.all();

@@ -7,6 +7,7 @@ use breaker_core::{
     steering::{Drain, Drill},
     text::whole,
 };
+use fleet_config::secrets::Sight;
 use rampmeter_api::{
     convert::steering::{drain, drill, plan},
     v1,
@@ -28,6 +29,7 @@ pub(super) fn service(
     fleet: &ActiveConfig,
     name: &str,
     backends: Vec<v1::Backend>,
+    sight: &Sight,
 ) -> v1::GetServiceResponse {
     let Some((name, configured)) = fleet.file.services.get_key_value(name) else {
         return v1::GetServiceResponse::default();
@@ -80,7 +82,7 @@ pub(super) fn service(
     let summary = rollbacks.fold(summary, |text, one| format!("{text} T{}.", &one[1..]));
     let drains = steering.drains.iter();
     v1::GetServiceResponse {
-        service: Some(render::service(name, configured, &seen.figures)),
+        service: Some(render::service(name, configured, &seen.figures, sight)),
         backends,
         plan: in_force,
         proposed_plan: proposed,

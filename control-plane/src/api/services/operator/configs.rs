@@ -96,7 +96,9 @@ pub(super) async fn get(
     let yaml = if is_admin(plane, &request) {
         found.yaml
     } else {
-        let hidden = tokio::task::spawn_blocking(move || secrets::hide_in_file(&found.yaml));
+        let sight = sight(plane, &request);
+        let hidden =
+            tokio::task::spawn_blocking(move || secrets::hide_in_file(&found.yaml, &sight));
         hidden
             .await
             .map_err(|error| Status::internal(error.to_string()))?
@@ -108,6 +110,15 @@ pub(super) async fn get(
         source: found.source,
         changes: found.changes.into_iter().map(change).collect(),
     })
+}
+
+/// Returns whose routes the client of `request` may see.
+pub(in crate::api) fn sight<T>(plane: &Plane, request: &Request<T>) -> secrets::Sight {
+    if is_admin(plane, request) {
+        return secrets::Sight::All;
+    }
+    let crate::auth::OwnerRoles(roles) = request.extensions().get().cloned().unwrap_or_default();
+    secrets::Sight::Owners(roles.into_keys().collect())
 }
 
 pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {

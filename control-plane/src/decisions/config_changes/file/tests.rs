@@ -223,10 +223,11 @@ async fn a_file_that_was_applied_by_hand_before_it_reached_the_disk_is_remembere
 async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_nothing() {
     let [old, stored, new] = [50, 60, 70].map(|capacity| platform(capacity, false));
     let misspelt = new.replace("routes", "rutes");
-    for (broken, repaired, expected) in [
-        (Some(&misspelt), &new, &new),
-        (Some(&misspelt), &old, &stored),
-        (None, &new, &new),
+    for (broken, repaired, would_undo) in [
+        (Some(&misspelt), &stored, false),
+        (Some(&misspelt), &old, false),
+        (None, &stored, false),
+        (None, &new, true),
     ] {
         let store = MemoryStore::new(ReplicaId::new("store"));
         let dir = tempfile::tempdir().expect("a directory");
@@ -246,7 +247,7 @@ async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_no
         for (text, active, is_rejected) in [
             (None, &stored, true),
             (Some("services: ["), &stored, true),
-            (Some(repaired.as_str()), expected, false),
+            (Some(repaired.as_str()), &stored, would_undo),
         ] {
             if let Some(text) = text {
                 std::fs::write(&path, text).expect("a file");
@@ -259,5 +260,114 @@ async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_no
             let problem = plane.config_file.borrow().problem.clone();
             assert_eq!(problem.contains("was rejected"), is_rejected, "{problem}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_new_file_at_the_start_keeps_teams_changes_but_does_not_undo_an_admins() {
+    let platform = |total: u8| {
+        format!(
+            "pops: {{p: {{region_order: [r]}}}}\nowners: {{pay: {{}}}}\nservices: {{s: {{routes: [{{path: /}}], timeouts: {{total: {total}s}}, backends: {{r: {{endpoints: ['http://a']}}}}}}}}"
+        )
+    };
+    let team = "owner: pay\nservices: {pay: {routes: [{path: /pay}], backends: {r: {endpoints: ['http://b']}}}}";
+    let name = ReplicaId::new("one");
+    let plane = Plane::new(
+        name.clone(),
+        Arc::new(MemoryStore::new(name)),
+        String::new(),
+    );
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("fleet.yaml");
+    let start_with = async |total| {
+        std::fs::write(&path, platform(total)).expect("a file");
+        let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
+        watched.look(&plane).await;
+        watched
+    };
+    let total = || {
+        plane
+            .config()
+            .expect("a configuration")
+            .file
+            .service("s")
+            .timeouts
+            .total
+            .as_secs()
+    };
+
+    let mut watched = start_with(21).await;
+    apply(&plane, team, "rampctl", ana(), 0, false)
+        .await
+        .expect("valid");
+    watched.look(&plane).await;
+    start_with(22).await;
+    assert_eq!(total(), 22);
+
+    // An admin goes back to settings that once agreed with the file.
+    apply(&plane, &platform(21), "rampctl", ana(), 0, false)
+        .await
+        .expect("valid");
+    let watched = start_with(23).await;
+    assert!(
+        watched.refused.contains("revision 4 by ana"),
+        "{}",
+        watched.refused
+    );
+    assert_eq!(total(), 21);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_file_stays_rejected_when_another_replica_gets_the_corrected_one() {
+    let file = |rule: &str, total: u8| {
+        format!(
+            "pops: {{p: {{region_order: [r]}}}}\nservices: {{s: {{routes: [{{path: /}}], {rule} timeouts: {{total: {total}s}}, backends: {{r: {{endpoints: ['http://a']}}}}}}}}"
+        )
+    };
+    let rule = "access: {allow: [10.0.0.0/8]},";
+    let store = MemoryStore::new(ReplicaId::new("store"));
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut replicas = ["a", "b"].map(|name| {
+        let path = dir.path().join(name);
+        let name = ReplicaId::new(name);
+        std::fs::write(&path, file("", 21)).expect("a file");
+        let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
+        plane.clock.set(Timestamp::default(), Duration::ZERO);
+        (
+            plane,
+            WatchedFile::new(ConfigFile::read(&path).expect("valid")),
+        )
+    });
+    for (plane, watched) in &mut replicas {
+        watched.look(plane).await;
+    }
+    tokio::time::advance(LOOK).await;
+    apply(&replicas[0].0, &file(rule, 21), "rampctl", ana(), 0, false)
+        .await
+        .expect("valid");
+    for (at, saved, total) in [
+        (0, "", 21),
+        (1, "", 21),
+        (0, rule, 22),
+        (1, "", 22),
+        (1, rule, 22),
+    ] {
+        let (plane, watched) = &mut replicas[at];
+        std::fs::write(&watched.file.path, file(saved, 22)).expect("a file");
+        for _ in 0..2 {
+            tokio::time::advance(LOOK).await;
+            refresh(plane).await.expect("the store is up");
+            watched.look(plane).await;
+        }
+        assert_eq!(
+            plane.config().expect("a configuration").yaml,
+            file(rule, total)
+        );
+        assert_eq!(
+            watched.refused.is_empty(),
+            saved == rule,
+            "{}",
+            watched.refused
+        );
     }
 }

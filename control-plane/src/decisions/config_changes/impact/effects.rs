@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use breaker_core::rollout::{Effect, bucket_start, quantile};
+use fleet_config::secrets::Sight;
 use fleet_config::{
     Access, AddressRange, Jwt, Location, PathMatcher, Scheme, Timeouts,
     model::{Route, RouteEntry},
@@ -46,6 +47,7 @@ pub(super) fn between(
     new: Option<RouteEntry<'_>>,
     request: &RequestSample,
     latencies: &[f32],
+    sight: &Sight,
 ) -> Vec<Outcome> {
     let mut found = Vec::new();
     let mut add = |effect, extent, what: String| {
@@ -61,7 +63,7 @@ pub(super) fn between(
         return found;
     };
     let (before, after) = (old.route, new.route);
-    let route = || format!("{} ({})", new.name, after.conditions());
+    let route = || format!("{} ({})", new.name, new.describe(sight));
     let from = || {
         if old.name == new.name && before.key() == after.key() {
             "from the agents".to_owned()

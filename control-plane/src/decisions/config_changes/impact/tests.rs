@@ -25,7 +25,7 @@ fn impact(old: &str, new: &str) -> Impact {
         used.samples.push(sample);
     }
     let key = old.service("shop").routes[0].key();
-    predict(&old, &new, &[(key, used)].into())
+    predict(&old, &new, &[(key, used)].into(), &Sight::All)
 }
 
 fn confirming(names: &[&str]) -> Confirmations {

@@ -65,7 +65,10 @@ async fn sides() -> [Plane; 2] {
 #[track_caller]
 fn assert_runs(plane: &Plane, maps: u16, pay: u16) {
     let expected = fleet_config::model::Fleet::parse_lenient(&file(maps, pay), "").unwrap();
-    let differences = expected.changes_to(&plane.config().unwrap().file);
+    let differences = expected.changes_to(
+        &plane.config().unwrap().file,
+        &fleet_config::secrets::Sight::All,
+    );
     assert!(differences.is_empty(), "{differences:?}");
 }
 

@@ -90,7 +90,9 @@ async fn serve(listener: TcpListener) {
 fn without_agents(example: &str) -> String {
     let own = example.lines().filter(|line| !line.ends_with("  # +"));
     let own = String::from_iter(own.map(|line| format!("{line}\n")));
-    own.replace(" backup", "").replace("-via-agents", "")
+    let own = own.replace(" backup", "").replace("-via-agents", "");
+    own.replace(":9000 down", ":9000")
+        .replace(":9000 disabled", ":9000")
 }
 
 impl Scene {

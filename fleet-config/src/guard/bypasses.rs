@@ -1,5 +1,5 @@
-//! Warns about routes that reach paths protected by an access rule without passing its checks. Each
-//! warning includes an example request.
+//! Finds the routes that reach paths protected by an access rule without passing its checks, by trying
+//! example requests. The messages omit those requests, because a route's path may be a secret.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,7 +14,7 @@ use crate::{
     naming::HostHeader,
     paths,
     read::At,
-    router::Router,
+    router::{Router, meets_conditions},
 };
 
 /// The maximum number of (route, access rule) pairs that are checked for a bypass. Only pairs in
@@ -42,7 +42,7 @@ impl Placed<'_> {
 /// the route can reach on one server.
 type Side<'p> = (&'p Placed<'p>, Area<'p>);
 
-/// Warns about routes that bypass another route's access rule. `places` has the file location of
+/// Reports the routes that bypass another route's access rule. `places` has the file location of
 /// each service's routes.
 pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let entries = || fleet.routes();
@@ -68,11 +68,18 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
                 sides.iter().map(move |guarded| ((open, area), *guarded))
             })
         });
-        let mut pairs = pairs
+        let pairs = pairs
             .take(MAX_COMPARED - compared)
             .inspect(|_| compared += 1);
-        if let Some(warning) = pairs.find_map(|(open, guarded)| warning(&router, open, guarded)) {
-            open.at.warn(warning);
+        let found = pairs.filter_map(|(open, guarded)| {
+            Some((bypass(&router, open, guarded)?, guarded.0.entry.route))
+        });
+        match found.min_by_key(|((kind, _), _)| *kind) {
+            Some(((Bypass::Rejected, message), _)) => open.at.warn(message),
+            Some(((kind, message), rule)) => open
+                .at
+                .hazard((open.entry.route.key(), kind, rule.key()), message),
+            None => {}
         }
         if compared == MAX_COMPARED {
             return open.at.warn(format_args!(
@@ -130,67 +137,73 @@ fn by_server<'p>(routes: &'p [Placed<'p>]) -> HashMap<usize, Vec<(&'p Guard, Vec
     guards
 }
 
-fn warning(
+/// How a route gets around an access rule, from the most to the least serious.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Bypass {
+    /// The route is more specific than the rule, and both match a request.
+    Outranks,
+    /// The rule does not match the request, but protects the path that the backend gets.
+    Reaches,
+    /// The route would rewrite a request to a protected path, so agents reject that request.
+    Rejected,
+}
+
+/// Returns how the route `open` gets around the access rule `guarded`, and a message that says so.
+fn bypass(
     router: &Router<RouteEntry<'_>>,
     (open, area): Side<'_>,
     (guarded, behind): Side<'_>,
-) -> Option<String> {
-    let route = open.entry.route;
-    let host = host(open, guarded)?;
-    let method = method(route, guarded.entry.route)?;
-    let redirects_to = open
-        .entry
-        .route
-        .redirect
-        .as_ref()
-        .and_then(|to| to.host.as_ref());
-    if redirects_to.is_some_and(|other| *other != host) {
-        return None;
-    }
+) -> Option<(Bypass, String)> {
+    let (route, rule) = (open.entry.route, guarded.entry.route);
+    let guard = guarded.guard.as_ref()?;
+    let host = host(open, guarded).filter(|host| open.reach.forwards_for(host))?;
+    let method = method(route, rule)?;
     let is_inside = area.is_inside(behind);
-    let has_own_access = open.at.value.get("access").is_some()
-        || (open.guard.is_some() && open.entry.name != guarded.entry.name);
-    if is_inside && has_own_access {
+    let has_own_access =
+        route.has_own_access || (open.guard.is_some() && open.entry.name != guarded.entry.name);
+    if is_inside && guard.excepts(has_own_access) {
         return None;
     }
-    let path = candidates(area, behind).into_iter().find(|path| {
-        let wins = |winner: &RouteEntry<'_>| std::ptr::eq(winner.route, route);
-        open.reach.matcher.matches(path)
-            && behind.has(&area.path_for(path))
-            && route.with_request(&host, method, |request| {
-                router.route(request, path).is_some_and(wins)
-            })
+    let is_open =
+        |found: Option<&RouteEntry<'_>>| found.is_some_and(|to| std::ptr::eq(to.route, route));
+    let has_host = rule.hosts.is_empty() || rule.hosts.iter().any(|own| own.matches(&host));
+    let kind = route.with_request(&host, method, |request| {
+        let paths = candidates(area, behind).into_iter();
+        let paths = paths.filter(|path| {
+            behind.has(&area.path_for(path)) && is_open(router.most_specific(request, path))
+        });
+        let kinds = paths.filter_map(|path| {
+            let matches_rule =
+                has_host && guarded.reach.matcher.matches(&path) && meets_conditions(request, rule);
+            match (matches_rule, is_open(router.route(request, &path))) {
+                (true, false) => Some(Bypass::Outranks),
+                // Either a route in between has opened the path, or another rule keeps the request.
+                (true, true) | (false, false) => None,
+                (false, true) if router.evades_guard(request, &path, &path) => {
+                    Some(Bypass::Rejected)
+                }
+                (false, true) => Some(Bypass::Reaches),
+            }
+        });
+        kinds.min()
     })?;
-    let guard = format!(
-        "the {} of {}",
-        guarded.guard.as_ref()?.key(),
-        guarded.at.place()
-    );
+    let guard = format!("the {} of {}", guard.key(), guarded.at.place());
     let advice = if is_inside {
         "give this route its own access, or access: none if this is intended"
     } else {
         "narrow this route, or add one for such requests with their own access"
     };
-    let sent = area.root.join(&open.reach.rewritten(&path)).into_owned();
-    let shown = match (&route.hosts[..], &guarded.entry.route.hosts[..]) {
-        ([], []) => "",
-        ([], _) => "ANOTHER-HOST",
-        _ => &host,
+    let problem = match kind {
+        Bypass::Outranks => format!("outranks {guard}, and lacks its checks"),
+        Bypass::Reaches if !has_host => {
+            format!("lets requests for other hosts reach paths that {guard} protects")
+        }
+        Bypass::Reaches => format!("lets requests reach paths that {guard} protects"),
+        Bypass::Rejected => format!(
+            "rewrites some requests to paths that {guard} protects, so agents respond to those with 400"
+        ),
     };
-    Some(
-        if route.with_request(&host, method, |request| {
-            router.evades_guard(request, &path, &path)
-        }) {
-            format!(
-                "{method} {shown}{path} would reach the backend as {sent} without {guard}, so \
-                 agents respond with 400: {advice}"
-            )
-        } else {
-            format!(
-                "{method} {shown}{path} reaches the backend as {sent} without {guard}: {advice}"
-            )
-        },
-    )
+    Some((kind, format!("{problem}: {advice}")))
 }
 
 /// Returns request paths to try when looking for an access bypass, in which a request through the
