@@ -32,6 +32,8 @@ x-control-plane: &control-plane
     - control-plane
     - --config=/etc/rampmeter/fleet.yaml
     - --store=redis+sentinel://sentinel-1:26379,sentinel-2:26379,sentinel-3:26379/rampmeter
+    # Redis publishes no port, so only this file's containers use it.
+    - --trust-store-network
     - --listen=0.0.0.0:7700
     - --http=0.0.0.0:7780
     - --pki=/var/lib/rampmeter/pki
@@ -52,7 +54,6 @@ x-agent: &agent
     RAMPMETER_ADMIN: 0.0.0.0:9901
     RAMPMETER_ADMIN_REQUIRE_TLS: "true"
     RAMPMETER_STATE_DIR: /var/lib/rampmeter
-    RAMPMETER_BOOTSTRAP_CONFIG: /etc/rampmeter/fleet.yaml
   command: [gateway-agent]
   depends_on:
     join: {condition: service_completed_successfully}
@@ -135,17 +136,17 @@ services:
     <<: *agent
     environment: {<<: *agent-environment, RAMPMETER_JOIN: /join/fra1, RAMPMETER_ID: agent-fra1}
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:9901:9901"]
-    volumes: [state-fra1:/var/lib/rampmeter, join:/join:ro, "./deploy:/etc/rampmeter:ro"]
+    volumes: [state-fra1:/var/lib/rampmeter, join:/join:ro]
   agent-iad1:
     <<: *agent
     environment: {<<: *agent-environment, RAMPMETER_JOIN: /join/iad1, RAMPMETER_ID: agent-iad1}
     ports: ["127.0.0.1:8082:8080", "127.0.0.1:9902:9901"]
-    volumes: [state-iad1:/var/lib/rampmeter, join:/join:ro, "./deploy:/etc/rampmeter:ro"]
+    volumes: [state-iad1:/var/lib/rampmeter, join:/join:ro]
   agent-sin1:
     <<: *agent
     environment: {<<: *agent-environment, RAMPMETER_JOIN: /join/sin1, RAMPMETER_ID: agent-sin1}
     ports: ["127.0.0.1:8083:8080", "127.0.0.1:9903:9901"]
-    volumes: [state-sin1:/var/lib/rampmeter, join:/join:ro, "./deploy:/etc/rampmeter:ro"]
+    volumes: [state-sin1:/var/lib/rampmeter, join:/join:ro]
 
   pay-us-east: *backend
   pay-us-west: *backend

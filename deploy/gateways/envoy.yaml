@@ -13,7 +13,7 @@ static_resources:
                 normalize_path: true
                 upgrade_configs: [{upgrade_type: websocket}]
                 http_filters:
-                  # Replace the agents' own errors with a 503 from Envoy, to which `local_reply_config` applies.
+                  # Replace the agents' own 502 and 503 with a 503 from Envoy, to which `local_reply_config` applies.
                   - name: agent_errors  # +
                     typed_config:  # +
                       "@type": type.googleapis.com/envoy.extensions.filters.http.custom_response.v3.CustomResponse  # +
@@ -28,7 +28,7 @@ static_resources:
                                         value_match: {prefix: reason=}  # +
                                     - single_predicate:  # +
                                         input: {name: status, typed_config: {"@type": type.googleapis.com/envoy.type.matcher.v3.HttpResponseStatusCodeMatchInput}}  # +
-                                        value_match: {prefix: "5"}  # +
+                                        value_match: {safe_regex: {google_re2: {}, regex: "50[23]"}}  # +
                               on_match:  # +
                                 action:  # +
                                   name: unavailable  # +
@@ -56,7 +56,9 @@ static_resources:
                           request_headers_to_add: [{header: {key: x-service, value: payments}, append_action: OVERWRITE_IF_EXISTS_OR_ADD}]  # +
                         - match: {prefix: /search}
                           route: {cluster: search-via-agents}
-                          request_headers_to_add: [{header: {key: x-service, value: search}, append_action: OVERWRITE_IF_EXISTS_OR_ADD}]  # +
+                          request_headers_to_add:  # +
+                            - {header: {key: x-service, value: search}, append_action: OVERWRITE_IF_EXISTS_OR_ADD}  # +
+                            - {header: {key: x-rampmeter-bypass, value: "on"}}  # +
                         # This service does not use Rampmeter.
                         - match: {prefix: /}
                           route: {cluster: website}
@@ -81,12 +83,12 @@ static_resources:
           - lb_endpoints:
               - endpoint: {address: {socket_address: {address: 10.0.3.10, port_value: 9000}}}
 
-    # These clusters use the service's own cluster only if all agents are down.
     - name: payments-via-agents  # +
       lb_policy: CLUSTER_PROVIDED  # +
       cluster_type:  # +
         name: envoy.clusters.aggregate  # +
-        typed_config: {"@type": type.googleapis.com/envoy.extensions.clusters.aggregate.v3.ClusterConfig, clusters: [agents, payments]}  # +
+        typed_config: {"@type": type.googleapis.com/envoy.extensions.clusters.aggregate.v3.ClusterConfig, clusters: [agents]}  # +
+    # This service is safe without the agents, so Envoy bypasses them while they are down. Its route tells them so.
     - name: search-via-agents  # +
       lb_policy: CLUSTER_PROVIDED  # +
       cluster_type:  # +

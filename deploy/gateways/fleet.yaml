@@ -9,4 +9,5 @@ services:
     backends: {us-east: {endpoints: ["http://10.0.1.10:9000"]}}
   search:
     breaker: {mode: SHADOW}
+    gateway_bypass: true
     backends: {us-east: {endpoints: ["http://10.0.2.10:9000"]}}

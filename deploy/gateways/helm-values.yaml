@@ -1,5 +1,6 @@
-# Values for the Helm chart, for agents behind a Gateway or an Ingress controller.
+# Values for the Helm chart, for agents behind an Ingress. An Ingress cannot replace a client's headers, so the agents
+# trust no address, and route by host.
 agent:
   service: {type: ClusterIP}
   host:
-    behind_gateway: [10.244.0.0/16]   # The addresses of the gateway's pods.
+    limits: {drain_delay: 5s}

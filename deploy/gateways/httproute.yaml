@@ -7,7 +7,13 @@ spec:
   hostnames: [www.example.com]
   rules:
     - matches: [{path: {type: PathPrefix, value: /payments}}]
-      filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: X-Service, value: payments}]}}]  # +
       backendRefs:
-        - {name: rampmeter-agent, port: 80, weight: 100}  # +
+        - name: rampmeter-agent  # +
+          port: 80  # +
+          weight: 100  # +
+          # Only the agents may get the secret. Replace SECRET with the content of their gateway_secret_file.
+          filters:  # +
+            - type: RequestHeaderModifier  # +
+              requestHeaderModifier:  # +
+                set: [{name: X-Service, value: payments}, {name: X-Rampmeter-Secret, value: SECRET}]  # +
         - {name: payments, port: 9000, weight: 0}

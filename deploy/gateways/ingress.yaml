@@ -1,4 +1,4 @@
-# Sends one service through the agents of the Helm release `rampmeter`.
+# Sends one service through the agents of the Helm release `rampmeter`, which has the values in helm-values.yaml.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {name: payments}

@@ -16,7 +16,7 @@ http:
 
   middlewares:  # +
     payments: {headers: {customRequestHeaders: {X-Service: payments}}}  # +
-    search: {headers: {customRequestHeaders: {X-Service: search}}}  # +
+    search: {headers: {customRequestHeaders: {X-Service: search, X-Rampmeter-Bypass: "on"}}}  # +
     # This middleware retries failed connections, but not responses.
     retry: {retry: {attempts: 3}}  # +
 
@@ -24,7 +24,8 @@ http:
     payments: {loadBalancer: {servers: [{url: "http://10.0.1.10:9000"}]}}
     search: {loadBalancer: {servers: [{url: "http://10.0.2.10:9000"}]}}
     website: {loadBalancer: {servers: [{url: "http://10.0.3.10:9000"}]}}
-    payments-via-agents: {failover: {service: agents, fallback: payments}}  # +
+    payments-via-agents: {weighted: {services: [{name: agents}]}}  # +
+    # This service is safe without the agents, so Traefik bypasses them while they are down. Its middleware tells them so.
     search-via-agents: {failover: {service: agents, fallback: search}}  # +
     agents:  # +
       loadBalancer:  # +

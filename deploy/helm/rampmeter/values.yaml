@@ -1,4 +1,4 @@
-# See docs/guides/install.md for the three commands that you need to run alongside this chart.
+# See docs/guides/install.md for the commands that you need to run alongside this chart.
 
 # The image is built from this repository's Dockerfile.
 image:
@@ -23,13 +23,15 @@ controlPlane:
   # This cluster's region, as the fleet file names it. To survive the loss of a region, install the chart in three regions
   # with the same `store`, CA and `advertise`. See "Several regions" in docs/guides/install.md.
   region: ""
-  # The URL of the Redis that the replicas share. See docs/guides/redis.md for Sentinel and Redis Cluster URLs.
+  # The Secret with the URL of the Redis that the replicas share, such as rediss://:PASSWORD@redis:6379, under the key
+  # `store`. It may also have the key `sentinel-password`. If this and `store` are empty, rampmeter-store is used.
   # Redis needs `appendonly yes` and a persistent volume, because the pods have no disk on which to keep revocations.
-  # For a managed Redis without that setting, see "Managed Redis" in docs/guides/redis.md.
-  store: redis://redis:6379
-  # If Redis needs a password, do not put it in `store` above. Instead, name a Secret here that has the full URL under the
-  # key `store`, and also the key `sentinel-password` if the sentinels have their own password.
+  # docs/guides/redis.md covers Sentinel, Redis Cluster and managed Redis.
   storeSecret: ""
+  # The URL itself, if it has no password.
+  store: ""
+  # Set to true to allow a Redis without TLS or a password. Every pod that can reach it can then read the fleet's secrets.
+  trustStoreNetwork: false
   # The Secret with the fleet's CA: either ca.pem and ca.key, or cert-manager's ca.crt, tls.crt and tls.key.
   authoritySecret: rampmeter-authority
   # Set to true to allow logins with Kubernetes service account tokens. See docs/guides/identity.md.
@@ -55,14 +57,10 @@ controlPlane:
 
 agent:
   enabled: true
-  # DaemonSet runs one agent on each node. Deployment runs `replicas` agents; set `replicas` to null to let a
-  # HorizontalPodAutoscaler choose the number. StatefulSet is like Deployment, but gives each agent a volume, so that a
-  # replaced pod keeps the latest configuration, drains and addresses while the control plane is unreachable.
-  kind: Deployment
-  # If true, a new pod that cannot reach a control plane serves with `fleet` below. Set this to false if you change access
-  # rules with `rampctl apply`, because `fleet` then lacks those changes. If null, this is true unless `fleet` has
-  # `owners`: such a pod would be ready, and respond to the teams' requests with 503 while older pods could serve them.
-  bootstrap: null
+  # StatefulSet runs `replicas` agents, each with a volume, so that a replaced pod serves with the latest configuration
+  # while the control plane is unreachable. With Deployment or DaemonSet, such a pod stays unready. Set `replicas` to null
+  # for a HorizontalPodAutoscaler. If empty, this is StatefulSet, unless the release already has a Deployment.
+  kind: ""
   # The storage class of the StatefulSet's volumes. If empty, the cluster's default is used.
   storageClassName: ""
   replicas: 2

@@ -1,8 +1,8 @@
 {{- if .Values.agent.enabled }}
 {{- $name := printf "%s-agent" .Release.Name }}
 {{- $values := .Values.agent }}
-{{- $bootstraps := kindIs "bool" $values.bootstrap | ternary $values.bootstrap (empty (.Values.fleet).owners) }}
-{{- $bootstrap := and $bootstraps .Values.fleet }}
+{{- /* Helm would delete a running Deployment before the StatefulSet's pods are ready, so a release keeps one. */}}
+{{- $kind := $values.kind | default (empty (lookup "apps/v1" "Deployment" .Release.Namespace $name) | ternary "StatefulSet" "Deployment") }}
 {{- $region := ($values.kubernetes).region }}
 {{- $host := deepCopy $values.host }}
 {{- with $region }}
@@ -23,10 +23,6 @@ metadata:
 data:
   host.yaml: |
     {{- toYaml $host | nindent 4 }}
-  {{- with $bootstrap }}
-  bootstrap.yaml: |
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -49,7 +45,7 @@ spec:
     {{- range $at, $port := $ports }}
     - {name: clients-{{ $at }}, port: {{ if $at }}{{ $port }}{{ else }}{{ $first }}{{ end }}, targetPort: clients-{{ $at }}}
     {{- end }}
-{{- if ne $values.kind "DaemonSet" }}
+{{- if ne $kind "DaemonSet" }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -65,17 +61,19 @@ spec:
 {{- end }}
 ---
 apiVersion: apps/v1
-kind: {{ $values.kind }}
+kind: {{ $kind }}
 metadata:
   name: {{ $name }}
   labels: {{- include "rampmeter.labels" . | nindent 4 }}
 spec:
-  {{- if and (ne $values.kind "DaemonSet") (not (kindIs "invalid" $values.replicas)) }}
+  {{- if and (ne $kind "DaemonSet") (not (kindIs "invalid" $values.replicas)) }}
   replicas: {{ $values.replicas }}
   {{- end }}
-  {{- if eq $values.kind "StatefulSet" }}
+  {{- if eq $kind "StatefulSet" }}
   serviceName: {{ $name }}
   podManagementPolicy: Parallel
+  # A pod that is added later must not start with the old configuration on a removed pod's volume.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Delete}
   volumeClaimTemplates:
     - metadata: {name: state}
       spec:
@@ -114,9 +112,6 @@ spec:
             {{- end }}
             - --state-dir=/var/lib/rampmeter
             - --host-config=/etc/rampmeter/host.yaml
-            {{- if $bootstrap }}
-            - --bootstrap-config=/etc/rampmeter/bootstrap.yaml
-            {{- end }}
             - --admin=0.0.0.0:9901
             - --admin-require-tls
             {{- if .Values.publicMetrics }}
@@ -162,7 +157,7 @@ spec:
           {{- else }}
           secret: {secretName: {{ $values.joinSecret }}, defaultMode: 0440}
           {{- end }}
-        {{- if ne $values.kind "StatefulSet" }}
+        {{- if ne $kind "StatefulSet" }}
         - name: state
           emptyDir: {}
         {{- end }}

@@ -1,15 +1,19 @@
 {{- if .Values.controlPlane.enabled }}
 {{- $name := include "rampmeter.controlPlane" . }}
 {{- $values := .Values.controlPlane }}
+{{- $storeSecret := $values.storeSecret | default (empty $values.store | ternary "rampmeter-store" "") }}
+{{- if not (or $storeSecret $values.trustStoreNetwork (hasPrefix "rediss" $values.store) (eq $values.store "memory")) }}
+{{- fail "controlPlane.store has no TLS: put a rediss:// URL with a password into controlPlane.storeSecret, or set controlPlane.trustStoreNetwork" }}
+{{- end }}
+# The fleet file can contain secrets.
 apiVersion: v1
-kind: ConfigMap
+kind: Secret
 metadata:
   name: {{ $name }}
   labels: {{- include "rampmeter.labels" . | nindent 4 }}
 data:
   {{- with .Values.fleet }}
-  fleet.yaml: |
-    {{- toYaml . | nindent 4 }}
+  fleet.yaml: {{ printf "%s\n" (toYaml .) | b64enc }}
   {{- end }}
 ---
 apiVersion: v1
@@ -77,6 +81,9 @@ spec:
             - --wait-for-pki
             - --advertise={{ $values.advertise | default (printf "%s.%s.svc:7700" $name .Release.Namespace) }}
             - --require-tls
+            {{- if $values.trustStoreNetwork }}
+            - --trust-store-network
+            {{- end }}
             {{- with $values.region }}
             - --region={{ . }}
             {{- end }}
@@ -90,10 +97,10 @@ spec:
             # This lets `kubectl exec … -- rampctl` work without a login.
             - {name: RAMPMETER_LOCAL_PKI, value: /var/run/rampmeter/authority}
             - name: RAMPMETER_STORE
-              {{- if $values.storeSecret }}
-              valueFrom: {secretKeyRef: {name: {{ $values.storeSecret }}, key: store}}
+              {{- if $storeSecret }}
+              valueFrom: {secretKeyRef: {name: {{ $storeSecret }}, key: store}}
             - name: RAMPMETER_STORE_SENTINEL_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ $values.storeSecret }}, key: sentinel-password, optional: true}}
+              valueFrom: {secretKeyRef: {name: {{ $storeSecret }}, key: sentinel-password, optional: true}}
               {{- else }}
               value: {{ $values.store | quote }}
               {{- end }}
@@ -114,7 +121,7 @@ spec:
             {{- end }}
       volumes:
         - name: fleet
-          configMap: {name: {{ $name }}}
+          secret: {secretName: {{ $name }}, defaultMode: 0440}
         - name: authority
           secret: {secretName: {{ $values.authoritySecret }}, defaultMode: 0440}
         {{- range $at, $secret := $values.secrets }}
