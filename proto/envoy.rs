@@ -26,7 +26,6 @@ pub const RUNTIME_TYPE: &str = "type.googleapis.com/envoy.service.runtime.v3.Run
 pub const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.service.discovery.v3.Resource";
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct LoadStatsRequest {
     /// An encoded [`Node`]. It is left undecoded to save time, because it is about 61 KB and Envoy
     /// repeats it in every report.
@@ -37,7 +36,6 @@ pub struct LoadStatsRequest {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct LoadStatsResponse {
     #[prost(message, optional, tag = "2")]
     pub load_reporting_interval: Option<Duration>,
@@ -48,7 +46,6 @@ pub struct LoadStatsResponse {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct Node {
     #[prost(string, tag = "1")]
     pub id: String,
@@ -61,7 +58,6 @@ pub struct Node {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct Locality {
     #[prost(string, tag = "1")]
     pub region: String,
@@ -70,14 +66,12 @@ pub struct Locality {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct BuildVersion {
     #[prost(message, optional, tag = "1")]
     pub version: Option<SemanticVersion>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct SemanticVersion {
     #[prost(uint32, tag = "1")]
     pub major_number: u32,
@@ -88,7 +82,6 @@ pub struct SemanticVersion {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct ClusterStats {
     #[prost(string, tag = "1")]
     pub cluster_name: String,
@@ -101,7 +94,6 @@ pub struct ClusterStats {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct UpstreamLocalityStats {
     #[prost(message, optional, tag = "1")]
     pub locality: Option<Locality>,
@@ -120,7 +112,6 @@ pub struct UpstreamLocalityStats {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct UpstreamEndpointStats {
     #[prost(message, optional, tag = "1")]
     pub address: Option<Address>,
@@ -135,14 +126,12 @@ pub struct UpstreamEndpointStats {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct Address {
     #[prost(message, optional, tag = "1")]
     pub socket_address: Option<SocketAddress>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct SocketAddress {
     #[prost(string, tag = "2")]
     pub address: String,
@@ -151,7 +140,6 @@ pub struct SocketAddress {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct DiscoveryRequest {
     /// The Envoy's identity, as an encoded [`Node`]. It is kept as bytes because it is large, and
     /// is decoded only when needed.
@@ -169,14 +157,12 @@ pub struct DiscoveryRequest {
 /// The error with which Envoy rejects an update. This is a `google.rpc.Status`, reduced to its
 /// `message` field.
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct ErrorDetail {
     #[prost(string, tag = "2")]
     pub message: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct DiscoveryResponse {
     #[prost(string, tag = "1")]
     pub version_info: String,
@@ -189,7 +175,6 @@ pub struct DiscoveryResponse {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct Resource {
     #[prost(string, tag = "1")]
     pub version: String,
@@ -202,7 +187,6 @@ pub struct Resource {
 }
 
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct Runtime {
     #[prost(string, tag = "1")]
     pub name: String,

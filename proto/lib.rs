@@ -14,16 +14,13 @@ pub mod store {
     tonic::include_proto!("rampmeter.store.v1");
 }
 
-mod agent_message;
 pub mod convert;
 pub mod envoy;
 mod fold;
 #[cfg(feature = "json")]
 pub mod json;
-mod released;
 mod write_region;
 
-pub use agent_message::{AgentMessage, PlaneMessage};
 pub use fold::fold;
 
 /// The encoded `FileDescriptorSet` of all of Rampmeter's `.proto` files.
@@ -41,3 +38,21 @@ pub const REPLICA_HEADER: &str = "rampmeter-replica";
 /// The gRPC response header that names a replica which may lack a revocation, once for each such
 /// replica. If the request has this header too, the response's warning omits those replicas.
 pub const LACKING_HEADER: &str = "rampmeter-lacking";
+
+impl From<v1::connect_request::Message> for v1::ConnectRequest {
+    fn from(message: v1::connect_request::Message) -> Self {
+        Self {
+            message: Some(message),
+            ..Self::default()
+        }
+    }
+}
+
+impl From<v1::connect_response::Message> for v1::ConnectResponse {
+    fn from(message: v1::connect_response::Message) -> Self {
+        Self {
+            message: Some(message),
+            ..Self::default()
+        }
+    }
+}

@@ -5,8 +5,7 @@ use std::{hint::black_box, sync::Arc, time::Duration};
 
 use breaker_core::{AgentId, OutcomeClass, PopId, Timestamp, shed::ShedKey};
 use criterion::{Criterion, criterion_group, criterion_main};
-use fleet_config::FleetConfig;
-use gateway_agent::{
+use fleet_client::{
     admit::{
         gate::CoreGate,
         service::{RequestInfo, Service},
@@ -14,6 +13,7 @@ use gateway_agent::{
     config::configuration::ConfigSource,
     fleet::{control::Control, local::Identity},
 };
+use fleet_config::model::Fleet;
 use rampmeter_api::v1;
 
 const FLEET: &str = r#"
@@ -30,7 +30,7 @@ fn agent() -> (Control, CoreGate, Arc<Service>) {
         pop: PopId::new("fra1").expect("a name"),
     };
     let mut control = Control::new(identity, 1);
-    let config = FleetConfig::parse(FLEET, "bench").expect("a fleet");
+    let config = Fleet::parse(FLEET, "bench").expect("a fleet");
     control
         .install(ConfigSource::File, 1, config, Timestamp::default())
         .expect("its POP is there");

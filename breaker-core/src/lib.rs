@@ -4,8 +4,8 @@
 //! randomness are arguments, and the next deadline is a return value. Every rule can therefore be
 //! tested in virtual time, and replicas that see the same statistics make the same decision.
 //!
-//! This crate is internal to Rampmeter and is not an API. Paths that have been released keep
-//! working, but applications should depend on `rampmeter-tower`.
+//! This crate is internal to Rampmeter and is not an API. Applications should depend
+//! on `rampmeter-tower`.
 
 #![warn(missing_docs)]
 
@@ -15,7 +15,6 @@ pub mod evidence;
 pub mod explain;
 pub mod ids;
 pub mod policy;
-mod released;
 pub mod rules;
 pub mod session;
 pub mod text;
@@ -39,13 +38,10 @@ pub use ids::{AgentId, BackendName, PopId};
 pub use outcome::{FailureCounts, FailureKind, OutcomeClass};
 pub use outliers::{OutlierCandidate, OutlierKind};
 pub use plan::Plan;
-pub use policy::{BreakerPolicy, Mode, Tuning};
+pub use policy::{BreakerPolicy, Mode};
 pub use shed::{ByPriority, Mix, Priority};
 pub use steering::Steering;
 pub use throttle::{Load, Throttle};
 pub use time::Timestamp;
 pub use verdict::{AgentView, FleetView, PopView, Verdict};
 pub use window::{Counts, Seen, Window};
-
-#[doc(hidden)]
-pub use crate::released::root::*;

@@ -88,30 +88,26 @@ pub struct BreakerPolicy {
     /// Whether another region could take over if an operator or a role check agreed. The breaker's
     /// opening is what asks for that.
     pub has_waiting_standby: bool,
-}
-
-/// Additional breaker settings beyond the [`BreakerPolicy`]. The flags record which values the
-/// fleet file sets explicitly. Explicit values apply as written, while defaults may be adapted to
-/// the situation.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Tuning {
     /// The latency that the backend should not exceed, from 1 ms to 1 h. Excess requests are
     /// rejected to meet this target. If `None`, the target is learned from how long clients wait
     /// before giving up.
     pub latency_target: Option<Duration>,
-    /// Whether the fleet file sets `open_duration` or `max_open_duration` explicitly. Explicit
-    /// values are never adjusted automatically.
-    pub fixed_open_duration: bool,
-    /// Whether the fleet file sets `half_open_max_trials` explicitly. An explicit value is never
-    /// adjusted automatically.
-    pub fixed_trials: bool,
-    /// Whether the fleet file sets `half_open_successes` explicitly. An explicit value is never
-    /// adjusted automatically.
-    pub fixed_successes: bool,
-    /// Whether the fleet file sets `min_request_volume` explicitly. An explicit value is never
-    /// adjusted automatically.
-    pub fixed_volume: bool,
+    /// The settings that the fleet file sets explicitly.
+    pub explicit: Explicit,
+}
+
+/// Records which settings the fleet file sets explicitly. Those apply as written, while defaults may
+/// be adapted to the situation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Explicit {
+    /// Whether it sets `open_duration` or `max_open_duration`.
+    pub open_duration: bool,
+    /// Whether it sets `half_open_max_trials`.
+    pub trials: bool,
+    /// Whether it sets `half_open_successes`.
+    pub successes: bool,
+    /// Whether it sets `min_request_volume`.
+    pub volume: bool,
 }
 
 /// The breaker settings that apply while no other region can serve. They are more lenient, because
@@ -222,6 +218,8 @@ impl Default for BreakerPolicy {
             when_alone: Alone::default(),
             is_alone: false,
             has_waiting_standby: false,
+            latency_target: None,
+            explicit: Explicit::default(),
         }
     }
 }

@@ -22,7 +22,6 @@ macro_rules! rules {
     ) => {
         $(#[$attribute])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        #[non_exhaustive]
         pub enum $kind {
             $(#[doc = concat!($lead, $description, ".")] $variant,)*
         }
@@ -76,7 +75,6 @@ macro_rules! rules {
 
 mod exceptions;
 mod mechanisms;
-#[doc(hidden)]
 pub mod simulation;
 
 pub use self::{exceptions::Exception, mechanisms::Mechanism};

@@ -26,7 +26,6 @@ const OURS: [HeaderName; 6] = [
 
 /// A service's cache settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Purpose {
     /// Whether fresh responses are served from the cache without forwarding the request.
     pub serve_fresh: bool,

@@ -22,7 +22,6 @@ mod harmless;
 pub mod keeping;
 pub mod kept;
 pub mod key;
-mod released;
 pub mod sharing;
 pub mod store;
 pub mod stored;

@@ -21,7 +21,6 @@ use crate::{
 /// The kind of credentials that a request carries. It determines whether the cache may share
 /// responses between this client and other clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Credentials {
     /// The request is anonymous.
     None,

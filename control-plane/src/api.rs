@@ -12,7 +12,3 @@ pub(crate) mod listener;
 pub(crate) mod lookup;
 mod notices;
 pub mod services;
-
-// Re-exports that keep the paths of the last release working.
-#[doc(hidden)]
-pub use crate::released::{board, metrics};

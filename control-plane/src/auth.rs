@@ -38,11 +38,11 @@ pub(crate) use self::revocations::run;
 
 pub(crate) use self::revocations::change;
 
-pub use self::{
+pub(crate) use self::{
     oidc::{Oidc, roles::RoleRule},
     peer::{Peer, Proof},
     pki::Pki,
-    rejections::{RejectedClient, Rejections},
+    rejections::Rejections,
     revocations::Subject,
 };
 pub(crate) use self::{
@@ -106,8 +106,6 @@ pub struct AccessOptions<'a> {
     pub listen: IpAddr,
     /// Whether the network is trusted, so that every client may use plain text without a credential.
     pub is_insecure: bool,
-    /// The external OpenID Connect provider whose tokens are accepted, if any.
-    pub oidc: Option<Oidc>,
 }
 
 /// The access control state of a control plane replica: its certificates, the list of revoked
@@ -173,7 +171,6 @@ impl Access {
             addresses: options.addresses,
             record: watch::Sender::new(Arc::new(kept)),
             is_insecure: options.is_insecure,
-            providers: options.oidc.into_iter().collect(),
             ..Self::default()
         })
     }

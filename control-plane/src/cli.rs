@@ -1,22 +1,22 @@
-//! Defines and validates the control plane's command-line flags. Flags added after the first
-//! releases are in `cli/flags.rs`.
+//! Defines and validates the control plane's command-line flags.
 
 mod adapters;
-mod flags;
+mod open;
 mod providers;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use breaker_core::ids::RegionName;
 use clap::Parser;
 use program::collector::Collector;
 
+use self::{adapters::AdapterFlags, providers::Providers};
 use crate::{
-    auth::{Access, AccessOptions, Oidc, RoleRule},
     reporting::links::Link,
-    store::{EVENTS_KEPT, EventsKept, StoreFiles, StoreTls},
+    store::{EVENTS_KEPT, EventsKept, StoreFiles},
 };
 
-pub use self::flags::{Flags, StartError};
+pub use self::open::StartError;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -36,7 +36,7 @@ Exit codes:
 
 /// Collects backend statistics from all gateways, makes circuit breaking and failover decisions for
 /// the whole fleet, and sends them to every gateway.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(
     name = "control-plane",
     version,
@@ -159,37 +159,6 @@ pub struct Args {
     )]
     pub advertise: Vec<String>,
 
-    /// OpenID Connect provider whose tokens are accepted in addition to those from `rampctl token`.
-    /// May be repeated
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "RAMPMETER_OIDC_ISSUER",
-        requires_all = ["pki", "oidc_role"]
-    )]
-    pub oidc_issuer: Option<String>,
-
-    /// Audience that OpenID Connect tokens must have. ISSUER#NAME sets it for one provider
-    #[arg(
-        long,
-        value_name = "NAME",
-        env = "RAMPMETER_OIDC_AUDIENCE",
-        default_value = "rampmeter"
-    )]
-    pub oidc_audience: String,
-
-    /// Grant a role (viewer, operator or admin) to tokens with a claim, for example
-    /// groups=sre=operator, or groups=pay=admin:payments for one owner's services. Rules apply to
-    /// the first provider unless they begin with ISSUER#
-    #[arg(
-        long,
-        value_name = "CLAIM=VALUE=ROLE",
-        env = "RAMPMETER_OIDC_ROLE",
-        value_delimiter = ',',
-        requires = "oidc_issuer"
-    )]
-    pub oidc_role: Vec<RoleRule>,
-
     /// Trust the whole network: accept plain text without a credential, even with --pki, and imply
     /// --trust-store-network. Anyone who can reach the port can then read and change the fleet
     #[arg(long, env = "RAMPMETER_INSECURE")]
@@ -204,6 +173,63 @@ pub struct Args {
         default_value = "info"
     )]
     pub log: String,
+
+    #[command(flatten)]
+    pub log_format: program::log::LogFormat,
+
+    /// Refuse to start unless every client needs TLS, which means with --pki and without --insecure
+    #[arg(long, env = "RAMPMETER_REQUIRE_TLS", requires = "pki")]
+    require_tls: bool,
+
+    /// Allow anyone to read /metrics, without TLS or a token
+    #[arg(long, env = "RAMPMETER_PUBLIC_METRICS")]
+    public_metrics: bool,
+
+    /// Do not create a CA in --pki. Instead, wait until another program has put valid files there
+    #[arg(long, env = "RAMPMETER_WAIT_FOR_PKI", requires = "pki")]
+    wait_for_pki: bool,
+
+    /// Region that this replica runs in, as named in the fleet file. `rampctl survive` warns if one
+    /// region holds every replica
+    #[arg(long, value_name = "NAME", env = "RAMPMETER_REGION", value_parser = RegionName::new)]
+    pub region: Option<RegionName>,
+
+    /// Allow a store on another machine without TLS or a password. Anyone who can reach that store,
+    /// or watch its network, can then read the fleet file's secrets
+    #[arg(long, env = "RAMPMETER_TRUST_STORE_NETWORK")]
+    trust_store_network: bool,
+
+    /// Timeout for each call to the store. Defaults to four round trips, within 300ms to 2s
+    #[arg(long, value_name = "DURATION", env = "RAMPMETER_STORE_TIMEOUT", value_parser = timeout)]
+    store_timeout: Option<Duration>,
+
+    /// Timeout for connecting to the store. Defaults to 500ms, doubled after each timeout up to 4s
+    #[arg(long, value_name = "DURATION", env = "RAMPMETER_STORE_CONNECT_TIMEOUT", value_parser = timeout)]
+    store_connect_timeout: Option<Duration>,
+
+    /// User name for the Redis sentinels
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "RAMPMETER_STORE_SENTINEL_USER",
+        requires = "store_sentinel_password"
+    )]
+    store_sentinel_user: Option<String>,
+
+    /// Password for the Redis sentinels, if it differs from the one in --store
+    #[arg(
+        long,
+        value_name = "PASSWORD",
+        env = "RAMPMETER_STORE_SENTINEL_PASSWORD",
+        hide_env_values = true
+    )]
+    store_sentinel_password: Option<String>,
+
+    #[command(flatten)]
+    providers: Providers,
+
+    #[command(flatten)]
+    adapters: AdapterFlags,
 }
 
 impl Args {
@@ -229,39 +255,12 @@ impl Args {
         Ok(())
     }
 
-    /// Sets up access control, using the CA in the `--pki` directory.
-    ///
-    /// # Errors
-    /// Fails if a file in that directory is missing or invalid.
-    pub fn access(&self, name: &str) -> Result<Access, String> {
-        let oidc = self
-            .oidc_issuer
-            .as_ref()
-            .map(|issuer| Oidc::new(issuer, &self.oidc_audience, self.oidc_role.clone()));
-        Access::open(AccessOptions {
-            oidc: oidc.transpose()?,
-            pki: self.pki.as_deref(),
-            name,
-            addresses: self.advertise.clone(),
-            listen: self.listen.ip(),
-            is_insecure: self.insecure,
-        })
-    }
-
     /// Returns the event retention limits for the store.
     pub fn events_kept(&self) -> EventsKept {
         EventsKept {
             each: self.events_kept as usize,
             span: self.events_for,
         }
-    }
-
-    /// Reads the TLS certificates for the store connection.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be read. The message names the flag and the file.
-    pub fn store_tls(&self) -> Result<StoreTls, String> {
-        Ok(self.store_files()?.in_use().clone())
     }
 
     fn store_files(&self) -> Result<StoreFiles, String> {
@@ -298,6 +297,12 @@ fn days(text: &str) -> Result<Duration, String> {
     };
     span.filter(|span| *span >= Duration::from_secs(60))
         .ok_or_else(|| "use a number followed by d, h or m; the minimum is 1m".to_owned())
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let allowed = Duration::from_millis(10)..=Duration::from_secs(60);
+    let parsed = fleet_config::parse_duration(text).filter(|limit| allowed.contains(limit));
+    parsed.ok_or_else(|| "use a duration from 10ms to 60s".to_owned())
 }
 
 fn advertised(text: &str) -> Result<String, String> {

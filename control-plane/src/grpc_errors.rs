@@ -20,7 +20,7 @@ const NAMED: usize = 20;
 
 /// Builds a status with details, truncating `text` if necessary so that the status fits into the
 /// response headers.
-pub fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) -> Status {
+pub(crate) fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) -> Status {
     let text = text.into();
     // Estimate how many header bytes each character of the error text takes. The text is sent
     // twice: percent-encoded in the status message, and in base64 with the details.
@@ -45,7 +45,7 @@ pub fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) 
 }
 
 /// Truncates `text` to at most `limit` bytes and appends an ellipsis if anything was removed.
-pub fn shorten(text: &str, limit: usize) -> String {
+pub(crate) fn shorten(text: &str, limit: usize) -> String {
     match text
         .char_indices()
         .find(|(at, c)| at + c.len_utf8() > limit)
@@ -56,7 +56,7 @@ pub fn shorten(text: &str, limit: usize) -> String {
 }
 
 /// Returns an `INVALID_ARGUMENT` error for one field of the request.
-pub fn invalid(field: &str, message: impl Into<String>) -> Status {
+pub(crate) fn invalid(field: &str, message: impl Into<String>) -> Status {
     let message = message.into();
     let details = ErrorDetails::with_bad_request_violation(field, shorten(&message, 1000));
     with_details(
@@ -67,27 +67,27 @@ pub fn invalid(field: &str, message: impl Into<String>) -> Status {
 }
 
 /// Returns a `RESOURCE_EXHAUSTED` error that tells the client to retry after `wait`.
-pub fn try_later(message: impl Into<String>, wait: Duration) -> Status {
+pub(crate) fn try_later(message: impl Into<String>, wait: Duration) -> Status {
     let details = ErrorDetails::with_retry_info(Some(wait));
     with_details(Code::ResourceExhausted, message, details)
 }
 
 /// Returns an `ALREADY_EXISTS` error for a name that is in use, telling the client to retry after
 /// `wait`.
-pub fn already_exists(message: impl Into<String>, wait: Duration) -> Status {
+pub(crate) fn already_exists(message: impl Into<String>, wait: Duration) -> Status {
     let details = ErrorDetails::with_retry_info(Some(wait));
     with_details(Code::AlreadyExists, message, details)
 }
 
 /// Returns a `FAILED_PRECONDITION` error for a call that the fleet's current state does not allow.
-pub fn precondition(reason: &str, message: impl Into<String>) -> Status {
+pub(crate) fn precondition(reason: &str, message: impl Into<String>) -> Status {
     let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
     with_details(Code::FailedPrecondition, message, details)
 }
 
 /// Returns a `NOT_FOUND` error for `name`. The message suggests the most similar of the `known`
 /// names, and mentions `list`, the command that lists all of them.
-pub fn not_found<'a>(
+pub(crate) fn not_found<'a>(
     what: &str,
     name: &str,
     known: impl Iterator<Item = &'a str>,
@@ -99,7 +99,7 @@ pub fn not_found<'a>(
 
 /// Returns a `NOT_FOUND` error for `name` whose message lists the `known` names. Use this when
 /// there are only a few known names.
-pub fn not_among<'a>(
+pub(crate) fn not_among<'a>(
     what: &str,
     name: &str,
     known: impl Iterator<Item = &'a str> + Clone,
@@ -108,7 +108,7 @@ pub fn not_among<'a>(
 }
 
 /// Lists the first few `known` names, followed by a suggestion if one of them resembles `name`.
-pub fn few<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> String {
+pub(crate) fn few<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> String {
     let all: Vec<_> = known.clone().take(NAMED).collect();
     let more = if known.clone().count() > NAMED {
         ", …"
@@ -140,14 +140,14 @@ fn shown(name: &str) -> String {
 
 /// Returns an `ABORTED` error for a change that repeatedly lost the race against other writers of
 /// the same record.
-pub fn too_fast(name: &str) -> Status {
+pub(crate) fn too_fast(name: &str) -> Status {
     Status::aborted(format!(
         "{name} is being changed concurrently by other writers: try again"
     ))
 }
 
 /// Logs a store error and returns the `UNAVAILABLE` error that the client sees.
-pub fn of_store(error: &StoreError) -> Status {
+pub(crate) fn of_store(error: &StoreError) -> Status {
     tracing::warn!(%error, "an API call failed because of a store error");
     let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
     details.set_error_info("STORE_UNAVAILABLE", DOMAIN, HashMap::new());
@@ -158,7 +158,7 @@ pub fn of_store(error: &StoreError) -> Status {
 }
 
 /// Returns the error for a call made before the fleet has a configuration.
-pub fn no_config() -> Status {
+pub(crate) fn no_config() -> Status {
     precondition(
         "NO_CONFIG",
         "the fleet has no configuration yet: start a control plane with --config FILE, or run \

@@ -1,8 +1,7 @@
 //! The Rampmeter control plane. Agents stream samples in, the control plane aggregates them through
 //! the store, makes decisions, and streams the decisions back.
 //!
-//! This crate is internal to Rampmeter and is not an API. Paths that were released keep working, but
-//! items that are added later can change in any version.
+//! This crate is internal to Rampmeter and is not an API.
 //!
 //! The crate has the following parts. A part never imports a part that is listed after it, which
 //! `.ci/layers` checks.
@@ -40,12 +39,14 @@ pub mod store;
 pub mod cli;
 mod housekeeping;
 pub mod plane;
-pub mod serve;
+mod serve;
 pub mod simulation;
 
 mod grpc_errors;
-mod released;
 
-#[doc(hidden)]
-pub use released::*;
-pub use serve::{Beside, Listeners, Options, serve, serve_adapters, serve_beside, serve_with};
+pub use self::{
+    agent_streams::adapters::{AdapterOptions, Sender},
+    auth::{Access, AccessOptions},
+    decisions::config_changes::ConfigFile,
+    serve::{Listeners, Options, serve},
+};

@@ -3,11 +3,11 @@
 
 use std::{io::Write, net::SocketAddr, process::ExitCode};
 
+use clap::{CommandFactory, FromArgMatches};
 use control_plane::{
-    Beside, Listeners, Options,
-    cli::{Flags, StartError},
-    config::ConfigFile,
-    serve::serve_in_region,
+    ConfigFile, Listeners, Options,
+    cli::{Args, StartError},
+    serve,
     store::{ReplicaId, Store},
 };
 use fleet_config::log_filter;
@@ -28,9 +28,9 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let matches = program::arguments(Flags::command());
-    let flags = Flags::read(&matches).unwrap_or_else(|error| error.exit());
-    match run(flags).await {
+    let matches = program::arguments(Args::command());
+    let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match run(args).await {
         Ok(()) => ExitCode::SUCCESS,
         Err((code, message)) => {
             eprintln!("control-plane: {message}");
@@ -43,7 +43,6 @@ fn start_log(filter: &str, as_json: bool) -> Result<(), String> {
     let invalid =
         |why| format!("--log {filter:?}: {why}; for example: info, or warn,control_plane=debug");
     let filter = log_filter(filter).map_err(invalid)?;
-    let filter = control_plane::with_moved_log_targets(&filter);
     let filter = EnvFilter::try_new(&filter).map_err(|error| invalid(error.to_string()))?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -58,10 +57,9 @@ fn start_log(filter: &str, as_json: bool) -> Result<(), String> {
     Ok(())
 }
 
-async fn run(flags: Flags) -> Result<(), (u8, String)> {
-    let args = &flags.args;
+async fn run(args: Args) -> Result<(), (u8, String)> {
     args.check().map_err(|message| (USAGE, message))?;
-    start_log(&args.log, flags.logs_json()).map_err(|message| (USAGE, message))?;
+    start_log(&args.log, args.log_format.is_json()).map_err(|message| (USAGE, message))?;
     let hang_ups = signal(SignalKind::hangup()).map_err(|e| (1, format!("SIGHUP: {e}")))?;
     tokio::spawn(log_hang_ups(hang_ups, args.config.is_some()));
     let config = args.config.as_deref().map(ConfigFile::open);
@@ -71,17 +69,14 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         return Err((USAGE, error.to_owned()));
     }
     let replica = args.replica();
-    let access = flags.access(&replica).await.map_err(with_code)?;
+    let access = args.access(&replica).await.map_err(with_code)?;
     let listeners = Listeners {
         grpc: bind("--listen", args.listen).await?,
         http: bind("--http", args.http).await?,
     };
-    let adapters = flags.adapters().await.map_err(with_code)?;
+    let adapters = args.adapters().await.map_err(with_code)?;
     let name = ReplicaId::new(&replica);
-    let store = flags
-        .store(&access, name.clone())
-        .await
-        .map_err(with_code)?;
+    let store = args.store(&access, name.clone()).await.map_err(with_code)?;
     if let Some(error) = config_error {
         start_without_file(store.as_ref(), error).await?;
     }
@@ -105,21 +100,15 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         config,
         store,
         store_name: args.store_name(),
+        access,
+        region: args.region,
+        links: args.dashboard_link,
+        collector: args.otlp_metrics,
+        adapters,
     };
-    let region = flags.region();
-    let beside = Beside {
-        links: flags.args.dashboard_link,
-        collector: flags.args.otlp_metrics,
-    };
-    serve_in_region(
-        region,
-        options,
-        (access, beside, adapters),
-        listeners,
-        ended(),
-    )
-    .await
-    .map_err(|e| (1, format!("{e:#}")))
+    serve(options, listeners, ended())
+        .await
+        .map_err(|e| (1, format!("{e:#}")))
 }
 
 /// Fails if the store is known to have no configuration that could stand in for an unusable fleet

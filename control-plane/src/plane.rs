@@ -1,18 +1,14 @@
 //! Defines `Plane`, which owns the data of every part of one replica. Only start-up code and the
 //! API use this type. The parts receive their handles through the traits that `contexts`
 //! implements.
-//!
-//! The public fields are released, so they keep their names and stay directly in this struct.
 
 mod contexts;
-pub(crate) mod released;
 
 use std::sync::Arc;
 
 use rampmeter_api::v1;
 use tokio::sync::watch;
 
-use self::released::Fleet;
 use crate::{
     agent_streams::{adapters::Adapters, handshake::rate_limit::HelloLimit},
     aggregation::{
@@ -47,27 +43,25 @@ use crate::{
 /// One replica of the control plane.
 pub struct Plane {
     /// The name of this replica.
-    pub name: ReplicaId,
+    pub(crate) name: ReplicaId,
     /// The store that replicas share.
-    pub store: Arc<dyn Store>,
+    pub(crate) store: Arc<dyn Store>,
     /// The store's address, without credentials.
-    pub store_name: String,
+    pub(crate) store_name: String,
     /// The authentication and authorisation rules for API calls.
-    pub access: Access,
+    pub(crate) access: Access,
     /// This replica's estimate of the store's clock, which all replicas use as their common time.
-    pub clock: Clock,
-    /// The released view of the active configuration, or `None` until one has been loaded.
-    pub fleet: watch::Sender<Option<Arc<Fleet>>>,
+    pub(crate) clock: Clock,
     /// The active decisions, such as breaker states, as published to agents.
-    pub table: PublishedDecisions,
+    pub(crate) table: PublishedDecisions,
     /// The agents connected to this replica.
-    pub agents: Sessions,
+    pub(crate) agents: Sessions,
     /// The state of the adapters for Envoy and HAProxy agents.
     pub(crate) adapters: Adapters,
     /// The traffic statistics, aggregated from the reports of the agents connected to this replica.
-    pub figures: Statistics,
+    pub(crate) figures: Statistics,
     /// The demand on each quota, at this replica and at the others.
-    pub quotas: Quotas,
+    pub(crate) quotas: Quotas,
     /// Agents' usage of resources that the whole fleet shares, such as concurrency limits.
     pub(crate) shared_resources: SharedResources,
     /// The records that replicas share and merge, such as outages, hosts, endpoint drains and
@@ -82,44 +76,44 @@ pub struct Plane {
     pub(crate) incidents: Incidents,
     pub(crate) what_if: what_if::WhatIf,
     /// The backends whose statistics the agents have been asked to report immediately.
-    pub asked: ReportRequester,
+    pub(crate) asked: ReportRequester,
     /// The most recently evaluated state of each backend and service, for the read APIs.
-    pub board: Snapshots,
+    pub(crate) board: Snapshots,
     /// The decisions that the candidate configuration would have led to. A candidate is evaluated
     /// alongside the active configuration without affecting traffic.
-    pub candidates: Candidates,
+    pub(crate) candidates: Candidates,
     /// The rate limit on new agent connections.
-    pub hellos: HelloLimit,
+    pub(crate) hellos: HelloLimit,
     /// Other replicas and their agents.
-    pub peers: Peers,
+    pub(crate) peers: Peers,
     /// The decisions that agents already held when they connected. They wait here for the next
     /// sync, so that the store can restore any that it has lost.
-    pub held: AgentCopies,
+    pub(crate) held: AgentCopies,
     /// The queue of backends, services and trial request results that the coordinator (the task
     /// that makes fleet-wide decisions) must handle immediately.
-    pub mailbox: EvaluationQueue,
+    pub(crate) mailbox: EvaluationQueue,
     /// Counters for Prometheus.
-    pub metrics: Metrics,
+    pub(crate) metrics: Metrics,
     /// Whether the store is currently available.
-    pub store_up: watch::Sender<bool>,
+    pub(crate) store_up: watch::Sender<bool>,
     /// Whether the fleet file on this replica's disk was rejected.
-    pub config_refused: watch::Sender<bool>,
+    pub(crate) config_refused: watch::Sender<bool>,
     /// The status of the fleet file on this replica's disk: its path and, if the file is not the
     /// active configuration, the reason why.
-    pub config_file: watch::Sender<FileStanding>,
+    pub(crate) config_file: watch::Sender<FileStanding>,
     /// Whether this replica may send decisions to agents. The flag is set during startup, once the
     /// replica has collected the decisions that agents already hold.
-    pub settled: watch::Sender<bool>,
+    pub(crate) settled: watch::Sender<bool>,
     /// The fleet identity (a random name that distinguishes this fleet from others), or `None`
     /// until it has been read from the store.
-    pub identity: watch::Sender<Option<Arc<Identity>>>,
+    pub(crate) identity: watch::Sender<Option<Arc<Identity>>>,
     /// A counter that increases whenever there are new events, to wake the tasks that wait for
     /// them.
-    pub news: watch::Sender<u64>,
+    pub(crate) news: watch::Sender<u64>,
     /// Whether the process is shutting down.
-    pub ending: watch::Sender<bool>,
+    pub(crate) ending: watch::Sender<bool>,
     /// Links to other tools that the dashboard shows.
-    pub links: Vec<Link>,
+    pub(crate) links: Vec<Link>,
     config_locks: ConfigLocks,
     rollouts: Rollouts,
     route_usage: RouteUsage,
@@ -137,20 +131,17 @@ pub struct Plane {
     /// The value of `--region`, or an empty string.
     pub(crate) region: String,
     active_config: watch::Sender<Option<Arc<ActiveConfig>>>,
-    /// Keeps `fleet` up to date. This is `None` if no code outside this crate can read that field.
-    pub(crate) fleet_mirror: Option<released::FleetMirror>,
 }
 
 impl Plane {
     /// Creates a replica that has not started yet and does not authenticate its clients.
-    pub(crate) fn unstarted(name: ReplicaId, store: Arc<dyn Store>, store_name: String) -> Self {
+    pub fn new(name: ReplicaId, store: Arc<dyn Store>, store_name: String) -> Self {
         Self {
             name,
             store,
             store_name,
             access: Access::default(),
             clock: Clock::new(),
-            fleet: watch::Sender::new(None),
             table: PublishedDecisions::new(),
             agents: Sessions::default(),
             adapters: Adapters::default(),
@@ -195,7 +186,6 @@ impl Plane {
             replica_status: watch::Sender::default(),
             region: String::new(),
             active_config: watch::Sender::new(None),
-            fleet_mirror: None,
         }
     }
 
@@ -205,6 +195,3 @@ impl Plane {
         Self { access, ..self }
     }
 }
-
-#[doc(hidden)]
-pub use crate::released::plane::*;

@@ -62,6 +62,33 @@ pub struct Options {
     pub store: Arc<dyn Store>,
     /// The store's address without credentials, for use in logs and status output.
     pub store_name: String,
+    /// The rules by which clients are authenticated and authorised.
+    pub access: Access,
+    /// The region that the replica runs in.
+    pub region: Option<RegionName>,
+    /// Links to external tools that the dashboard shows.
+    pub links: Vec<Link>,
+    /// The OTLP collector that metrics are exported to.
+    pub collector: Option<Collector>,
+    /// The settings for the Envoy and HAProxy instances that act as agents.
+    pub adapters: AdapterOptions,
+}
+
+impl Options {
+    /// Returns the settings of a replica that trusts every client, as in the demo and in tests.
+    pub fn insecure(name: ReplicaId, store: Arc<dyn Store>) -> Self {
+        Self {
+            name,
+            config: None,
+            store,
+            store_name: "memory".to_owned(),
+            access: Access::default(),
+            region: None,
+            links: Vec::new(),
+            collector: None,
+            adapters: AdapterOptions::default(),
+        }
+    }
 }
 
 /// The bound sockets that a replica listens on.
@@ -73,8 +100,8 @@ pub struct Listeners {
     pub http: TcpListener,
 }
 
-/// Runs a replica without authentication until `shutdown` completes, then disconnects the agents
-/// and waits for their streams to close.
+/// Runs a replica until `shutdown` completes, then disconnects the agents and
+/// waits for their streams to close.
 ///
 /// # Errors
 /// Fails if the gRPC reflection service cannot be built or the server fails.
@@ -83,88 +110,14 @@ pub async fn serve(
     listeners: Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    serve_with(options, Access::default(), listeners, shutdown).await
-}
-
-/// Like [`serve`], but authenticates and authorises clients according to `access`.
-///
-/// # Errors
-/// Fails if the gRPC reflection service cannot be built or the server fails.
-pub async fn serve_with(
-    options: Options,
-    access: Access,
-    listeners: Listeners,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    serve_beside(options, access, Beside::default(), listeners, shutdown).await
-}
-
-/// Integrations with external tools.
-#[derive(Debug, Default)]
-pub struct Beside {
-    /// Links to external tools that the dashboard shows.
-    pub links: Vec<Link>,
-    /// The OTLP collector that metrics are exported to.
-    pub collector: Option<Collector>,
-}
-
-/// Runs a replica like [`serve_with`], but also sets up the dashboard links and the metric export
-/// given in `beside`.
-///
-/// # Errors
-/// Fails if the gRPC reflection service cannot be built or the server fails.
-pub async fn serve_beside(
-    options: Options,
-    access: Access,
-    beside: Beside,
-    listeners: Listeners,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    serve_adapters(
-        options,
-        (access, beside, AdapterOptions::default()),
-        listeners,
-        shutdown,
-    )
-    .await
-}
-
-/// Runs a replica like [`serve_beside`], but also takes settings for the Envoy and HAProxy
-/// instances that act as agents.
-///
-/// # Errors
-/// Fails if the gRPC reflection service cannot be built or the server fails.
-pub async fn serve_adapters(
-    options: Options,
-    (access, beside, adapters): (Access, Beside, AdapterOptions),
-    listeners: Listeners,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    serve_in_region(
-        None,
-        options,
-        (access, beside, adapters),
-        listeners,
-        shutdown,
-    )
-    .await
-}
-
-/// Runs a replica like [`serve_adapters`], but also takes the region that the replica runs in.
-///
-/// # Errors
-/// Fails if the gRPC reflection service cannot be built or the server fails.
-pub async fn serve_in_region(
-    region: Option<RegionName>,
-    options: Options,
-    (access, beside, adapters): (Access, Beside, AdapterOptions),
-    listeners: Listeners,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    let plane = Plane::unstarted(options.name, options.store, options.store_name);
-    let mut plane = plane.with(access);
-    plane.links = beside.links;
-    plane.region = region.map(|name| name.to_string()).unwrap_or_default();
+    let adapters = options.adapters;
+    let mut plane =
+        Plane::new(options.name, options.store, options.store_name).with(options.access);
+    plane.links = options.links;
+    plane.region = options
+        .region
+        .map(|name| name.to_string())
+        .unwrap_or_default();
     plane.adapters.envoys.report_interval = adapters.envoy_report_interval;
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
@@ -174,7 +127,7 @@ pub async fn serve_in_region(
     tasks.spawn(crate::api::http::serve(plane.clone(), listeners.http));
     tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
     let mut exports = JoinSet::new();
-    if let Some(collector) = beside.collector {
+    if let Some(collector) = options.collector {
         let sender = Sender {
             program: "control-plane",
             instance: plane.name.as_str().to_owned(),
@@ -258,7 +211,7 @@ pub(crate) fn deciding_tasks(
         }
     };
     vec![
-        Coordinator::with_context(plane.clone()).run().boxed(),
+        Coordinator::new(plane.clone()).run().boxed(),
         follow_load.boxed(),
         async move { housekeeping::run_heartbeats(beats.as_ref()).await }.boxed(),
         async move { config_changes::watch(files.as_ref(), file).await }.boxed(),

@@ -10,7 +10,7 @@ use breaker_core::Timestamp;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
 use prost::Message;
-use rampmeter_api::{AgentMessage, PlaneMessage};
+use rampmeter_api::v1;
 use tokio::task::JoinSet;
 use tonic::{Extensions, Status};
 
@@ -26,7 +26,7 @@ use crate::{
     },
     api::services::fleet::Reader,
     decisions::config_changes,
-    plane::{Plane, released::Fleet},
+    plane::Plane,
     serve,
     state::StateContext,
     store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
@@ -69,7 +69,7 @@ impl Replica {
         name: ReplicaId,
         store: Arc<dyn Store>,
     ) -> anyhow::Result<Self> {
-        let plane = Arc::new(Plane::unstarted(name, store, "memory".to_owned()));
+        let plane = Arc::new(Plane::new(name, store, "memory".to_owned()));
         plane.clock.set(unix, Duration::ZERO);
         config_changes::apply(plane.as_ref(), yaml, "fleet.yaml", "", 0, false).await?;
         let mut tasks = JoinSet::new();
@@ -91,11 +91,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the active configuration.
-    pub fn fleet(&self) -> Option<Arc<Fleet>> {
-        self.plane
-            .config()
-            .map(|config| Arc::new(Fleet::of(&config)))
+    /// Returns the revision and the text of the active fleet file.
+    pub fn fleet_file(&self) -> Option<(u64, String)> {
+        let config = self.plane.config()?;
+        Some((config.revision, config.yaml.clone()))
     }
 
     /// Returns the replica's `FleetService`, the read-only API.
@@ -137,9 +136,9 @@ impl Replica {
     pub async fn connect<Up>(
         &self,
         up: Up,
-    ) -> Result<impl Stream<Item = Result<PlaneMessage, Status>> + use<Up>, Status>
+    ) -> Result<impl Stream<Item = Result<v1::ConnectResponse, Status>> + use<Up>, Status>
     where
-        Up: Stream<Item = AgentMessage> + Unpin + Send + 'static,
+        Up: Stream<Item = v1::ConnectRequest> + Unpin + Send + 'static,
     {
         connect(self.plane.clone(), up).await
     }
@@ -148,17 +147,17 @@ impl Replica {
 async fn connect<Up>(
     plane: Arc<Plane>,
     up: Up,
-) -> Result<impl Stream<Item = Result<PlaneMessage, Status>> + use<Up>, Status>
+) -> Result<impl Stream<Item = Result<v1::ConnectResponse, Status>> + use<Up>, Status>
 where
-    Up: Stream<Item = AgentMessage> + Unpin + Send + 'static,
+    Up: Stream<Item = v1::ConnectRequest> + Unpin + Send + 'static,
 {
     let inbound = up.enumerate().map(|(nth, message)| match nth {
         0 => Inbound::first(message.encode_to_vec().into()),
         _ => Inbound::later(&message.encode_to_vec()),
     });
-    let down = connection::connect_from(plane, &Extensions::new(), inbound).await?;
+    let down = connection::connect(plane, &Extensions::new(), inbound).await?;
     Ok(down.map(|sent| {
-        PlaneMessage::decode(sent?).map_err(|error| Status::internal(error.to_string()))
+        v1::ConnectResponse::decode(sent?).map_err(|error| Status::internal(error.to_string()))
     }))
 }
 

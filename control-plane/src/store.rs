@@ -45,7 +45,7 @@ pub use self::presence::{AgentPresence, FileStanding, Presence};
 
 pub use self::config::{Candidate, ConfigChange, ConfigRecord, PutConfig};
 
-pub use self::open::{OpenError, StoreTls, open, open_keeping, open_with};
+pub use self::open::{OpenError, StoreTls};
 
 pub(crate) use self::files::StoreFiles;
 pub use self::{
@@ -163,74 +163,43 @@ pub trait Store: Send + Sync {
         events: Vec<Bytes>,
     ) -> Answer<'_, PutConfig>;
 
-    /// Returns the record of revocations and join token uses, or `None` if there is none yet. The
-    /// default implementation stores nothing.
-    fn access(&self) -> Answer<'_, Option<AccessRecord>> {
-        Box::pin(async { Ok(None) })
-    }
+    /// Returns the record of revocations and join token uses, or `None` if there is none yet.
+    fn access(&self) -> Answer<'_, Option<AccessRecord>>;
 
     /// Replaces the record of revocations with `next` if its revision is still `expected` (0 if
     /// there is none). Returns `false` if another change was stored first.
-    fn put_access(&self, expected: u64, next: AccessRecord) -> Answer<'_, bool> {
-        let _ = (expected, next);
-        Box::pin(async { Ok(true) })
-    }
+    fn put_access(&self, expected: u64, next: AccessRecord) -> Answer<'_, bool>;
 
     /// Returns an earlier fleet file by revision, or `None` if it is not kept (see [`FILES_KEPT`]).
-    /// The default implementation keeps none.
-    fn earlier_config(&self, revision: u64) -> Answer<'_, Option<ConfigRecord>> {
-        let _ = revision;
-        Box::pin(async { Ok(None) })
-    }
+    fn earlier_config(&self, revision: u64) -> Answer<'_, Option<ConfigRecord>>;
 
     /// Writes this replica's presence record, which expires after [`REPLICA_TTL`]. Returns the
     /// records of all live replicas, including this one, sorted by ID.
     fn heartbeat(&self, presence: Presence) -> Answer<'_, Vec<(ReplicaId, Presence)>>;
 
     /// Writes the counts of requests that this replica's agents reroute or reject on their own, and
-    /// returns those of all other replicas. The counts expire after [`REPLICA_TTL`]. The default
-    /// implementation shares nothing.
-    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
-        let _ = own;
-        Box::pin(async { Ok(Vec::new()) })
-    }
+    /// returns those of all other replicas. The counts expire after [`REPLICA_TTL`].
+    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>>;
 
     /// Writes how much this replica's agents use of fleet-wide limits such as quotas, and
     /// atomically reads the usage of all other replicas. The entries expire after [`REPLICA_TTL`].
-    /// The default implementation shares nothing.
-    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
-        let _ = own;
-        Box::pin(async { Ok(Vec::new()) })
-    }
+    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>>;
 
-    /// Tells all replicas to read the usage at once, through [`Store::usage_hints`]. The default
-    /// implementation tells nobody.
-    fn hint_usage(&self) -> Answer<'_, ()> {
-        Box::pin(async { Ok(()) })
-    }
+    /// Tells all replicas to read the usage at once, through [`Store::usage_hints`].
+    fn hint_usage(&self) -> Answer<'_, ()>;
 
     /// Subscribes to the notifications of [`Store::hint_usage`], each of which is a [`Hint::Everything`].
-    fn usage_hints(&self) -> Hints {
-        Hints(tokio::sync::broadcast::channel(1).1)
-    }
+    fn usage_hints(&self) -> Hints;
 
     /// Atomically removes entries from the journal, appends new ones and reads the next unread
-    /// entries. The default implementation stores nothing.
-    fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
-        let _ = request;
-        Box::pin(async { Ok(JournalReply::default()) })
-    }
+    /// entries.
+    fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply>;
 
     /// Returns whether the store reports that its data survives a restart.
-    fn is_durable(&self) -> Answer<'_, bool> {
-        Box::pin(async { Ok(false) })
-    }
+    fn is_durable(&self) -> Answer<'_, bool>;
 
-    /// Returns the fleet identity, or `None` if it has not been decided yet. The default
-    /// implementation decides from this replica's request alone.
-    fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {
-        Box::pin(async move { Ok(ask.alone()) })
-    }
+    /// Returns the fleet identity, or `None` if it has not been decided yet.
+    fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>>;
 
     /// Subscribes to notifications of changes made by any replica. Notifications may be lost and
     /// only indicate that a sync is worthwhile; the sync returns the authoritative state.

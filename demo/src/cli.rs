@@ -20,14 +20,6 @@ pub struct Cli {
     /// The options of the demo.
     #[command(flatten)]
     pub demo: Demo,
-}
-
-/// Flags that were added after the first release. They are a separate struct because a new field in
-/// the public [`Cli`] would break compatibility.
-#[derive(Debug, Args)]
-#[command(about = None, long_about = None)]
-#[non_exhaustive]
-pub struct Newer {
     /// Run the demo with eight real Envoy proxies as the agents. Requires `envoy` in PATH, or its
     /// path in the ENVOY environment variable.
     #[arg(long)]

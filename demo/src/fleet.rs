@@ -3,21 +3,20 @@
 
 use std::{
     net::{SocketAddr, TcpListener},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use anyhow::Context;
 use breaker_core::{AgentId, PopId};
 use control_plane::{
-    Listeners as ControlPlaneListeners, Options,
-    config::ConfigFile,
-    serve,
-    store::{self, ReplicaId},
+    ConfigFile, Listeners as ControlPlaneListeners, Options, serve,
+    store::{ReplicaId, memory::MemoryStore},
 };
+use fleet_client::fleet::stream::ControlPlane;
 use gateway_agent::{
     agent::{Agent, Settings, Sockets, Source},
     config::host::HostFile,
-    fleet::stream::ControlPlane,
     serve::listener::Listeners,
 };
 use tempfile::TempDir;
@@ -26,9 +25,6 @@ use crate::{http, patience::Wait, scene};
 
 /// A loopback address with port 0, which binds to any free port.
 const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
-
-/// The control plane's store. The in-memory store is used so that the demo does not need Redis.
-const STORE: &str = "memory";
 
 /// The number of worker threads per agent. One is enough, because six agents share the machine with
 /// the backends and clients.
@@ -86,9 +82,7 @@ pub(crate) async fn start_control_plane(
     let http = listeners.http.local_addr()?;
     let options = Options {
         config: Some(ConfigFile::read(&path).map_err(anyhow::Error::msg)?),
-        store: store::open(STORE, name.clone()).await?,
-        store_name: STORE.to_owned(),
-        name,
+        ..Options::insecure(name.clone(), Arc::new(MemoryStore::new(name)))
     };
     tokio::spawn(async move {
         if let Err(error) = serve(options, listeners, std::future::pending()).await {
@@ -222,6 +216,8 @@ fn start(source: impl Fn() -> anyhow::Result<Source>) -> anyhow::Result<Vec<Agen
     let agent = |(name, pop): (String, &str)| {
         let settings = Settings {
             admin_access: Default::default(),
+            bootstrap: None,
+            collector: None,
             id: Some(AgentId::new(&name)?),
             pop: PopId::new(pop)?,
             cores: CORES,

@@ -17,7 +17,6 @@ mod machine;
 mod overload;
 pub mod patience;
 pub mod random;
-mod released;
 pub mod run;
 pub mod scene;
 pub mod stage;

@@ -2,11 +2,8 @@
 
 use std::process::ExitCode;
 
-use clap::{Args, FromArgMatches};
-use rampmeter_demo::{
-    cli::{Cli, Newer},
-    run,
-};
+use clap::{CommandFactory, FromArgMatches};
+use rampmeter_demo::{cli::Cli, run};
 use tracing_subscriber::EnvFilter;
 
 #[tokio::main]
@@ -16,18 +13,15 @@ async fn main() -> ExitCode {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .init();
-    let matches = program::arguments(Cli::augment_args(Newer::augment_args(clap::Command::new(
-        "rampmeter-demo",
-    ))));
+    let matches = program::arguments(Cli::command());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let newer = Newer::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let ended = if newer.envoy {
+    let ended = if cli.envoy {
         run::with_envoys(&cli.demo).await
-    } else if newer.overload {
+    } else if cli.overload {
         run::overload(&cli.demo).await
-    } else if newer.disaster {
+    } else if cli.disaster {
         run::disaster(&cli.demo).await
-    } else if newer.bad_endpoint {
+    } else if cli.bad_endpoint {
         run::bad_endpoint(&cli.demo).await
     } else {
         run::run(cli).await

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::{machine, view::human};
 
-/// The `limit` of a measurement that is only reported. [`Check`] is a released struct and cannot get
-/// another field, so its `limit` also tells which kind of result it is.
+/// The `limit` of a measurement that is only reported. The `limit` also tells which kind of result
+/// a [`Check`] is.
 const NO_LIMIT: &str = "-";
 
 /// The ending of the `limit` of an inconclusive check.

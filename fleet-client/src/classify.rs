@@ -14,9 +14,6 @@ use breaker_core::{
 };
 use http::{HeaderMap, StatusCode, header};
 
-#[doc(hidden)]
-pub use crate::released::classify::*;
-
 /// The header in which language model APIs give the retry delay, in milliseconds.
 const RETRY_AFTER_MS: &str = "retry-after-ms";
 
@@ -32,7 +29,6 @@ pub(crate) const QUICK_ERROR: Duration = Duration::from_millis(200);
 
 /// The outcome of a request, with the retry delay that the backend asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Verdict {
     /// Whether the request succeeded, failed, met an overloaded backend, or was abandoned by its
     /// client.

@@ -19,8 +19,8 @@ pub trait Extension: Debug + Sync {
     fn configure_backend(
         &self,
         shared: &SharedState,
-        service: &fleet_config::Service,
-        backend: &fleet_config::Backend,
+        service: &fleet_config::model::Service,
+        backend: &fleet_config::model::Backend,
     ) -> bool;
 
     /// Builds the proxy's own state for the new configuration `next`, and stores it in
@@ -52,11 +52,7 @@ impl ExtensionSlot {
         *slot = Some(extension);
         let table = table.load();
         for backend in table.backends() {
-            let found = table
-                .config
-                .as_ref()
-                .and_then(|config| config.backend(&backend.name));
-            if let Some((service, settings)) = found {
+            if let Some((service, settings)) = table.fleet().backend_with_service(&backend.name) {
                 backend.shared.configure(service, settings, Some(extension));
             }
         }

@@ -5,8 +5,8 @@
 //! Requests read an atomically swapped table and write per-core counters. Everything that talks to
 //! the control plane runs in a background task.
 //!
-//! This crate is internal to Rampmeter and is not an API. Paths that have been released keep
-//! working, but applications should depend on `rampmeter-tower`.
+//! This crate is internal to Rampmeter and is not an API. Applications should depend
+//! on `rampmeter-tower`.
 //!
 //! * `admit` has the admission gate, and the state that requests share with the background task.
 //! * `classify` and `load_report` interpret what a response says about its backend.
@@ -31,8 +31,10 @@ pub mod extension;
 pub mod fleet;
 pub mod health;
 pub mod load_report;
-mod released;
 pub mod simulation;
 
+// The test rig names this crate, because the gateway agent's tests include it too.
+#[cfg(test)]
+extern crate self as fleet_client;
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@ use futures_util::{
     future::{BoxFuture, LocalBoxFuture},
     stream::BoxStream,
 };
-use rampmeter_api::{AgentMessage, PlaneMessage, v1};
+use rampmeter_api::v1;
 use tokio::io::DuplexStream;
 use tonic::Status;
 
@@ -23,8 +23,8 @@ pub trait Network {
     /// the control plane's messages.
     fn call(
         &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>>;
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>>;
 
     /// Returns the URLs of the control plane's replicas, in the agent's order. By default there is one.
     fn replicas(&self) -> Vec<String> {
@@ -35,8 +35,8 @@ pub trait Network {
     fn call_replica(
         &self,
         _url: &str,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         self.call(up)
     }
 

@@ -26,7 +26,6 @@ pub(crate) const CHECKS: [&str; 4] = ["allow", "deny", "jwt", "forward_auth"];
 
 /// The access checks of a service or route. A request must pass all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Access {
     /// The address ranges whose clients are allowed. Empty means all addresses.
     pub allow: Vec<AddressRange>,
@@ -44,7 +43,6 @@ pub struct Access {
 
 /// The settings of `forward_auth`, an external service that approves or rejects each request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ForwardAuth {
     /// The URL of the auth service. To have a request approved, the agent sends this URL a GET
     /// request with the original request's headers.
@@ -64,7 +62,6 @@ pub struct ForwardAuth {
 
 /// The settings that determine which JSON Web Tokens are accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Jwt {
     /// The required value of a token's `iss` claim.
     pub issuer: String,

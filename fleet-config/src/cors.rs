@@ -33,7 +33,6 @@ pub struct Cors {
 /// The CORS settings for `answers: all`, the mode in which the agent responds to preflight requests
 /// and adds CORS headers to backends' responses. `*` in a list allows everything.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CorsOptions {
     /// The methods that cross-origin requests may use in addition to GET, HEAD and POST.
     pub methods: Vec<String>,

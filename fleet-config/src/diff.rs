@@ -20,7 +20,7 @@ impl Fleet {
     /// Returns one line for each key that `new` adds (`+`), removes (`-`) or changes (`~`), such as
     /// `~ services.pay.breaker.open_duration: 30s → 2s`. The result is empty if both configurations
     /// mean the same, however they are written. Secrets, and routes out of `sight`, are hidden.
-    pub(crate) fn diff(&self, new: &Self, sight: &Sight) -> Vec<String> {
+    pub fn diff(&self, new: &Self, sight: &Sight) -> Vec<String> {
         let mut lines = Vec::new();
         let changed = self.changed_services(new);
         let [was, is] = [self, new].map(|of| fleet(of, sight, |name| changed.contains(name)));

@@ -26,7 +26,6 @@ fn envoy_weights(at: &At<'_>) -> Option<BTreeMap<String, u32>> {
 
 /// A Kubernetes Service from which a backend's endpoints are discovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KubernetesService {
     /// The namespace of the Kubernetes Service.
     pub namespace: String,

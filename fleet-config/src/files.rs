@@ -22,7 +22,6 @@ const IN_FORCE: &str = "the active configuration";
 
 /// One unparsed configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct File {
     /// The file's name, used in messages.
     pub name: String,

@@ -15,7 +15,6 @@ use crate::{
 /// The filters of a service or a route, including inherited ones. Filters are steps that the agent
 /// applies besides forwarding, such as access checks and header changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Filters {
     /// The redirect to HTTPS for requests that arrive over plain HTTP.
     pub https_redirect: Option<Redirect>,

@@ -33,6 +33,15 @@ const MAX_POPS: usize = 1_000;
 const MAX_REGIONS: usize = 100;
 
 impl Fleet {
+    /// Parses a fleet file in YAML or JSON. `source` is the file name used in messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns all errors in the file at once.
+    pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
+        read(text, source, false).map(|(fleet, _)| fleet)
+    }
+
     /// Parses a fleet file that a control plane has already accepted. Unknown keys are only
     /// warnings, because the control plane may be newer than this program.
     ///

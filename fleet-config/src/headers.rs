@@ -34,7 +34,6 @@ const FRAMING: [&str; 9] = [
 /// The headers to set, add and remove in a request or response. Names are in lower case, and each
 /// name appears only once.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub struct HeaderChanges {
     /// The headers to set, replacing any existing values.
     pub set: Vec<(String, FieldValue)>,
@@ -46,7 +45,6 @@ pub struct HeaderChanges {
 
 /// The value of a header that is set or added.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum FieldValue {
     /// A literal value from the fleet file.
     Text(String),

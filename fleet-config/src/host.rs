@@ -2,8 +2,8 @@
 //! and tracing. These settings differ between hosts, so they are not in the fleet file.
 
 mod limits;
-mod options;
 mod shown;
+mod surroundings;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -26,7 +26,7 @@ use crate::{
 };
 
 pub use limits::{HostLimits, UpstreamLimits};
-pub use options::{Cluster, HostOptions, RejectionStatus};
+pub use surroundings::{Cluster, RejectionStatus};
 
 /// The settings in an agent's host file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,6 +47,17 @@ pub struct HostConfig {
     pub tracing: Option<Tracing>,
     /// The memory limit of the response cache for all services together, in bytes.
     pub cache_bytes: CacheBytes,
+    /// The Kubernetes cluster that the agent runs in.
+    pub kubernetes: Option<Cluster>,
+    /// The DNS servers that resolve endpoint names. If empty, the system's servers are used.
+    pub dns_servers: Vec<SocketAddr>,
+    /// The status with which the agent rejects requests that a service cannot take.
+    pub rejection_status: RejectionStatus,
+    /// The addresses of the gateways in front of the agent. They are trusted proxies that choose the
+    /// service, and whose requests reach it unchanged.
+    pub behind_gateway: Vec<AddressRange>,
+    /// The file with the secrets by which gateways prove that a request is theirs.
+    pub gateway_secret_file: Option<PathBuf>,
     /// Warnings about settings in the host file that have no effect or an unexpected effect.
     pub warnings: Vec<String>,
 }
@@ -165,20 +176,6 @@ impl HostConfig {
     ///
     /// Returns all errors in the file at once.
     pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
-        Self::parse_with_options(text, source).map(|(config, _)| config)
-    }
-
-    /// Parses a host file like [`parse`](Self::parse), and also returns `HostOptions`. Those newer
-    /// settings have their own struct because they could not be added to the already released
-    /// `HostConfig`.
-    ///
-    /// # Errors
-    ///
-    /// Returns all errors in the file at once.
-    pub fn parse_with_options(
-        text: &str,
-        source: &str,
-    ) -> Result<(Self, HostOptions), ConfigErrors> {
         if text.trim().is_empty() {
             let why = "the file is empty, which may mean that writing it failed: write {} for a host \
                  that needs no settings";
@@ -187,16 +184,16 @@ impl HostConfig {
         let text = plain_spaces(text);
         let root = tree::read(&text, source)?;
         let report = Report::new(&text, source, false);
-        let (config, options) = host(&At::root(&root, &report));
+        let config = host(&At::root(&root, &report));
         let Findings {
             warnings, hazards, ..
         } = report.finish()?;
         hazards.check(&Default::default())?;
-        Ok((Self { warnings, ..config }, options))
+        Ok(Self { warnings, ..config })
     }
 }
 
-fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
+fn host(root: &At<'_>) -> HostConfig {
     let mut config = HostConfig::default();
     let Some(mut fields) = root.fields() else {
         return Default::default();
@@ -217,12 +214,12 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
     section(&mut fields, "cache", |f| {
         f.read("max_bytes", &mut config.cache_bytes.0, bytes(0..=1 << 40));
     });
-    let options = HostOptions::read(&mut fields);
-    if !options.behind_gateway.is_empty() {
+    config.read_surroundings(&mut fields);
+    if !config.behind_gateway.is_empty() {
         config.limits.leave_pauses_to_gateway(&written);
     }
     fields.finish();
-    (config, options)
+    config
 }
 
 fn proxies(at: &At<'_>) -> Option<Vec<AddressRange>> {

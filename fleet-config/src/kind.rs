@@ -7,7 +7,6 @@ use crate::features;
 
 /// The kind of software that acts as an agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Kind {
     /// Rampmeter's own proxy, `gateway-agent`.
     #[default]
@@ -23,7 +22,6 @@ pub enum Kind {
 /// The optional capabilities of one kind of agent. Every kind can report request outcomes and send
 /// trial requests, so those are not listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Capabilities {
     /// Whether the agent reads the fleet file, and can therefore enforce quotas and limits, run
     /// drills and drain endpoints.

@@ -4,9 +4,6 @@
 //! range, so later code need not check again. An invalid file is rejected as a whole, with all
 //! errors reported at once, because fixing one error per attempt would prolong an outage.
 //!
-//! The `released` module has views of that model, such as `FleetConfig`, which are kept for
-//! compatibility with released versions.
-//!
 //! This crate is internal to Rampmeter and is not an API. Other projects should depend on
 //! `rampmeter-tower` or `rampmeter-api`.
 
@@ -40,7 +37,6 @@ pub mod reach;
 mod read;
 mod redirect;
 mod references;
-mod released;
 mod repeatable;
 mod respond;
 mod rewrite;
@@ -73,8 +69,8 @@ pub use error::{ConfigError, ConfigErrors};
 pub use filters::Filters;
 pub use headers::{FieldValue, HeaderChanges, read_value};
 pub use host::{
-    AccessLog, AddressRange, CacheBytes, ClientAuth, Cluster, HostConfig, HostLimits, HostOptions,
-    Listener, ListenerTls, RejectionStatus, Tracing, UpstreamLimits,
+    AccessLog, AddressRange, CacheBytes, ClientAuth, Cluster, HostConfig, HostLimits, Listener,
+    ListenerTls, RejectionStatus, Tracing, UpstreamLimits,
 };
 pub use kind::{Capabilities, Kind};
 pub use log::log_filter;
@@ -82,12 +78,6 @@ pub use matcher::PathMatcher;
 pub use model::{Endpoint, HostPattern, LoadReport, Pop, Scheme};
 pub use naming::HostHeader;
 pub use redirect::{Location, Redirect};
-#[doc(hidden)]
-pub use released::{
-    Affinity, Backend, BackendOptions, FleetConfig, FleetFile, FleetOptions, PathMatch, Route,
-    RouteEntry, RouteOptions, Service, ServiceOptions, Throttle, diff, diff_with_options,
-    route_settings, settings, settings_with_options,
-};
 pub use repeatable::Repeatable;
 pub use respond::Respond;
 pub use rewrite::with_services_of;

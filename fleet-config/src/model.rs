@@ -23,7 +23,6 @@ pub use crate::{owners::Owner, rollout::Rollout};
 
 /// The validated contents of a fleet file.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Fleet {
     /// The POPs (edge locations), by name.
     pub pops: BTreeMap<PopId, Pop>,
@@ -71,6 +70,12 @@ impl Fleet {
     /// Returns the backend called `name`, if there is one.
     pub fn backend(&self, name: &BackendName) -> Option<&Backend> {
         self.service(name.service()).backends.get(name.region())
+    }
+
+    /// Returns the backend called `name` together with its service.
+    pub fn backend_with_service(&self, name: &BackendName) -> Option<(&Service, &Backend)> {
+        let service = self.services.get(name.service())?;
+        Some((service, service.backends.get(name.region())?))
     }
 
     /// Returns a service's backends in the order in which a POP prefers them.

@@ -204,7 +204,7 @@ impl Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PathMatch;
+    use crate::{PathMatcher, model::PathMatch};
 
     #[test]
     fn a_prefix_is_taken_off_in_whole_segments_and_leaves_a_path() {
@@ -224,7 +224,11 @@ mod tests {
             (prefix("/"), "/x", "/", "/x"),
             (PathMatch::Exact("/a".to_owned()), "/a", "/b/c", "/b/c"),
         ] {
-            assert_eq!(route.rewrite(path, to), expected, "{route} {path} {to}");
+            assert_eq!(
+                PathMatcher::of(&route).replace_prefix(path, to),
+                expected,
+                "{route} {path} {to}"
+            );
         }
     }
 

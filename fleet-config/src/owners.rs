@@ -30,7 +30,6 @@ use crate::{
 /// The permissions that an admin has granted to an owner (a team). The owner may use these routes,
 /// files, headers and Envoy clusters in addition to those that its services already use.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Owner {
     /// The hosts and paths on which the owner may add routes, even if the new routes take requests
     /// away from other owners' less specific routes.

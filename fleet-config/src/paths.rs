@@ -12,7 +12,6 @@ use std::borrow::Cow;
 
 /// The error for a path with an invalid percent-escape or an encoded NUL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BadEscape;
 
 /// Returns the normalised form of `path`, which must start with a slash or be `*`.

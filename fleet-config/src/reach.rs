@@ -23,7 +23,6 @@ pub fn may_overlap(one: &Route, other: &Route) -> bool {
 
 /// The parts of the fleet that one change can affect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reach {
     /// The existing services whose requests are handled differently. Either their own settings or
     /// regions change, or they send requests to a service that changes.

@@ -21,7 +21,6 @@ const STATUSES: [u32; 5] = [301, 302, 303, 307, 308];
 /// A redirect, described by the parts of the request's URL that it replaces. The query is always
 /// kept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Redirect {
     /// The response status: 301, 302, 303, 307 or 308.
     pub status: u16,

@@ -9,7 +9,6 @@ const WITH_KEY: &str = "idempotency_key";
 
 /// Which requests may be retried even though a backend may already have processed them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Repeatable {
     /// The default. Requests with a safe method (RFC 9110 §9.2.1) may be retried, as may
     /// gRPC calls that fail with one of `retry.grpc_codes`.

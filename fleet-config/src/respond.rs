@@ -14,7 +14,6 @@ const MAX_BODY_BYTES: usize = 64 << 10;
 /// A fixed response that is configured on a route. The agent returns it without contacting a
 /// backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Respond {
     /// The HTTP status, from 200 to 599.
     pub status: u16,

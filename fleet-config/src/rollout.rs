@@ -13,7 +13,6 @@ use crate::{
 /// The settings for rolling out a configuration change to the agents in stages rather than all at
 /// once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rollout {
     /// How long a configuration change is observed on the agents of one rollout stage before the
     /// next stage starts.

@@ -225,7 +225,6 @@ impl<T> Router<T> {
 
     /// Makes the router find no route for a request that a team under `owners` may own. Use this
     /// if `fleet` may lack routes that the teams have applied themselves.
-    #[doc(hidden)]
     #[must_use]
     pub fn avoiding_teams(mut self, fleet: &Fleet) -> Self {
         self.teams = TeamRoutes::of(fleet).map(Box::new);

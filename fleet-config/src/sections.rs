@@ -83,7 +83,7 @@ impl Settings {
             timeouts(f, &mut self.service);
         });
         section(fields, "breaker", |f| {
-            thresholds::read(f, &mut self.thresholds, &mut self.service.tuning);
+            thresholds::read(f, &mut self.thresholds);
             f.read(
                 "failure_statuses",
                 &mut self.service.failure_statuses,

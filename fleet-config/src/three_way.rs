@@ -22,7 +22,6 @@ const COLLECTIONS: [&str; 3] = ["services", "pops", "owners"];
 
 /// The result of a merge: a valid fleet file that combines the changes made in two files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Merged {
     /// The text of the merged file.
     pub text: String,
@@ -36,7 +35,6 @@ pub struct Merged {
 
 /// Why two files cannot be merged at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MergeError {
     /// Each file's changes are valid on their own, but the merged file would be invalid.
     Invalid,

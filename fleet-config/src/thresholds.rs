@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::policy::{Alone, BreakerPolicy, Mode, Tuning};
+use breaker_core::policy::{Alone, BreakerPolicy, Mode};
 
 use crate::{
     read::{At, Fields},
@@ -84,7 +84,7 @@ impl Thresholds {
     }
 }
 
-pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds, tuning: &mut Tuning) {
+pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds) {
     let policy = &mut out.policy;
     // The intended mode of an empty key is unknown, and SHADOW is the mode that harms nobody.
     if !fields.read("mode", &mut policy.mode, mode) && fields.has("mode") {
@@ -100,18 +100,18 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds, tuning: &mut T
     let metered = fields.read("overload_throttle", &mut policy.overload_throttle, boolean);
     check_overload(fields, metered && policy.overload_throttle, out);
     let policy = &mut out.policy;
-    tuning.fixed_volume |= fields.read(
+    policy.explicit.volume |= fields.read(
         "min_request_volume",
         &mut policy.min_request_volume,
         count(1..=1_000_000),
     );
     fields.read("window", &mut policy.window, duration(secs(1)..=secs(60)));
-    tuning.fixed_trials |= fields.read(
+    policy.explicit.trials |= fields.read(
         "half_open_max_trials",
         &mut policy.half_open_max_trials,
         count(1..=100),
     );
-    tuning.fixed_successes |= fields.read(
+    policy.explicit.successes |= fields.read(
         "half_open_successes",
         &mut policy.half_open_successes,
         count(1..=1000),
@@ -123,13 +123,13 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds, tuning: &mut T
     fields.read("quorum", &mut policy.quorum, positive_share);
     fields.read("min_coverage", &mut policy.min_coverage, share);
     open_durations(fields, policy, &mut out.alone);
-    tuning.fixed_open_duration = out
+    policy.explicit.open_duration = out
         .alone
         .open_duration
         .or(out.alone.max_open_duration)
         .is_some();
     slow_calls(fields, policy);
-    fields.read("latency_target", &mut tuning.latency_target, |at| {
+    fields.read("latency_target", &mut policy.latency_target, |at| {
         duration(ms(1)..=secs(3600))(at).map(Some)
     });
 }

@@ -4,14 +4,14 @@
 
 #![no_main]
 
-use fleet_config::{FleetConfig, HostConfig, diff};
+use fleet_config::{HostConfig, model::Fleet, secrets::Sight};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    match FleetConfig::parse(text, "f") {
+    match Fleet::parse(text, "f") {
         Ok(config) => {
-            let again = FleetConfig::parse(text, "f").expect("it was right before");
-            assert_eq!(diff(&config, &again), [""; 0]);
+            let again = Fleet::parse(text, "f").expect("it was right before");
+            assert_eq!(config.diff(&again, &Sight::All), [""; 0]);
         }
         Err(errors) => assert!(!errors.errors().is_empty()),
     }

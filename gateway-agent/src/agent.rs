@@ -4,7 +4,7 @@
 use std::{
     io,
     net::{SocketAddr, TcpListener},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
     thread,
 };
@@ -15,8 +15,7 @@ use fleet_client::{
     fleet::{
         control::Control,
         credentials::Credentials,
-        drive,
-        drive::{Shared, stopped},
+        drive::{self, Shared, stopped},
         local::Identity,
         stream::{ControlPlane, Dialer},
     },
@@ -32,21 +31,29 @@ use tokio::{
 
 pub use crate::sockets::{Handover, Sockets};
 use crate::{
-    admin::access::AdminAccess,
-    admin::{port, port::HostInForce},
+    admin::{
+        access::AdminAccess,
+        port::{self, HostInForce},
+    },
     attached::{Proxy, Serving},
     backend::discovery,
-    config::{bootstrap, host, host::HostFile, local_file},
+    config::{
+        bootstrap,
+        host::{self, HostFile},
+        local_file,
+    },
     core::Edge,
     probe::prober,
     request::proxy_detector::ProxyDetector,
     serve::{
-        capacity,
-        capacity::Memory,
+        capacity::{self, Memory},
         handover::{Copies, Successor, Waiting},
         server::Server,
     },
-    telemetry::{outputs, outputs::Outputs, setup::Telemetry},
+    telemetry::{
+        outputs::{self, Outputs},
+        setup::Telemetry,
+    },
 };
 
 /// The settings that an agent starts with.
@@ -68,6 +75,10 @@ pub struct Settings {
     pub host: HostFile,
     /// Who may read the admin port without a credential.
     pub admin_access: AdminAccess,
+    /// The fleet file to serve with if the agent has no saved configuration and no control plane.
+    pub bootstrap: Option<PathBuf>,
+    /// The OpenTelemetry collector to which the metrics are exported.
+    pub collector: Option<Collector>,
 }
 
 /// Where an agent's configuration and breaker decisions come from.
@@ -134,35 +145,6 @@ impl Agent {
     ///
     /// Returns an error if a setting is invalid.
     pub fn start(settings: Settings, sockets: Sockets) -> Result<Self, StartError> {
-        Self::start_with(settings, sockets, None)
-    }
-
-    /// Like [`Self::start`], but also exports the metrics of `/metrics` to an OpenTelemetry
-    /// `collector`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a setting is invalid.
-    pub fn start_with(
-        settings: Settings,
-        sockets: Sockets,
-        collector: Option<Collector>,
-    ) -> Result<Self, StartError> {
-        Self::start_with_bootstrap(settings, sockets, collector, None)
-    }
-
-    /// Like [`Self::start_with`], but serves with the fleet file at `bootstrap` if the agent has no
-    /// saved configuration and cannot reach a control plane.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if a setting is invalid.
-    pub fn start_with_bootstrap(
-        settings: Settings,
-        sockets: Sockets,
-        collector: Option<Collector>,
-        bootstrap: Option<&Path>,
-    ) -> Result<Self, StartError> {
         let state_dir = settings.state_dir.as_deref().map(|path| {
             StateDir::open(path).map_err(|error| StartError::StateDir {
                 path: path.to_owned(),
@@ -179,7 +161,7 @@ impl Agent {
         control.unsaved.name = fresh;
         control.keep_answers(settings.host.host().load().config.cache_bytes);
         let link = prepare(&mut control, settings.source, state_dir.as_ref())?;
-        if let Some(path) = bootstrap.filter(|_| !control.is_ready()) {
+        if let Some(path) = settings.bootstrap.as_ref().filter(|_| !control.is_ready()) {
             bootstrap::check_exists(path).map_err(StartError::Config)?;
         }
         let handover = sockets.handover;
@@ -221,12 +203,12 @@ impl Agent {
         };
         let mut outputs = Outputs::new(&Serving::of(&control).telemetry, agent.id.as_str());
         outputs.follow(&settings.host.host().load().config);
-        let server = Server::start(sockets.listen, gates, &edge, &draining)?;
+        let server = Server::start(sockets.listen, gates, &edge, &draining, || {})?;
         let beside = ControlParts {
             control: Shared::new(control),
             link,
-            bootstrap: bootstrap.map(Path::to_owned),
-            collector,
+            bootstrap: settings.bootstrap,
+            collector: settings.collector,
             state_dir,
             host: settings.host,
             outputs,
@@ -341,7 +323,7 @@ fn prepare(
     let now = control.clock.now();
     match source {
         Source::File(path) => {
-            let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
+            let (text, file) = local_file::read(&path).map_err(StartError::Config)?;
             let installed = control.install_local(&text, file, now);
             installed.map_err(StartError::Config)?;
             // Fail at startup if the fleet file refers to a file that cannot be read. A local fleet

@@ -12,7 +12,10 @@ use fleet_client::{
     extension::Extension,
     fleet::control::Control,
 };
-use fleet_config::{Backend, Scheme, Service};
+use fleet_config::{
+    Scheme,
+    model::{Backend, Service},
+};
 use parking_lot::Mutex;
 
 use crate::{

@@ -8,9 +8,7 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId};
-use clap::{
-    ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, parser::ValueSource,
-};
+use clap::{ArgGroup, CommandFactory, FromArgMatches, Parser, parser::ValueSource};
 use fleet_client::fleet::{credentials::Credentials, stream::ControlPlane};
 use identity::{Claims, JoinToken};
 use program::collector::Collector;
@@ -39,10 +37,6 @@ Exit codes:
 Troubleshooting:
   curl http://127.0.0.1:9901/state   Show how this agent treats each backend, and why.
   curl http://127.0.0.1:9901/readyz  Show whether it has a configuration, or why not.";
-
-/// The placeholder default for `--pop`, meaning that the POP comes from the join token or the
-/// certificate.
-const OF_TOKEN: &str = "of-token";
 
 const NO_POP: &str =
     "--pop NAME is required: give the name of this agent's POP as it appears in the fleet file";
@@ -94,15 +88,8 @@ pub struct Cli {
 
     /// Name of this agent's POP, as it appears in the fleet file. With --join, defaults to the POP
     /// in the token.
-    #[arg(
-        long,
-        env = "RAMPMETER_POP",
-        value_name = "NAME",
-        value_parser = pop,
-        default_value = OF_TOKEN,
-        hide_default_value = true
-    )]
-    pub pop: PopId,
+    #[arg(long, env = "RAMPMETER_POP", value_name = "NAME", value_parser = pop)]
+    pub pop: Option<PopId>,
 
     /// Name of this agent, which must be unique in the fleet. Defaults to the name saved in the
     /// state directory, or a generated one.
@@ -160,12 +147,9 @@ pub struct Cli {
         default_value = "info"
     )]
     pub log: String,
-}
 
-#[derive(Debug, Default, Args)]
-struct Newer {
     #[command(flatten)]
-    log_format: program::log::LogFormat,
+    pub log_format: program::log::LogFormat,
 
     /// Fleet file to serve with if this agent has no saved configuration, and no control plane sends
     /// one within 3 s. The control plane's configuration replaces it.
@@ -182,57 +166,14 @@ struct Newer {
     public_metrics: bool,
 }
 
-/// The complete command line. [`Cli`] is a released public type that cannot gain fields, so newer
-/// flags are stored separately.
-#[derive(Debug)]
-pub struct Flags {
-    /// The flags that have existed since the first releases.
-    pub cli: Cli,
-    newer: Newer,
-}
-
-impl Flags {
-    /// Returns the value of `--bootstrap-config`.
-    pub fn bootstrap_config(&self) -> Option<PathBuf> {
-        self.newer.bootstrap_config.clone()
-    }
-
-    /// Returns whether the flags ask for logs to be written as JSON.
-    pub fn logs_json(&self) -> bool {
-        self.newer.log_format.is_json()
-    }
-
-    /// Parses the command line like [`Cli::read`], but also reads the flags that were added after
-    /// `Cli` was released.
-    pub fn read() -> Self {
-        let matches = program::arguments(Newer::augment_args(Cli::command()));
-        Self {
-            cli: Cli::of(&matches),
-            newer: Newer::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
-        }
-    }
-
-    /// Converts the flags into agent settings, like [`Cli::settings`].
-    ///
-    /// # Errors
-    ///
-    /// Returns a message for the user if a flag or the host file is invalid.
-    pub fn settings(self) -> Result<Settings, String> {
-        self.cli.settings_with(&self.newer)
-    }
-}
-
 impl Cli {
     /// Parses the command line and the environment, or prints an error and exits.
     ///
     /// If only one of `--control-plane` and `--config` is given on the command line, the other's
     /// environment variable is ignored, because it may be meant for another program on this host.
     pub fn read() -> Self {
-        Self::of(&program::arguments(Self::command()))
-    }
-
-    fn of(matches: &ArgMatches) -> Self {
-        let mut cli = Self::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+        let matches = program::arguments(Self::command());
+        let mut cli = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         match (typed("control_plane") || typed("join"), typed("config")) {
             (true, false) => cli.config = None,
@@ -250,13 +191,10 @@ impl Cli {
     /// # Errors
     ///
     /// Returns a message for the user if the host file is invalid.
-    pub fn settings(self) -> Result<Settings, String> {
-        self.settings_with(&Newer::default())
-    }
-
-    fn settings_with(mut self, newer: &Newer) -> Result<Settings, String> {
+    pub fn settings(mut self) -> Result<Settings, String> {
         let all = || thread::available_parallelism().map_or(1, usize::from);
-        self.join(newer)?;
+        self.join()?;
+        let pop = self.pop.ok_or(NO_POP)?;
         if self.config.is_some() && !self.control_plane.is_empty() {
             let why = "--control-plane (RAMPMETER_CONTROL_PLANE) and --config (RAMPMETER_CONFIG) \
                  cannot be used together: remove one of them, or use --bootstrap-config";
@@ -270,7 +208,7 @@ impl Cli {
         let host = HostFile::open(self.host_config)?;
         Ok(Settings {
             id: self.id,
-            pop: self.pop,
+            pop,
             cores: self.cores.unwrap_or_else(all),
             source: match self.config {
                 Some(path) => Source::File(path),
@@ -278,18 +216,18 @@ impl Cli {
             },
             state_dir: self.state_dir,
             host,
+            bootstrap: self.bootstrap_config,
+            collector: self.otlp_metrics,
             admin_access: AdminAccess {
-                requires_tls: newer.admin_require_tls,
-                has_public_metrics: newer.public_metrics,
+                requires_tls: self.admin_require_tls,
+                has_public_metrics: self.public_metrics,
             },
         })
     }
-}
 
-impl Cli {
     /// Applies `--join` and `--pki`: takes the control plane addresses and the POP from the join
     /// token, and loads the agent's credentials.
-    fn join(&mut self, newer: &Newer) -> Result<(), String> {
+    fn join(&mut self) -> Result<(), String> {
         let kept = self.state_dir.as_ref().map(|dir| dir.join("pki"));
         let dir = self.pki.clone().or(kept);
         let mut token = None;
@@ -302,18 +240,16 @@ impl Cli {
                 self.control_plane = planes;
             }
         }
-        let is_unplaced = self.pop.as_str() == OF_TOKEN;
         if !self.control_plane.iter().any(ControlPlane::is_tls) {
             return match () {
                 () if token.is_some() => Err(
                     "--join: the control plane address is missing; use TOKEN@HOST:PORT".to_owned(),
                 ),
-                () if newer.admin_require_tls => Err(
+                () if self.admin_require_tls => Err(
                     "--admin-require-tls needs a certificate: join a fleet with --join to \
                          get one"
                         .to_owned(),
                 ),
-                () if is_unplaced => Err(NO_POP.to_owned()),
                 () => Ok(()),
             };
         }
@@ -323,17 +259,15 @@ impl Cli {
             return Err(why.to_owned());
         };
         let credentials = Arc::new(Credentials::open(&dir, token.as_deref())?);
-        match credentials.pop() {
-            Some(pop) if is_unplaced => self.pop = pop,
-            None if is_unplaced => return Err(NO_POP.to_owned()),
-            Some(pop) if self.pop != pop => {
+        match (&self.pop, credentials.pop()) {
+            (Some(given), Some(pop)) if *given != pop => {
                 return Err(format!(
-                    "--pop {}: this agent's token or certificate is for the POP {pop}; remove \
-                     --pop",
-                    self.pop
+                    "--pop {given}: this agent's token or certificate is for the POP {pop}; remove \
+                     --pop"
                 ));
             }
-            _ => {}
+            (Some(_), _) => {}
+            (None, pop) => self.pop = pop,
         }
         self.id = self.id.take().or_else(|| credentials.agent());
         let planes = self.control_plane.drain(..);

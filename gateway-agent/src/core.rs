@@ -240,7 +240,7 @@ impl Core {
         let table = self.table();
         let host = self.edge.host.load();
         self.connections
-            .reserve(discovery::count(&table.snapshot, &host.options));
+            .reserve(discovery::count(&table.snapshot, &host.config));
         for upstream in table.upstreams.values() {
             upstream.endpoints.sweep();
         }

@@ -40,7 +40,6 @@ pub mod limits;
 )]
 pub mod logging;
 pub mod probe;
-mod released;
 mod request;
 pub mod serve;
 pub mod simulation;
@@ -51,9 +50,6 @@ mod stream;
     reason = "this module does not affect decisions, so it need not be deterministic"
 )]
 mod telemetry;
-
-#[doc(hidden)]
-pub use released::{admit, cache, clock, fleet};
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use std::{process::ExitCode, time::Duration};
 use fleet_config::log_filter;
 use gateway_agent::{
     agent::{Agent, End, Sockets},
-    cli::{self, Flags},
+    cli::{self, Cli},
     logging,
 };
 use mimalloc::MiMalloc;
@@ -28,7 +28,7 @@ const USAGE: u8 = 2;
 const ONE_SIGNAL: Duration = Duration::from_millis(300);
 
 fn main() -> ExitCode {
-    match run(Flags::read()) {
+    match run(Cli::read()) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("gateway-agent: {error:#}");
@@ -38,8 +38,7 @@ fn main() -> ExitCode {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
-    let cli = &flags.cli;
+async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let invalid = |why: String| {
         let log = &cli.log;
         anyhow::anyhow!("--log {log:?}: {why}; for example: info, or warn,gateway_agent=debug")
@@ -47,17 +46,15 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     let filter = log_filter(&cli.log).map_err(invalid)?;
     let filter = EnvFilter::try_new(with_fleet_client(&filter))
         .map_err(|error| invalid(error.to_string()))?;
-    if flags.logs_json() {
+    if cli.log_format.is_json() {
         logging::start_json(filter);
     } else {
         logging::start(filter);
     }
-    let collector = cli.otlp_metrics.clone();
     let listen = cli.listen;
     let admin = cli.admin;
     let handover = cli.handover.clone();
-    let bootstrap = flags.bootstrap_config();
-    let settings = flags.settings().map_err(anyhow::Error::msg)?;
+    let settings = cli.settings().map_err(anyhow::Error::msg)?;
     let addresses = cli::addresses(listen, &settings.host.host().load());
     let addresses = addresses.map_err(anyhow::Error::msg)?;
     let sockets = Sockets::open(&addresses, admin, settings.cores, handover).await;
@@ -71,8 +68,7 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut agent =
-        Agent::start_with_bootstrap(settings, sockets, collector, bootstrap.as_deref())?;
+    let mut agent = Agent::start(settings, sockets)?;
     let listeners: Vec<_> = agent.listeners.iter().map(ToString::to_string).collect();
     println!(
         "gateway-agent {} listening on {}, admin on {}",
@@ -113,7 +109,7 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
 }
 
 /// Extends a log filter so that each level set for `gateway_agent` also applies to the
-/// `fleet-client` crate, whose modules the agent re-exports.
+/// `fleet-client` crate, which holds much of the agent's code.
 fn with_fleet_client(filter: &str) -> String {
     let twins = filter
         .split(',')

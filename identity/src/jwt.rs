@@ -3,7 +3,6 @@
 //! an unknown key.
 
 mod key;
-mod released;
 mod signatures;
 
 use std::{
@@ -57,7 +56,6 @@ const ACCEPT: &str = "application/jwk-set+json, application/json";
 
 /// Where an issuer's public keys are loaded from.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum KeySource {
     /// An issuer's URL, from which the keys are located by OpenID Connect Discovery.
     Issuer(String),

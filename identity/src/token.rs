@@ -315,7 +315,6 @@ impl Claims for PersonToken {
 /// (teams). It is a separate kind of token, so that older control planes reject it instead of
 /// ignoring the restriction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OwnerToken {
     /// The holder and role of the token.
     pub person: PersonToken,

@@ -32,7 +32,6 @@ pub struct Resolver {
 
 /// The addresses from a DNS lookup, and how long they are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Answer {
     /// The addresses, in no particular order.
     pub addresses: Vec<SocketAddr>,

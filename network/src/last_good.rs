@@ -36,7 +36,6 @@ struct Table {
 
 /// What DNS last said about one name.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Entry {
     addresses: Vec<IpAddr>,
     /// When DNS last returned the addresses.

@@ -17,7 +17,6 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Why a DNS lookup returned no addresses.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum LookupError {
     /// The resolver reports that the name has no addresses.
     #[error("{0}")]

@@ -3,7 +3,6 @@
 
 pub mod messages;
 mod otlp;
-mod released;
 
 use std::{
     str::FromStr,
@@ -77,14 +76,6 @@ impl Collector {
         stop: impl Future<Output = ()>,
     ) {
         self.send_every(EVERY, sender, |times| otlp::metrics(&read(), times), stop)
-            .await;
-    }
-
-    /// Exports metrics periodically like [`Self::send_until`], but never returns. `page` supplies
-    /// the metrics as text in the Prometheus format.
-    pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
-        let read = |times| released::metrics(&page(), times);
-        self.send_every(EVERY, sender, read, std::future::pending())
             .await;
     }
 

@@ -13,7 +13,6 @@ pub struct Families(Vec<Family>);
 /// One metric with its samples, one for each combination of label values. A metric may have no
 /// samples.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Family {
     /// The metric's full name.
     pub name: String,
@@ -28,7 +27,6 @@ pub struct Family {
 
 /// The type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// A value that only increases while the program runs.
     Counter,
@@ -49,7 +47,6 @@ pub struct Labels {
 
 /// The value of a sample.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub enum Value {
     /// The value of a counter or a gauge.
     Number(f64),

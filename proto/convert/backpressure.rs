@@ -75,18 +75,18 @@ impl From<Sample> for v1::FlowReport {
 
 impl From<&v1::FlowReport> for Sample {
     fn from(wire: &v1::FlowReport) -> Self {
-        let mut sample = Self::default();
-        sample.wanted = numbers(&wire.wanted);
-        sample.answered = wire
-            .steps
-            .iter()
-            .map(|step| number(step.answered) + number(step.ignored))
-            .sum();
-        sample.unserved = number(wire.unserved);
-        sample.in_flight = numbers(&wire.in_flight);
-        sample.waiting = numbers(&wire.waiting);
-        sample.is_standby = wire.is_standby;
-        sample
+        Self {
+            wanted: numbers(&wire.wanted),
+            answered: wire
+                .steps
+                .iter()
+                .map(|step| number(step.answered) + number(step.ignored))
+                .sum(),
+            unserved: number(wire.unserved),
+            in_flight: numbers(&wire.in_flight),
+            waiting: numbers(&wire.waiting),
+            is_standby: wire.is_standby,
+        }
     }
 }
 
@@ -112,8 +112,10 @@ impl v1::FlowReport {
     pub fn holders(&self) -> Holders {
         let held = |wire: &v1::HeldRequests| Held::new(number(wire.requests), number(wire.seconds));
         let keys = self.held.iter().skip(1).take(MOST_HOLDERS);
-        let mut holders = Holders::default();
-        holders.all = self.held.first().map(held).unwrap_or_default();
+        let mut holders = Holders {
+            all: self.held.first().map(held).unwrap_or_default(),
+            ..Default::default()
+        };
         let clients = keys.clone().filter(|wire| wire.is_client);
         holders.clients = clients.map(|wire| wire.key).collect();
         holders.by_key = keys.map(|wire| (wire.key, held(wire))).collect();
@@ -186,15 +188,15 @@ impl From<&v1::LimitEstimates> for Estimates {
             normal.in_flight,
             normal.rate,
         ] = numbers(&wire.normal);
-        let mut estimates = Self::default();
-        estimates.workers = wire.workers.map(number);
-        estimates.proven_at_base = number(wire.proven_at_base_seconds);
-        estimates.capacity = wire
-            .capacity
-            .filter(|one| one.workers > 0.0)
-            .map(Into::into);
-        estimates.normal = (normal.in_flight > 0.0).then_some(normal);
-        estimates
+        Self {
+            workers: wire.workers.map(number),
+            proven_at_base: number(wire.proven_at_base_seconds),
+            capacity: wire
+                .capacity
+                .filter(|one| one.workers > 0.0)
+                .map(Into::into),
+            normal: (normal.in_flight > 0.0).then_some(normal),
+        }
     }
 }
 
@@ -269,9 +271,11 @@ impl From<Demand> for v1::LimitRegister {
 
 impl From<&v1::LimitRegister> for Demand {
     fn from(wire: &v1::LimitRegister) -> Self {
-        let mut demand = Self::default();
-        demand.wanted = numbers(&wire.wanted);
-        demand.need = numbers(&wire.need);
+        let mut demand = Self {
+            wanted: numbers(&wire.wanted),
+            need: numbers(&wire.need),
+            ..Default::default()
+        };
         [demand.answered, demand.unserved, demand.agents] =
             [wire.answered, wire.unserved, wire.agents].map(number);
         [demand.in_flight, demand.mean_in_flight, demand.waiting] =

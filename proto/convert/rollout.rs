@@ -206,12 +206,12 @@ impl From<v1::StageRegister> for Evidence {
 
 impl From<v1::StageCandidate> for Candidate {
     fn from(wire: v1::StageCandidate) -> Self {
-        let mut agent = Self::default();
-        agent.name = wire.name;
-        agent.pop = wire.pop;
-        agent.requests = wire.requests;
-        agent.affected = wire.affected;
-        agent
+        Self {
+            name: wire.name,
+            pop: wire.pop,
+            requests: wire.requests,
+            affected: wire.affected,
+        }
     }
 }
 

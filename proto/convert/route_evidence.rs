@@ -51,12 +51,13 @@ impl v1::StageRoutes {
         for wire in &self.groups {
             let method = Method::ALL.get(wire.method.wrapping_sub(1) as usize);
             if let (Some(method), Ok(part)) = (method, wire.part.try_into()) {
-                let mut of = GroupEvidence::default();
-                of.staged = decode(wire.staged.as_ref());
-                of.before = decode(wire.before.as_ref());
-                of.just_before = decode(wire.just_before.as_ref());
-                of.others = decode(wire.others.as_ref());
-                of.others_before = decode(wire.others_before.as_ref());
+                let of = GroupEvidence {
+                    staged: decode(wire.staged.as_ref()),
+                    before: decode(wire.before.as_ref()),
+                    just_before: decode(wire.just_before.as_ref()),
+                    others: decode(wire.others.as_ref()),
+                    others_before: decode(wire.others_before.as_ref()),
+                };
                 routes.add(RequestGroup::new(wire.route, *method, part), &of);
             }
         }

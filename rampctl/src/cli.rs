@@ -3,9 +3,9 @@
 //! Every flag has an environment variable. The variables of command-specific flags start with
 //! `RAMPMETER_CTL_`, so that variables set for an agent or a control plane do not affect rampctl.
 
-mod added;
 mod config;
 mod drill;
+mod envoy;
 mod groups;
 mod identity;
 mod moment;
@@ -27,15 +27,17 @@ use clap_complete::Shell;
 use rampmeter_api::v1::Version;
 
 use crate::login::Login;
-pub(crate) use added::{Added, AddedFlags, Endpoint, Envoy, Rollout, Route, Split, Target};
-pub(crate) use config::{Apply, Candidate};
+pub(crate) use config::{Apply, Candidate, Rollout, Stages};
 pub(crate) use drill::{Drill, Failover, Fault};
+pub(crate) use envoy::Envoy;
 pub use identity::Proof;
 pub(crate) use identity::{Authority, Join, Revoke, Token};
 use moment::moment;
 pub(crate) use primary::Primary;
-pub(crate) use steer::{Approve, Drain, Mode, Override, Plan, PlanAction, Undrain};
-pub(crate) use traffic::Rows;
+pub(crate) use steer::{
+    Approve, Drain, Endpoint, Mode, Override, Plan, PlanAction, Split, Target, Undrain,
+};
+pub(crate) use traffic::{Route, Rows};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -98,64 +100,9 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Returns the definition of rampctl's complete command line. It consists of [`Cli`], plus the
-/// newer commands and flags that could not be added to `Cli` without breaking its released API.
+/// Returns the definition of rampctl's command line.
 pub fn command_line() -> clap::Command {
-    let all = AddedFlags::augment(Added::augment_subcommands(Cli::command()));
-    groups::with_grouped_help(all)
-}
-
-/// The parsed arguments of one run of rampctl. Unlike `Cli`, this type can hold every command that
-/// [`command_line`] defines, including the newer ones.
-#[derive(Debug)]
-pub struct Invocation {
-    /// The global options and the command to run. If `added` holds one of the newer commands, that
-    /// command runs and `cli.command` is only a placeholder.
-    pub(crate) cli: Cli,
-    pub(crate) added: Option<Added>,
-    pub(crate) flags: AddedFlags,
-}
-
-impl Invocation {
-    /// Builds the invocation from the command line, the environment and the settings saved by
-    /// `rampctl login`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if an argument is invalid.
-    pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        if !matches.subcommand_name().is_some_and(Added::has_subcommand) {
-            return Ok(Self {
-                flags: AddedFlags::read(matches),
-                ..Cli::read(matches)?.into()
-            });
-        }
-        let cli = Cli {
-            control_plane: matches
-                .get_one("control_plane")
-                .cloned()
-                .unwrap_or_default(),
-            output: matches.get_one("output").copied().unwrap_or(Output::Table),
-            timeout: matches.get_one("timeout").copied().unwrap_or_default(),
-            proof: Proof::from_arg_matches(matches)?,
-            command: Command::Status,
-        };
-        Ok(Self {
-            cli: Cli::with_login(cli, matches),
-            added: Some(Added::from_arg_matches(matches)?),
-            flags: AddedFlags::default(),
-        })
-    }
-}
-
-impl From<Cli> for Invocation {
-    fn from(cli: Cli) -> Self {
-        Self {
-            cli,
-            added: None,
-            flags: AddedFlags::default(),
-        }
-    }
+    groups::with_grouped_help(Cli::command())
 }
 
 impl Cli {
@@ -205,8 +152,7 @@ pub enum Output {
     Json,
 }
 
-/// rampctl's original subcommands. Newer subcommands are in `Added`, because a new variant here
-/// would break code that matches on this released enum.
+/// rampctl's commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show a summary of the fleet's health
@@ -328,6 +274,9 @@ pub enum Command {
         /// input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
+        /// Exit with code 6 if there is a warning
+        #[arg(long, env = "RAMPMETER_CTL_STRICT", value_parser = BoolishValueParser::new())]
+        strict: bool,
     },
     /// Apply a fleet file, a team's file or a directory of files
     ///
@@ -427,6 +376,126 @@ pub enum Command {
         /// The shell to generate completions for
         shell: Shell,
     },
+    /// List outages and drills with their cause and impact, newest first
+    #[command(after_help = "Examples:
+  rampctl outages
+  rampctl outages payments/us-east")]
+    Outages {
+        /// Show only the outages of this backend (SERVICE/REGION) or service
+        #[arg(value_name = "BACKEND|SERVICE")]
+        name: Option<String>,
+        /// Maximum number of outages to show, keeping the most recent
+        #[arg(long, env = "RAMPMETER_CTL_LIMIT", default_value = "50", value_parser = clap::value_parser!(u32).range(1..=1000))]
+        limit: u32,
+    },
+    /// Print an outage's report and timeline as Markdown, for a post-mortem
+    #[command(after_help = "Examples:
+  rampctl outage payments/us-east > post-mortem.md
+  rampctl outage payments/us-east@2026-11-23T18:30:12Z")]
+    Outage {
+        /// An outage ID from `rampctl outages`, or the name of a backend or region to show its
+        /// latest outage
+        #[arg(value_name = "ID|BACKEND|REGION")]
+        id: String,
+    },
+    /// List endpoints with their state, request rate, failures and latency, worst first
+    #[command(after_help = "Examples:
+  rampctl endpoints payments/us-east
+  rampctl endpoints --filter ejected")]
+    Endpoints {
+        /// Show only the endpoints of this backend (SERVICE/REGION) or service
+        #[arg(value_name = "BACKEND|SERVICE")]
+        name: Option<String>,
+        #[command(flatten)]
+        rows: Rows,
+    },
+    /// List routes by method, with their status codes, failures and latency, worst first
+    #[command(after_help = "Examples:
+  rampctl routes payments
+  rampctl routes --filter 'POST 404'")]
+    Routes {
+        /// Show only the routes of this service
+        service: Option<String>,
+        #[command(flatten)]
+        rows: Rows,
+    },
+    /// List regions, their outages, and whether each could be lost safely
+    ///
+    /// For a region that is down, the output also shows the impact on each service.
+    Regions,
+    /// Predict whether all requests would still be served without a region
+    ///
+    /// The prediction changes nothing. Exits with code 6 if some of the current requests would not
+    /// be served. Writes that would only wait to be moved are reported, but are not a failure.
+    #[command(
+        after_help = "Examples:\n  rampctl survive us-east\n  rampctl survive us-east --service payments --strict"
+    )]
+    Survive {
+        /// The region to assume is lost
+        region: String,
+        /// Predict only for this service
+        #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
+        service: Option<String>,
+        /// Also exit with code 6 if a region's capacity is unknown, or if the last day's peak
+        /// traffic would not be served
+        #[arg(long, env = "RAMPMETER_CTL_STRICT", value_parser = BoolishValueParser::new())]
+        strict: bool,
+    },
+    /// Estimate what switching from SHADOW to ENFORCE mode would have done
+    ///
+    /// Lists each incident of the services in SHADOW mode with what clients got, and estimates how
+    /// many requests failover and the concurrency limit would have saved and rejected.
+    #[command(after_help = "Example:\n  rampctl shadow --last 7d")]
+    Shadow {
+        /// The period to report on, up to 7d
+        #[arg(long, env = "RAMPMETER_CTL_LAST", default_value = "1d", value_name = "DURATION", value_parser = duration)]
+        last: Duration,
+    },
+    /// Show or move the region that gets a service's writes
+    ///
+    /// During a move, agents hold new writes and finish those in flight, so that two regions never
+    /// get writes at once. With a role check, they hold the writes until the new region passes it.
+    /// The writes never return by themselves. Exits with code 5 if the switch is cancelled.
+    #[command(after_help = "Examples:
+  rampctl primary
+  rampctl primary orders us-west --reason 'INC-42: us-west was promoted'
+  rampctl primary orders us-west --reason 'CHG-7' --run 'patronictl switchover --force'
+  rampctl primary orders --home --reason 'CHG-7 is done'")]
+    Primary(Primary),
+    /// Drain or undrain a single endpoint, for example during a deployment
+    #[command(subcommand)]
+    Endpoint(Endpoint),
+    /// Show the route, filters, service and regions that a request would use
+    #[command(after_help = "Examples:
+  rampctl route 'GET https://shop.example.com/admin' --client 203.0.113.9
+  rampctl route 'POST https://shop.example.com/pay' -H 'x-canary: true' --file fleet.yaml")]
+    Route(Route),
+    /// List, roll back or resume traffic splits, such as canary releases
+    #[command(subcommand)]
+    Split(Split),
+    /// Show or control the staged rollout of a configuration change
+    Rollout {
+        /// ID of the rollout, if several are running
+        #[arg(long, global = true, env = "RAMPMETER_CTL_ROLLOUT_ID")]
+        id: Option<String>,
+        #[command(subcommand)]
+        action: Option<Rollout>,
+    },
+    /// Restore the previous configuration immediately
+    ///
+    /// Requires the operator role. A token that is limited to a team undoes only that team's last
+    /// change.
+    #[command(after_help = "Example:\n  rampctl revert --reason 'INC-42: began with revision 7'")]
+    Revert {
+        /// Remove services that are not in the previous revision, even if they still have traffic
+        #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
+        break_glass: bool,
+        #[command(flatten)]
+        by: By,
+    },
+    /// Configure an Envoy proxy to act as an agent of the fleet
+    #[command(subcommand)]
+    Envoy(Envoy),
 }
 
 /// The arguments that record who made a change and why. The reason is required.

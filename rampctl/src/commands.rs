@@ -21,10 +21,7 @@ mod validate;
 use std::{io::Write, pin::Pin, time::SystemTime};
 
 use crate::{
-    cli::{
-        Added, AddedFlags, Candidate, Cli, Command, Drill, Invocation, Output, PlanAction, Token,
-        command_line,
-    },
+    cli::{Candidate, Cli, Command, Drill, Output, PlanAction, Token, command_line},
     client::Client,
     failure::Failure,
     follow,
@@ -115,97 +112,38 @@ impl Io<'_> {
     }
 }
 
-impl Invocation {
-    /// Runs the parsed command to completion and writes its output to `io`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the command failed, which [`Failure::exit_code`] maps to the exit
-    /// code.
-    pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
-        let Self {
-            mut cli,
-            added,
-            flags,
-        } = self;
-        let added = match added {
-            None => return run_with(cli, flags, io).await,
-            Some(Added::Route(asked)) if asked.file.is_some() => {
-                return route::run(None, cli.output, io, asked).await;
-            }
-            Some(Added::Envoy(command)) => {
-                return crate::envoy::run(&cli.control_plane, io, command);
-            }
-            Some(added) => added,
-        };
-        identity::use_local_pki(&mut cli.proof)?;
-        let client = &Client::connect(&cli.control_plane, cli.timeout, cli.proof).await?;
-        let result = match added {
-            Added::Outages { name, limit } => {
-                history::list(client, cli.output, io, name, limit).await
-            }
-            Added::Outage { id } => history::show(client, cli.output, io, id).await,
-            Added::Rollout { id, action } => rollout::run(client, cli.output, io, id, action).await,
-            Added::Revert { break_glass, by } => {
-                apply::revert(client, cli.output, io, break_glass, by).await
-            }
-            Added::Endpoints { name, rows } => {
-                traffic::show_endpoints(client, cli.output, io, name, rows).await
-            }
-            Added::Routes { service, rows } => {
-                traffic::show_routes(client, cli.output, io, service, rows).await
-            }
-            Added::Regions => region::list(client, cli.output, io).await,
-            Added::Survive {
-                region,
-                service,
-                strict,
-            } => region::survive(client, cli.output, io, region, service, strict).await,
-            Added::Shadow { last } => region::shadow(client, cli.output, io, last).await,
-            Added::Primary(asked) => primary::run(client, cli.output, io, asked).await,
-            Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
-            Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
-            Added::Split(command) => split::run(client, cli.output, io, command).await,
-            Added::Envoy(command) => crate::envoy::run(&cli.control_plane, io, command),
-        };
-        result.and(io.warn_of_notices(client))
-    }
-}
-
-/// Runs the command in `cli` to completion. `Cli` lacks the commands that were added after its
-/// release, so use `Invocation::run` for those commands.
+/// Runs the command in `cli` to completion, and writes its output to `io`.
 ///
 /// # Errors
 ///
 /// Returns the reason why the command failed, which [`Failure::exit_code`] maps to the exit code.
 pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
-    run_with(cli, AddedFlags::default(), io).await
-}
-
-async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Failure> {
-    if let Command::Completions { shell } = cli.command {
-        let mut script = Vec::new();
-        clap_complete::generate(shell, &mut command_line(), "rampctl", &mut script);
-        return Ok(io.out.write_all(&script)?);
-    }
-    if let Command::Validate { files } = &cli.command {
-        return validate::run(cli.output, io, files, flags.strict);
-    }
-    if let Command::Authority(step) = &cli.command {
-        return identity::replace_authority(io, step);
-    }
-    if let Command::Token(Token::Create {
-        name,
-        role,
-        ttl,
-        pki: Some(pki),
-        ..
-    }) = &cli.command
-    {
-        return identity::sign_token(io, pki, name, (*role).into(), &flags.owners, *ttl);
-    }
-    if let Command::Top { .. } = &cli.command {
-        top::check()?;
+    match cli.command {
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut command_line(), "rampctl", &mut script);
+            return Ok(io.out.write_all(&script)?);
+        }
+        Command::Validate { files, strict } => {
+            return validate::run(cli.output, io, &files, strict);
+        }
+        Command::Authority(step) => return identity::replace_authority(io, &step),
+        Command::Token(Token::Create {
+            name,
+            role,
+            ttl,
+            pki: Some(pki),
+            owners,
+            ..
+        }) => {
+            return identity::sign_token(io, &pki, &name, role.into(), &owners, ttl);
+        }
+        Command::Route(asked) if asked.file.is_some() => {
+            return route::run(None, cli.output, io, asked).await;
+        }
+        Command::Envoy(command) => return crate::envoy::run(&cli.control_plane, io, command),
+        Command::Top { .. } => top::check()?,
+        _ => {}
     }
     let files = match &cli.command {
         Command::Apply(apply) => match apply.file() {
@@ -275,7 +213,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
                 follow::past(client, output, io, &wanted).await
             }
         }
-        Command::Apply(apply) => apply::run(client, output, io, apply, &flags, files).await,
+        Command::Apply(apply) => apply::run(client, output, io, apply, files).await,
         Command::Config {
             revision,
             history,
@@ -289,7 +227,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         }
         Command::Override(over) if over.clear => steer::clear(client, output, io, over).await,
         Command::Override(over) => steer::force(client, output, io, over).await,
-        Command::Drain(drain) => region::drain(client, output, io, drain, flags).await,
+        Command::Drain(drain) => region::drain(client, output, io, drain).await,
         Command::Undrain(undrain) => steer::undrain(client, output, io, undrain).await,
         Command::Plan(plan) => match plan.action {
             Some(PlanAction::Approve(approve)) => steer::approve(client, output, io, approve).await,
@@ -298,7 +236,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
                 steer::show_plan(client, output, io, service).await
             }
         },
-        Command::Drill(Drill::Failover(failover)) if flags.all_services => {
+        Command::Drill(Drill::Failover(failover)) if failover.all_services => {
             drill::whole_region(client, output, io, failover).await
         }
         Command::Drill(Drill::Failover(failover)) => {
@@ -319,7 +257,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
             config::drop_candidate(client, output, io, why).await
         }
         Command::Join(join) => identity::join(client, output, io, join).await,
-        Command::Token(token) => identity::token(client, output, io, token, flags.owners).await,
+        Command::Token(token) => identity::token(client, output, io, token).await,
         Command::Revoke(revoke) => revoke::run(client, output, io, revoke).await,
         Command::Whoami => identity::whoami(client, output, io).await,
         Command::Login => {
@@ -330,7 +268,31 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
             };
             identity::login(client, io, login).await
         }
+        Command::Outages { name, limit } => history::list(client, output, io, name, limit).await,
+        Command::Outage { id } => history::show(client, output, io, id).await,
+        Command::Rollout { id, action } => rollout::run(client, output, io, id, action).await,
+        Command::Revert { break_glass, by } => {
+            apply::revert(client, output, io, break_glass, by).await
+        }
+        Command::Endpoints { name, rows } => {
+            traffic::show_endpoints(client, output, io, name, rows).await
+        }
+        Command::Routes { service, rows } => {
+            traffic::show_routes(client, output, io, service, rows).await
+        }
+        Command::Regions => region::list(client, output, io).await,
+        Command::Survive {
+            region,
+            service,
+            strict,
+        } => region::survive(client, output, io, region, service, strict).await,
+        Command::Shadow { last } => region::shadow(client, output, io, last).await,
+        Command::Primary(asked) => primary::run(client, output, io, asked).await,
+        Command::Endpoint(command) => endpoint::run(client, output, io, command).await,
+        Command::Route(asked) => route::run(Some(client), output, io, asked).await,
+        Command::Split(command) => split::run(client, output, io, command).await,
         Command::Completions { .. }
+        | Command::Envoy(_)
         | Command::Validate { .. }
         | Command::Authority(_)
         | Command::Logout => Ok(()),

@@ -22,6 +22,6 @@ mod view;
 mod words;
 mod wrap;
 
-pub use cli::{Cli, Command, Invocation, Output, Proof, command_line};
+pub use cli::{Cli, Command, Output, Proof, command_line};
 pub use commands::{Interrupt, Io, run};
 pub use failure::Failure;

@@ -2,11 +2,11 @@
 
 use std::{io, process::ExitCode};
 
-use rampctl::{Invocation, Io};
+use rampctl::{Cli, Io};
 
 fn main() -> ExitCode {
     let matches = program::arguments(rampctl::command_line());
-    let invocation = Invocation::read(&matches).unwrap_or_else(|error| error.exit());
+    let cli = Cli::read(&matches).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
             }
         }),
     };
-    let done = runtime.block_on(invocation.run(&mut io));
+    let done = runtime.block_on(rampctl::run(cli, &mut io));
     // Do not wait for blocking tasks, because a hung DNS lookup would keep the process alive.
     runtime.shutdown_background();
     match done {

@@ -153,7 +153,7 @@ async fn make(client: Client, change: Change) -> Result<String, String> {
             steer::clear(&client, Output::Table, io, over).await
         }
         Change::Override(over) => steer::force(&client, Output::Table, io, over).await,
-        Change::Drain(drain) => steer::drain(&client, Output::Table, io, drain, false).await,
+        Change::Drain(drain) => steer::drain(&client, Output::Table, io, drain).await,
         Change::Undrain(undrain) => steer::undrain(&client, Output::Table, io, undrain).await,
     };
     let said = printed(false, command).await;

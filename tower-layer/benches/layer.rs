@@ -8,7 +8,6 @@ use fleet_client::{
     config::configuration::ConfigSource,
     fleet::{control::Control, drive::Shared, local::Identity},
 };
-use fleet_config::FleetConfig;
 use http::{Request, Response, Uri};
 use rampmeter_tower::Fleet;
 use tower::{Layer, Service, ServiceExt, service_fn};
@@ -65,7 +64,7 @@ fn layer(criterion: &mut Criterion) {
         pop: PopId::new("fra1").expect("a name"),
     };
     let mut control = Control::new(identity, 1);
-    let config = FleetConfig::parse(FLEET, "bench").expect("a fleet");
+    let config = fleet_config::model::Fleet::parse(FLEET, "bench").expect("a fleet");
     let now = control.clock.now();
     control
         .install(ConfigSource::File, 1, config, now)

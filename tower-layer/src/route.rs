@@ -74,7 +74,7 @@ impl Route {
         caller: ShedKey,
         is_internal: bool,
     ) -> Option<Self> {
-        let settings = table.config.as_ref()?.services.get(name)?;
+        let settings = table.fleet().services.get(name)?;
         let service = table.services.get(name)?.clone();
         let endpoints = service
             .regions
@@ -83,16 +83,11 @@ impl Route {
         let mut services = table.fleet().services.values();
         Some(Self {
             endpoints: endpoints.collect(),
-            trusted: table
-                .fleet()
-                .service(name)
-                .trusted_callers
-                .as_slice()
-                .into(),
+            trusted: settings.trusted_callers.as_slice().into(),
             uses_baggage: services.any(|one| !one.trusted_callers.is_empty()),
             is_internal,
             gate: gate.clone(),
-            ranking: Ranking::new(None, settings),
+            ranking: Ranking::trusting(settings),
             caller,
             service,
         })

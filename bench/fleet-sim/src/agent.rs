@@ -8,7 +8,6 @@ use std::{
 
 use breaker_core::{Mode, PopId, admission::Limits, reporting::Pace};
 use rampmeter_api::{
-    AgentMessage,
     convert::decision::from_decision,
     v1::{self, connect_request::Message as Up},
 };
@@ -332,12 +331,16 @@ impl Agent {
     }
 
     /// Builds the message about normal latency, if it is due.
-    pub(crate) fn report_latency(&mut self, names: &Names, now: Micros) -> Option<AgentMessage> {
+    pub(crate) fn report_latency(
+        &mut self,
+        names: &Names,
+        now: Micros,
+    ) -> Option<v1::ConnectRequest> {
         if now < self.latency_reported + LATENCY_EVERY * self.schedule.hot.as_micros() as Micros {
             return None;
         }
         self.latency_reported = now;
-        let mut message = AgentMessage::default();
+        let mut message = v1::ConnectRequest::default();
         let usage = message.usage.insert(v1::UsageReport::default());
         for service in &mut self.services {
             let backends = &names.backends[service.index * REGIONS.len()..];

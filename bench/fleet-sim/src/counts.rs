@@ -216,9 +216,11 @@ impl Counts {
     /// Builds the report from which the fleet learns normal latency, if there were responses.
     pub(crate) fn report_latency(&mut self, backend: &str) -> Option<v1::LatencyReport> {
         self.responses.first()?;
-        let mut report = v1::LatencyReport::default();
-        report.backend = backend.to_owned();
-        report.version = self.baselines;
+        let mut report = v1::LatencyReport {
+            backend: backend.to_owned(),
+            version: self.baselines,
+            ..Default::default()
+        };
         for response in std::mem::take(&mut self.responses) {
             report.push(response);
         }

@@ -252,9 +252,7 @@ impl Session {
             }
             for message in up.drain(..) {
                 let is_report = matches!(message, Up::Report(_));
-                let mut message = rampmeter_api::AgentMessage::from(v1::ConnectRequest {
-                    message: Some(message),
-                });
+                let mut message = v1::ConnectRequest::from(message);
                 if is_report {
                     message.attempts = std::mem::take(&mut self.agent.attempts);
                 }

@@ -17,7 +17,7 @@ use h2::{
     client::{Connection, ResponseFuture},
 };
 use prost::Message as _;
-use rampmeter_api::{PlaneMessage, v1};
+use rampmeter_api::v1;
 use tokio::net::TcpSocket;
 use tonic::{Code, Status};
 
@@ -52,13 +52,13 @@ enum Answer {
 }
 
 /// A received message and its size in bytes.
-pub(crate) type Received = (Arc<PlaneMessage>, usize);
+pub(crate) type Received = (Arc<v1::ConnectResponse>, usize);
 
 thread_local! {
     /// A cache of the last decisions message, in encoded and decoded form. Real agents decode the
     /// same bytes in parallel on separate machines; simulated agents would have to wait for each
     /// other.
-    static LAST: RefCell<(Vec<u8>, Arc<PlaneMessage>)> = RefCell::default();
+    static LAST: RefCell<(Vec<u8>, Arc<v1::ConnectResponse>)> = RefCell::default();
 }
 
 impl Stream {
@@ -214,12 +214,12 @@ fn take_frame(unread: &mut BytesMut) -> Result<Option<Received>, Status> {
     Ok(Some((message, size)))
 }
 
-fn decode(bytes: &[u8]) -> Result<Arc<PlaneMessage>, Status> {
+fn decode(bytes: &[u8]) -> Result<Arc<v1::ConnectResponse>, Status> {
     LAST.with_borrow_mut(|last| {
         if last.0 == bytes {
             return Ok(last.1.clone());
         }
-        let message = PlaneMessage::decode(bytes);
+        let message = v1::ConnectResponse::decode(bytes);
         let message = Arc::new(message.map_err(|error| Status::internal(error.to_string()))?);
         if let Some(v1::connect_response::Message::Decisions(_)) = message.message {
             *last = (bytes.to_vec(), message.clone());
@@ -234,11 +234,10 @@ mod tests {
 
     #[test]
     fn frames_are_taken_when_they_are_complete() {
-        let message = v1::ConnectResponse {
-            message: Some(v1::connect_response::Message::Heartbeat(v1::Heartbeat {
+        let message =
+            v1::ConnectResponse::from(v1::connect_response::Message::Heartbeat(v1::Heartbeat {
                 nonce: 7,
-            })),
-        };
+            }));
         let mut unread = BytesMut::new();
         begin_frame(&mut unread, message.encoded_len());
         unread.put_slice(&message.encode_to_vec());

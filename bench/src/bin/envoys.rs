@@ -91,13 +91,17 @@ async fn main() -> anyhow::Result<()> {
 
 /// Simulates one Envoy, which sends load reports at the interval that the control plane requests.
 async fn report(url: String, nth: usize, services: usize) -> anyhow::Result<()> {
-    let mut node = Node::default();
-    node.id = format!("envoy-{nth}");
-    node.cluster = format!("pop{}", nth % POPS);
+    let node = Node {
+        id: format!("envoy-{nth}"),
+        cluster: format!("pop{}", nth % POPS),
+        ..Default::default()
+    };
     let mut node = node.encode_to_vec();
     prost::encoding::bytes::encode(9, &vec![0; NODE_BYTES], &mut node);
-    let mut request = LoadStatsRequest::default();
-    request.node = node.into();
+    let mut request = LoadStatsRequest {
+        node: node.into(),
+        ..Default::default()
+    };
 
     let (up, frames) = mpsc::channel(1);
     up.send(framed(&request)).await?;
@@ -127,15 +131,16 @@ async fn report(url: String, nth: usize, services: usize) -> anyhow::Result<()> 
 }
 
 fn clusters(service: usize, covered: Duration) -> [ClusterStats; 2] {
-    let mut locality = UpstreamLocalityStats::default();
-    locality.total_issued_requests = covered.as_millis() as u64 / 10;
+    let mut locality = UpstreamLocalityStats {
+        total_issued_requests: covered.as_millis() as u64 / 10,
+        ..Default::default()
+    };
     locality.total_successful_requests = locality.total_issued_requests;
-    [("east", vec![locality]), ("west", Vec::new())].map(|(region, localities)| {
-        let mut stats = ClusterStats::default();
-        stats.cluster_name = format!("s{service}-{region}");
-        stats.upstream_locality_stats = localities;
-        stats.load_report_interval = covered.try_into().ok();
-        stats
+    [("east", vec![locality]), ("west", Vec::new())].map(|(region, localities)| ClusterStats {
+        cluster_name: format!("s{service}-{region}"),
+        upstream_locality_stats: localities,
+        load_report_interval: covered.try_into().ok(),
+        ..Default::default()
     })
 }
 

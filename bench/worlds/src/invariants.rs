@@ -8,10 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{BackendName, Breaker};
 use parking_lot::Mutex;
-use rampmeter_api::{
-    PlaneMessage,
-    v1::{self, connect_response::Message},
-};
+use rampmeter_api::v1::{self, connect_response::Message};
 
 pub(crate) use self::recovery::RETURNS_WITHIN;
 use self::writes::Writes;
@@ -85,7 +82,7 @@ impl Invariants {
     }
 
     /// Checks a message that a replica sends to an agent.
-    pub(crate) fn sent(&self, message: &PlaneMessage, is_isolated: bool) {
+    pub(crate) fn sent(&self, message: &v1::ConnectResponse, is_isolated: bool) {
         let Some(Message::Decisions(message)) = &message.message else {
             return;
         };
@@ -163,11 +160,13 @@ mod tests {
         stored.version.revision = 1;
         invariants.stored(&BackendName::parse("shop/east").unwrap(), &stored);
         for (revision, state) in [(0, Closed), (1, Open), (1, Open), (1, Closed), (2, Closed)] {
-            let mut message = PlaneMessage::default();
-            message.message = Some(Message::Decisions(v1::Decisions {
-                decisions: vec![decision(revision, state)],
+            let message = v1::ConnectResponse {
+                message: Some(Message::Decisions(v1::Decisions {
+                    decisions: vec![decision(revision, state)],
+                    ..Default::default()
+                })),
                 ..Default::default()
-            }));
+            };
             invariants.sent(&message, false);
         }
         for revision in [1, 2, 2, 1] {

@@ -17,9 +17,6 @@ use crate::{
     time::Timestamp,
 };
 
-#[doc(hidden)]
-pub use crate::released::admission::*;
-
 /// The period over which `Retry-After` values are randomly spread when an operator's override
 /// blocks a backend. The period is fixed because the time at which the override will end is not
 /// known.
@@ -132,7 +129,6 @@ impl<'a> LocalCircuit<'a> {
 /// The restrictions on which requests one agent may forward to one backend. The default value
 /// admits every request.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Limits {
     /// Why and for how long the backend is blocked for everything except trial requests. `None` if
     /// the backend is not blocked.
@@ -147,7 +143,6 @@ pub struct Limits {
 /// Describes why and for how long a backend is blocked. A blocked backend gets only trial requests,
 /// which test whether it has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Blocked {
     /// The reason reported for requests that are rejected because the backend is blocked.
     pub reason: RejectionReason,

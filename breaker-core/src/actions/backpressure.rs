@@ -46,9 +46,6 @@ pub use self::{
     phase::Phase,
 };
 
-#[doc(hidden)]
-pub use crate::released::backpressure::*;
-
 /// A backend with at most this many requests in flight is never considered to have a queue.
 const NO_QUEUE_IN_FLIGHT: f64 = 2.5;
 

@@ -16,9 +16,6 @@ use crate::{
     time::Timestamp,
 };
 
-#[doc(hidden)]
-pub use crate::released::breaker::*;
-
 /// The version of a decision about one backend, used to tell which of two decisions is newer.
 /// Versions are compared by `epoch`, which increases after events such as data loss in the store,
 /// and then by `revision`.

@@ -52,9 +52,6 @@ use crate::{
     window::Counts,
 };
 
-#[doc(hidden)]
-pub use crate::released::controller::*;
-
 /// Request outcomes are used to learn a backend's normal failure rate only once they are this many
 /// seconds old. The delay keeps the first failures of a fault from being learned as normal.
 const LEARN_AFTER_S: u64 = 5;

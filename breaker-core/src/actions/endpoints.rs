@@ -15,8 +15,6 @@ pub mod resets;
 
 use std::net::{IpAddr, SocketAddr};
 
-#[doc(hidden)]
-pub use crate::released::endpoints::*;
 use crate::shed::ShedKey;
 
 /// The factor by which an endpoint's error rate must exceed another's to count as clearly worse.
@@ -27,7 +25,6 @@ const SLOWER: f64 = 3.0;
 
 /// How a request to an endpoint ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Ending {
     /// A successful response, whose headers arrived after the given time.
     Served(std::time::Duration),
@@ -47,11 +44,6 @@ impl Ending {
     /// Returns whether the endpoint failed or rejected the request.
     pub const fn is_error(self) -> bool {
         matches!(self, Self::Failed | Self::Refused)
-    }
-
-    /// Returns whether the request failed, was rejected or was abandoned.
-    pub(crate) const fn is_lost(self) -> bool {
-        self.is_error() || matches!(self, Self::Abandoned)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
     health::FAULT_SCORE,
     ids::{AgentId, PopId},
     outliers::{OutlierCandidate, blame},
-    policy::{BreakerPolicy, Tuning},
+    policy::BreakerPolicy,
     queue::QueueState,
     rules::{Exception, Overruled},
     time::Timestamp,
@@ -36,7 +36,6 @@ const VOLUME_BESIDE_FLEET: u32 = 16;
 
 /// The context that an agent supplies to its local breaker, in addition to request outcomes.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Situation<'a> {
     /// The agent that runs the local breaker.
     pub agent: &'a AgentId,
@@ -58,9 +57,6 @@ pub struct Situation<'a> {
     /// The URLs and clients whose requests are failing. The breaker stays closed if a single one of
     /// them causes the failures.
     pub accused: &'a [OutlierCandidate],
-    /// Which breaker settings the fleet file sets explicitly. Those settings are never adjusted
-    /// automatically.
-    pub tuning: Tuning,
     /// The state of the backend's queue, as measured from this agent's requests.
     pub queue: QueueState,
     /// Whether the control plane knows that the backend is slow, but still serves.
@@ -80,7 +76,6 @@ impl<'a> Situation<'a> {
             metered: false,
             alone: false,
             accused: &[],
-            tuning: Tuning::default(),
             queue: QueueState::default(),
             is_slow_for_fleet: false,
         }
@@ -276,7 +271,7 @@ impl LocalBreaker {
         };
         if situation.alone && situation.metered && Exception::FleetDecides.is_on() {
             Exception::FleetDecides.count_if(|| self.is_failing(now));
-            self.defer_to_fleet(&mut judged_by, situation);
+            self.defer_to_fleet(&mut judged_by);
         }
         let mut happenings = Vec::new();
         let mut look = self.controller.look(&observed, &judged_by);
@@ -390,8 +385,8 @@ impl LocalBreaker {
 
     /// Makes the control plane decide first if no other region can serve, because one agent can see
     /// consecutive failures by chance. Thresholds from the fleet file stay as they are.
-    fn defer_to_fleet(&self, policy: &mut BreakerPolicy, situation: &Situation<'_>) {
-        if !situation.tuning.fixed_volume {
+    fn defer_to_fleet(&self, policy: &mut BreakerPolicy) {
+        if !self.configured.explicit.volume {
             policy.min_request_volume = policy.min_request_volume.max(VOLUME_BESIDE_FLEET);
         }
         if policy.failure_rate_threshold > self.configured.failure_rate_threshold {
@@ -409,7 +404,7 @@ impl LocalBreaker {
             replace_if_slow: !situation.alone,
             ..Alternatives::assumed(situation.alone || self.outdated)
         };
-        let configured = (&*self.configured, situation.tuning);
+        let configured = &*self.configured;
         let policy =
             self.controller
                 .policy_for(configured, &others, &situation.queue, &self.breaker, now);

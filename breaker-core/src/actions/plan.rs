@@ -39,9 +39,6 @@ use crate::{
     time::Timestamp,
 };
 
-#[doc(hidden)]
-pub use crate::released::plan::*;
-
 /// The relative rise in demand that causes a failover plan to be recomputed. Until then, a region
 /// can get up to this much more traffic than planned, so the value is kept small.
 pub(crate) const RISE: f64 = 0.03;

@@ -38,9 +38,6 @@ pub use self::{
     stages::{Candidate, Stages},
 };
 
-#[doc(hidden)]
-pub use crate::released::rollout::*;
-
 /// During the rollout of a new fleet file, agents report their request outcomes and the control
 /// plane evaluates them at this interval.
 pub const EVERY: std::time::Duration = std::time::Duration::from_millis(500);

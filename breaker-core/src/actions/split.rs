@@ -13,9 +13,6 @@ use crate::{
     diagnosis::comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
 };
 
-#[doc(hidden)]
-pub use crate::released::split::*;
-
 /// The four time scales, in seconds, over which the two versions of a traffic split are compared.
 /// Each is the time constant of a set of exponentially decaying counts.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
@@ -36,7 +33,6 @@ const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
 /// The request outcomes of one side of a traffic split: either the original service or the new
 /// version.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Outcomes {
     /// The total number of requests.
     pub requests: f64,
@@ -180,7 +176,6 @@ impl Comparison {
 /// The request outcomes of a traffic split's new version, counted separately for each of the
 /// [`USER_GROUPS`] into which users are hashed. Requests without a known user belong to no group.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct UserGroups(Box<[Comparison; USER_GROUPS]>);
 
 impl UserGroups {

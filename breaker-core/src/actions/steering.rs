@@ -28,9 +28,6 @@ use crate::{
     time::Timestamp,
 };
 
-#[doc(hidden)]
-pub use crate::released::steering::*;
-
 /// The stored state that decides which regions get one service's traffic: the failover plan, the
 /// drained regions and the failure drill.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -35,9 +35,6 @@ use crate::{
     time::Timestamp,
 };
 
-#[doc(hidden)]
-pub use crate::released::weights::*;
-
 /// To turn a failover plan into routing weights, this many evenly spaced sample requests are routed
 /// by the plan and counted per region.
 const POSITIONS: u32 = 200;
@@ -49,7 +46,6 @@ const TRIAL_RATE: f64 = 2.0;
 
 /// The state of one region from the perspective of an Envoy or HAProxy.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Region {
     /// The breaker's limits on traffic from the proxy's POP to this region. They include limits
     /// that are only recorded, and not enforced, in SHADOW mode.
@@ -108,7 +104,6 @@ impl Region {
 
 /// The routing weight and rejection share that a proxy applies to one region.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Weight {
     /// The share of the service's requests that are routed to the region.
     pub share: f64,

@@ -29,7 +29,6 @@ const LEAST_DEMAND: f64 = 1e-6;
 
 /// One view of a service's regions and demand.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct ServiceRegions {
     regions: BTreeMap<RegionName, Standby>,
     demand: BTreeMap<RegionOrder, f64>,
@@ -38,7 +37,6 @@ pub struct ServiceRegions {
 
 /// What a service's other regions could do for one backend. The default is that there are none.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Alternatives {
     /// The share of the backend's demand that other regions would serve if its breaker opened, from
     /// 0 to 1.
@@ -84,7 +82,7 @@ impl Alternatives {
     }
 
     /// Returns the alternatives for calling code that knows only whether the backend is alone.
-    pub(crate) fn assumed(is_alone: bool) -> Self {
+    pub fn assumed(is_alone: bool) -> Self {
         Self {
             absorbed: if is_alone { 0.0 } else { 1.0 },
             replace_if_slow: true,

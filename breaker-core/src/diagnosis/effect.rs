@@ -17,7 +17,6 @@ const QUICK: Duration = Duration::from_millis(250);
 
 /// What a backend's clients got in one period.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct Goodput {
     /// The requests that clients wanted served.
     pub wanted: f64,

@@ -156,7 +156,6 @@ pub fn is_alone(others: impl IntoIterator<Item = Availability>) -> bool {
 
 /// The state of the backend from which traffic would fail over.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Leaving {
     /// The state of the backend's queue.
     pub queue: QueueState,
@@ -168,7 +167,6 @@ pub struct Leaving {
 
 /// Another region of the same service, considered as a failover target.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Standby {
     pub(crate) availability: Availability,
     pub(crate) queue: QueueState,

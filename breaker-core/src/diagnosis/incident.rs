@@ -37,7 +37,6 @@ pub fn rejections_matter(rejected: f64, all: f64) -> bool {
 
 /// The responses that agents have reported since the previous evaluation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Responses {
     /// The number of responses with each status code. A single digit stands for any code of its
     /// class, and 0 for no response.

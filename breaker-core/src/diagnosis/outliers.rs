@@ -2,7 +2,6 @@
 //! fault. One broken URL or one dead instance says nothing about a backend's other traffic.
 
 mod endpoint;
-#[doc(hidden)]
 pub mod group;
 
 use std::time::Duration;

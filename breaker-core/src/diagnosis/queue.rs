@@ -20,11 +20,7 @@ use std::time::Duration;
 use crate::time::Timestamp;
 
 pub use self::limiter::{Limiter, LimiterInputs};
-pub(crate) use self::monitor::BY_CHANCE;
 pub use self::monitor::QueueMonitor;
-
-#[doc(hidden)]
-pub use crate::released::queue::*;
 
 /// The extra delay, in seconds, that a busy host or a longer network route can explain without any
 /// queue.
@@ -62,7 +58,6 @@ const FULL_FOR: Duration = Duration::from_secs(30);
 /// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
 /// second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct QueueState {
     /// The requests per second destined for the backend.
     pub wanted: f64,
@@ -152,11 +147,6 @@ impl QueueState {
         self.is_stalled() && self.leaving > SILENT_LEAVING_SHARE
     }
 
-    /// Returns whether clients are known to give up after only a few seconds.
-    pub fn callers_leave_soon(&self) -> bool {
-        self.patience.is_some_and(|patience| patience < LONG_POLL)
-    }
-
     /// Returns whether the backend is in a traffic spike. Demand must be more than twice the normal
     /// request rate, and the rise must be too large to be chance.
     pub(crate) fn is_surging(&self) -> bool {
@@ -171,13 +161,6 @@ impl QueueState {
             && self.waiting > self.baseline_rate * self.usual;
         let serves_as_many = self.is_in_demand && self.served > 0.8 * self.baseline_rate;
         self.wanted > 1.5 * self.baseline_rate && (accepts_more || serves_as_many)
-    }
-
-    /// Returns whether the latest responses belong to requests that were sent before a traffic
-    /// spike ended.
-    pub fn answers_surge(&self) -> bool {
-        self.since_surge
-            .is_some_and(|since| since.as_secs_f64() < self.latency)
     }
 
     /// Returns the share of the current demand that equals the backend's normal request rate,
@@ -267,7 +250,6 @@ impl QueueState {
 
 /// The state of the other regions to which a backend's requests could fail over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Elsewhere {
     /// The spare capacity of the other regions in requests per second, or 0 if there is none.
     pub room: f64,

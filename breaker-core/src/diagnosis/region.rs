@@ -24,7 +24,6 @@ const SERVES_FOR: Duration = Duration::from_secs(10);
 
 /// What one backend's state indicates about the health of its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Sign {
     /// The backend's breaker is open for the whole fleet.
     Down,

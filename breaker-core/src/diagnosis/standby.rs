@@ -29,7 +29,6 @@ const QUORUM: usize = 2;
 
 /// A POP that may send requests to a region.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Caller<'a> {
     pop: &'a PopId,
     preference: usize,
@@ -113,7 +112,6 @@ pub struct Quorum {
 
 /// Whether an endpoint or a backend accepts connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reachability {
     /// Too few agents have a result.
     #[default]

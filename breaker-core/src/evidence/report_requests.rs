@@ -68,7 +68,6 @@ impl RecentOverloads {
 /// The agents to ask for immediate reports, in up to two rounds. `Agent` is the calling code's
 /// handle for an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReportRounds<Agent> {
     /// The agents to ask for a report in the first round, which starts immediately.
     pub first: Vec<Agent>,

@@ -15,9 +15,6 @@ use crate::{
     window::{Counts, SLOT},
 };
 
-#[doc(hidden)]
-pub use crate::released::reporting::*;
-
 /// The default interval between an agent's reports to the control plane in steady state. The
 /// control plane can set a different interval.
 pub const CALM: Duration = Duration::from_secs(1);

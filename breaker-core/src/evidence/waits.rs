@@ -88,7 +88,6 @@ impl Ages {
 /// The numbers of requests to one backend, and how long they waited, since the backend's queue was
 /// last measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Waits {
     /// The number of requests destined for the backend, including those that agents rejected.
     pub wanted: u64,

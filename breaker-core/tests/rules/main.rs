@@ -16,7 +16,6 @@ mod promises;
 mod queue;
 mod quiet;
 mod quotas;
-mod released_queue;
 mod reporting_agents;
 mod seeds;
 mod sim;

@@ -42,10 +42,12 @@ impl Backend {
         let wait = Duration::from_secs_f64(after);
         for _ in 0..10 * lasts {
             self.now = self.now + Duration::from_millis(100);
-            let mut waits = Waits::default();
-            waits.wanted = 1;
-            waits.in_flight = (10.0 * after) as u64;
-            waits.confirmed = wait;
+            let mut waits = Waits {
+                wanted: 1,
+                in_flight: (10.0 * after) as u64,
+                confirmed: wait,
+                ..Default::default()
+            };
             end(&mut waits, wait);
             self.monitor.observe(&waits, self.now);
             let monitor = &mut self.monitor;

@@ -31,7 +31,6 @@ pub use self::haproxy::{HaProxyOptions, Sender};
 
 /// A replica's settings for serving Envoy and HAProxy instances.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct AdapterOptions {
     /// The minimum interval between an Envoy's load reports, or `None` for the default.
     pub envoy_report_interval: Option<Duration>,

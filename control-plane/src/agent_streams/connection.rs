@@ -7,15 +7,14 @@
 
 use std::sync::Arc;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Extensions, Response, Status, Streaming};
+use tonic::{Extensions, Status};
 use tonic_types::StatusExt;
 
 use super::{
     StreamContext,
-    grpc::{self, Inbound, Outbound},
+    grpc::{self, Inbound},
     handshake, receive_reports,
     send_decisions::Writer,
 };
@@ -26,26 +25,9 @@ use crate::{
     state::{hosts, peers::roster, sessions::Session, tasks},
 };
 
-/// Opens an agent's stream for a gRPC `Connect` call, without checking the agent's credentials.
-pub(crate) async fn connect(
-    ctx: Arc<dyn StreamContext>,
-    inbound: Streaming<Inbound>,
-) -> Result<Response<ReceiverStream<Outbound>>, Status> {
-    let mut writer = connect_from(ctx, &Extensions::new(), inbound).await?;
-    let (outbound, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
-        while let Ok(place) = outbound.reserve().await
-            && let Some(message) = writer.next().await
-        {
-            place.send(message);
-        }
-    });
-    Ok(Response::new(ReceiverStream::new(receiver)))
-}
-
 /// Opens an agent's stream for a gRPC `Connect` call, and returns the messages to send to the
 /// agent. The agent's address and authenticated identity are taken from the request's `extensions`.
-pub(crate) async fn connect_from(
+pub(crate) async fn connect(
     ctx: Arc<dyn StreamContext>,
     extensions: &Extensions,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,

@@ -14,7 +14,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body, Frame};
 use prost::Message;
-use rampmeter_api::{AgentMessage, v1};
+use rampmeter_api::v1;
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
@@ -24,7 +24,7 @@ pub(crate) use self::requests::Messages;
 
 /// The maximum size of an agent's report, in bytes. This is enough for an agent that reports a full
 /// window of outcomes for a few thousand backends once per second.
-pub const REPORT_LIMIT: usize = 256 << 10;
+pub(crate) const REPORT_LIMIT: usize = 256 << 10;
 
 /// The length of the prefix before each gRPC message: a compression flag and the message length.
 const PREFIX: usize = 5;
@@ -34,11 +34,11 @@ const PREFIX: usize = 5;
 const COPIED: usize = 4 << 10;
 
 /// The path of `Connect`, the only call of `AgentService`.
-pub const CONNECT: &str = "/rampmeter.v1.AgentService/Connect";
+pub(crate) const CONNECT: &str = "/rampmeter.v1.AgentService/Connect";
 
 /// A decoded message from an agent.
 #[derive(Debug)]
-pub struct Inbound {
+pub(crate) struct Inbound {
     /// The size of the encoded message, in bytes.
     pub size: usize,
     /// The main message. If it is a `Hello`, the agent's decisions are left out, because they are
@@ -90,7 +90,7 @@ impl Inbound {
 
     /// Decodes any message after the first of a stream.
     pub(crate) fn later(bytes: &[u8]) -> Result<Self, Status> {
-        let request = AgentMessage::decode(bytes).map_err(unreadable)?;
+        let request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
         Ok(Self {
             size: bytes.len(),
             message: request.message,
@@ -182,7 +182,7 @@ impl From<SmallHello> for v1::Hello {
 
 /// An item of the stream to an agent: an encoded `ConnectResponse`, or the error that ends the
 /// stream.
-pub type Outbound = Result<Bytes, Status>;
+pub(crate) type Outbound = Result<Bytes, Status>;
 
 pub(crate) async fn connect(
     ctx: Arc<dyn StreamContext>,
@@ -195,7 +195,7 @@ pub(crate) async fn connect(
     check_encoding(request.headers())?;
     let (head, body) = request.into_parts();
     let inbound = requests::of_agent(body);
-    let outbound = connection::connect_from(ctx, &head.extensions, inbound).await?;
+    let outbound = connection::connect(ctx, &head.extensions, inbound).await?;
     Ok(response(outbound))
 }
 
@@ -320,9 +320,7 @@ mod tests {
             config_hash: 9,
         };
         let message = v1::connect_request::Message::Hello(hello.clone());
-        let request = v1::ConnectRequest {
-            message: Some(message),
-        };
+        let request = v1::ConnectRequest::from(message);
         let whole = Bytes::from(request.encode_to_vec());
         let first = FirstRequest::decode(whole.clone()).expect("valid");
         let small = v1::Hello::from(first.hello.expect("a hello"));

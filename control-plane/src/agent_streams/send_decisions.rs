@@ -18,7 +18,6 @@ use fleet_config::features::{self, ENDPOINT_DRAIN, SPLIT};
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
 use rampmeter_api::{
-    PlaneMessage,
     convert::duration,
     v1::{self, connect_response::Message},
 };
@@ -311,7 +310,7 @@ impl Writer {
     }
 
     fn send_stage(&mut self) {
-        let mut message = PlaneMessage::default();
+        let mut message = v1::ConnectResponse::default();
         let (_, base) = self.config_sent;
         message.stage = self
             .ctx
@@ -324,8 +323,10 @@ impl Writer {
     }
 
     fn send_allowances(&mut self) {
-        let mut message = PlaneMessage::default();
-        message.allowances = self.session.allowances.take();
+        let message = v1::ConnectResponse {
+            allowances: self.session.allowances.take(),
+            ..Default::default()
+        };
         if message.allowances.is_some() {
             self.waiting.push_back(message.encode_to_vec().into());
         }
@@ -335,18 +336,22 @@ impl Writer {
         if self.holds_back || self.agent_lacks(ENDPOINT_DRAIN) {
             return;
         }
-        let mut message = PlaneMessage::default();
-        message.drained_endpoints = Some(endpoint_drains::for_agents(self.ctx.as_ref()));
+        let message = v1::ConnectResponse {
+            drained_endpoints: Some(endpoint_drains::for_agents(self.ctx.as_ref())),
+            ..Default::default()
+        };
         self.waiting.push_back(message.encode_to_vec().into());
     }
 
     fn send_ejections(&mut self) {
         let (who, now) = (&self.session.who, self.ctx.clock().now());
-        let mut message = PlaneMessage::default();
-        message.ejections = self
-            .ctx
-            .ejections()
-            .news(who, &mut self.ejections_sent, now);
+        let message = v1::ConnectResponse {
+            ejections: self
+                .ctx
+                .ejections()
+                .news(who, &mut self.ejections_sent, now),
+            ..Default::default()
+        };
         if message.ejections.is_some() {
             self.waiting.push_back(message.encode_to_vec().into());
         }
@@ -367,8 +372,10 @@ impl Writer {
         if self.holds_back || self.agent_lacks(SPLIT) {
             return;
         }
-        let mut message = PlaneMessage::default();
-        message.rolled_back_splits = Some(splits::for_agents(self.ctx.journal()));
+        let message = v1::ConnectResponse {
+            rolled_back_splits: Some(splits::for_agents(self.ctx.journal())),
+            ..Default::default()
+        };
         self.waiting.push_back(message.encode_to_vec().into());
     }
 
@@ -378,8 +385,10 @@ impl Writer {
         if status.store.is_none() || self.agent_lacks(features::ROLLOUT) {
             return;
         }
-        let mut message = PlaneMessage::default();
-        message.replica_status = Some(Box::new((*status).clone()));
+        let message = v1::ConnectResponse {
+            replica_status: Some(Box::new((*status).clone())),
+            ..Default::default()
+        };
         self.waiting.push_back(message.encode_to_vec().into());
     }
 
@@ -396,9 +405,7 @@ impl Writer {
     }
 
     fn send(&mut self, message: Message) {
-        let response = v1::ConnectResponse {
-            message: Some(message),
-        };
+        let response = v1::ConnectResponse::from(message);
         self.waiting.push_back(response.encode_to_vec().into());
     }
 }

@@ -13,7 +13,7 @@ const TRIALS_WAITING: usize = 1024;
 
 /// The result of a trial request, which an agent sent to test whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TrialReport {
+pub(crate) struct TrialReport {
     /// The backend that the trial request was sent to.
     pub backend: BackendName,
     /// The ID of the lease that permitted the agent to send this trial request.
@@ -29,14 +29,14 @@ pub struct TrialReport {
 /// immediately. The queue holds each backend and service at most once, and at most `TRIALS_WAITING`
 /// results of trial requests.
 #[derive(Debug, Default)]
-pub struct EvaluationQueue {
+pub(crate) struct EvaluationQueue {
     letters: Mutex<PendingEvaluations>,
     arrived: Notify,
 }
 
 /// The pending work in the coordinator's `EvaluationQueue`.
 #[derive(Debug, Default)]
-pub struct PendingEvaluations {
+pub(crate) struct PendingEvaluations {
     /// Backends to evaluate immediately, ahead of their regular schedule.
     pub urgent: BTreeSet<BackendName>,
     /// Services to evaluate immediately.
@@ -47,7 +47,7 @@ pub struct PendingEvaluations {
 
 impl EvaluationQueue {
     /// Asks the coordinator to evaluate these backends immediately.
-    pub fn urge(&self, backends: impl IntoIterator<Item = BackendName>) {
+    pub(crate) fn urge(&self, backends: impl IntoIterator<Item = BackendName>) {
         let mut letters = self.letters.lock();
         let before = letters.urgent.len();
         letters.urgent.extend(backends);
@@ -57,7 +57,7 @@ impl EvaluationQueue {
     }
 
     /// Asks the coordinator to evaluate these services immediately.
-    pub fn urge_services(&self, services: impl IntoIterator<Item = ServiceName>) {
+    pub(crate) fn urge_services(&self, services: impl IntoIterator<Item = ServiceName>) {
         let mut letters = self.letters.lock();
         let before = letters.services.len();
         letters.services.extend(services);
@@ -67,7 +67,7 @@ impl EvaluationQueue {
     }
 
     /// Queues a trial result for the coordinator. Returns `false` if the queue is full.
-    pub fn trial(&self, answer: TrialReport) -> bool {
+    pub(crate) fn trial(&self, answer: TrialReport) -> bool {
         let mut letters = self.letters.lock();
         if letters.trials.len() >= TRIALS_WAITING {
             return false;
@@ -78,12 +78,12 @@ impl EvaluationQueue {
     }
 
     /// Waits until new work is added to the mailbox.
-    pub async fn arrived(&self) {
+    pub(crate) async fn arrived(&self) {
         self.arrived.notified().await;
     }
 
     /// Removes and returns all pending work.
-    pub fn take(&self) -> PendingEvaluations {
+    pub(crate) fn take(&self) -> PendingEvaluations {
         std::mem::take(&mut *self.letters.lock())
     }
 }

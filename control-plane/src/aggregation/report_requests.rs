@@ -70,7 +70,7 @@ fn ask(ctx: &dyn StateContext, name: &BackendName, agents: &[AgentId]) {
 /// Records when this replica last asked agents for an immediate report on each backend. The times
 /// are measured by this host's clock.
 #[derive(Debug)]
-pub struct ReportRequester {
+pub(crate) struct ReportRequester {
     start: Instant,
     backends: Mutex<BTreeMap<BackendName, ReportRequests>>,
 }
@@ -87,7 +87,7 @@ impl Default for ReportRequester {
 impl ReportRequester {
     /// Returns those of the overloaded `backends` for which it is time to ask agents for an
     /// immediate report.
-    pub fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
+    pub(crate) fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
         let is_due = |name: &&BackendName| self.with(name, ReportRequests::is_due_for_throttle);
         backends.iter().filter(is_due).cloned().collect()
     }

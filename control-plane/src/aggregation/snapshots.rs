@@ -36,7 +36,7 @@ const FELT_LEAVING: f64 = 0.1;
 
 /// The last evaluated state of all backends and services.
 #[derive(Debug, Default)]
-pub struct Snapshots {
+pub(crate) struct Snapshots {
     backends: RwLock<BTreeMap<BackendName, Arc<BackendSnapshot>>>,
     queues: RwLock<BTreeMap<BackendName, QueueState>>,
     /// The exceptions that keep breakers closed.
@@ -47,7 +47,7 @@ pub struct Snapshots {
 
 /// The state of one backend at its last evaluation.
 #[derive(Debug, Clone)]
-pub struct BackendSnapshot {
+pub(crate) struct BackendSnapshot {
     /// The backend's committed breaker state.
     pub breaker: Breaker,
     /// The encoded event that records the breaker's last state change. Empty if the state has never
@@ -83,12 +83,12 @@ impl BackendSnapshot {
 
 impl Snapshots {
     /// Returns the cached state of a backend, or `None` if the backend has not been evaluated yet.
-    pub fn get(&self, name: &BackendName) -> Option<Arc<BackendSnapshot>> {
+    pub(crate) fn get(&self, name: &BackendName) -> Option<Arc<BackendSnapshot>> {
         self.backends.read().get(name).cloned()
     }
 
     /// Returns the state of all backends, sorted by name.
-    pub fn all(&self) -> Vec<(BackendName, Arc<BackendSnapshot>)> {
+    pub(crate) fn all(&self) -> Vec<(BackendName, Arc<BackendSnapshot>)> {
         let board = self.backends.read();
         board
             .iter()
@@ -98,7 +98,7 @@ impl Snapshots {
 
     /// Replaces a backend's cached state with `seen`, unless the cache already holds a newer
     /// version of the backend's breaker.
-    pub fn show(&self, name: &BackendName, seen: BackendSnapshot) {
+    pub(crate) fn show(&self, name: &BackendName, seen: BackendSnapshot) {
         let mut board = self.backends.write();
         let newer = |held: &Arc<BackendSnapshot>| held.breaker.version > seen.breaker.version;
         if !board.get(name).is_some_and(newer) {
@@ -108,7 +108,12 @@ impl Snapshots {
 
     /// Updates a backend's cached breaker and the event of its last state change. The cached
     /// evidence and statistics stay unchanged.
-    pub fn show_breaker(&self, name: &BackendName, breaker: &Breaker, last_transition: &Bytes) {
+    pub(crate) fn show_breaker(
+        &self,
+        name: &BackendName,
+        breaker: &Breaker,
+        last_transition: &Bytes,
+    ) {
         let held = self.get(name);
         self.show(
             name,
@@ -166,7 +171,7 @@ impl Snapshots {
     }
 
     /// Updates a backend's cached statistics. Does nothing if the backend is not in the cache.
-    pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
+    pub(crate) fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
         let mut board = self.backends.write();
         if let Some(seen) = board.get_mut(name) {
             Arc::make_mut(seen).figures = figures.clone();
@@ -174,17 +179,12 @@ impl Snapshots {
     }
 
     /// Removes the backends for which `keep` returns false.
-    pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         let mut board = self.backends.write();
         board.retain(|name, _| keep(name));
         let mut queues = self.queues.write();
         queues.retain(|name, _| keep(name));
         self.exceptions.write().retain(|name, _| keep(name));
-    }
-
-    /// Returns the backends for which `agent` reports failures that no other agent confirms.
-    pub fn suspect_for(&self, agent: &AgentId) -> Vec<String> {
-        self.suspects().remove(agent).unwrap_or_default()
     }
 
     /// Returns, for each agent, the backends for which it reports failures that no other agent
@@ -203,7 +203,7 @@ impl Snapshots {
 
     /// Returns whether the blast-radius limit allows this backend's breaker to open now. That limit
     /// keeps too many of the fleet's breakers from opening at once.
-    pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
+    pub(crate) fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
         let board = self.backends.read();
         let others = board.iter().filter(|(other, _)| *other != name);
         let elsewhere = others
@@ -232,7 +232,7 @@ impl Snapshots {
     }
 
     /// Returns the number of backends whose fleet-wide breaker is in `state`.
-    pub fn count(&self, state: StateName) -> usize {
+    pub(crate) fn count(&self, state: StateName) -> usize {
         let board = self.backends.read();
         board
             .values()
@@ -243,7 +243,7 @@ impl Snapshots {
 
 /// Returns a backend's request and failure rates over the last ten seconds, for each POP that sent
 /// requests.
-pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
+pub(crate) fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
     let pops = figures.fleet.pops.iter().map(|pop| {
         let counts = pop.total.seen_since(now - SPAN).counts;
         let bad = counts.failures + counts.overloads;
@@ -257,7 +257,7 @@ pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
 }
 
 /// Summarises a backend's traffic over the last ten seconds, for the API.
-pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
+pub(crate) fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
     let all = figures.seen_since(now - SPAN);
     let counts = all.counts;
     let buckets: Buckets = figures

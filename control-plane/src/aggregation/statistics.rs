@@ -28,16 +28,16 @@ use self::backend::BackendStatistics;
 use crate::store::ReplicaView;
 
 pub(crate) use self::intake::Reporter;
-pub use self::intake::{Intake, Noted};
-pub use self::services::ServiceStatistics;
+pub(crate) use self::intake::{Intake, Noted};
+pub(crate) use self::services::ServiceStatistics;
 
 /// The period over which demand and the statistics for operators are measured.
-pub const SPAN: Duration = Duration::from_secs(10);
+pub(crate) const SPAN: Duration = Duration::from_secs(10);
 
 /// The maximum number of its own agents that a replica offers to other replicas as senders of a
 /// trial request, which tests whether a backend has recovered. This many are enough for the
 /// controller to find an agent in a POP that has not sent a trial request yet.
-pub const CANDIDATES_TOLD: usize = controller::CANDIDATES_TOLD;
+pub(crate) const CANDIDATES_TOLD: usize = controller::CANDIDATES_TOLD;
 
 /// The period over which a backend's current latency is measured for comparison with its normal
 /// (baseline) latency. It spans two of the reports that agents send once per second.
@@ -45,7 +45,7 @@ const TOOK_SPAN: Duration = Duration::from_secs(2);
 
 /// All statistics that this replica has collected from its agents.
 #[derive(Debug, Default)]
-pub struct Statistics {
+pub(crate) struct Statistics {
     /// The rates of requests that are subject to each service's quota (fleet-wide rate limit), per
     /// agent.
     pub quotas: quotas::QuotaStatistics,
@@ -62,21 +62,8 @@ impl Statistics {
     /// Summarises this replica's statistics for a backend, for sharing with other replicas. Returns
     /// `None` if the backend has no activity. Only request outcomes after `since` are used to
     /// select the agents with the worst results. The calling code must fill in the number of
-    /// reporting agents.
-    pub fn view(
-        &self,
-        name: &BackendName,
-        policy: &BreakerPolicy,
-        baseline: Baseline,
-        since: Timestamp,
-        now: Timestamp,
-    ) -> Option<ReplicaView> {
-        self.view_keeping(name, policy, policy.window, baseline, since, now)
-    }
-
-    /// Summarises this replica's statistics for a backend, as `view` does, but keeps request
-    /// outcomes in memory for the duration `kept`, which may be longer than the policy's window.
-    pub(crate) fn view_keeping(
+    /// reporting agents. Outcomes stay in memory for `kept`, which may exceed the policy's window.
+    pub(crate) fn view(
         &self,
         name: &BackendName,
         policy: &BreakerPolicy,
@@ -97,7 +84,7 @@ impl Statistics {
 
     /// Removes an agent's statistics when its stream has closed. If they were kept, an agent that
     /// reconnects under new names would count as several independent reporters.
-    pub fn forget(&self, agent: &AgentId) {
+    pub(crate) fn forget(&self, agent: &AgentId) {
         self.diversions.forget(agent);
         let mut backends = self.backends.lock();
         for backend in backends.values_mut() {
@@ -119,7 +106,7 @@ impl Statistics {
 
     /// Returns this replica's agents that have requests for the backend and could send a trial
     /// request, highest demand first.
-    pub fn candidates(&self, name: &BackendName, now: Timestamp) -> Vec<TrialCandidate> {
+    pub(crate) fn candidates(&self, name: &BackendName, now: Timestamp) -> Vec<TrialCandidate> {
         let backends = self.backends.lock();
         backends
             .get(name)
@@ -140,12 +127,6 @@ impl Statistics {
             .map_or_else(Vec::new, |b| b.quiet_candidates(now))
     }
 
-    /// Returns whether an agent has reported no requests in flight to the backend for long enough
-    /// to count as idle. Only the time after `since` counts.
-    pub fn is_idle(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> bool {
-        self.idle_for(name, agent, since) >= controller::IDLE_FOR
-    }
-
     /// Returns how long an agent has been reporting no requests in flight to the backend, counted
     /// from `since` at the earliest.
     pub(crate) fn idle_for(
@@ -161,7 +142,7 @@ impl Statistics {
 
     /// Returns a service's latency histogram for the last one to two seconds, summed over its
     /// backends, as (bucket index, count) pairs.
-    pub fn recent_latency(&self, service: &ServiceName, now: Timestamp) -> Vec<(u32, u32)> {
+    pub(crate) fn recent_latency(&self, service: &ServiceName, now: Timestamp) -> Vec<(u32, u32)> {
         let backends = self.backends.lock();
         let of_service = backends
             .iter()
@@ -171,7 +152,7 @@ impl Statistics {
     }
 
     /// Drops backends that are no longer configured.
-    pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.backends.lock().retain(|name, _| keep(name));
         self.diversions.retain(&keep);
         self.probes.retain(keep);

@@ -94,11 +94,12 @@ impl FleetTraffic {
         for report in reports {
             if self.add(&mut state, fleet, origin, &report) {
                 state.forwarding.push(report.urgent, now, || {
-                    let mut forwarded = v1::ForwardedAttempts::default();
-                    forwarded.pop = pop.as_str().to_owned();
-                    forwarded.agent = origin.agent;
-                    forwarded.time_ms = now.as_millis();
-                    forwarded.report = Some(report);
+                    let forwarded = v1::ForwardedAttempts {
+                        pop: pop.as_str().to_owned(),
+                        agent: origin.agent,
+                        time_ms: now.as_millis(),
+                        report: Some(report),
+                    };
                     forwarded.encode_to_vec()
                 });
             }

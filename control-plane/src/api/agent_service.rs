@@ -9,7 +9,7 @@ use crate::{agent_streams::grpc::connect, plane::Plane};
 
 /// The `AgentService` implementation, in the form that tonic can route to.
 #[derive(Clone)]
-pub struct AgentServer(pub Arc<Plane>);
+pub(crate) struct AgentServer(pub Arc<Plane>);
 
 impl NamedService for AgentServer {
     const NAME: &'static str = "rampmeter.v1.AgentService";

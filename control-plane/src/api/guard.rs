@@ -26,11 +26,11 @@ use crate::{
 
 /// The layer that applies access control to all gRPC services of a replica.
 #[derive(Clone)]
-pub struct Guard(pub Arc<Plane>);
+pub(crate) struct Guard(pub Arc<Plane>);
 
 /// A gRPC service wrapped in access control.
 #[derive(Clone)]
-pub struct Guarded<S> {
+pub(crate) struct Guarded<S> {
     inner: S,
     plane: Arc<Plane>,
 }
@@ -125,10 +125,12 @@ fn command_of(request: &Request<Body>, aliases: &[Known]) -> Option<Command> {
     let Holder::Person { name, .. } = &aliases.first()?.holder else {
         return None;
     };
-    let mut command = Command::default();
-    command.method = request.uri().path().rsplit('/').next()?.to_owned();
-    command.author = breaker_core::text::escape(name).into_owned();
-    command.credentials = credentials::describe(aliases, bearer(request.headers()));
+    let command = Command {
+        method: request.uri().path().rsplit('/').next()?.to_owned(),
+        author: breaker_core::text::escape(name).into_owned(),
+        credentials: credentials::describe(aliases, bearer(request.headers())),
+        ..Default::default()
+    };
     Some(command)
 }
 

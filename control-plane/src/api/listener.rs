@@ -59,7 +59,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// An accepted connection. It counts against the connection limit until it is dropped.
-pub struct Connection {
+pub(crate) struct Connection {
     stream: Stream,
     peer: Peer,
     _permit: OwnedSemaphorePermit,
@@ -67,7 +67,7 @@ pub struct Connection {
 }
 
 /// Accepts connections on `listener` until the process shuts down.
-pub fn accept(
+pub(crate) fn accept(
     plane: Arc<Plane>,
     listener: TcpListener,
 ) -> ReceiverStream<Result<Connection, io::Error>> {

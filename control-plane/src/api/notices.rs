@@ -1,6 +1,5 @@
 //! Adds response headers that tell operators when a replica does not speak for the whole fleet, or
 //! could lose a change.
-//! Headers are used because the released response messages cannot gain fields.
 
 use std::{sync::Arc, time::Duration};
 

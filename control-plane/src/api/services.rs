@@ -16,9 +16,6 @@ mod splits;
 pub(super) mod traffic;
 pub(crate) mod write_regions;
 
-#[doc(hidden)]
-pub use crate::released::status;
-
 use std::sync::Arc;
 
 use rampmeter_api::v1::{

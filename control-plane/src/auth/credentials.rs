@@ -16,10 +16,11 @@ pub(crate) fn describe(aliases: &[Known], token: Option<&str>) -> Vec<Credential
         let issued = known.made.duration_since(UNIX_EPOCH).unwrap_or_default();
         let subjects = [Subject::of(&known.holder), id.map(Subject::Token)];
         for subject in subjects.into_iter().flatten() {
-            let mut credential = Credential::default();
-            credential.subject = subject.to_string();
-            credential.issue_ms = u64::try_from(issued.as_millis()).unwrap_or(u64::MAX);
-            credential.is_renewable = token.is_none_or(Oidc::is_token);
+            let credential = Credential {
+                subject: subject.to_string(),
+                issue_ms: u64::try_from(issued.as_millis()).unwrap_or(u64::MAX),
+                is_renewable: token.is_none_or(Oidc::is_token),
+            };
             if !all.contains(&credential) {
                 all.push(credential);
             }

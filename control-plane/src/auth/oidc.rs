@@ -22,7 +22,7 @@ pub(crate) use self::roles::RoleRule;
 const LEEWAY: Duration = Duration::from_secs(60);
 
 /// An OpenID Connect provider, and the rules that map its tokens to roles.
-pub struct Oidc {
+pub(crate) struct Oidc {
     issuer: String,
     audience: String,
     roles: Vec<RoleRule>,
@@ -39,7 +39,7 @@ impl Oidc {
     /// # Errors
     ///
     /// Fails if the URL does not use `https://`.
-    pub fn new(issuer: &str, audience: &str, roles: Vec<RoleRule>) -> Result<Self, String> {
+    pub(crate) fn new(issuer: &str, audience: &str, roles: Vec<RoleRule>) -> Result<Self, String> {
         network::fetch::check(issuer).map_err(|why| format!("--oidc-issuer {issuer}: {why}"))?;
         let mut keys = Keys::new(KeySource::Issuer(issuer.to_owned()));
         keys.hint = hint;
@@ -78,7 +78,7 @@ impl Oidc {
 
     /// Returns whether `text` looks like a JWT, the token format that OpenID Connect providers
     /// issue. The token is not verified.
-    pub fn is_token(text: &str) -> bool {
+    pub(crate) fn is_token(text: &str) -> bool {
         text.starts_with("ey") && text.split('.').count() == 3
     }
 
@@ -86,7 +86,7 @@ impl Oidc {
     ///
     /// # Errors
     /// Fails if the token is invalid or matches no role rule.
-    pub fn check(&self, token: &str) -> Result<Known, String> {
+    pub(crate) fn check(&self, token: &str) -> Result<Known, String> {
         self.verify(token).map_err(|fault| match fault {
             TokenFault::Expired => "the token has expired: get a new one".to_owned(),
             TokenFault::WrongIssuer => format!("the token was not issued by {}", self.issuer),

@@ -78,7 +78,7 @@ pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
 /// An agent, person or token whose access can be revoked. Its `Display` form is the key under which
 /// the revocation is stored in the access record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Subject<'a> {
+pub(crate) enum Subject<'a> {
     /// All certificates of an agent.
     Agent(&'a str),
     /// All tokens and certificates of a person.
@@ -90,7 +90,7 @@ pub enum Subject<'a> {
 impl<'a> Subject<'a> {
     /// Returns the subject to revoke in order to invalidate all credentials of `holder`. Returns
     /// `None` for a control plane replica, because replicas cannot be revoked.
-    pub fn of(holder: &'a Holder) -> Option<Self> {
+    pub(crate) fn of(holder: &'a Holder) -> Option<Self> {
         match holder {
             Holder::Agent { agent, .. } => Some(Self::Agent(agent.as_str())),
             Holder::Person { name, .. } => Some(Self::Person(name)),

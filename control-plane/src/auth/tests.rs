@@ -35,7 +35,6 @@ fn fleet(is_insecure: bool) -> Fleet {
         addresses: vec!["cp-a.example:7700".to_owned()],
         listen: [127, 0, 0, 1].into(),
         is_insecure,
-        oidc: None,
     };
     let access = Access::open(options).expect("a new authority");
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).expect("made");

@@ -3,21 +3,47 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 
 use crate::auth::{Oidc, RoleRule};
 
-/// The default of `--oidc-audience`. It must match the default that `--help` shows.
+/// The default of `--oidc-audience`.
 const DEFAULT_AUDIENCE: &str = "rampmeter";
 
 #[derive(Args)]
 pub(super) struct Providers {
-    #[arg(skip)]
-    issuers: Vec<String>,
-    #[arg(skip)]
-    audiences: Vec<String>,
-    #[arg(skip)]
-    roles: Vec<String>,
+    /// OpenID Connect provider whose tokens are accepted in addition to those from `rampctl token`.
+    /// May be repeated
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "RAMPMETER_OIDC_ISSUER",
+        value_delimiter = ',',
+        requires_all = ["pki", "oidc_role"]
+    )]
+    oidc_issuer: Vec<String>,
+
+    /// Audience that OpenID Connect tokens must have. ISSUER#NAME sets it for one provider
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "RAMPMETER_OIDC_AUDIENCE",
+        value_delimiter = ',',
+        default_value = DEFAULT_AUDIENCE
+    )]
+    oidc_audience: Vec<String>,
+
+    /// Grant a role (viewer, operator or admin) to tokens with a claim, for example
+    /// groups=sre=operator, or groups=pay=admin:payments for one owner's services. Rules apply to
+    /// the first provider unless they begin with ISSUER#
+    #[arg(
+        long,
+        value_name = "CLAIM=VALUE=ROLE",
+        env = "RAMPMETER_OIDC_ROLE",
+        value_parser = role_list,
+        requires = "oidc_issuer"
+    )]
+    oidc_role: Vec<String>,
 
     /// PEM file with the CAs of identity providers, trusted in addition to the system's CAs
     #[arg(
@@ -41,47 +67,11 @@ pub(super) struct Providers {
 }
 
 impl Providers {
-    /// Adds the newer OIDC flags to `command`, and changes the `--oidc-…` flags of earlier releases
-    /// to accept several values. The `Args` struct receives only the first value of each such flag.
-    pub(super) fn augment(command: Command) -> Command {
-        let several = |arg: Arg| arg.action(ArgAction::Append).value_delimiter(',');
-        let first = |text: &str| {
-            RoleRule::parse_list(text).map(|mut rules| match rules.swap_remove(0) {
-                (rule, None) => rule,
-                (rule, Some(_)) => RoleRule {
-                    role: identity::Role::Viewer,
-                    ..rule
-                },
-            })
-        };
-        Self::augment_args(command)
-            .mut_arg("oidc_issuer", several)
-            .mut_arg("oidc_audience", several)
-            .mut_arg("oidc_role", |arg| {
-                arg.value_delimiter(None).value_parser(first)
-            })
-    }
-
-    pub(super) fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let all = |id: &str| {
-            let values = matches.get_raw(id).into_iter().flatten();
-            values
-                .map(|value| value.to_string_lossy().into_owned())
-                .collect()
-        };
-        Ok(Self {
-            issuers: all("oidc_issuer"),
-            audiences: all("oidc_audience"),
-            roles: all("oidc_role"),
-            ..Self::from_arg_matches(matches)?
-        })
-    }
-
     pub(super) fn open(&self) -> Result<Vec<Oidc>, String> {
         if let Some(file) = &self.oidc_ca {
             network::fetch::Client::new(Some(file)).map_err(|why| format!("--oidc-ca {why}"))?;
         }
-        self.issuers
+        self.oidc_issuer
             .iter()
             .map(|issuer| self.open_one(issuer))
             .collect()
@@ -93,11 +83,11 @@ impl Providers {
         // give their groups any name.
         let own = |value: &str| {
             let (of, rest) = self.split(value);
-            (of.unwrap_or(&self.issuers[0]) == issuer).then(|| rest.to_owned())
+            (of.unwrap_or(&self.oidc_issuer[0]) == issuer).then(|| rest.to_owned())
         };
         let mut roles = Vec::new();
         let mut of_owners = Vec::new();
-        for list in &self.roles {
+        for list in &self.oidc_role {
             for (rule, owner) in RoleRule::parse_list(list)? {
                 let rule = own(&rule.claim).map(|claim| RoleRule { claim, ..rule });
                 match owner {
@@ -112,7 +102,7 @@ impl Providers {
             );
         }
         let audience = |of: Option<&str>| {
-            let all = self.audiences.iter().map(|value| self.split(value));
+            let all = self.oidc_audience.iter().map(|value| self.split(value));
             match all.filter(|(named, _)| *named == of).collect::<Vec<_>>()[..] {
                 [] => Ok(None),
                 [(_, audience)] => Ok(Some(audience)),
@@ -134,10 +124,14 @@ impl Providers {
     /// rest.
     fn split<'v>(&self, value: &'v str) -> (Option<&'v str>, &'v str) {
         match value.split_once('#') {
-            Some((issuer, rest)) if self.issuers.iter().any(|known| known == issuer) => {
+            Some((issuer, rest)) if self.oidc_issuer.iter().any(|known| known == issuer) => {
                 (Some(issuer), rest)
             }
             _ => (None, value),
         }
     }
+}
+
+fn role_list(text: &str) -> Result<String, String> {
+    RoleRule::parse_list(text).map(|_| text.to_owned())
 }

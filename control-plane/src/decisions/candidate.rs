@@ -30,7 +30,7 @@ const EPISODES: usize = 20;
 /// The simulated breakers that show how a candidate (proposed) configuration would behave on live
 /// traffic.
 #[derive(Debug, Default)]
-pub struct Candidates(Mutex<State>);
+pub(crate) struct Candidates(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -43,7 +43,7 @@ struct State {
 /// A period during which a backend's breaker would have been open if the candidate (proposed)
 /// configuration had been active.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Episode {
+pub(crate) struct Episode {
     /// When the breaker would have opened.
     pub opened: Timestamp,
     /// When the breaker would have closed, or `None` if it would still be open.
@@ -60,7 +60,7 @@ pub struct Episode {
 
 /// The simulated state of one backend under the candidate configuration.
 #[derive(Debug, Clone, PartialEq)]
-pub struct CandidateBreaker {
+pub(crate) struct CandidateBreaker {
     breaker: Breaker,
     controller: Controller,
     /// The estimated state of the request queue at the backend. The simulation copies this estimate
@@ -76,7 +76,7 @@ pub struct CandidateBreaker {
 
 /// The inputs for evaluating one backend under the candidate configuration.
 #[derive(Debug, Clone, Copy)]
-pub struct Samples<'a> {
+pub(crate) struct Samples<'a> {
     /// The backend's statistics, summed over all replicas.
     pub figures: &'a ReplicaView,
     /// Whether the live breaker admits requests to the backend. If it does not, there are no
@@ -101,7 +101,7 @@ impl Candidates {
         let Some(fleet) = ctx.config() else {
             return;
         };
-        let Some((set, policy)) = judged_by(&fleet, name) else {
+        let Some((set, policy)) = policies(&fleet, name) else {
             return;
         };
         let now = ctx.clock().now();
@@ -117,13 +117,12 @@ impl Candidates {
         }
         let beside = state.backends.entry(name.clone());
         let beside = beside.or_insert_with(|| CandidateBreaker::new(now));
-        let configured = (&policy, fleet.candidate_tuning(name));
         let others = alternatives::of(ctx, &fleet, name, &beside.breaker);
         beside.queue = ctx.snapshots().queue(name);
         let policy =
             beside
                 .controller
-                .policy_for(configured, &others, &beside.queue, &beside.breaker, now);
+                .policy_for(&policy, &others, &beside.queue, &beside.breaker, now);
         let samples = Samples {
             figures,
             flowing,
@@ -136,14 +135,14 @@ impl Candidates {
     /// Returns a backend's simulated breaker state under the candidate configuration that was set
     /// at the time `set`. Returns `None` if the backend has not been evaluated under that candidate
     /// yet.
-    pub fn get(&self, set: Timestamp, name: &BackendName) -> Option<CandidateBreaker> {
+    pub(crate) fn get(&self, set: Timestamp, name: &BackendName) -> Option<CandidateBreaker> {
         let state = self.0.lock();
         let of_this = state.set == set;
         state.backends.get(name).filter(|_| of_this).cloned()
     }
 
     /// Discards the simulated breakers of the backends for which `keep` returns false.
-    pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.0.lock().backends.retain(|name, _| keep(name));
     }
 }
@@ -152,17 +151,6 @@ impl Candidates {
 /// for the backend `name`. Returns `None` if there is nothing to simulate, because that policy
 /// equals the live policy or disables the breaker.
 pub(crate) fn policies(
-    fleet: &ActiveConfig,
-    name: &BackendName,
-) -> Option<(Timestamp, BreakerPolicy)> {
-    let differs = fleet.candidate.as_ref()?.policy(name) != fleet.policy(name);
-    differs.then(|| in_shadow(fleet, name))?
-}
-
-/// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
-/// for the backend `name`. Unlike [`policies`], this also returns the policy if the candidate
-/// differs from the live configuration only in the breaker's tuning settings.
-pub(crate) fn judged_by(
     fleet: &ActiveConfig,
     name: &BackendName,
 ) -> Option<(Timestamp, BreakerPolicy)> {
@@ -205,7 +193,7 @@ pub(crate) fn widened<'a>(
 
 impl CandidateBreaker {
     /// Creates a simulated breaker that is closed and has not been evaluated yet.
-    pub fn new(now: Timestamp) -> Self {
+    pub(crate) fn new(now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
             controller: Controller::default(),
@@ -220,7 +208,7 @@ impl CandidateBreaker {
     /// rejected since the last evaluation. `policy` is in SHADOW (observe-only) mode, so the
     /// backend keeps getting normal traffic. That traffic replaces the trial requests that would
     /// test for recovery.
-    pub fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
+    pub(crate) fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
         let figures = samples.figures;
         let demand = figures.demand_milli as f64 / 1000.0;
         let past = now.since(self.looked).as_secs_f64();
@@ -271,18 +259,18 @@ impl CandidateBreaker {
     }
 
     /// Returns the simulated breaker's current state.
-    pub fn state(&self) -> StateName {
+    pub(crate) fn state(&self) -> StateName {
         self.breaker.fleet.state()
     }
 
     /// Returns the most recent periods during which the simulated breaker was open, oldest first.
-    pub fn episodes(&self) -> impl ExactSizeIterator<Item = &Episode> {
+    pub(crate) fn episodes(&self) -> impl ExactSizeIterator<Item = &Episode> {
         self.episodes.iter()
     }
 
     /// Returns two totals for the simulated breaker: how often it would have opened, and how many
     /// requests it would have rejected.
-    pub fn total(&self) -> (usize, f64) {
+    pub(crate) fn total(&self) -> (usize, f64) {
         let kept: f64 = self.episodes.iter().map(|e| e.rejected).sum();
         let (count, rejected) = self.forgotten;
         (count + self.episodes.len(), rejected + kept)
@@ -290,7 +278,7 @@ impl CandidateBreaker {
 
     /// Returns the POPs whose per-POP breaker for this backend would be open or half-open under the
     /// candidate configuration.
-    pub fn pops(&self) -> impl Iterator<Item = &PopId> {
+    pub(crate) fn pops(&self) -> impl Iterator<Item = &PopId> {
         let pops = self.breaker.pops.iter();
         pops.filter(|(_, circuit)| circuit.state() != StateName::Closed)
             .map(|(pop, _)| pop)

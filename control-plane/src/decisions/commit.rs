@@ -20,11 +20,11 @@ use crate::{
 
 /// The maximum number of attempts to commit one decision to the store. An attempt is repeated only
 /// because another replica committed a change first.
-pub const ATTEMPTS: usize = breaker_core::controller::ATTEMPTS;
+pub(crate) const ATTEMPTS: usize = breaker_core::controller::ATTEMPTS;
 
 /// A backend's breaker state and its version, as last read from the store.
 #[derive(Debug, Clone)]
-pub struct BackendRecord {
+pub(crate) struct BackendRecord {
     /// The backend's name.
     pub name: BackendName,
     /// The stored version that the next compare-and-swap must match, or `None` if there is no
@@ -39,7 +39,7 @@ pub struct BackendRecord {
 
 /// A service's failover state and its version, as last read from the store.
 #[derive(Debug, Clone)]
-pub struct ServiceRecord {
+pub(crate) struct ServiceRecord {
     /// The service's name.
     pub name: ServiceName,
     /// The stored version that the next compare-and-swap must match, or `None` if there is no
@@ -53,7 +53,7 @@ pub struct ServiceRecord {
 
 /// The result of an attempt to commit a decision.
 #[derive(Debug)]
-pub enum Attempt<S = Step> {
+pub(crate) enum Attempt<S = Step> {
     /// The decision changed no state, so nothing was written to the store.
     Unchanged(S),
     /// The change was committed and published.
@@ -64,7 +64,7 @@ pub enum Attempt<S = Step> {
 
 impl BackendRecord {
     /// Builds a backend's record from the state that the store returned for it.
-    pub fn of(state: BackendState) -> Self {
+    pub(crate) fn of(state: BackendState) -> Self {
         let mut known = Self {
             name: state.name,
             version: state.version,
@@ -157,7 +157,7 @@ impl BackendRecord {
 
 impl ServiceRecord {
     /// Builds a service's record from the state that the store returned for it.
-    pub fn of(state: ServiceState) -> Self {
+    pub(crate) fn of(state: ServiceState) -> Self {
         let mut known = Self {
             name: state.name,
             version: state.version,

@@ -189,8 +189,10 @@ impl ConcurrencyLimits {
     ) {
         let state = &mut *self.0.lock();
         let now = ctx.clock().now();
-        let mut exchange = v1::LimitExchange::default();
-        exchange.registers = state.forwarding.register(has_others, now);
+        let mut exchange = v1::LimitExchange {
+            registers: state.forwarding.register(has_others, now),
+            ..Default::default()
+        };
         if !has_others {
             return;
         }

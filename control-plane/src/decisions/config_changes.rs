@@ -26,17 +26,18 @@ pub(crate) use self::candidate::set_candidate;
 
 pub(crate) use self::candidate::drop_candidate;
 
+pub use self::file::ConfigFile;
+pub(crate) use self::removed_services::InUse;
 pub(crate) use self::{
     candidate::not_judged,
     change::{Change, ChangeError},
     commit::Revision,
     waiting::Patience,
 };
-pub use self::{file::ConfigFile, removed_services::InUse};
 
 /// The reason why a configuration was not applied.
 #[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
+pub(crate) enum ApplyError {
     /// The file is invalid.
     #[error(transparent)]
     Invalid(#[from] ConfigErrors),
@@ -70,7 +71,7 @@ pub enum ApplyError {
 
 /// The result of applying a fleet file.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Applied {
+pub(crate) struct Applied {
     /// The active revision after the call.
     pub revision: u64,
     /// The differences from the previous configuration, each described in one line of text.

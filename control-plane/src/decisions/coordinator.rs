@@ -53,15 +53,15 @@ use crate::{
 const ROUND: usize = 16;
 
 /// How often a healthy backend or service is synced with the store and evaluated.
-pub const CALM: Duration = controller::CALM;
+pub(crate) const CALM: Duration = controller::CALM;
 
 /// How often a backend is synced with the store and evaluated while it has failures or its breaker
 /// is not CLOSED. The backend's service uses the same interval.
-pub const HOT: Duration = controller::HOT;
+pub(crate) const HOT: Duration = controller::HOT;
 
 /// How often a backend or service without traffic is synced with the store and evaluated. A report
 /// from an agent can trigger an earlier evaluation.
-pub const IDLE: Duration = Duration::from_secs(10);
+pub(crate) const IDLE: Duration = Duration::from_secs(10);
 
 /// These values lengthen the interval at which backends without traffic are synced with the store
 /// when there are thousands of backends. The interval is `IDLE_FOR_EACH` times the number of
@@ -70,7 +70,7 @@ const IDLE_FOR_EACH: Duration = Duration::from_millis(3);
 const LONGEST_IDLE: Duration = Duration::from_mins(1);
 
 /// The minimum time between two evaluations of one backend, however many agents report.
-pub const SPACING: Duration = controller::SPACING;
+pub(crate) const SPACING: Duration = controller::SPACING;
 
 /// The minimum time between a service's evaluations when they are triggered by evaluations of its
 /// backends. Without this limit, every report about a failing backend would also trigger an
@@ -81,7 +81,7 @@ const ALONG: Duration = Duration::from_millis(50);
 const AWAY: Duration = Duration::from_millis(250);
 
 /// The decision loop of one replica, and the state that it keeps between evaluations.
-pub struct Coordinator {
+pub(crate) struct Coordinator {
     ctx: Arc<dyn DecisionContext>,
     due: Schedule<BackendName>,
     due_services: Schedule<ServiceName>,
@@ -111,7 +111,7 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Creates a coordinator with an empty schedule.
-    pub(crate) fn with_context(ctx: Arc<dyn DecisionContext>) -> Self {
+    pub(crate) fn new(ctx: Arc<dyn DecisionContext>) -> Self {
         Self {
             ctx,
             due: Schedule::default(),
@@ -129,7 +129,7 @@ impl Coordinator {
     }
 
     /// Runs the decision loop until the process shuts down.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let ctx = self.ctx.clone();
         let mut hints = ctx.store().hints();
         loop {
@@ -313,7 +313,7 @@ impl Coordinator {
             let since = seen.map_or_else(Timestamp::default, |s| s.breaker.evidence_since());
             let kept = candidate::widened(fleet, name, policy);
             let figures = self.ctx.statistics();
-            let view = figures.view_keeping(
+            let view = figures.view(
                 name,
                 policy,
                 kept.window,

@@ -91,7 +91,7 @@ pub(crate) fn shown(
 /// Returns whether a failover drill has just ended and left its backend's breaker in need of a
 /// reset. This can be true a second time if the drill's last failing requests reopen the breaker.
 /// The result depends only on stored state, so any replica can do the reset.
-pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
+pub(crate) fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
     let ended = drill.state != DrillState::Running && now.since(drill.ends) < UNDONE_WITHIN;
     ended
         && breaker.circuits().any(|(_, circuit)| match circuit {

@@ -89,12 +89,13 @@ impl Decided {
         let wires = applying.map(|(key, one)| {
             let trial = one.trials.running.as_ref();
             let trial = trial.filter(|trial| one.is_out() && trial.agent == who.agent);
-            let mut wire = v1::EjectedEndpoint::default();
-            wire.key = *key;
-            wire.reason = one.outlier.reason.as_str().to_owned();
-            wire.returns_in = one.returns_in(now).map(duration);
-            wire.trial = trial.map_or(0, |trial| trial.at.as_millis());
-            wire
+
+            v1::EjectedEndpoint {
+                key: *key,
+                reason: one.outlier.reason.as_str().to_owned(),
+                returns_in: one.returns_in(now).map(duration),
+                trial: trial.map_or(0, |trial| trial.at.as_millis()),
+            }
         });
         wires.collect()
     }
@@ -116,12 +117,15 @@ impl FleetEjections {
     ) -> Option<v1::Ejections> {
         let state = self.state.lock();
         let since = std::mem::replace(sent, *self.news.borrow());
-        let mut message = v1::Ejections::default();
-        message.valid_for = Some(duration(VALID_FOR));
+        let mut message = v1::Ejections {
+            valid_for: Some(duration(VALID_FOR)),
+            ..Default::default()
+        };
         for (name, decided) in state.backends.iter().filter(|(_, d)| d.told.0 > since) {
-            let mut wire = v1::BackendEjections::default();
-            wire.backend = name.to_string();
-            wire.endpoints = decided.for_agent(who, now);
+            let wire = v1::BackendEjections {
+                backend: name.to_string(),
+                endpoints: decided.for_agent(who, now),
+            };
             message.backends.push(wire);
         }
         let suspected = state.suspected.iter().filter(|(_, (at, _))| *at > since);
@@ -159,8 +163,10 @@ impl FleetEjections {
 
     /// Returns this replica's encoded copy for the other replicas.
     pub(super) fn register(&self, has_agents: bool) -> Vec<u8> {
-        let mut wire = v1::EjectionsRegister::default();
-        wire.has_agents = has_agents;
+        let mut wire = v1::EjectionsRegister {
+            has_agents,
+            ..Default::default()
+        };
         let backends = &self.state.lock().backends;
         wire.backends = backends.iter().map(register::write).collect();
         wire.encode_to_vec()

@@ -197,7 +197,10 @@ pub(crate) fn is_hopeless(
 }
 
 /// Builds the message that lists a backend's unhealthy endpoints for agents.
-pub fn wire(name: &BackendName, unhealthy: &BTreeMap<String, Unhealthy>) -> v1::BackendHealth {
+pub(crate) fn wire(
+    name: &BackendName,
+    unhealthy: &BTreeMap<String, Unhealthy>,
+) -> v1::BackendHealth {
     let endpoint = |(endpoint, unhealthy): (&String, &Unhealthy)| v1::UnhealthyEndpoint {
         endpoint: endpoint.clone(),
         pops: pops(unhealthy),
@@ -232,7 +235,7 @@ pub(crate) fn status(
 
 /// Returns the error of a recent failed health check, preferring one from a POP that considers the
 /// endpoint unhealthy.
-pub fn why<'a>(views: impl Iterator<Item = &'a EndpointView> + Clone) -> String {
+pub(crate) fn why<'a>(views: impl Iterator<Item = &'a EndpointView> + Clone) -> String {
     let failing = views
         .clone()
         .find(|v| v.unhealthy > 0 && !v.error.is_empty());
@@ -253,7 +256,7 @@ fn pops(unhealthy: &Unhealthy) -> Vec<String> {
 
 /// Describes where an endpoint is unhealthy, for use in messages: "at every POP" or "at fra1,
 /// iad1".
-pub fn place(unhealthy: &Unhealthy) -> String {
+pub(crate) fn place(unhealthy: &Unhealthy) -> String {
     match unhealthy {
         Unhealthy::Everywhere => "at every POP".to_owned(),
         Unhealthy::At(_) => format!("at {}", pops(unhealthy).join(", ")),

@@ -202,15 +202,18 @@ fn agents(ctx: &dyn DecisionContext) -> u32 {
 }
 
 fn wire(name: &BackendName, kinds: &Kinds, agents: u32, now: Timestamp) -> v1::MovedKinds {
-    let mut message = v1::MovedKinds::default();
-    message.backend = name.to_string();
-    message.valid_for = kinds.is_traced().then(|| duration(VALID_FOR));
-    message.agents = agents;
+    let mut message = v1::MovedKinds {
+        backend: name.to_string(),
+        valid_for: kinds.is_traced().then(|| duration(VALID_FOR)),
+        agents,
+        ..Default::default()
+    };
     for one in kinds.moves() {
-        let mut kind = v1::MovedKind::default();
-        kind.kind = one.kind;
-        kind.test_in = Some(duration(one.test_at.since(now)));
-        kind.test = one.test_at.as_millis();
+        let kind = v1::MovedKind {
+            kind: one.kind,
+            test_in: Some(duration(one.test_at.since(now))),
+            test: one.test_at.as_millis(),
+        };
         message.kinds.push(kind);
     }
     message

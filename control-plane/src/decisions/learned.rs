@@ -155,8 +155,10 @@ impl Topic {
             return;
         }
         progress.saved = now;
-        let mut record = Learned::default();
-        record.body = (self.save)(ctx, fleet);
+        let mut record = Learned {
+            body: (self.save)(ctx, fleet),
+            ..Default::default()
+        };
         let table = &mut ctx.journal().lock().learned;
         let stored = table.get(self.name).map_or(&[][..], |stored| &stored.body);
         let is_aging =

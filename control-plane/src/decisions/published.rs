@@ -45,7 +45,7 @@ const BIRTHS_KEPT: usize = 256;
 
 /// Records how far an agent has been sent the changes in the decision table, as sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
+pub(crate) struct Position {
     /// The sequence number of the newest urgent change that was sent.
     urgent: u64,
     /// The sequence number up to which all changes were sent, including non-urgent ones.
@@ -53,16 +53,8 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns the position of a stream that has been sent all changes up to `sequence`.
-    pub const fn all_of(sequence: u64) -> Self {
-        Self {
-            urgent: sequence,
-            all: sequence,
-        }
-    }
-
     /// Returns the newest sequence number that the stream has been sent.
-    pub fn sequence(self) -> u64 {
+    pub(crate) fn sequence(self) -> u64 {
         self.all.max(self.urgent)
     }
 
@@ -76,7 +68,7 @@ impl Position {
 
 /// Selects which decision changes a message to an agent contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Changes {
+pub(crate) enum Changes {
     /// Only the decision changes that agents need soon. These changes are the same for all agents,
     /// so their streams can share one encoded message.
     Urgent,
@@ -86,7 +78,7 @@ pub enum Changes {
 
 /// The active decisions about all backends and services.
 #[derive(Debug)]
-pub struct PublishedDecisions {
+pub(crate) struct PublishedDecisions {
     inner: Mutex<Inner>,
     changed: watch::Sender<u64>,
 }
@@ -153,7 +145,7 @@ struct EncodedMessage {
 
 impl PublishedDecisions {
     /// Creates an empty table.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             // Start the sequence numbers at 1, because an agent that has applied no decisions
             // acknowledges sequence number 0.
@@ -167,7 +159,7 @@ impl PublishedDecisions {
 
     /// Publishes a backend's decision to all streams. A decision older than the current one is
     /// ignored, so a stream never sees a version decrease.
-    pub fn publish(&self, name: &BackendName, breaker: &Breaker, policy: &BreakerPolicy) {
+    pub(crate) fn publish(&self, name: &BackendName, breaker: &Breaker, policy: &BreakerPolicy) {
         let mut inner = self.inner.lock();
         if let Some(held) = inner.entries.get_mut(name) {
             if breaker.version < held.breaker.version {
@@ -196,7 +188,7 @@ impl PublishedDecisions {
 
     /// Publishes a service's decision to all agents' streams, ignoring a decision that is older
     /// than the current one. [`publish`](Self::publish) does the same for a backend.
-    pub fn publish_service(&self, name: &ServiceName, steering: &Steering) {
+    pub(crate) fn publish_service(&self, name: &ServiceName, steering: &Steering) {
         let mut inner = self.inner.lock();
         let mut urgency = Urgency::Now;
         let mut urgent = 0;
@@ -232,7 +224,7 @@ impl PublishedDecisions {
     }
 
     /// Publishes a backend's health check results, replacing the previous ones.
-    pub fn publish_health(&self, name: &BackendName, health: v1::BackendHealth) {
+    pub(crate) fn publish_health(&self, name: &BackendName, health: v1::BackendHealth) {
         let mut inner = self.inner.lock();
         let same = inner.health.get(name).is_some_and(|(_, h)| *h == health);
         if same {
@@ -246,14 +238,14 @@ impl PublishedDecisions {
     }
 
     /// Returns the version of a backend's active decision.
-    pub fn version(&self, name: &BackendName) -> Option<Version> {
+    pub(crate) fn version(&self, name: &BackendName) -> Option<Version> {
         let inner = self.inner.lock();
         inner.entries.get(name).map(|held| held.breaker.version)
     }
 
     /// Returns whether the table already has this `version`, or a newer one, of a backend's
     /// decision. Only versions from the same epoch (the same history of the store) are compared.
-    pub fn has(&self, name: &str, version: Version) -> bool {
+    pub(crate) fn has(&self, name: &str, version: Version) -> bool {
         let inner = self.inner.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.breaker.version.includes(version))
@@ -261,7 +253,7 @@ impl PublishedDecisions {
 
     /// Returns whether the table already has this `version`, or a newer one, of a service's
     /// decision. [`has`](Self::has) does the same for a backend.
-    pub fn has_service(&self, name: &str, version: Version) -> bool {
+    pub(crate) fn has_service(&self, name: &str, version: Version) -> bool {
         let inner = self.inner.lock();
         let held = inner.services.get(name);
         held.is_some_and(|held| held.steering.version.includes(version))
@@ -269,7 +261,7 @@ impl PublishedDecisions {
 
     /// Returns whether a backend's active decision assumed that no other region can take over the
     /// backend's traffic. A different breaker policy applies in that case.
-    pub fn is_alone(&self, name: &BackendName) -> bool {
+    pub(crate) fn is_alone(&self, name: &BackendName) -> bool {
         let inner = self.inner.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.policy.is_alone)
@@ -313,14 +305,14 @@ impl PublishedDecisions {
 
     /// Returns the version of a service's active decision, as [`version`](Self::version) does for a
     /// backend.
-    pub fn service_version(&self, name: &ServiceName) -> Option<Version> {
+    pub(crate) fn service_version(&self, name: &ServiceName) -> Option<Version> {
         let inner = self.inner.lock();
         let held = inner.services.get(name);
         held.map(|held| held.steering.version)
     }
 
     /// Removes the decisions of the services for which `keep` returns `false`.
-    pub fn retain_services(&self, keep: impl Fn(&ServiceName) -> bool) {
+    pub(crate) fn retain_services(&self, keep: impl Fn(&ServiceName) -> bool) {
         let mut inner = self.inner.lock();
         inner.services.retain(|name, _| keep(name));
         let gone = |changed: &Changed| matches!(changed, Changed::Service(name) if !keep(name));
@@ -329,7 +321,7 @@ impl PublishedDecisions {
 
     /// Removes the decisions and health check results of the backends for which `keep` returns
     /// `false`, and notifies the agents' streams.
-    pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         let mut inner = self.inner.lock();
         inner.health.retain(|name, _| keep(name));
         inner.changes.retain(|_, changed| match changed {
@@ -349,7 +341,7 @@ impl PublishedDecisions {
     }
 
     /// Tells all agents whether the control plane's store is currently unreachable.
-    pub fn set_store_unavailable(&self, unavailable: bool) {
+    pub(crate) fn set_store_unavailable(&self, unavailable: bool) {
         let mut inner = self.inner.lock();
         if inner.store_unavailable != unavailable {
             inner.store_unavailable = unavailable;
@@ -362,7 +354,7 @@ impl PublishedDecisions {
     /// and the agent's new position in the table. `told` is the position that was sent last. If
     /// `told` is `None`, the message contains all decisions. Returns `None` if there is nothing new
     /// to send.
-    pub fn news(
+    pub(crate) fn news(
         &self,
         told: Option<Position>,
         changes: Changes,
@@ -406,12 +398,13 @@ impl PublishedDecisions {
     }
 
     /// Returns a receiver that is notified of changes that agents need immediately.
-    pub fn watch(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     /// Returns the sequence number of the newest change to the decision table.
-    pub fn sequence(&self) -> u64 {
+    #[cfg(test)]
+    fn sequence(&self) -> u64 {
         self.inner.lock().sequence
     }
 
@@ -422,7 +415,7 @@ impl PublishedDecisions {
 
     /// Returns how long ago the decision change with this `sequence` number was made, or `None` if
     /// its time was not recorded or is no longer kept.
-    pub fn age(&self, sequence: u64) -> Option<Duration> {
+    pub(crate) fn age(&self, sequence: u64) -> Option<Duration> {
         let inner = self.inner.lock();
         let birth = inner.births.iter().find(|(s, _)| *s == sequence);
         birth.map(|(_, at)| at.elapsed())

@@ -28,8 +28,8 @@ mod late;
 mod participants;
 mod spent;
 
+pub(crate) use self::demand::Quotas;
 pub(crate) use self::demand::add_metrics;
 pub(crate) use self::demand::status;
-pub use self::demand::{Quotas, Views};
-pub use self::exhaustion::QuotaEvent;
+pub(crate) use self::exhaustion::QuotaEvent;
 pub(crate) use self::granting::run;

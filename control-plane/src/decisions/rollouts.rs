@@ -206,17 +206,19 @@ pub(crate) async fn begin(
     // file on their disks start the same rollout.
     let last = all(ctx.journal(), |_| true).pop().unwrap_or_default();
     let hash = ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits();
-    let mut rollout = v1::Rollout::default();
-    rollout.revision = live.revision + 1;
-    rollout.id = format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff);
-    rollout.base_digest = config::digest(&live.yaml);
-    rollout.digest = digest;
-    rollout.allow_rejections = confirmations.allow_rejections;
-    rollout.confirmed = confirmed;
-    rollout.input_digest = next.input_digest.clone();
-    rollout.actor = next.caller.actor.clone();
-    rollout.source = next.source.clone();
-    rollout.changes = shorten(&next.changes, LONGEST);
+    let mut rollout = v1::Rollout {
+        revision: live.revision + 1,
+        id: format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff),
+        base_digest: config::digest(&live.yaml),
+        digest,
+        allow_rejections: confirmations.allow_rejections,
+        confirmed,
+        input_digest: next.input_digest.clone(),
+        actor: next.caller.actor.clone(),
+        source: next.source.clone(),
+        changes: shorten(&next.changes, LONGEST),
+        ..Default::default()
+    };
     rollout.owners.extend(teams.into_iter().flatten());
     unchecked::note_agents(&mut rollout, ctx.peers());
     let mut replicas = ctx.peers().replicas().into_iter();
@@ -462,12 +464,11 @@ mod tests {
 
     #[test]
     fn copies_merge_in_any_order_and_lose_neither_a_pause_nor_an_end() {
-        let copy = |(state, stage, at): (RolloutState, u32, u64)| {
-            let mut rollout = v1::Rollout::default();
-            rollout.state = state.into();
-            rollout.stage = stage;
-            rollout.update_time = Some(timestamp(Timestamp::from_millis(at)));
-            rollout
+        let copy = |(state, stage, at): (RolloutState, u32, u64)| v1::Rollout {
+            state: state.into(),
+            stage,
+            update_time: Some(timestamp(Timestamp::from_millis(at))),
+            ..Default::default()
         };
         for (one, other, expected) in [
             ((Paused, 1, 5), (Running, 2, 1), (Paused, 2, 5)),

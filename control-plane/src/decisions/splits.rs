@@ -32,9 +32,11 @@ const CONFIG_LAG: Duration = Duration::from_secs(5);
 /// Returns the stored record of a traffic split's rollback state, or a blank record if the split
 /// was never rolled back.
 pub(crate) fn get(journal: &Journal, (service, target): &SplitName) -> v1::Split {
-    let mut blank = v1::Split::default();
-    blank.service = service.to_string();
-    blank.target = target.to_string();
+    let blank = v1::Split {
+        service: service.to_string(),
+        target: target.to_string(),
+        ..Default::default()
+    };
     let stored = journal.lock().splits.get(&blank.key()).cloned();
     stored.unwrap_or(blank)
 }
@@ -59,10 +61,11 @@ pub(crate) fn with_outcomes(ctx: &dyn DecisionContext) -> Vec<v1::Split> {
             .shared_resources()
             .split_outcomes(&name, ctx.clock().now());
         [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
-            let mut wire = v1::SplitOutcomes::default();
-            wire.requests = outcomes.requests.round();
-            wire.failed = outcomes.failed.round();
-            wire.slow = outcomes.slow.round();
+            let wire = v1::SplitOutcomes {
+                requests: outcomes.requests.round(),
+                failed: outcomes.failed.round(),
+                slow: outcomes.slow.round(),
+            };
             (!split.rolled_back).then_some(wire)
         });
         splits.push(split);
@@ -79,9 +82,11 @@ pub(crate) fn for_agents(journal: &Journal) -> v1::RolledBackSplits {
         .all()
         .filter(|split| split.rolled_back)
     {
-        let mut split = v1::Split::default();
-        split.service = stored.service.clone();
-        split.target = stored.target.clone();
+        let split = v1::Split {
+            service: stored.service.clone(),
+            target: stored.target.clone(),
+            ..Default::default()
+        };
         message.splits.push(split);
     }
     message

@@ -35,7 +35,7 @@ use bytes::Bytes;
 use fleet_config::model::Service;
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::{PlaneMessage, store::UsageRegister, v1};
+use rampmeter_api::{store::UsageRegister, v1};
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::{
@@ -105,11 +105,13 @@ impl Published {
             return Some(self.message.clone());
         }
         // Concatenated messages decode as one.
-        let mut own = PlaneMessage::default();
-        own.write_regions = Some(Box::new(v1::WriteRegions {
-            checked_services: checked.to_vec(),
-            ..v1::WriteRegions::default()
-        }));
+        let own = v1::ConnectResponse {
+            write_regions: Some(Box::new(v1::WriteRegions {
+                checked_services: checked.to_vec(),
+                ..v1::WriteRegions::default()
+            })),
+            ..Default::default()
+        };
         Some([&self.message[..], &own.encode_to_vec()].concat().into())
     }
 

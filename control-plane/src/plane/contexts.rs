@@ -77,9 +77,6 @@ impl StateContext for Plane {
     }
 
     fn active_config(&self) -> &watch::Sender<Option<Arc<ActiveConfig>>> {
-        if let Some(mirror) = &self.fleet_mirror {
-            mirror.import(&self.fleet, &self.active_config);
-        }
         &self.active_config
     }
 
@@ -132,9 +129,6 @@ impl StateContext for Plane {
         self.statistics().services.retain(has_service);
 
         self.active_config.send_replace(Some(config.clone()));
-        if let Some(mirror) = &self.fleet_mirror {
-            mirror.export(&config, &self.fleet);
-        }
 
         let queue = self.evaluation_queue();
         queue.urge(config.backends().map(|(name, ..)| name.clone()));

@@ -29,8 +29,10 @@ const REPEATED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Records that an operator has just approved the active plan in `known`.
 pub(crate) fn note(ctx: &dyn StateContext, known: &ServiceRecord) {
-    let mut approval = Approval::default();
-    approval.service = known.name.to_string();
+    let mut approval = Approval {
+        service: known.name.to_string(),
+        ..Default::default()
+    };
     // An approval in the shared store needs no repeating, and only cancels earlier ones.
     if is_isolated(ctx) {
         approval.routes = Vec::from_iter(routes(known.steering.plan.as_ref()));

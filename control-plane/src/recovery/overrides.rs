@@ -43,9 +43,11 @@ use crate::{
 
 /// Builds the journal record (`Order`) that matches the override in a backend's committed breaker.
 pub(crate) fn of_breaker(name: &BackendName, breaker: &Breaker) -> Order {
-    let mut order = Order::default();
-    order.backend = name.to_string();
-    order.over = breaker.over.as_ref().map(codec::over);
+    let order = Order {
+        backend: name.to_string(),
+        over: breaker.over.as_ref().map(codec::over),
+        ..Default::default()
+    };
     at_version(order, breaker.version)
 }
 
@@ -56,13 +58,15 @@ pub(crate) fn of_steering(
     region: &RegionName,
     steering: &Steering,
 ) -> Order {
-    let mut order = Order::default();
-    order.backend = format!("{service}/{region}");
-    order.is_drain = true;
-    order.drain = steering
-        .drains
-        .get(region)
-        .map(|drain| codec::drain(region, drain));
+    let order = Order {
+        backend: format!("{service}/{region}"),
+        is_drain: true,
+        drain: steering
+            .drains
+            .get(region)
+            .map(|drain| codec::drain(region, drain)),
+        ..Default::default()
+    };
     at_version(order, steering.version)
 }
 

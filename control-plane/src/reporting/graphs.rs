@@ -62,8 +62,10 @@ impl Point {
     }
 
     fn wire(self, time: Timestamp) -> v1::GraphPoint {
-        let mut point = v1::GraphPoint::default();
-        point.time = Some(timestamp(time));
+        let mut point = v1::GraphPoint {
+            time: Some(timestamp(time)),
+            ..Default::default()
+        };
         [
             point.requests_per_second,
             point.failed_per_second,

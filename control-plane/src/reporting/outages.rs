@@ -195,17 +195,19 @@ pub(crate) fn sentence_about(ctx: &dyn StateContext, name: &BackendName) -> Opti
 
 /// Converts an outage record to its API message.
 pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
-    let mut outage = v1::Outage::default();
-    outage.id = record.key();
-    outage.backend = record.backend.clone();
-    outage.summary = describe::summary(record, now);
-    outage.state = record.state;
-    outage.first_cause = record.first_cause;
-    outage.cause = record.cause;
-    outage.start_time = Some(timestamp(start(record)));
-    outage.end_time = end(record).map(timestamp);
-    outage.after_revision = record.revision;
-    outage.failed_trials = failed_trials(record);
+    let mut outage = v1::Outage {
+        id: record.key(),
+        backend: record.backend.clone(),
+        summary: describe::summary(record, now),
+        state: record.state,
+        first_cause: record.first_cause,
+        cause: record.cause,
+        start_time: Some(timestamp(start(record))),
+        end_time: end(record).map(timestamp),
+        after_revision: record.revision,
+        failed_trials: failed_trials(record),
+        ..Default::default()
+    };
     [
         outage.failed_requests,
         outage.refused_requests,

@@ -90,11 +90,12 @@ impl<'a> Reader<'a> {
                 delay.as_secs()
             ));
         }
-        let mut coverage = v1::Coverage::default();
-        coverage.window = Some(duration(Duration::from_secs(window.as_secs())));
-        coverage.unreporting_agents = self.unreporting.len() as u32;
-        coverage.warning = missing.join(" ");
-        coverage
+
+        v1::Coverage {
+            window: Some(duration(Duration::from_secs(window.as_secs()))),
+            unreporting_agents: self.unreporting.len() as u32,
+            warning: missing.join(" "),
+        }
     }
 }
 
@@ -114,8 +115,10 @@ fn statistics(summary: &Summary, period: Period) -> Option<v1::RequestStatistics
     if tally.requests() == 0 && tally.overdue == 0 {
         return None;
     }
-    let mut wire = v1::RequestStatistics::default();
-    wire.requests = tally.requests();
+    let mut wire = v1::RequestStatistics {
+        requests: tally.requests(),
+        ..Default::default()
+    };
     wire.requests_per_second = f64::from(wire.requests) / period.length.as_secs_f64();
     wire.failures = tally.errors();
     wire.failure_rate = f64::from(wire.failures) / f64::from(wire.requests.max(1));

@@ -228,8 +228,10 @@ pub(crate) fn service_loss(
         let input = input(ctx, fleet, name, service, demand);
         prediction::predict(input, &measured, writes.as_ref(), region, obstacle)
     };
-    let mut loss = v1::ServiceLoss::default();
-    loss.service = name.to_string();
+    let mut loss = v1::ServiceLoss {
+        service: name.to_string(),
+        ..Default::default()
+    };
     let current = loss.now.insert(predict(&now));
     ctx.standbys().annotate(current, service, region);
     for (other, backend) in &service.backends {

@@ -4,12 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use breaker_core::Timestamp;
 use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
-use rampmeter_api::{
-    AgentMessage, PlaneMessage,
-    v1::{
-        self, operator_service_server::OperatorService, replica_service_server::ReplicaService,
-        write_region_service_server::WriteRegionService,
-    },
+use rampmeter_api::v1::{
+    self, operator_service_server::OperatorService, replica_service_server::ReplicaService,
+    write_region_service_server::WriteRegionService,
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -37,7 +34,7 @@ pub struct WholeReplica {
 impl WholeReplica {
     /// Starts a replica at the given Unix time. The replica reads the fleet file from `store`.
     pub fn start(name: ReplicaId, store: Arc<dyn Store>, unix: Timestamp) -> Self {
-        let plane = Arc::new(Plane::unstarted(name, store, "simulated".to_owned()));
+        let plane = Arc::new(Plane::new(name, store, "simulated".to_owned()));
         plane.clock.set(unix, Duration::ZERO);
         let process = Arc::<Process>::default();
         for task in serve::all_tasks(&plane, None) {
@@ -94,8 +91,8 @@ impl WholeReplica {
     /// Serves one `Connect` call from an agent. The returned stream ends when the process is killed.
     pub fn accept(
         &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> impl Stream<Item = Result<PlaneMessage, Status>> + use<> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> impl Stream<Item = Result<v1::ConnectResponse, Status>> + use<> {
         let (sender, down) = mpsc::unbounded_channel();
         let plane = self.replica.plane.clone();
         let serve = async move {

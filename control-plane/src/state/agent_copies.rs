@@ -25,7 +25,7 @@ const HELD_KEPT: usize = 10_000;
 /// that has lost its data. It keeps the newest decision for each backend and service until that
 /// decision is written to the store.
 #[derive(Debug, Default)]
-pub struct AgentCopies {
+pub(crate) struct AgentCopies {
     /// The decisions that agents sent before this replica knew the ID of its fleet, and so could
     /// not tell which of them to restore.
     pub gathering: Gathering,
@@ -45,7 +45,7 @@ impl AgentCopies {
     /// Returns whether an agent has already sent this `version`, or a newer one, of the decision
     /// for the backend or service `name`. Only versions from the same epoch (the same history of
     /// the store) are compared.
-    pub fn has_seen(&self, name: &str, version: Version) -> bool {
+    pub(crate) fn has_seen(&self, name: &str, version: Version) -> bool {
         let seen = self.seen.lock();
         seen.get(name).is_some_and(|seen| seen.includes(version))
     }
@@ -80,7 +80,7 @@ impl AgentCopies {
 
     /// Buffers a backend's decision until it is written to the store, unless a newer one is
     /// buffered.
-    pub fn keep(&self, decision: Decision) {
+    pub(crate) fn keep(&self, decision: Decision) {
         let mut held = self.backends.lock();
         let newer = match held.get(&decision.backend) {
             Some(known) => known.version < decision.version,
@@ -94,7 +94,7 @@ impl AgentCopies {
 
     /// Buffers a service's decision until it is written to the store, unless a newer one is
     /// buffered. [`keep`](Self::keep) does the same for a backend.
-    pub fn keep_service(&self, name: ServiceName, steering: Steering) {
+    pub(crate) fn keep_service(&self, name: ServiceName, steering: Steering) {
         let mut held = self.services.lock();
         let newer = match held.get(&name) {
             Some(known) => known.version < steering.version,
@@ -162,7 +162,7 @@ impl AgentCopies {
     /// Removes the given decisions from the buffer after they have been written to the store.
     /// Returns the backend records that this call actually removed, so that each restored decision
     /// is logged only once even if calls run concurrently.
-    pub fn told<'a>(
+    pub(crate) fn told<'a>(
         &self,
         records: &'a [(BackendName, Record)],
         services: &[(ServiceName, Steering)],
@@ -245,7 +245,7 @@ fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
 /// Makes a breaker's state safe to restore to the store. A HALF_OPEN breaker may still have trial
 /// requests in flight, so it is restored as OPEN until those requests have timed out. This keeps
 /// the number of trial requests within the policy's limit.
-pub fn safe(mut breaker: Breaker, policy: &BreakerPolicy) -> Breaker {
+pub(crate) fn safe(mut breaker: Breaker, policy: &BreakerPolicy) -> Breaker {
     breaker.fleet = safe_circuit(breaker.fleet, policy);
     for circuit in breaker.pops.values_mut() {
         *circuit = safe_circuit(circuit.clone(), policy);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// This replica's estimate of the store's clock.
 #[derive(Debug)]
-pub struct Clock {
+pub(crate) struct Clock {
     start: Instant,
     reading: Mutex<Reading>,
 }
@@ -28,7 +28,7 @@ struct Reading {
 
 impl Clock {
     /// Creates a clock that follows this host's time until the store first responds.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH);
         let unix = unix.unwrap_or_default().as_millis();
         Self {
@@ -43,7 +43,7 @@ impl Clock {
 
     /// Synchronises this clock with the store's. `now` is the time that the store reported in a
     /// response, and `took` is the round-trip time of that call.
-    pub fn set(&self, now: Timestamp, took: Duration) {
+    pub(crate) fn set(&self, now: Timestamp, took: Duration) {
         let store = now.as_millis() as i64 + took.as_millis() as i64 / 2;
         let offset = store - self.start.elapsed().as_millis() as i64;
         let mut reading = self.reading.lock();
@@ -62,7 +62,7 @@ impl Clock {
     }
 
     /// Returns the current estimate of the store's time.
-    pub fn now(&self) -> Timestamp {
+    pub(crate) fn now(&self) -> Timestamp {
         let elapsed = self.start.elapsed().as_millis() as i64;
         let mut reading = self.reading.lock();
         let now = (reading.offset + elapsed).max(0) as u64;
@@ -79,7 +79,7 @@ impl Default for Clock {
 
 /// Returns a uniform random number in [0, 1), for spreading out actions that would otherwise happen
 /// at the same time. It uses the thread-local generator, so that simulations can seed it.
-pub fn jitter() -> f64 {
+pub(crate) fn jitter() -> f64 {
     fastrand::f64()
 }
 

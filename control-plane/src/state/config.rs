@@ -13,7 +13,7 @@ pub(crate) mod sync;
 
 use std::collections::BTreeMap;
 
-use breaker_core::{BackendName, Timestamp, Tuning, ids::ServiceName};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 
 use super::StateContext;
@@ -84,11 +84,11 @@ pub(crate) fn in_words(changes: &[String]) -> String {
     }
 }
 
-/// Returns the tuning parameters for a backend's breaker from the active configuration.
-pub(crate) fn tuning(ctx: &dyn StateContext, name: &BackendName) -> Tuning {
+/// Returns a backend's `latency_target` in the active configuration.
+pub(crate) fn latency_target(
+    ctx: &dyn StateContext,
+    name: &BackendName,
+) -> Option<std::time::Duration> {
     let config = ctx.active_config().borrow();
-    config
-        .as_ref()
-        .map(|config| config.tuning(name))
-        .unwrap_or_default()
+    config.as_ref()?.policy(name)?.latency_target
 }

@@ -30,10 +30,11 @@ pub(crate) fn for_agents(ctx: &dyn StateContext) -> v1::DrainedEndpoints {
     let now = ctx.clock().now();
     let mut message = v1::DrainedEndpoints::default();
     for drain in in_force(ctx) {
-        let mut one = v1::DrainedEndpoint::default();
-        one.expires_in = Some(duration(now.until(time(drain.expire_time))));
-        one.backend = drain.backend;
-        one.endpoint = drain.endpoint;
+        let one = v1::DrainedEndpoint {
+            expires_in: Some(duration(now.until(time(drain.expire_time)))),
+            backend: drain.backend,
+            endpoint: drain.endpoint,
+        };
         message.endpoints.push(one);
     }
     message

@@ -30,7 +30,7 @@ const SUMMARY_LIMIT: usize = 4000;
 
 /// The person or program that requested a change, and the reason they gave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Caller {
+pub(crate) struct Caller {
     /// The requester's name, taken from their token or certificate. Without either, this is the
     /// name they supplied.
     pub actor: String,
@@ -287,7 +287,7 @@ pub(crate) fn stamp<'a>(
 }
 
 /// Returns a unique event ID that sorts by time: a version 7 UUID based on the store's clock.
-pub fn id(millis: u64) -> String {
+pub(crate) fn id(millis: u64) -> String {
     static CONTEXT: std::sync::Mutex<uuid::ContextV7> =
         std::sync::Mutex::new(uuid::ContextV7::new());
     let context = &CONTEXT;

@@ -78,10 +78,12 @@ impl Forwarding {
         if !has_others {
             return Vec::new();
         }
-        let mut register = v1::AttemptsRegister::default();
-        register.instance = self.instance;
-        register.first = self.first;
-        register.reports = Vec::from_iter(self.reports.iter().map(|(_, bytes)| bytes.clone()));
+        let mut register = v1::AttemptsRegister {
+            instance: self.instance,
+            first: self.first,
+            reports: Vec::from_iter(self.reports.iter().map(|(_, bytes)| bytes.clone())),
+            ..Default::default()
+        };
         let read = self.read.iter();
         (register.read_instances, register.read_until) =
             read.map(|(instance, (next, _))| (*instance, *next)).unzip();

@@ -164,8 +164,10 @@ mod tests {
                 .commit
                 .clone()
         };
-        let mut report = v1::HostReport::default();
-        report.commit = "9bbb8654ab".to_owned();
+        let report = v1::HostReport {
+            commit: "9bbb8654ab".to_owned(),
+            ..Default::default()
+        };
         record(&plane, &agent, &report);
         assert_eq!(commit(), "9bbb8654ab");
         connected(&plane, &agent, None);
@@ -188,9 +190,11 @@ mod tests {
             ("earlier", "iad1", 9, None),
         ];
         let agents = agents.map(|(name, pop, came, lost): (_, _, _, Option<u64>)| {
-            let mut host = v1::Host::default();
-            host.agent = name.to_owned();
-            host.create_time = Some(timestamp(at(came)));
+            let host = v1::Host {
+                agent: name.to_owned(),
+                create_time: Some(timestamp(at(came))),
+                ..Default::default()
+            };
             hosts.put(host);
             AgentPresence {
                 agent: AgentId::new(name).unwrap(),
@@ -213,8 +217,10 @@ mod tests {
 
     #[test]
     fn an_agent_that_listens_everywhere_is_shown_at_its_peer_address() {
-        let mut host = v1::Host::default();
-        host.peer_address = "fd00::7".to_owned();
+        let host = v1::Host {
+            peer_address: "fd00::7".to_owned(),
+            ..Default::default()
+        };
         let shown = |address: &str| reachable(address.to_owned(), Some(&host));
         assert_eq!(shown("0.0.0.0:8080"), "[fd00::7]:8080");
         assert_eq!(shown("10.0.0.1:8080"), "10.0.0.1:8080");

@@ -46,7 +46,7 @@ impl Counter {
 
 /// A histogram of durations with fixed buckets.
 #[derive(Debug, Default)]
-pub struct Durations {
+pub(crate) struct Durations {
     buckets: [Counter; BOUNDS_US.len()],
     count: Counter,
     sum_us: Counter,
@@ -54,7 +54,7 @@ pub struct Durations {
 
 impl Durations {
     /// Records one duration in the histogram.
-    pub fn observe(&self, took: Duration) {
+    pub(crate) fn observe(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if let Some(at) = BOUNDS_US.iter().position(|bound| micros <= *bound) {
             self.buckets[at].add(1);
@@ -82,7 +82,7 @@ struct Calls {
 
 /// All counters and histograms of this replica.
 #[derive(Debug, Default)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     /// The number of reports received from agents.
     pub reports: Counter,
     /// The number of reports that contained failed or slow requests and were evaluated immediately.
@@ -120,7 +120,7 @@ pub struct Metrics {
 
 impl Metrics {
     /// Records the duration and result of a completed call to the store.
-    pub fn store_call(&self, call: &'static str, ok: bool, took: Duration) {
+    pub(crate) fn store_call(&self, call: &'static str, ok: bool, took: Duration) {
         let mut calls = self.calls.lock();
         let calls = calls.entry(call).or_default();
         calls.took.observe(took);
@@ -130,7 +130,7 @@ impl Metrics {
     }
 
     /// Records that this replica committed a breaker transition, for the fleet or for one POP.
-    pub fn transition(&self, backend: &BackendName, scope: Scope, to: StateName) {
+    pub(crate) fn transition(&self, backend: &BackendName, scope: Scope, to: StateName) {
         let total = match to {
             StateName::Open => &self.opened,
             StateName::HalfOpen => &self.half_opened,

@@ -32,7 +32,7 @@ const LEARNED_LIMIT_LEVEL: usize = 6;
 
 /// The known replicas and their agents, including this replica.
 #[derive(Debug, Default)]
-pub struct Peers(Mutex<Known>);
+pub(crate) struct Peers(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
@@ -67,7 +67,7 @@ impl Known {
 
 impl Peers {
     /// Returns the live replicas with their agents.
-    pub fn replicas(&self) -> Vec<(ReplicaId, Presence)> {
+    pub(crate) fn replicas(&self) -> Vec<(ReplicaId, Presence)> {
         self.0.lock().replicas.clone()
     }
 
@@ -79,7 +79,7 @@ impl Peers {
 
     /// Returns all connected agents, sorted by ID, each with the replica that serves it. If two
     /// replicas list an agent, the agent is paired with the replica that heard from it last.
-    pub fn agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
+    pub(crate) fn agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
         let known = self.0.lock();
         let connected = latest(&known.replicas, is_connected).into_iter();
         connected.map(|(r, a)| (r.clone(), a.clone())).collect()
@@ -146,7 +146,7 @@ impl Peers {
 
     /// Returns the agents that disconnected unexpectedly and have not reconnected, each with the
     /// replica that served it last.
-    pub fn lost(&self, now: Timestamp) -> Vec<(ReplicaId, AgentPresence)> {
+    pub(crate) fn lost(&self, now: Timestamp) -> Vec<(ReplicaId, AgentPresence)> {
         let known = self.0.lock();
         let gone = |a: &AgentPresence| !is_connected(a) && now.since(a.heard) >= SILENCE;
         let is_back = |agent: &AgentId| {
@@ -159,7 +159,7 @@ impl Peers {
     }
 
     /// Returns the last time at which `replica` was known to be alive.
-    pub fn heard(&self, me: &ReplicaId, replica: &ReplicaId, now: Timestamp) -> Timestamp {
+    pub(crate) fn heard(&self, me: &ReplicaId, replica: &ReplicaId, now: Timestamp) -> Timestamp {
         if me == replica {
             now
         } else {
@@ -172,7 +172,7 @@ impl Peers {
     ///
     /// A stopped replica's statistics stay in the store for a few seconds, so the fraction is
     /// needed to avoid counting the moved agents twice.
-    pub fn moved(
+    pub(crate) fn moved(
         &self,
         me: &ReplicaId,
         is_here: impl Fn(&AgentId) -> bool,
@@ -197,7 +197,7 @@ impl Peers {
 
     /// Returns two counts of agents: first those heard from in the last minute, then those that are
     /// currently reporting. The counts are cached and may be up to a second old.
-    pub fn coverage(&self, now: Timestamp) -> (u32, u32) {
+    pub(crate) fn coverage(&self, now: Timestamp) -> (u32, u32) {
         let mut known = self.0.lock();
         if let Some((at, counts)) = known.counted
             && now.since(at) < PRESENCE
@@ -221,7 +221,7 @@ impl Peers {
 
     /// Detects a duplicate agent ID: returns the agent process, if any, that is connected to
     /// another replica with the ID in `identity` but is a different process.
-    pub fn duplicate(
+    pub(crate) fn duplicate(
         &self,
         me: &ReplicaId,
         identity: &AgentIdentity,
@@ -313,7 +313,7 @@ fn listed<'a>(presence: &'a Presence, agent: &AgentId) -> Option<&'a AgentPresen
 
 /// Returns whether a listed agent is connected. An agent that disconnected unexpectedly stays in
 /// the list, but with an empty `instance`.
-pub fn is_connected(agent: &AgentPresence) -> bool {
+pub(crate) fn is_connected(agent: &AgentPresence) -> bool {
     !agent.instance.is_empty()
 }
 

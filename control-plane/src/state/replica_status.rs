@@ -39,11 +39,13 @@ pub(crate) async fn run(ctx: Arc<dyn StateContext>) {
 }
 
 fn pop_sizes(ctx: &dyn StateContext) -> Vec<v1::PopSize> {
-    let sizes = ctx.peers().population().into_iter().map(|(pop, agents)| {
-        let mut size = v1::PopSize::default();
-        size.pop = pop.to_string();
-        size.agents = agents;
-        size
-    });
+    let sizes = ctx
+        .peers()
+        .population()
+        .into_iter()
+        .map(|(pop, agents)| v1::PopSize {
+            pop: pop.to_string(),
+            agents,
+        });
     sizes.collect()
 }

@@ -30,11 +30,11 @@ use crate::store::AgentPresence;
 
 /// An agent that sends no message for this long is considered lost. The time equals five heartbeat
 /// intervals.
-pub const SILENCE: Duration = Duration::from_secs(5);
+pub(crate) const SILENCE: Duration = Duration::from_secs(5);
 
 /// How long an agent still counts as a member of the fleet after the control plane has lost contact
 /// with it.
-pub const KNOWN_FOR: Duration = Duration::from_secs(60);
+pub(crate) const KNOWN_FOR: Duration = Duration::from_secs(60);
 
 /// How long an agent is still listed for operators after the control plane has lost contact with
 /// it.
@@ -45,11 +45,11 @@ const LOST_SHOWN: usize = 100;
 /// The maximum number of trial leases (permissions to send a trial request) that can be queued for
 /// one agent. If the queue is full, a new lease is not sent. That lease then expires, and another
 /// agent is granted one.
-pub const GRANTS_WAITING: usize = 64;
+pub(crate) const GRANTS_WAITING: usize = 64;
 
 /// The connected and recently lost agents of this replica.
 #[derive(Debug, Default)]
-pub struct Sessions {
+pub(crate) struct Sessions {
     stalls: stalls::Stalls,
     inner: Mutex<BTreeMap<AgentId, Arc<Session>>>,
     next: AtomicU64,
@@ -59,7 +59,7 @@ pub struct Sessions {
 
 /// The state of one agent's stream.
 #[derive(Debug)]
-pub struct Session {
+pub(crate) struct Session {
     /// A session number that is unique within this process.
     pub number: u64,
     /// The agent's identity, from its `Hello` message.
@@ -101,7 +101,7 @@ pub struct Session {
 /// A trial lease that is waiting to be sent to an agent. The lease permits the agent to send a
 /// trial request, which tests whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TrialGrant {
+pub(crate) struct TrialGrant {
     /// The backend to send the trial request to.
     pub backend: BackendName,
     /// The ID of the trial lease, which the agent returns with the trial request's result.
@@ -114,7 +114,7 @@ impl TrialGrant {
     /// Builds the message that permits an agent to send a trial request. Returns `None` if the
     /// permission (the lease) has expired by `now`, because another agent may then be granted the
     /// trial.
-    pub fn wire(&self, now: Timestamp) -> Option<v1::TrialGrant> {
+    pub(crate) fn wire(&self, now: Timestamp) -> Option<v1::TrialGrant> {
         let left = self.expires.since(now);
         (!left.is_zero()).then(|| v1::TrialGrant {
             backend: self.backend.as_str().to_owned(),
@@ -126,7 +126,7 @@ impl TrialGrant {
 
 /// An agent's validated description of itself, from its `Hello` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AgentIdentity {
+pub(crate) struct AgentIdentity {
     /// The agent's ID.
     pub agent: AgentId,
     /// An ID that is unique for each start of the agent's process.
@@ -141,7 +141,7 @@ pub struct AgentIdentity {
 
 /// The decisions and configuration that an agent has been sent and has acknowledged.
 #[derive(Debug, Clone, Default)]
-pub struct DeliveryStatus {
+pub(crate) struct DeliveryStatus {
     /// The round-trip time of the last heartbeat.
     pub round_trip: Duration,
     /// The sequence number of the newest decisions sent to the agent.
@@ -161,7 +161,7 @@ pub struct DeliveryStatus {
 
 impl DeliveryStatus {
     /// Records that the decisions up to `sequence` were sent to the agent.
-    pub fn send(&mut self, sequence: u64) {
+    pub(crate) fn send(&mut self, sequence: u64) {
         self.sent = sequence;
         if sequence > self.acknowledged {
             self.behind.get_or_insert_with(Instant::now);
@@ -169,7 +169,7 @@ impl DeliveryStatus {
     }
 
     /// Records that the agent has applied the decisions up to `sequence`.
-    pub fn acknowledge(&mut self, sequence: u64) {
+    pub(crate) fn acknowledge(&mut self, sequence: u64) {
         self.acknowledged = sequence.min(self.sent);
         let is_behind = self.acknowledged < self.sent;
         // If some decisions are still unacknowledged, restart the time that the agent has to
@@ -189,7 +189,7 @@ impl DeliveryStatus {
 
 /// The error for an agent ID that another process is already using.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Duplicate {
+pub(crate) struct Duplicate {
     /// The address of the process that is already connected under this agent name.
     pub address: String,
     /// The instance ID of the process that is already connected under this agent name.
@@ -200,7 +200,7 @@ impl Sessions {
     /// Registers an agent's new stream. If a stream with the same agent ID exists, that old stream
     /// is replaced, provided that it has gone silent or comes from the same process. If the old
     /// stream is live and comes from another process, the new stream is rejected.
-    pub fn join(
+    pub(crate) fn join(
         &self,
         who: AgentIdentity,
         reported: DeliveryStatus,
@@ -240,7 +240,7 @@ impl Sessions {
 
     /// Marks an agent's stream as closed. If the agent announced that it was disconnecting
     /// (`goodbye`), it is forgotten instead of being listed as lost.
-    pub fn leave(&self, session: &Session, goodbye: bool) {
+    pub(crate) fn leave(&self, session: &Session, goodbye: bool) {
         let mut agents = self.inner.lock();
         session.gone.store(true, Ordering::Relaxed);
         let current = agents.get(&session.who.agent);
@@ -251,18 +251,18 @@ impl Sessions {
     }
 
     /// Returns the session of `agent`, if it is connected.
-    pub fn get(&self, agent: &AgentId) -> Option<Arc<Session>> {
+    pub(crate) fn get(&self, agent: &AgentId) -> Option<Arc<Session>> {
         let agents = self.inner.lock();
         agents.get(agent).filter(|s| !s.is_gone()).cloned()
     }
 
     /// Returns the number of agents that are connected or were recently lost.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.inner.lock().len()
     }
 
     /// Returns the sessions of all connected agents.
-    pub fn connected(&self) -> Vec<Arc<Session>> {
+    pub(crate) fn connected(&self) -> Vec<Arc<Session>> {
         let agents = self.inner.lock();
         agents.values().filter(|s| !s.is_gone()).cloned().collect()
     }
@@ -270,7 +270,7 @@ impl Sessions {
     /// Returns the agents that may still be using their granted shares of fleet-wide limits.
     /// Besides the connected agents, this includes agents that recently fell silent, because they
     /// may still be running behind a broken network path.
-    pub fn may_send(&self, now: Timestamp) -> Vec<Arc<Session>> {
+    pub(crate) fn may_send(&self, now: Timestamp) -> Vec<Arc<Session>> {
         let agents = self.inner.lock();
         let lost = |s: &Session| s.lost.load(Ordering::Relaxed) && now.since(s.heard()) < KNOWN_FOR;
         let may_send = agents.values().filter(|s| !s.is_gone() || lost(s));
@@ -279,7 +279,7 @@ impl Sessions {
 
     /// Returns this replica's connected and recently lost agents, for sharing with the other
     /// replicas.
-    pub fn presence(&self, now: Timestamp) -> Vec<AgentPresence> {
+    pub(crate) fn presence(&self, now: Timestamp) -> Vec<AgentPresence> {
         self.excuse_stall(now);
         let mut agents = self.inner.lock();
         let lost = agents.values().filter(|s| s.is_gone()).map(|s| s.heard());
@@ -294,14 +294,14 @@ impl Sessions {
 
     /// Forgets the agents that lost their connection to this replica and have reconnected to
     /// another replica, as determined by `elsewhere`.
-    pub fn forget_moved(&self, elsewhere: impl Fn(&AgentId) -> bool) {
+    pub(crate) fn forget_moved(&self, elsewhere: impl Fn(&AgentId) -> bool) {
         let mut agents = self.inner.lock();
         agents.retain(|agent, session| !session.is_gone() || !elsewhere(agent));
     }
 
     /// Returns the agents that were lost and did not reconnect promptly. Each loss is returned only
     /// once.
-    pub fn newly_lost(&self, now: Timestamp) -> Vec<AgentPresence> {
+    pub(crate) fn newly_lost(&self, now: Timestamp) -> Vec<AgentPresence> {
         let agents = self.inner.lock();
         let lost = agents.values().filter(|s| {
             let is_lost = s.is_gone() && now.since(s.heard()) >= SILENCE;
@@ -326,37 +326,37 @@ fn distance(known: Duration, before: Duration, latest: Duration) -> Duration {
 
 impl Session {
     /// Records that a message arrived from the agent.
-    pub fn hear(&self, now: Timestamp) {
+    pub(crate) fn hear(&self, now: Timestamp) {
         self.last_message.store(now.as_millis(), Ordering::Relaxed);
     }
 
     /// Returns when the agent's last message arrived.
-    pub fn heard(&self) -> Timestamp {
+    pub(crate) fn heard(&self) -> Timestamp {
         Timestamp::from_millis(self.last_message.load(Ordering::Relaxed))
     }
 
     /// Returns whether the stream has ended or the agent has sent nothing for `limit`.
-    pub fn is_silent(&self, now: Timestamp, limit: Duration) -> bool {
+    pub(crate) fn is_silent(&self, now: Timestamp, limit: Duration) -> bool {
         self.is_gone() || now.since(self.heard()) >= limit
     }
 
     /// Records that the stream is being closed because the agent stopped sending.
-    pub fn lose(&self) {
+    pub(crate) fn lose(&self) {
         self.lost.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the agent's stream has ended.
-    pub fn is_gone(&self) -> bool {
+    pub(crate) fn is_gone(&self) -> bool {
         self.gone.load(Ordering::Relaxed)
     }
 
     /// Closes the agent's stream, giving `reason` to the agent.
-    pub fn dismiss(&self, reason: &str) {
+    pub(crate) fn dismiss(&self, reason: &str) {
         self.dismissed.send_replace(reason.to_owned());
     }
 
     /// Locks and returns the record of what the agent was sent and has acknowledged.
-    pub fn told(&self) -> std::sync::MutexGuard<'_, DeliveryStatus> {
+    pub(crate) fn told(&self) -> std::sync::MutexGuard<'_, DeliveryStatus> {
         self.reported
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
@@ -364,13 +364,13 @@ impl Session {
 
     /// Records that a heartbeat with `nonce` is being sent, in order to measure the round-trip
     /// time.
-    pub fn ping(&self, nonce: u64) {
+    pub(crate) fn ping(&self, nonce: u64) {
         *self.pinged.lock() = Some((nonce, Instant::now()));
     }
 
     /// Handles a heartbeat from the agent. If it is the response to the heartbeat that we sent,
     /// updates the round-trip time and returns `true`.
-    pub fn pong(&self, nonce: u64) -> bool {
+    pub(crate) fn pong(&self, nonce: u64) -> bool {
         let mut pinged = self.pinged.lock();
         let Some((_, at)) = pinged.take_if(|(sent, _)| *sent == nonce) else {
             return false;

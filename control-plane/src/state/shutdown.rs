@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::StateContext;
 
 /// Waits until a flag is set.
-pub async fn until_set(flag: &watch::Sender<bool>) {
+pub(crate) async fn until_set(flag: &watch::Sender<bool>) {
     // The result can be ignored: waiting fails only if the channel's sender is dropped, and `flag`
     // borrows that sender.
     let _ = flag.subscribe().wait_for(|set| *set).await;

@@ -24,9 +24,11 @@ pub(crate) fn own(ctx: &dyn StateContext) -> Option<v1::StoreIdentity> {
     let fleet = ctx.fleet_identity().borrow().clone();
     let mut tables = ctx.journal().lock();
     if tables.is_read && tables.store_identities.all().next().is_none() {
-        let mut new = v1::StoreIdentity::default();
-        new.id = uuid::Uuid::new_v4().simple().to_string();
-        new.create_ms = ctx.clock().now().as_millis();
+        let new = v1::StoreIdentity {
+            id: uuid::Uuid::new_v4().simple().to_string(),
+            create_ms: ctx.clock().now().as_millis(),
+            ..Default::default()
+        };
         tables.store_identities.put(new);
     }
     let mut own = tables
@@ -46,11 +48,12 @@ pub(crate) fn record(ctx: &dyn StateContext, seen: &v1::StoreIdentity) {
     };
     let kept = |text: &str| escape(&String::from_iter(text.chars().take(TEXT_LIMIT))).into_owned();
     let now = ctx.clock().now();
-    let mut other = OtherStore::default();
-    other.id = kept(&seen.id);
-    other.address = kept(&seen.address);
-    other.is_successor = seen.supersedes(&own);
-    other.time_ms = now.as_millis();
+    let other = OtherStore {
+        id: kept(&seen.id),
+        address: kept(&seen.address),
+        is_successor: seen.supersedes(&own),
+        time_ms: now.as_millis(),
+    };
 
     let table = &mut ctx.journal().lock().other_stores;
     let is_due = match table.get(&other.id) {

@@ -7,7 +7,6 @@ use rampmeter_api::v1::DiversionReason;
 /// The rates at which agents rerouted or rejected requests outside the failover plan, averaged over
 /// the last ten seconds. Each value covers one combination of replica, backend, POP and reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiversionView {
     /// The backend that the requests were meant for.
     pub backend: BackendName,

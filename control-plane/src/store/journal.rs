@@ -19,7 +19,6 @@ pub struct JournalId(pub(super) u64, pub(super) u64);
 /// One entry of the journal, the shared list through which replicas exchange records such as
 /// outages and rollouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct JournalEntry {
     /// The kind of record in `body`. Replicas ignore kinds that they do not know.
     pub kind: String,
@@ -29,7 +28,6 @@ pub struct JournalEntry {
 
 /// A replica's changes to the journal, and the position from which it wants to continue reading.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct JournalRequest {
     /// The name of the journal that `remove` and `after` refer to. If the store's journal has a
     /// different name, nothing is removed or added and reading starts from the beginning.
@@ -46,7 +44,6 @@ pub struct JournalRequest {
 
 /// The store's reply to a journal request, with the next unread entries.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct JournalReply {
     /// The journal's name. The name changes when the store has lost any of its data, which lets
     /// replicas detect the loss.

@@ -572,6 +572,10 @@ impl Store for MemoryStore {
         Box::pin(async move { Ok(self.shared.state.lock().journal.exchange(request)) })
     }
 
+    fn is_durable(&self) -> Answer<'_, bool> {
+        Box::pin(async { Ok(false) })
+    }
+
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {
         Box::pin(async move { Ok(self.shared.state.lock().identity.ask(&self.replica, ask)) })
     }

@@ -59,7 +59,7 @@ use super::{
     About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Corrupt, DiversionView,
     EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify, Identity,
     JournalReply, JournalRequest, OpenError, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
-    Store, StoreError, StoreTls, SyncReply, SyncRequest, codec, subject::Subject,
+    Store, StoreError, SyncReply, SyncRequest, codec, subject::Subject,
 };
 
 pub(crate) use self::settings::{Settings, Timeouts};
@@ -125,35 +125,19 @@ pub struct RedisStore {
 }
 
 impl RedisStore {
-    /// Opens the Redis store at `url`. [`crate::store::open`] describes the URL forms and the errors.
+    /// Opens the store at `url` with the default settings.
     pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<Self>, OpenError> {
-        Self::open_with(url, &StoreTls::default(), replica).await
+        Self::open_as(Settings::default(), EventsKept::default(), url, replica).await
     }
 
-    /// Opens the Redis store at `url` with TLS certificates. This is the Redis case of
-    /// [`crate::store::open_with`].
-    pub async fn open_with(
-        url: &str,
-        tls: &StoreTls,
-        replica: ReplicaId,
-    ) -> Result<Arc<Self>, OpenError> {
-        Self::open_keeping(EventsKept::default(), url, tls, replica).await
-    }
-
-    /// Opens the Redis store at `url` with TLS certificates and a retention policy for events.
-    pub async fn open_keeping(
-        kept: EventsKept,
-        url: &str,
-        tls: &StoreTls,
-        replica: ReplicaId,
-    ) -> Result<Arc<Self>, OpenError> {
-        let settings = Settings {
-            tls: tls.clone(),
-            ..Settings::default()
-        };
-        Self::open_as(settings, kept, url, replica).await
-    }
-
+    /// Opens the store at `url`, which has one of these forms, with `rediss` for TLS:
+    ///
+    /// * `redis://[USER:PASSWORD@]HOST[:PORT][/DB]`
+    /// * `redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]/MASTER[/DB]`
+    /// * `redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]`
+    ///
+    /// An unreachable Redis is not an error, because the store connects in the background. A server that
+    /// responds but cannot be used is an error, because waiting will not fix it.
     pub(crate) async fn open_as(
         settings: Settings,
         kept: EventsKept,

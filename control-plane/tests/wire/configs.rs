@@ -424,7 +424,7 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
         config(&replica).await.filter(|c| c.revision == 2)
     });
     let applied = applied.await.yaml;
-    let read = fleet_config::FleetConfig::parse(&applied, "it").expect("valid");
+    let read = fleet_config::model::Fleet::parse(&applied, "it").expect("valid");
     assert_eq!(read.services.len(), 2, "{applied}");
     assert!(applied.contains("open_duration: 2s"), "{applied}");
     soon("an event and a problem name it", async || {

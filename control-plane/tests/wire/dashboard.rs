@@ -7,7 +7,7 @@ use std::{
 };
 
 use control_plane::{
-    access::{Access, AccessOptions},
+    Access, AccessOptions,
     store::{ReplicaId, memory::MemoryStore},
 };
 use identity::{Authority, Claims, PersonToken, Role};
@@ -186,7 +186,6 @@ async fn roles_count_as_over_grpc() {
         listen: [127, 0, 0, 1].into(),
         // The test client has no TLS.
         is_insecure: true,
-        oidc: None,
     });
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).expect("made");
     let file = dir.path().join("fleet.yaml");

@@ -1,9 +1,6 @@
 //! Tests how operators are informed of requests that agents reroute or reject on their own.
 
-use rampmeter_api::{
-    AgentMessage,
-    v1::{self, connect_request::Message as Up},
-};
+use rampmeter_api::v1::{self, connect_request::Message as Up};
 use tokio_stream::StreamExt;
 
 use crate::{
@@ -14,17 +11,26 @@ use crate::{
 
 /// Connects an agent that reports having moved 100 requests away from us-east because it is slow.
 async fn moving(replica: &Replica, name: &str, pop: &str) -> impl Sized + use<> {
-    let mut wire = v1::DiversionReport::default();
-    wire.backend = EAST.to_owned();
-    wire.moved = 100;
+    let mut wire = v1::DiversionReport {
+        backend: EAST.to_owned(),
+        moved: 100,
+        ..Default::default()
+    };
     wire.set_reason(v1::DiversionReason::Slow);
     let mut report = v1::DiversionsReport::default();
     report.diversions.push(wire);
-    let message = Some(Up::Hello(hello(name, pop)));
-    let messages = [v1::ConnectRequest { message }.into(), report.into()];
+    let report = v1::ConnectRequest {
+        diversions: Some(report),
+        ..Default::default()
+    };
+    let messages = [Up::Hello(hello(name, pop)).into(), report];
     let messages = tokio_stream::iter(messages).chain(tokio_stream::pending());
-    let connected = AgentMessage::connect(replica.channel().await, messages, usize::MAX);
-    connected.await.expect("it is let in")
+    let mut client = v1::agent_service_client::AgentServiceClient::new(replica.channel().await);
+    client
+        .connect(messages)
+        .await
+        .expect("it is let in")
+        .into_inner()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -396,10 +396,12 @@ async fn a_drain_says_that_it_does_not_reach_missing_agents() {
     let summary = replica.service("pay").await.summary;
     assert!(summary.contains("leaves out 1 missing agent"), "{summary}");
 
-    let mut request = v1::DrainEndpointRequest::default();
-    request.endpoint = "127.0.0.1:8082".into();
-    request.expires_in = seconds(60);
-    request.reason = "deploy".into();
+    let request = v1::DrainEndpointRequest {
+        endpoint: "127.0.0.1:8082".into(),
+        expires_in: seconds(60),
+        reason: "deploy".into(),
+        ..Default::default()
+    };
     let channel = replica.channel().await;
     let mut endpoints = v1::endpoint_service_client::EndpointServiceClient::new(channel);
     let drained = endpoints.drain_endpoint(request).await.unwrap();

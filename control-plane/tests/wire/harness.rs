@@ -5,10 +5,7 @@ mod switched;
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use control_plane::{
-    Listeners, Options,
-    access::Access,
-    config::ConfigFile,
-    serve_with,
+    Access, ConfigFile, Listeners, Options, serve,
     store::{ReplicaId, Store, memory::MemoryStore},
 };
 use rampmeter_api::v1::{
@@ -93,10 +90,9 @@ impl Replica {
         let address = listeners.grpc.local_addr().expect("bound");
         let http = listeners.http.local_addr().expect("bound");
         let options = Options {
-            name: ReplicaId::new(name),
             config: file.map(|f| ConfigFile::read(f).expect("a valid file")),
-            store,
-            store_name: "memory".to_owned(),
+            access,
+            ..Options::insecure(ReplicaId::new(name), store)
         };
         let (end, ended) = oneshot::channel();
         let shutdown = async {
@@ -107,7 +103,7 @@ impl Replica {
             address,
             http,
             end: Some(end),
-            served: tokio::spawn(serve_with(options, access, listeners, shutdown)),
+            served: tokio::spawn(serve(options, listeners, shutdown)),
             dir: None,
         }
     }
@@ -251,9 +247,7 @@ pub(crate) fn hello(name: &str, pop: &str) -> v1::Hello {
 }
 
 fn request(message: Up) -> v1::ConnectRequest {
-    v1::ConnectRequest {
-        message: Some(message),
-    }
+    v1::ConnectRequest::from(message)
 }
 
 /// A scripted agent.

@@ -19,13 +19,16 @@ fn service(name: &str, more: &str) -> String {
 
 /// Applies `text`, or else the earlier `revision`. Returns the warnings, or the error.
 async fn apply(replica: &Replica, text: &str, revision: u64) -> Result<Vec<String>, String> {
-    let mut request = v1::ChangeConfigRequest::default();
-    request.revision = revision;
-    request.actor = "ana".to_owned();
+    let mut request = v1::ChangeConfigRequest {
+        revision,
+        actor: "ana".to_owned(),
+        ..Default::default()
+    };
     if revision == 0 {
-        let mut file = v1::ConfigFile::default();
-        file.name = "next.yaml".to_owned();
-        file.text = text.to_owned();
+        let file = v1::ConfigFile {
+            name: "next.yaml".to_owned(),
+            text: text.to_owned(),
+        };
         request.files.push(file);
     }
     let mut client = ConfigServiceClient::new(replica.channel().await);

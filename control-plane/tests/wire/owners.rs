@@ -8,7 +8,7 @@ use std::{
 };
 
 use control_plane::{
-    access::{Access, AccessOptions},
+    Access, AccessOptions,
     store::{ReplicaId, memory::MemoryStore},
 };
 use futures_util::future::join_all;
@@ -101,7 +101,6 @@ impl Site {
                 listen: [127, 0, 0, 1].into(),
                 // The test client has no TLS, but every call has a token.
                 is_insecure: true,
-                oidc: None,
             };
             let store = Arc::new(store.join(ReplicaId::new(name)));
             let access = Access::open(options).expect("an authority");

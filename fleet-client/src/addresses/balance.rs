@@ -29,7 +29,6 @@ const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 /// What a load balancer tries to spread evenly. An idle tunnel costs an endpoint far less than a
 /// running request, so each is compared only with its own kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Work {
     /// Ordinary requests.
     Requests,

@@ -24,7 +24,6 @@ const DNS_LAG: Duration = Duration::from_mins(10);
 
 /// The reason why a name's addresses need proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Doubt {
     /// DNS has failed for so long that its last response has expired.
     Expired,

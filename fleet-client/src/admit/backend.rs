@@ -17,7 +17,7 @@ use breaker_core::{
     FailureKind, Seen, Timestamp, health::Availability, ids::BackendName, rules::Mechanism,
     shed::ShedKey,
 };
-use fleet_config::Service;
+use fleet_config::model::Service;
 use http::{HeaderMap, StatusCode};
 use tokio::sync::Notify;
 
@@ -53,7 +53,6 @@ use crate::{
     classify::{self, Verdict},
     extension::{Attachment, Extension},
     load_report::ReportedLoad,
-    released::holds::FailoverRoom,
 };
 
 /// A backend's numeric identifier. Each backend name gets one index, which is never reused during
@@ -113,7 +112,6 @@ impl Backend {
             long_polls: LongPolls::default(),
             cap: CurrentCap::default(),
             round_trip: RoundTrip::default(),
-            failover: FailoverRoom(learned_slots.clone()),
             learned_slots,
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
@@ -250,9 +248,6 @@ pub struct SharedState {
     pub(crate) long_polls: LongPolls,
     pub(crate) cap: CurrentCap,
     pub round_trip: RoundTrip,
-    /// Gives access to the learned concurrency limit. This field exists only for compatibility with
-    /// the released API.
-    pub failover: FailoverRoom,
     /// The configured latency above which a call counts as slow, in microseconds. `u64::MAX` means
     /// that none is configured, and `slow_factor` applies instead.
     slow_us: AtomicU64,
@@ -271,7 +266,6 @@ pub struct SharedState {
     /// backend.
     pub moved: Moved,
     /// The requests that may crash endpoints.
-    #[doc(hidden)]
     pub suspects: Suspects,
     /// The number of times that the backend's breaker has opened at this agent.
     pub(crate) shuts: AtomicU32,
@@ -330,11 +324,16 @@ impl SharedState {
         (typed, f32::from_bits(self.slow_factor.load(Relaxed)))
     }
 
+    /// Sets the learned concurrency limit, which applies until a new one is learned.
+    pub fn set_learned_limit(&self, limit: Option<u32>) {
+        self.learned_slots.set_limit(limit);
+    }
+
     /// Applies the service's and the backend's settings from the fleet file.
     pub(crate) fn configure(
         &self,
         service: &Service,
-        backend: &fleet_config::Backend,
+        backend: &fleet_config::model::Backend,
         extension: Option<&dyn Extension>,
     ) {
         let slow = service.breaker.slow_call_duration;
@@ -350,6 +349,21 @@ impl SharedState {
             .set_health_check(service.health_check.is_some());
         self.addresses
             .configure(&backend.endpoints, service.ejection, anew);
+        let load_report = service.load_report.as_ref();
+        self.load
+            .configure(load_report.map(|report| report.metric.as_str()));
+        self.departure.configure(service.drain_time());
+        self.needs_approval
+            .store(service.moves_only_by_approval(), Relaxed);
+        self.endpoint_slots.configure(service.endpoint_concurrency);
+        self.failure_statuses
+            .store(Arc::new(service.failure_statuses.clone()));
+        // Requests normally wait for a stalled backend to recover. With a latency target, a quick
+        // rejection is better than a late response.
+        self.stall.configure(match service.breaker.latency_target {
+            Some(_) => Duration::ZERO,
+            None => service.timeouts.total,
+        });
     }
 }
 

@@ -22,6 +22,3 @@ pub use self::{
     learned_slots::{KeptSlot, StreamSlot},
     waiting::Waiter,
 };
-
-#[doc(hidden)]
-pub use crate::released::admit_backpressure::*;

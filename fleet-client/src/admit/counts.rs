@@ -5,12 +5,8 @@ pub mod dirty_set;
 pub mod diversion;
 pub mod errors;
 pub(crate) mod finished;
-#[doc(hidden)]
 pub mod priorities;
 pub mod recorder;
 pub mod responses;
 pub mod split;
 pub(crate) mod waits;
-
-#[doc(hidden)]
-pub use crate::released::admit_counts::*;

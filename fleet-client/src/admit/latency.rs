@@ -1,7 +1,6 @@
 //! Detects the requests that take much longer than their baseline latency.
 
 pub(super) mod baseline;
-#[doc(hidden)]
 pub mod bodies;
 pub(super) mod deadline;
 pub(crate) mod long_polls;

@@ -23,6 +23,3 @@ pub mod shed_order;
 pub mod snapshot;
 pub mod usable;
 pub(crate) mod writes;
-
-#[doc(hidden)]
-pub use crate::released::admit::*;

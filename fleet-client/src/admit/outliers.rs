@@ -3,7 +3,6 @@
 
 pub mod counts;
 pub(crate) mod endpoints;
-#[doc(hidden)]
 pub mod prefixes;
 pub mod samples;
 pub(crate) mod served;

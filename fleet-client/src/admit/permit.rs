@@ -39,9 +39,6 @@ use crate::admit::{
 };
 pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 
-#[doc(hidden)]
-pub use crate::released::admit_permit::*;
-
 /// The permit of one admitted request, which counts as in flight until the permit is finished.
 /// Dropping an unfinished permit records that the client disconnected.
 ///
@@ -203,7 +200,6 @@ impl Permit {
     }
 
     /// Stops counting the request as one that waits for the backend, as when it waits for its client.
-    #[doc(hidden)]
     pub fn stop_waiting(&self) {
         if self.waits.take() {
             self.shard.recorder.count(Tally::Waited);
@@ -212,7 +208,6 @@ impl Permit {
     }
 
     /// Takes over the trial that this request is, so that the request can leave without ending it.
-    #[doc(hidden)]
     pub fn detach_trial(&mut self) -> Option<LateTrial> {
         Some(LateTrial::new(
             self.trial.take()?,

@@ -7,7 +7,7 @@
 use std::{net::IpAddr, sync::LazyLock};
 
 use breaker_core::{Priority, shed::ShedKey};
-use fleet_config::{AddressRange, PriorityRule, Quota, RequestKey, model::Service};
+use fleet_config::{AddressRange, RequestKey, model::Service};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
@@ -72,20 +72,17 @@ impl Ranking {
             });
         Self {
             trusted,
-            ..Self::by(route, &service.priority, service.quota.as_ref())
+            route,
+            ..Self::trusting(service)
         }
     }
 
-    /// Creates the rules for finding the priority and keys of a route's requests. Unlike `of`, it
-    /// takes the service as the `fleet_config::Service` type of the released API.
-    pub fn new(route: Option<Priority>, service: &fleet_config::Service) -> Self {
-        Self::by(route, &service.priority, service.throttle.as_ref())
-    }
-
-    fn by(route: Option<Priority>, rule: &PriorityRule, quota: Option<&Quota>) -> Self {
-        let caller = quota.and_then(|quota| quota.key.as_ref());
+    /// Creates the rules for requests that this process makes itself, whose priority header is always believed.
+    pub fn trusting(service: &Service) -> Self {
+        let rule = &service.priority;
+        let caller = service.quota.as_ref().and_then(|quota| quota.key.as_ref());
         Self {
-            route,
+            route: None,
             header: rule.header.as_deref().and_then(field),
             trusted: None,
             default: rule.default,

@@ -33,9 +33,6 @@ use crate::admit::{
     writes::WriteGate,
 };
 
-#[doc(hidden)]
-pub use crate::released::admit_service::*;
-
 /// The state of one service under one version of the configuration.
 #[derive(Debug)]
 pub struct Service {
@@ -125,7 +122,6 @@ impl Service {
     }
 
     /// Returns what the service's clients have got since the agent started, by priority.
-    #[doc(hidden)]
     pub fn fates_by_priority(&self) -> ByFate<u64> {
         let mut sums = ByFate::default();
         for shard in &*self.shards {
@@ -200,7 +196,7 @@ pub struct RequestInfo {
     /// The hash that identifies the client whose quota this request is charged to, if the service
     /// has per-client quotas.
     pub caller: Option<ShedKey>,
-    /// Whether the request [is a read](Self::is_read). The field keeps its released name.
+    /// Whether the request [is a read](Self::is_read).
     pub idempotent: bool,
     /// The request's kind (method, path and body size), which selects the baseline latency that its
     /// response time is compared with.

@@ -8,9 +8,6 @@ use breaker_core::Priority;
 
 use crate::dice::unit;
 
-#[doc(hidden)]
-pub use crate::released::admit_shed_order::*;
-
 /// The step of the evenly spread number sequence: 2⁶⁴ divided by the golden ratio. Its multiples
 /// spread more evenly than those of any other number (Knuth, TAOCP 3, 6.4, theorem S).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;

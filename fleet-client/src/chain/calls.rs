@@ -70,10 +70,9 @@ pub(crate) fn report(service: &Service) -> Option<v1::AttemptsReport> {
             sum.failed += counts[4];
         }
     }
-    (!rows.is_empty()).then(|| {
-        let mut report = v1::AttemptsReport::default();
-        report.service = service.name.to_string();
-        report.calls = rows.into_values().collect();
-        report
+    (!rows.is_empty()).then(|| v1::AttemptsReport {
+        service: service.name.to_string(),
+        calls: rows.into_values().collect(),
+        ..Default::default()
     })
 }

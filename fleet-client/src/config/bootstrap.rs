@@ -58,7 +58,6 @@ impl Bootstrap {
 impl Control {
     /// Takes a new version of the bootstrap file, or the reason why it is unusable. An error is
     /// reported even if this agent does not need the file, because the next new agent will.
-    #[doc(hidden)]
     pub fn set_bootstrap(&mut self, parsed: Result<Fleet, String>, now: Timestamp) {
         let checked = parsed.and_then(|fleet| self.check_pop(&fleet.pops).map(|()| fleet));
         let bootstrap = &mut self.bootstrap;
@@ -78,7 +77,6 @@ impl Control {
     }
 
     /// Returns a sentence that says why the bootstrap file on disk is unusable, if it is.
-    #[doc(hidden)]
     pub fn bootstrap_error(&self) -> Option<String> {
         self.bootstrap.error.clone()
     }
@@ -109,7 +107,7 @@ impl Control {
             return;
         };
         self.bootstrap.is_served = source == ConfigSource::File;
-        self.activate(source, 0, fleet.into(), now);
+        self.activate(source, 0, fleet, now);
     }
 }
 

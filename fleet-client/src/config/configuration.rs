@@ -1,7 +1,7 @@
 //! Parses fleet files received from other hosts, and records where the active configuration came
 //! from.
 
-use fleet_config::{FleetFile, features};
+use fleet_config::{features, model::Fleet};
 
 /// The maximum length, in bytes, of a rejected configuration's error text, which is logged,
 /// displayed and sent to the control plane.
@@ -46,7 +46,7 @@ impl ConfigSource {
 pub struct FleetText {
     pub(crate) revision: u64,
     pub(crate) yaml: String,
-    pub(crate) parsed: Result<FleetFile, String>,
+    pub(crate) parsed: Result<Fleet, String>,
 }
 
 impl FleetText {
@@ -60,12 +60,12 @@ impl FleetText {
                 "a service requires a newer agent; this agent responds to its requests with 503"
             );
         }
-        let parsed = FleetFile::parse_lenient(
+        let parsed = Fleet::parse_lenient(
             reduced.as_ref().unwrap_or(&yaml),
             &format!("configuration {revision}"),
         );
         if let Ok(file) = &parsed {
-            for warning in &file.config.warnings {
+            for warning in &file.warnings {
                 tracing::warn!(revision, "{warning}");
             }
         }

@@ -14,9 +14,6 @@ use rampmeter_api::{
     v1,
 };
 
-#[doc(hidden)]
-pub use crate::released::fleet_apply::*;
-
 /// A decision received from the control plane, with the times at which this agent applied it and
 /// the control plane last confirmed it.
 #[derive(Debug, Clone, PartialEq)]

@@ -9,12 +9,16 @@ mod reports;
 mod samples;
 mod slowness;
 
-use std::{collections::VecDeque, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use breaker_core::{
-    ByPriority, Timestamp, Tuning, breaker::StateName, queue::QueueState, traffic::Unreported,
+    ByPriority, Timestamp, breaker::StateName, queue::QueueState, traffic::Unreported,
 };
-use fleet_config::Service;
+use fleet_config::model::Service;
 use parking_lot::Mutex;
 use rampmeter_api::convert::decision::Decision;
 
@@ -98,8 +102,6 @@ pub struct BackendState {
     /// The most recent changes of the backend's breaker state, oldest first, for display in
     /// `/state`.
     pub changes: VecDeque<Change>,
-    /// The tuning settings of the backend's service.
-    pub(crate) tuning: Tuning,
     pub(super) baselines: BackendBaselines,
     pub(super) limit: Option<Box<LocalLimit>>,
     pub(super) limit_settings: limit::Settings,
@@ -147,7 +149,6 @@ impl BackendState {
             leases: Vec::new(),
             state: StateName::Closed,
             changes: VecDeque::new(),
-            tuning: Tuning::default(),
             baselines: BackendBaselines::default(),
             limit: None,
             limit_settings: limit::Settings::default(),

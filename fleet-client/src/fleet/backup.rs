@@ -43,9 +43,11 @@ mod tests {
     fn backup(parts: [(u8, &str); 3]) -> v1::Backup {
         let mut backup = v1::Backup::default();
         for (digest, records) in parts {
-            let mut part = v1::BackupPart::default();
-            part.digest = vec![digest];
-            part.records = records.bytes().map(|byte| vec![byte]).collect();
+            let part = v1::BackupPart {
+                digest: vec![digest],
+                records: records.bytes().map(|byte| vec![byte]).collect(),
+                ..Default::default()
+            };
             backup.parts.push(part);
         }
         backup

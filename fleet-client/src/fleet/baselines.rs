@@ -138,9 +138,11 @@ impl BackendState {
         }
         baselines.reported = Some((now, sent));
         baselines.responses = 0;
-        let mut report = v1::LatencyReport::default();
-        report.backend = self.backend.name.to_string();
-        report.version = baselines.version;
+        let mut report = v1::LatencyReport {
+            backend: self.backend.name.to_string(),
+            version: baselines.version,
+            ..Default::default()
+        };
         for response in std::mem::take(&mut baselines.unreported) {
             report.push(response);
         }

@@ -137,13 +137,11 @@ impl Unsaved {
 
 impl Control {
     /// Returns the warning that the host file does not suit the agent's traffic, if there is one.
-    #[doc(hidden)]
     pub fn host_warning(&self) -> Option<String> {
         self.host_warning.clone()
     }
 
     /// Sets or clears the warning about the host file, which `rampctl status` shows.
-    #[doc(hidden)]
     pub fn set_host_warning(&mut self, warning: Option<String>) {
         self.host_warning = warning;
     }

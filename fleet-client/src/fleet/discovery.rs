@@ -224,9 +224,10 @@ impl Control {
                 return None;
             }
             discovery.reported = Some((count, now));
-            let mut report = v1::EndpointsReport::default();
-            report.backend = name.to_string();
-            report.ready_endpoints = u32::try_from(count).ok()?;
+            let report = v1::EndpointsReport {
+                backend: name.to_string(),
+                ready_endpoints: u32::try_from(count).ok()?,
+            };
             Some(report)
         });
         due.collect()

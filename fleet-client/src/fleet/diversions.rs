@@ -86,8 +86,10 @@ impl UnreportedDiversions {
             let earlier = before.get(&backend.index).copied().unwrap_or_default();
             let news = counts.since(&earlier).by_cause();
             for (reason, diverted) in news.filter(|(_, count)| *count != Diverted::default()) {
-                let mut report = v1::DiversionReport::default();
-                report.backend = backend.name.as_str().to_owned();
+                let mut report = v1::DiversionReport {
+                    backend: backend.name.as_str().to_owned(),
+                    ..Default::default()
+                };
                 report.set_reason(to_wire(reason));
                 report.moved = diverted.moved;
                 report.refused = diverted.refused;

@@ -72,8 +72,10 @@ impl Control {
         let mut list = v1::DrainedEndpoints::default();
         for (backend, endpoints) in &self.endpoint_drains.ends {
             for (endpoint, end) in endpoints {
-                let mut drain = v1::DrainedEndpoint::default();
-                drain.backend = backend.to_string();
+                let mut drain = v1::DrainedEndpoint {
+                    backend: backend.to_string(),
+                    ..Default::default()
+                };
                 drain.endpoint.clone_from(endpoint);
                 drain.expires_in = Some(duration(now.until(*end)));
                 list.endpoints.push(drain);

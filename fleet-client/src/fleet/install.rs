@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{PopId, Timestamp, endpoints::are_replaced};
-use fleet_config::{FleetConfig, FleetFile, Pop};
+use fleet_config::{Pop, model::Fleet};
 use rampmeter_api::v1;
 
 use super::{
@@ -28,7 +28,7 @@ impl Control {
             yaml,
             parsed,
         } = text;
-        let installed = parsed.and_then(|file| self.install_file(source, revision, file, now));
+        let installed = parsed.and_then(|file| self.install(source, revision, file, now));
         self.config_error = installed.clone().err();
         if installed.is_ok() {
             self.yaml = Some((revision, yaml));
@@ -51,41 +51,25 @@ impl Control {
         same
     }
 
-    /// Activates a configuration with default options.
+    /// Makes a parsed fleet file this agent's active configuration, and records where the file came
+    /// from.
     pub fn install(
         &mut self,
         source: ConfigSource,
         revision: u64,
-        config: FleetConfig,
+        file: Fleet,
         now: Timestamp,
     ) -> Result<(), String> {
-        self.install_file(source, revision, config.into(), now)
-    }
-
-    /// Makes a parsed fleet file this agent's active configuration, and records where the file came
-    /// from.
-    pub fn install_file(
-        &mut self,
-        source: ConfigSource,
-        revision: u64,
-        file: FleetFile,
-        now: Timestamp,
-    ) -> Result<(), String> {
-        self.check_pop(&file.config.pops)?;
+        self.check_pop(&file.pops)?;
         self.bootstrap.replace();
-        self.activate(source, revision, file, now);
+        self.activate(source, revision, file.into(), now);
         Ok(())
     }
 
     /// Activates the fleet file of an agent that has no control plane. The file's `text` is the only secret
     /// that such agents share, so the key of the hash in `baggage` comes from it.
-    pub fn install_local(
-        &mut self,
-        text: &str,
-        file: FleetFile,
-        now: Timestamp,
-    ) -> Result<(), String> {
-        self.install_file(ConfigSource::File, 0, file, now)?;
+    pub fn install_local(&mut self, text: &str, file: Fleet, now: Timestamp) -> Result<(), String> {
+        self.install(ConfigSource::File, 0, file, now)?;
         self.group_secret.derive_from(text);
         Ok(())
     }
@@ -95,7 +79,7 @@ impl Control {
         &mut self,
         source: ConfigSource,
         revision: u64,
-        file: FleetFile,
+        file: Arc<Fleet>,
         now: Timestamp,
     ) {
         self.read_traffic(now);
@@ -115,34 +99,29 @@ impl Control {
     /// testing the file at this agent.
     pub(super) fn switch_to(
         &mut self,
-        file: FleetFile,
+        file: Arc<Fleet>,
         revision: u64,
         is_staged: bool,
         now: Timestamp,
     ) -> Result<(), String> {
-        self.check_pop(&file.config.pops)?;
+        self.check_pop(&file.pops)?;
         self.route_by(file, revision, is_staged, now);
         Ok(())
     }
 
-    fn route_by(&mut self, file: FleetFile, revision: u64, is_staged: bool, now: Timestamp) {
-        let FleetFile {
-            config, options, ..
-        } = file;
+    fn route_by(&mut self, fleet: Arc<Fleet>, revision: u64, is_staged: bool, now: Timestamp) {
         let slot = self.extension.clone();
         let extension = slot.lock();
         let table = self.table.load();
-        let config = Arc::new(config);
-        let mut next = table
-            .next_with(
-                *extension,
-                revision,
-                config.clone(),
-                &self.identity.pop,
-                self.cores,
-                &self.wake,
-            )
-            .with_options(options);
+        let pop = &self.identity.pop;
+        let mut next = table.next(
+            *extension,
+            revision,
+            fleet.clone(),
+            pop,
+            self.cores,
+            &self.wake,
+        );
         next.is_bootstrap = !is_staged && !self.bootstrap.is_replaced();
         if is_staged {
             next.answers = table.answers.clone();
@@ -154,19 +133,14 @@ impl Control {
         let mut before = std::mem::take(&mut self.backends);
         let mut served = BTreeMap::new();
         for backend in next.backends() {
-            let Some((service, configured)) = config.backend(&backend.name) else {
+            let Some((service, configured)) = fleet.backend_with_service(&backend.name) else {
                 continue;
             };
             let mut backend_state = match before.remove(&backend.name) {
                 Some(mut backend_state) => {
                     backend_state.set_policy(service);
-                    let old = table
-                        .config
-                        .as_ref()
-                        .and_then(|old| old.backend(&backend.name));
-                    if old
-                        .is_some_and(|(_, old)| are_replaced(&old.endpoints, &configured.endpoints))
-                    {
+                    let old = table.fleet().backend(&backend.name);
+                    if old.is_some_and(|old| are_replaced(&old.endpoints, &configured.endpoints)) {
                         backend_state.forget_evidence(now);
                     }
                     backend_state
@@ -176,7 +150,6 @@ impl Control {
             let of_service = served.entry(backend.name.service().to_owned());
             let of_service = of_service.or_insert_with(|| backend_state.served.clone());
             backend_state.served = Arc::clone(of_service);
-            backend_state.tuning = next.fleet().service(backend.name.service()).tuning;
             let first = next.services.get(backend.name.service());
             let first = first.and_then(|service| service.home_of_reads());
             backend_state.limit_settings.is_standby =

@@ -137,27 +137,27 @@ impl LocalLimit {
         let had_contingency = self.algorithm.phase() == Phase::Contingency;
         let obeys_fleet = settings.obeys_fleet && !had_contingency;
         let granted = self.granted.filter(|_| obeys_fleet);
-        let mut terms = LimitInputs::default();
-        terms.own = self.demand_tracker.demand(seconds);
-        terms.patience = patience;
-        terms.target = settings.latency_target.map(|target| target.as_secs_f64());
-        terms.is_partial = true;
-        terms.contingency_base = settings.contingency_base;
-        terms.endpoints = endpoints(backend);
-        terms.endpoints_down = endpoints_down(backend);
-        terms.is_down = backend.is_shut();
-        terms.fleet_share = settings
-            .fleet_share
-            .filter(|share| !obeys_fleet && *share > 0.0)
-            .map(|share| share.clamp(1e-4, 1.0));
-        terms.unix = clock::unix_ms() as f64 / 1e3;
-        terms.leader = granted.map(|grant| {
-            let mut memory = LearnedState::default();
-            memory.places = grant.places;
-            memory.base = grant.base;
-            memory.is_limiting = true;
-            memory
-        });
+        let terms = LimitInputs {
+            own: self.demand_tracker.demand(seconds),
+            patience,
+            target: settings.latency_target.map(|target| target.as_secs_f64()),
+            is_partial: true,
+            contingency_base: settings.contingency_base,
+            endpoints: endpoints(backend),
+            endpoints_down: endpoints_down(backend),
+            is_down: backend.is_shut(),
+            fleet_share: settings
+                .fleet_share
+                .filter(|share| !obeys_fleet && *share > 0.0)
+                .map(|share| share.clamp(1e-4, 1.0)),
+            unix: clock::unix_ms() as f64 / 1e3,
+            leader: granted.map(|grant| LearnedState {
+                places: grant.places,
+                base: grant.base,
+                is_limiting: true,
+            }),
+            ..Default::default()
+        };
         let own = self
             .algorithm
             .decide(&terms, seconds)
@@ -216,8 +216,10 @@ impl LocalLimit {
 
     fn sample(&mut self, backend: &Backend, is_standby: bool, now: Timestamp) -> (Sample, bool) {
         let shared = &backend.shared;
-        let mut sample = Sample::default();
-        sample.wanted = std::mem::take(&mut self.wanted).0;
+        let mut sample = Sample {
+            wanted: std::mem::take(&mut self.wanted).0,
+            ..Default::default()
+        };
         shared.long_polls.deduct(&mut sample.wanted);
         sample.unserved = shared.queue.unserved.swap(0, Relaxed).into();
         sample.in_flight = shared.learned_slots.by_priority().map(f64::from);

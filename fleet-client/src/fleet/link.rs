@@ -10,10 +10,7 @@ use breaker_core::{
     traffic,
 };
 use prost::Message;
-use rampmeter_api::{
-    AgentMessage,
-    v1::{self, connect_request::Message as Up},
-};
+use rampmeter_api::v1::{self, connect_request::Message as Up};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -45,7 +42,7 @@ const LARGEST_PART: usize = 48 * 1024 + 2 * traffic::MAX_BYTES;
 #[derive(Debug)]
 pub struct Link {
     /// The queue of messages to the control plane.
-    up: Outbox,
+    up: mpsc::Sender<v1::ConnectRequest>,
     /// Sequence number of the last report.
     sequence: u64,
     /// The interval between reports to the control plane while a backend is healthy.
@@ -57,38 +54,6 @@ pub struct Link {
     /// The shared schedule on which all healthy backends and services are reported, so that their
     /// reports fit into one message.
     pub(crate) steady_schedule: SteadyStateSchedule,
-}
-
-/// The sending end of the queue of messages to the control plane.
-#[derive(Debug)]
-enum Outbox {
-    Messages(mpsc::Sender<AgentMessage>),
-    /// A queue of `ConnectRequest`s, kept for compatibility with the first releases. That message
-    /// type lacks the fields that were added to `AgentMessage` later.
-    Requests(mpsc::Sender<v1::ConnectRequest>),
-}
-
-impl Outbox {
-    fn has_room(&self) -> bool {
-        match self {
-            Self::Messages(up) => up.try_reserve().is_ok(),
-            Self::Requests(up) => up.try_reserve().is_ok(),
-        }
-    }
-
-    /// Queues a message, and returns `false` if that is not possible because the queue is full or
-    /// closed.
-    fn send(&self, message: AgentMessage) -> bool {
-        match self {
-            Self::Messages(up) => up.try_send(message).is_ok(),
-            // A `ConnectRequest` cannot carry a message that has only newer fields.
-            Self::Requests(_) if message.message.is_none() => true,
-            Self::Requests(up) => {
-                let message = message.message;
-                up.try_send(v1::ConnectRequest { message }).is_ok()
-            }
-        }
-    }
 }
 
 /// A backend or service for which a report is due.
@@ -121,20 +86,6 @@ impl Link {
     /// messages. `calm` is the normal report interval, and `hot` is the shorter one for backends
     /// with problems.
     pub fn new(up: mpsc::Sender<v1::ConnectRequest>, calm: Duration, hot: Duration) -> Self {
-        Self::over(Outbox::Requests(up), calm, hot)
-    }
-
-    /// Creates the sending side of a stream to the control plane. Unlike `new`, it sends full
-    /// `AgentMessage`s, which include the fields added after the first releases.
-    pub(crate) fn of_messages(
-        up: mpsc::Sender<AgentMessage>,
-        calm: Duration,
-        hot: Duration,
-    ) -> Self {
-        Self::over(Outbox::Messages(up), calm, hot)
-    }
-
-    fn over(up: Outbox, calm: Duration, hot: Duration) -> Self {
         Self {
             up,
             sequence: 0,
@@ -148,25 +99,34 @@ impl Link {
     /// Queues the result of a recovery trial request for the control plane. Returns `false` if the
     /// outgoing queue is full.
     pub fn trial_result(&self, result: &v1::TrialResult) -> bool {
-        self.up.send(wrap(Up::TrialResult(result.clone())))
+        self.send(v1::ConnectRequest::from(Up::TrialResult(result.clone())))
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.up.has_room()
+        self.up.try_reserve().is_ok()
+    }
+
+    /// Queues a message, and returns `false` if the queue is full or closed.
+    fn send(&self, message: v1::ConnectRequest) -> bool {
+        self.up.try_send(message).is_ok()
     }
 
     /// Queues a usage report, or drops it if the queue is full.
     pub(super) fn usage(&self, report: v1::UsageReport) {
-        let mut message = AgentMessage::default();
-        message.usage = Some(report);
-        self.up.send(message);
+        let message = v1::ConnectRequest {
+            usage: Some(report),
+            ..Default::default()
+        };
+        self.send(message);
     }
 
     /// Queues a report on write regions, and returns `false` if the queue is full.
     pub(super) fn write_regions(&self, report: v1::WriteRegionsReport) -> bool {
-        let mut message = AgentMessage::default();
-        message.write_regions = Some(Box::new(report));
-        self.up.send(message)
+        let message = v1::ConnectRequest {
+            write_regions: Some(Box::new(report)),
+            ..Default::default()
+        };
+        self.send(message)
     }
 
     /// Queues a sample of one backend's outcomes. It is dropped if the queue is full.
@@ -176,18 +136,22 @@ impl Link {
 
     /// Queues the groups of the requests that may crash endpoints of the backend `name`.
     pub(super) fn suspects(&self, name: &BackendName, groups: Vec<u32>) {
-        let mut report = v1::AttemptsReport::default();
-        report.backend = name.to_string();
-        report.suspects = groups;
+        let report = v1::AttemptsReport {
+            backend: name.to_string(),
+            suspects: groups,
+            ..Default::default()
+        };
         self.rows(vec![report]);
     }
 
     /// Queues `reports` in a message of their own, or drops them if the queue is full.
     pub(super) fn rows(&self, reports: Vec<v1::AttemptsReport>) {
         if !reports.is_empty() {
-            let mut message = AgentMessage::default();
-            message.attempts = reports;
-            self.up.send(message);
+            let message = v1::ConnectRequest {
+                attempts: reports,
+                ..Default::default()
+            };
+            self.send(message);
         }
     }
 
@@ -201,13 +165,13 @@ impl Link {
     ) -> Sent {
         let mut sent = Sent::default();
         let mut due = due.into_iter().peekable();
-        while due.peek().is_some() && self.up.has_room() {
+        while due.peek().is_some() && self.has_room() {
             self.sequence += 1;
             let mut report = v1::Report {
                 sequence: self.sequence,
                 ..v1::Report::default()
             };
-            let mut message = AgentMessage::default();
+            let mut message = v1::ConnectRequest::default();
             let mut bytes = 0;
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(due) = due.next()
@@ -217,7 +181,7 @@ impl Link {
             sent.reports += 1;
             message.message = Some(Up::Report(report));
             sent.bytes += message.encoded_len() as u64;
-            self.up.send(message);
+            self.send(message);
             self.told = now;
         }
         sent
@@ -233,8 +197,8 @@ impl Link {
     ) -> Sent {
         let mut sent = Sent::default();
         let mut names = names.iter().peekable();
-        while names.peek().is_some() && self.up.has_room() {
-            let mut message = AgentMessage::default();
+        while names.peek().is_some() && self.has_room() {
+            let mut message = v1::ConnectRequest::default();
             let mut bytes = 0;
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(name) = names.next()
@@ -247,7 +211,7 @@ impl Link {
             }
             if bytes > 0 {
                 sent.bytes += message.encoded_len() as u64;
-                self.up.send(message);
+                self.send(message);
             }
         }
         sent
@@ -261,7 +225,7 @@ impl Sources<'_> {
         &mut self,
         due: &Due,
         report: &mut v1::Report,
-        message: &mut AgentMessage,
+        message: &mut v1::ConnectRequest,
         now: Timestamp,
         (calm, hot): (Duration, Duration),
     ) -> usize {
@@ -316,19 +280,13 @@ impl Link {
             self.sequence += 1;
             report.sequence = self.sequence;
             let bytes = report.encoded_len() as u64;
-            if self.up.send(wrap(Up::Report(report))) {
+            if self.send(v1::ConnectRequest::from(Up::Report(report))) {
                 sent.reports += 1;
                 sent.bytes += bytes;
             }
         }
         sent
     }
-}
-
-/// Wraps a payload in the `AgentMessage` envelope that is sent to the control plane.
-pub(crate) fn wrap(message: Up) -> AgentMessage {
-    let message = Some(message);
-    v1::ConnectRequest { message }.into()
 }
 
 /// The status of the stream to the control plane, as shown in `/state` and metrics.

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::{
-    AgentId, BreakerPolicy, Circuit, OutlierCandidate, PopId, Seen, Timestamp, TrialLease, Tuning,
+    AgentId, BreakerPolicy, Circuit, OutlierCandidate, PopId, Seen, Timestamp, TrialLease,
     breaker::{BreakerEvent, StateName},
     controller::TrialResult,
     ids::NameError,
@@ -18,9 +18,6 @@ use crate::{
     config::state_dir::StateDir,
     dice::{random, uniform},
 };
-
-#[doc(hidden)]
-pub use crate::released::fleet_local::*;
 
 /// An agent's name and POP.
 #[derive(Debug, Clone)]
@@ -157,15 +154,9 @@ impl Local {
     }
 
     /// See [`LocalBreaker::evaluate`].
-    pub fn evaluate(&mut self, moment: &EvaluationInputs<'_>) -> Vec<BreakerEvent> {
-        self.evaluate_with(moment, Tuning::default(), QueueState::default(), false)
-    }
-
-    /// Like `evaluate`, with the service's `tuning`, the backend's `queue` and the fleet's view of it.
-    pub(super) fn evaluate_with(
+    pub(super) fn evaluate(
         &mut self,
         moment: &EvaluationInputs<'_>,
-        tuning: Tuning,
         queue: QueueState,
         is_slow_for_fleet: bool,
     ) -> Vec<BreakerEvent> {
@@ -176,7 +167,6 @@ impl Local {
         situation.retry_after = moment.retry_after;
         situation.metered = moment.metered;
         situation.alone = moment.alone;
-        situation.tuning = tuning;
         situation.queue = queue;
         situation.is_slow_for_fleet = is_slow_for_fleet;
         situation.accused = &moment.accused;

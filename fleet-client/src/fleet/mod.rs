@@ -35,6 +35,3 @@ pub mod stream;
 mod traffic;
 mod usage;
 pub(crate) mod write_regions;
-
-#[doc(hidden)]
-pub use crate::released::fleet::*;

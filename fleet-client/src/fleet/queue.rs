@@ -57,10 +57,12 @@ impl LocalQueue {
     }
 
     fn sample(&mut self, backend: &Backend, waiting: u32, now: Timestamp) {
-        let mut waits = Waits::default();
-        waits.wanted = std::mem::take(&mut self.wanted);
-        waits.in_flight = waiting.into();
-        waits.held = backend.shared.stall.held().into();
+        let mut waits = Waits {
+            wanted: std::mem::take(&mut self.wanted),
+            in_flight: waiting.into(),
+            held: backend.shared.stall.held().into(),
+            ..Default::default()
+        };
         for shard in &backend.shards {
             shard.waits.take(&mut waits, now);
         }
@@ -94,14 +96,15 @@ impl LocalQueue {
         self.sample(backend, waiting, now);
         self.reported = now;
         let waits = std::mem::take(&mut self.unreported);
-        let mut report = v1::WaitsReport::default();
-        report.answered = waits.answered.counts().to_vec();
-        report.left = waits.left.counts().to_vec();
-        report.failed = waits.failed.counts().to_vec();
-        report.deadlines = waits.deadlines.counts().to_vec();
-        report.waiting = waits.waiting.counts().to_vec();
-        report.held = backend.shared.stall.held();
-        report.round_trip_ms = backend.shared.round_trip.millis();
-        report
+        v1::WaitsReport {
+            answered: waits.answered.counts().to_vec(),
+            left: waits.left.counts().to_vec(),
+            failed: waits.failed.counts().to_vec(),
+            deadlines: waits.deadlines.counts().to_vec(),
+            waiting: waits.waiting.counts().to_vec(),
+            held: backend.shared.stall.held(),
+            round_trip_ms: backend.shared.round_trip.millis(),
+            ..Default::default()
+        }
     }
 }

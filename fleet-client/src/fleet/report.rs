@@ -21,9 +21,6 @@ use crate::admit::{
     outliers::counts::OutlierTracker,
 };
 
-#[doc(hidden)]
-pub use crate::released::fleet_report::*;
-
 /// The age at which request counts are dropped if they are still unreported, because the control
 /// plane does not evaluate older counts.
 pub const MAX_AGE: Duration = reporting::MAX_AGE;

@@ -9,7 +9,6 @@ use breaker_core::session::{
 };
 use futures_util::TryStreamExt;
 use rampmeter_api::{
-    AgentMessage, PlaneMessage,
     convert::{duration, duration_up_to},
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
@@ -24,7 +23,7 @@ use crate::{
     dice::{random, uniform},
     fleet::{
         drive::{Shared, stopped},
-        link::{CALM, Connected, HOT, Link, wrap},
+        link::{CALM, Connected, HOT, Link},
         stream::{ControlPlane, Downstream, End, ended_by, go_away},
     },
 };
@@ -62,7 +61,7 @@ const CONFIGURED_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) struct Session<'a> {
     control: &'a Shared,
     to: &'a ControlPlane,
-    up: mpsc::Sender<AgentMessage>,
+    up: mpsc::Sender<v1::ConnectRequest>,
     diversions: mpsc::Sender<v1::DiversionsReport>,
     activity: HeartbeatState,
     /// The sequence number of the newest `Decisions` message that this agent has applied, which it
@@ -93,7 +92,7 @@ impl<'a> Session<'a> {
         control: &'a Shared,
         to: &'a ControlPlane,
         welcome: &v1::Welcome,
-        up: mpsc::Sender<AgentMessage>,
+        up: mpsc::Sender<v1::ConnectRequest>,
         diversions: mpsc::Sender<v1::DiversionsReport>,
     ) -> Self {
         to.trust(&welcome.authorities);
@@ -119,7 +118,7 @@ impl<'a> Session<'a> {
             replica = welcome.replica,
             "connected to the control plane"
         );
-        let link = Link::of_messages(up.clone(), calm, hot);
+        let link = Link::new(up.clone(), calm, hot);
         control.lock().welcome(welcome, link, connected);
         Self {
             control,
@@ -231,12 +230,14 @@ impl<'a> Session<'a> {
     /// Reports this machine's host name and its problems, at the start of the stream and whenever
     /// they change.
     fn report_host(&mut self) {
-        let mut message = AgentMessage::default();
-        let mut report = v1::HostReport::default();
-        report.name = rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .into_owned();
+        let mut message = v1::ConnectRequest::default();
+        let mut report = v1::HostReport {
+            name: rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned(),
+            ..Default::default()
+        };
         let control = self.control.lock();
         report.file_error = control.host_error.clone().unwrap_or_default();
         report.commit = control.commit.to_owned();
@@ -254,12 +255,14 @@ impl<'a> Session<'a> {
     /// Queues a message for the control plane. Fails if the outgoing queue is full, which means
     /// that several seconds' worth of messages are unsent.
     fn say(&self, message: Up) -> Result<(), OutboxFull> {
-        self.up.try_send(wrap(message)).map_err(|_| OutboxFull)
+        self.up
+            .try_send(v1::ConnectRequest::from(message))
+            .map_err(|_| OutboxFull)
     }
 
     /// Handles one message from the control plane. Returns `Some` with the reason if the stream
     /// must now be closed.
-    async fn take(&mut self, message: PlaneMessage) -> Option<End> {
+    async fn take(&mut self, message: v1::ConnectResponse) -> Option<End> {
         self.activity.received = Instant::now();
         self.activity.unanswered = 0;
         if let Some(status) = message.replica_status {
@@ -297,15 +300,17 @@ impl<'a> Session<'a> {
             control.enter_stage(*stage, file, now);
         }
         if let Some(backup) = message.backup {
-            let mut receipt = AgentMessage::default();
+            let mut receipt = v1::ConnectRequest::default();
             receipt.received_backup.clone_from(&backup.digest);
             self.control.lock().backup.replace(*backup);
             // A lost receipt only makes the control plane wait for another agent's.
             let _ = self.up.try_send(receipt);
         }
         if message.backup_request.is_some() {
-            let mut answer = AgentMessage::default();
-            answer.backup = Some(self.control.lock().backup.whole.clone().into());
+            let answer = v1::ConnectRequest {
+                backup: Some(self.control.lock().backup.whole.clone().into()),
+                ..Default::default()
+            };
             if self.up.try_send(answer).is_err() {
                 return Some(deaf());
             }

@@ -175,12 +175,10 @@ impl WatchedSplit {
     fn report(&mut self, least_interval: Duration, now: Timestamp) -> Option<v1::SplitReport> {
         let mut report = v1::SplitReport::default();
         let new = self.take(least_interval, now)?;
-        let wire = |outcomes: Outcomes| {
-            let mut wire = v1::SplitOutcomes::default();
-            wire.requests = outcomes.requests;
-            wire.failed = outcomes.failed;
-            wire.slow = outcomes.slow;
-            wire
+        let wire = |outcomes: Outcomes| v1::SplitOutcomes {
+            requests: outcomes.requests,
+            failed: outcomes.failed,
+            slow: outcomes.slow,
         };
         [report.service_outcomes, report.target_outcomes] = new.versions.map(wire).map(Some);
         if new.user_groups != [Outcomes::default(); USER_GROUPS] {

@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::{Timestamp, ids::ServiceName, rollout};
-use fleet_config::FleetFile;
+use fleet_config::model::Fleet;
 use prost::Message;
 use rampmeter_api::v1;
 
@@ -62,7 +62,7 @@ impl Control {
     pub(super) fn enter_stage(
         &mut self,
         told: v1::Stage,
-        file: Option<Result<FleetFile, String>>,
+        file: Option<Result<Fleet, String>>,
         now: Timestamp,
     ) {
         self.read_traffic(now);
@@ -89,9 +89,9 @@ impl Control {
         self.stage.told = told;
     }
 
-    fn try_file(&mut self, file: FleetFile, now: Timestamp) -> Result<(), String> {
+    fn try_file(&mut self, file: Fleet, now: Timestamp) -> Result<(), String> {
         let known = self.problems();
-        self.switch_to(file, self.config_revision(), true, now)?;
+        self.switch_to(file.into(), self.config_revision(), true, now)?;
         let table = self.table.load_full();
         self.stage.affected = table
             .answers
@@ -121,12 +121,7 @@ impl Control {
         }
         // Switching back to the active fleet file cannot fail, because the agent has already used
         // that file.
-        let _ = self.switch_to(
-            table.answers.fleet.clone().into(),
-            table.revision,
-            false,
-            now,
-        );
+        let _ = self.switch_to(table.answers.fleet.clone(), table.revision, false, now);
         for (_, backend) in self
             .backends
             .iter_mut()

@@ -13,10 +13,7 @@ use breaker_core::{
     shed::ShedKey,
 };
 use futures_util::{StreamExt, TryStreamExt};
-use rampmeter_api::{
-    AgentMessage,
-    v1::{self, connect_request::Message as Up, connect_response::Message as Down},
-};
+use rampmeter_api::v1::{self, connect_request::Message as Up, connect_response::Message as Down};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep, timeout},
@@ -32,7 +29,7 @@ use crate::{
     dice::uniform,
     fleet::{
         drive::{Shared, stopped},
-        link::{QUEUE, wrap},
+        link::QUEUE,
         reachability,
         session::Session,
     },
@@ -174,7 +171,10 @@ impl Dialer {
         let (up, queue) = mpsc::channel(QUEUE);
         let (diversions, diverted) = mpsc::channel(1);
         let queue = ReceiverStream::new(queue);
-        let diverted = ReceiverStream::new(diverted).map(AgentMessage::from);
+        let diverted = ReceiverStream::new(diverted).map(|report| v1::ConnectRequest {
+            diversions: Some(report),
+            ..Default::default()
+        });
         let messages = futures_util::stream::select(queue, diverted).boxed();
         let opened = tokio::select! {
             biased;
@@ -205,10 +205,10 @@ impl Dialer {
     async fn open(
         &self,
         connection: &Connection,
-        up: &mpsc::Sender<AgentMessage>,
+        up: &mpsc::Sender<v1::ConnectRequest>,
         messages: Upstream,
     ) -> Result<(Downstream, v1::Welcome), End> {
-        let mut hello = wrap(Up::Hello(self.hello()));
+        let mut hello = v1::ConnectRequest::from(Up::Hello(self.hello()));
         hello.backup = Some(self.control.lock().backup.for_hello().into());
         // Sending `Hello` cannot fail, because the outgoing queue is still empty.
         let _ = up.try_send(hello);

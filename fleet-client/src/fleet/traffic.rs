@@ -121,9 +121,11 @@ impl Traffic {
         new.sort_by_key(|(route, _, new)| (route.is_some(), std::cmp::Reverse(new.started)));
         for (route, totals, new) in new.into_iter().take(MOST_ROUTES) {
             self.reported.insert(route, Box::new(totals));
-            let mut wire = v1::RouteTraffic::default();
-            wire.route = route.map_or(0, |number| self.routes[number].0);
-            wire.requests = new.started as f64;
+            let mut wire = v1::RouteTraffic {
+                route: route.map_or(0, |number| self.routes[number].0),
+                requests: new.started as f64,
+                ..Default::default()
+            };
             let used = new
                 .latencies
                 .iter()

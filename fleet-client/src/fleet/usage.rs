@@ -179,10 +179,12 @@ impl Control {
         if !self.link.as_ref().is_some_and(Link::has_room) {
             return;
         }
-        let mut report = v1::UsageReport::default();
-        report.endpoints = self.endpoint_reports(now);
-        report.latencies = self.latency_reports(now);
-        report.connections = self.probing.connections.report(now);
+        let mut report = v1::UsageReport {
+            endpoints: self.endpoint_reports(now),
+            latencies: self.latency_reports(now),
+            connections: self.probing.connections.report(now),
+            ..Default::default()
+        };
         let (usage, Some(link)) = (&mut self.usage, &self.link) else {
             return;
         };
@@ -236,8 +238,9 @@ fn served(backend: &Backend) -> u64 {
 }
 
 fn remaining(backend: &Backend) -> Option<v1::DrainReport> {
-    let mut report = v1::DrainReport::default();
-    report.backend = backend.name.to_string();
-    report.remaining = backend.in_flight();
+    let report = v1::DrainReport {
+        backend: backend.name.to_string(),
+        remaining: backend.in_flight(),
+    };
     (backend.shared.departure.is_drained() && report.remaining > 0).then_some(report)
 }

@@ -79,10 +79,9 @@ mod tests {
 
     #[test]
     fn results_are_reported_only_when_they_change() {
-        let check = |id| {
-            let mut check = v1::ConnectionCheck::default();
-            check.id = id;
-            check
+        let check = |id| v1::ConnectionCheck {
+            id,
+            ..Default::default()
         };
         let mut now = Timestamp::default();
         let mut report = |checks: &mut ConnectionChecks| {

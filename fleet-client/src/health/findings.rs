@@ -13,7 +13,8 @@ use breaker_core::{
     probing::{Health, RiseFall, partly_unhealthy},
 };
 use fleet_config::{
-    Backend, Endpoint, FleetConfig, HealthCheck, HostHeader, Service, UpstreamProtocol,
+    Endpoint, HealthCheck, HostHeader, UpstreamProtocol,
+    model::{Backend, Fleet, Service},
 };
 use rampmeter_api::v1;
 use tokio::sync::Notify;
@@ -92,7 +93,6 @@ pub struct OwnFinding {
 /// The numbers of successful and failed health checks that this agent has run on one backend since
 /// it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ProbeCounts {
     pub succeeded: u64,
     pub failed: u64,
@@ -101,7 +101,7 @@ pub struct ProbeCounts {
 /// All health check state of one agent.
 #[derive(Debug)]
 pub struct Findings {
-    config: Option<Arc<FleetConfig>>,
+    config: Option<Arc<Fleet>>,
     /// The backends that have a health check configured.
     checked: Arc<[BackendName]>,
     /// Whether the agent runs from a local file without a control plane, so that no other agent
@@ -162,13 +162,14 @@ impl Findings {
 
     /// Updates which backends are health-checked after a configuration change, and drops the
     /// results of removed backends.
-    pub fn configure(&mut self, config: Arc<FleetConfig>, by_file: bool, now: Timestamp) {
+    pub fn configure(&mut self, config: Arc<Fleet>, by_file: bool, now: Timestamp) {
         let exists = |backend: &BackendName| config.backend(backend).is_some();
         self.by_fleet.retain(|backend, _| exists(backend));
         self.counts.retain(|backend, _| exists(backend));
-        let backends = config.backends();
-        let checked = backends.filter(|(_, service, _)| service.health_check.is_some());
-        self.checked = checked.map(|(name, ..)| name.clone()).collect();
+        let services = config.services.values();
+        let checked = services.filter(|service| service.health_check.is_some());
+        let checked = checked.flat_map(|service| service.backends.values());
+        self.checked = checked.map(|backend| backend.name.clone()).collect();
         self.config = Some(config);
         self.by_file = by_file;
         self.look(now);
@@ -309,7 +310,12 @@ impl Findings {
     /// endpoints.
     pub fn jobs(&mut self) -> BTreeMap<ProbeTarget, Job> {
         let mut jobs = BTreeMap::new();
-        for (name, service, backend) in self.config.iter().flat_map(|config| config.backends()) {
+        let backends = self.config.iter().flat_map(|config| {
+            config
+                .backends()
+                .map(|one| (&one.name, config.service(one.name.service()), one))
+        });
+        for (name, service, backend) in backends {
             let Some(check) = &service.health_check else {
                 continue;
             };
@@ -375,7 +381,7 @@ impl Findings {
         let config = self
             .config
             .as_ref()
-            .and_then(|config| config.backend(backend));
+            .and_then(|config| config.backend_with_service(backend));
         let Some((_, configured)) = config.filter(|(service, _)| service.health_check.is_some())
         else {
             return BTreeSet::new();

@@ -10,5 +10,4 @@ use std::collections::BTreeSet;
 /// The unhealthy endpoints of one backend, written as in the fleet file. The whole set is replaced
 /// when it changes.
 #[derive(Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Unhealthy(pub BTreeSet<String>);

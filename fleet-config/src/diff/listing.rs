@@ -11,7 +11,6 @@ type Settings = Vec<(String, String)>;
 
 /// A service's routes and settings, with placeholders instead of secrets.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ServiceListing {
     /// Each route's match conditions or title, with the settings that the route adds to the service's.
     pub routes: Vec<(String, Settings)>,

@@ -59,6 +59,9 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
         // run time that no other region can take the backend's traffic.
         is_alone: _,
         has_waiting_standby: _,
+        // The calling code adds these two.
+        latency_target: _,
+        explicit: _,
     } = policy;
     // Some breaker settings have a second default, which applies while no other region can take the
     // backend's traffic. Show both values if they differ.

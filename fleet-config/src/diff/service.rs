@@ -27,7 +27,6 @@ pub(super) fn show(service: &Service, sight: &Sight) -> Shown {
         wait_for_endpoint,
         drain,
         breaker,
-        tuning,
         failure_statuses,
         limits,
         fixed_max_queue,
@@ -71,12 +70,12 @@ pub(super) fn show(service: &Service, sight: &Sight) -> Shown {
         .and("drain", time(*drain))
         .fixed("connect", *fixed_connect);
     let breaker = sections::breaker(breaker)
-        .and("latency_target", time(tuning.latency_target))
+        .and("latency_target", time(breaker.latency_target))
         .and("failure_statuses", any(failure_statuses))
-        .fixed("open_duration", tuning.fixed_open_duration)
-        .fixed("half_open_max_trials", tuning.fixed_trials)
-        .fixed("half_open_successes", tuning.fixed_successes)
-        .fixed("min_request_volume", tuning.fixed_volume);
+        .fixed("open_duration", breaker.explicit.open_duration)
+        .fixed("half_open_max_trials", breaker.explicit.trials)
+        .fixed("half_open_successes", breaker.explicit.successes)
+        .fixed("min_request_volume", breaker.explicit.volume);
     let limits = sections::limits(limits)
         .and("fleet_concurrency", fleet_concurrency.map(leaf))
         .and("endpoint_concurrency", endpoint_concurrency.map(leaf))

@@ -28,7 +28,7 @@ type Key = (&'static str, Since, fn(&Service) -> bool);
 #[rustfmt::skip]
 const OF_ALL: &[Key] = &[
     ("breaker.failure_statuses", During(6), |s| !s.failure_statuses.is_empty()),
-    ("breaker.latency_target", Level(1), |s| s.tuning.latency_target.is_some()),
+    ("breaker.latency_target", Level(1), |s| s.breaker.latency_target.is_some()),
     ("failover.interchangeable", Level(7), |s| s.interchangeable == Interchangeable::Never),
     ("limits.endpoint_concurrency", During(6), |s| s.endpoint_concurrency.is_some()),
     ("limits.fleet_concurrency", Level(2), |s| s.fleet_concurrency.is_some()),
@@ -66,7 +66,6 @@ fn any_route(service: &Service, test: fn(&Route) -> bool) -> bool {
 
 /// A key that a service uses, but that an agent is too old to apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct IgnoredKey {
     /// The key's path below the service, such as `limits.endpoint_concurrency`.
     pub name: &'static str,

@@ -1,14 +1,14 @@
-use crate::{FleetFile, RouteRequest, Router, model::Fleet};
+use crate::{RouteRequest, Router, model::Fleet};
 
 /// Builds a fleet file with one service for each pair of routes and backend keys. `GUARD` in a
 /// route is replaced by an access check.
-fn file(services: &[(&str, &str)]) -> FleetFile {
+fn file(services: &[(&str, &str)]) -> Fleet {
     let mut text = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
     for (nth, (routes, backend)) in services.iter().enumerate() {
         let routes = routes.replace("GUARD", "access: {allow: [10.0.0.0/8]}");
         text += &format!("  s{nth}: {{routes: [{routes}], backends: {{r: {{{backend}}}}}}}\n");
     }
-    FleetFile::parse(&text, "fleet.yaml").expect("it is valid")
+    Fleet::parse(&text, "fleet.yaml").expect("it is valid")
 }
 
 const SERVER: &str = "endpoints: ['http://a:80']";
@@ -17,8 +17,8 @@ const STRIP: &str = "{path_prefix: /v1, strip_prefix: true}";
 
 /// Asserts that the `refused` paths are rejected as bypassing an access rule, and that the `served`
 /// ones are not. Paths are separated by spaces.
-fn check(file: &FleetFile, refused: &str, served: &str) {
-    let router = Router::new(&file.config, &file.options, Some);
+fn check(file: &Fleet, refused: &str, served: &str) {
+    let router = Router::of(file, Some);
     let request = RouteRequest::new("shop.test", "GET", "", &|_, _| false);
     for (paths, expected) in [(refused, true), (served, false)] {
         for path in paths.split_whitespace() {
@@ -33,15 +33,11 @@ fn check(file: &FleetFile, refused: &str, served: &str) {
 }
 
 fn warnings(routes: &[&str]) -> String {
-    file(&[(&routes.join(", "), SERVER)])
-        .config
-        .warnings
-        .join("\n")
+    file(&[(&routes.join(", "), SERVER)]).warnings.join("\n")
 }
 
-fn stored(routes: &[&str]) -> std::sync::Arc<Fleet> {
-    let file = file(&[(&routes.join(", "), SERVER)]);
-    Fleet::of_views(&file.config, &file.options)
+fn stored(routes: &[&str]) -> Fleet {
+    file(&[(&routes.join(", "), SERVER)])
 }
 
 /// Returns the index of the route that gets a request, or `None` if agents reject it.
@@ -316,7 +312,7 @@ fn a_guard_holds_at_its_own_servers_whichever_service_leads_there() {
     );
     let apart = file(&[(ADMIN, SERVER), (STRIP, "endpoints: ['http://b:80']")]);
     check(&apart, "", "/v1/admin");
-    assert!(apart.config.warnings.is_empty());
+    assert!(apart.warnings.is_empty());
     let [private, public] = ["private", "public"].map(|path| format!("{SERVER}, path: /{path}"));
     check(
         &file(&[(ADMIN, &private), (STRIP, &public)]),
@@ -487,11 +483,7 @@ fn a_guard_holds_at_every_backend_that_may_be_the_same_server() {
     ] {
         for (guarded, open) in [(&one, &another), (&another, &one)] {
             let file = file(&[(ADMIN, guarded), (STRIP, open)]);
-            assert_eq!(
-                file.config.warnings.is_empty(),
-                !is_shared,
-                "{guarded} and {open}"
-            );
+            assert_eq!(file.warnings.is_empty(), !is_shared, "{guarded} and {open}");
             if is_shared {
                 check(&file, "/v1/admin", "/v1/x");
             } else {
@@ -538,7 +530,7 @@ fn a_guard_for_other_hosts_holds_where_host_header_leads_to_the_same_name() {
             [guarded_as, open_as].map(|name| format!("{SERVER}, host_header: {name}"));
         let file = file(&[(guard, &guarded), (open, &other)]);
         assert_eq!(
-            file.config.warnings.is_empty(),
+            file.warnings.is_empty(),
             !is_shared,
             "{guarded_as} and {open_as}"
         );

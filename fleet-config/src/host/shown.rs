@@ -42,7 +42,7 @@ impl HostConfig {
         let log = log.map(|log| ("access_log", log));
         let tracing = tracing.map(|tracing| ("tracing", tracing));
         let all = always.into_iter().chain(log).chain(tracing);
-        list_settings(&branch(all))
+        [list_settings(&branch(all)), self.surroundings()].concat()
     }
 }
 

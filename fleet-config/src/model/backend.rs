@@ -8,7 +8,6 @@ use crate::{discovery::KubernetesService, headers::HeaderChanges, naming::HostHe
 
 /// The settings of a backend, which is the deployment of one service in one region.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Backend {
     /// The backend's name, in the form `service/region`.
     pub name: BackendName,

@@ -18,7 +18,6 @@ use crate::{
 
 /// A rule that directs requests to a service. A request must meet all of the route's conditions.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Route {
     /// The name that stands for the route in metrics. It is unique within the service.
     pub name: Option<String>,
@@ -221,7 +220,6 @@ impl fmt::Display for HostPattern {
 
 /// A route's condition on the request path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum PathMatch {
     /// Matches paths that start with these whole segments: `/pay` matches `/pay` and `/pay/1`, but
     /// not `/payments`. The prefix has no trailing slash unless it is `/`.
@@ -272,7 +270,6 @@ impl fmt::Display for PathMatch {
 
 /// A route together with the service that it belongs to.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct RouteEntry<'f> {
     /// The name of the service that the route belongs to.
     pub name: &'f ServiceName,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use breaker_core::{
-    Tuning, ids::RegionName, moves::Interchangeable, policy::BreakerPolicy, steering::FailoverMode,
+    ids::RegionName, moves::Interchangeable, policy::BreakerPolicy, steering::FailoverMode,
 };
 
 use super::{Backend, Route};
@@ -25,7 +25,6 @@ use crate::{
 
 /// A service that clients call, with its routes, backends and settings.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Service {
     /// The team that owns the service.
     pub owner: Option<String>,
@@ -49,8 +48,6 @@ pub struct Service {
     pub(crate) drain: Option<Duration>,
     /// The circuit breaker settings for each of the service's backends.
     pub breaker: BreakerPolicy,
-    /// Additional breaker settings: the latency target, and which values the file sets explicitly.
-    pub tuning: Tuning,
     /// The HTTP statuses that count as failures of a backend in addition to the built-in ones.
     pub failure_statuses: Vec<u16>,
     /// The limits on what one agent may send to each of the service's backends.
@@ -233,7 +230,6 @@ impl Service {
 
 /// The rule that determines which requests go to the same endpoint of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Affinity {
     /// Requests from the same client address go to the same endpoint.
     ClientAddress,
@@ -258,7 +254,6 @@ impl fmt::Display for Affinity {
 /// The `SameSite` attribute of a cookie, which determines whether browsers send the cookie with
 /// requests that other sites start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SameSite {
     /// Browsers send the cookie cross-site only when the user navigates with a safe method, such as
     /// GET.
@@ -271,7 +266,6 @@ pub enum SameSite {
 /// The settings for reading a backend's load from its `endpoint-load-metrics` response header
 /// (ORCA): which metric to use, and at which value the backend counts as fully loaded.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct LoadReport {
     /// The name of the metric, such as `cpu_utilization` or `named_metrics.num_requests_waiting`.
     pub metric: String,

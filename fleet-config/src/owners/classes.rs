@@ -13,7 +13,6 @@ use crate::model::Fleet;
 
 /// Whether a team may change a fleet file key with a token that is limited to its own services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum KeyClass {
     /// The key affects only its own service, so a team may set any value.
     Confined,

@@ -30,7 +30,6 @@ pub struct Edit {
 
 /// Why an edit does not produce a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NotApplied {
     /// The file already has everything that the edit changes.
     Contained,

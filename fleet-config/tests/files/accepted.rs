@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use breaker_core::{
-    ids::{BackendName, PopId, ServiceName},
+    ids::BackendName,
     policy::{Alone, BreakerPolicy, Mode},
 };
 use fleet_config::{
-    Failover, FleetConfig, Priority, PriorityRule, Probe, RequestKey, Service, Timeouts,
+    Failover, PathMatcher, Priority, PriorityRule, Probe, RequestKey, Timeouts,
+    model::{Fleet, Service},
 };
 
 const MINIMAL: &str = r#"{"pops":{"pop0":{"region_order":["us-east"]}},"services":{"pay":{"routes":[{"path_prefix":"/"}],"backends":{"us-east":{"endpoints":["http://127.0.0.1:8080"]}}}}}"#;
@@ -36,15 +37,15 @@ services:
     health_check: {path: /healthz, interval: 5s, timeout: 1s, rise: 2, fall: 3, probers_per_pop: 1}
 "#;
 
-fn parse(text: &str) -> FleetConfig {
-    FleetConfig::parse(text, "fleet.yaml").unwrap_or_else(|errors| panic!("{errors}"))
+fn parse(text: &str) -> Fleet {
+    Fleet::parse(text, "fleet.yaml").unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-fn service<'a>(config: &'a FleetConfig, name: &str) -> &'a Service {
+fn service<'a>(config: &'a Fleet, name: &str) -> &'a Service {
     config.services.get(name).expect("the service is there")
 }
 
-fn with_settings(settings: &str) -> FleetConfig {
+fn with_settings(settings: &str) -> Fleet {
     let rest = MINIMAL.strip_suffix("}}}").expect("it ends so");
     parse(&format!("{rest}, {settings}}}}}}}"))
 }
@@ -57,7 +58,7 @@ fn with_everything_optional_left_out_defaults_apply() {
     assert_eq!(pay.limits.max_concurrency, 8000);
     assert_eq!(pay.breaker.trial_timeout, Duration::from_secs(66));
     assert_eq!(config.warnings, [""; 0]);
-    let names: Vec<_> = config.backends().map(|(name, ..)| name.as_str()).collect();
+    let names: Vec<_> = config.backends().map(|one| one.name.as_str()).collect();
     assert_eq!(names, ["pay/us-east"]);
 }
 
@@ -93,7 +94,7 @@ fn settings_that_order_and_meter_traffic_are_read_as_written() {
     // The default burst is one second's worth of requests, and at least 1.
     let burst = |rate: &str| {
         let config = with_settings(&format!(r#""throttle": {{"rate": {rate}}}"#));
-        let throttle = service(&config, "pay").throttle.clone();
+        let throttle = service(&config, "pay").quota.clone();
         throttle.expect("a throttle is written").burst
     };
     assert_eq!((burst("500"), burst("0.1")), (500, 1));
@@ -112,10 +113,16 @@ fn the_documented_file_loads_and_warns_of_settings_without_effect() {
             max_open_duration: Duration::from_secs(300),
             ramp_duration: Duration::from_secs(30),
         },
+        explicit: breaker_core::policy::Explicit {
+            open_duration: true,
+            trials: true,
+            successes: true,
+            volume: true,
+        },
         ..BreakerPolicy::default()
     };
     assert_eq!(payments.breaker, expected);
-    let throttle = payments.throttle.as_ref().expect("a throttle is written");
+    let throttle = payments.quota.as_ref().expect("a throttle is written");
     assert_eq!(throttle.key, Some(RequestKey::Header("x-api-key".into())));
     insta::assert_snapshot!(config.warnings.join("\n"), @r#"
     pops.fra1.region_order names "eu-west", where no service has a backend: backends are in us-east, us-west
@@ -127,9 +134,7 @@ fn the_documented_file_loads_and_warns_of_settings_without_effect() {
 fn a_pop_gets_a_services_regions_in_its_own_order() {
     let config = parse(EVERYTHING);
     let order = |pop: &str| -> Vec<String> {
-        let pop = PopId::new(pop).expect("a name");
-        let service = ServiceName::new("payments").expect("a name");
-        let order = config.region_order(&pop, &service);
+        let order = config.region_order(pop, "payments");
         order.map(|backend| backend.name.to_string()).collect()
     };
     assert_eq!(order("fra1"), ["payments/us-west", "payments/us-east"]);
@@ -193,10 +198,10 @@ fn time_outs_for_headers_and_the_total_hold_for_calls_too() {
 #[test]
 fn an_agent_survives_keys_of_a_newer_version() {
     let text = MINIMAL.replace("\"routes\"", "\"teleport\": true, \"routes\"");
-    assert!(FleetConfig::parse(&text, "fleet.yaml").is_err());
-    let (config, warnings) = FleetConfig::parse_lenient(&text, "fleet.yaml").expect("lenient");
+    assert!(Fleet::parse(&text, "fleet.yaml").is_err());
+    let config = Fleet::parse_lenient(&text, "fleet.yaml").expect("lenient");
     assert_eq!(config.services.len(), 1);
-    insta::assert_snapshot!(warnings.join("\n"), @"services.pay.teleport: unknown key: allowed are routes, backends, timeouts, breaker, limits, load_report, protocol, host_header, preserve_header_case, tls, upgrades, ejection, affinity, affinity_same_site, retry, quota, throttle, priority, fallback, cors, failover, health_check, check_connections, https_redirect, request_id, access, request_headers, response_headers, gzip, requires, owner, gateway_bypass");
+    insta::assert_snapshot!(config.warnings.join("\n"), @"services.pay.teleport: unknown key: allowed are routes, backends, timeouts, breaker, limits, load_report, protocol, host_header, preserve_header_case, tls, upgrades, ejection, affinity, affinity_same_site, retry, quota, throttle, priority, fallback, cors, failover, health_check, check_connections, https_redirect, request_id, access, request_headers, response_headers, gzip, requires, owner, gateway_bypass");
 }
 
 #[test]
@@ -222,21 +227,25 @@ fn hosts_and_paths_match_by_whole_labels_and_segments() {
         ("/payments", false),
         ("/", false),
     ] {
-        assert_eq!(routes[0].path.matches(path), matches, "{path}");
+        assert_eq!(
+            PathMatcher::of(&routes[0].path).matches(path),
+            matches,
+            "{path}"
+        );
     }
-    assert!(routes[1].path.matches("/status"));
-    assert!(!routes[1].path.matches("/status/1"));
+    assert!(PathMatcher::of(&routes[1].path).matches("/status"));
+    assert!(!PathMatcher::of(&routes[1].path).matches("/status/1"));
 }
 
 #[test]
 fn a_backend_is_found_by_its_name() {
     let config = parse(EVERYTHING);
     let name = BackendName::parse("payments/us-west").expect("a name");
-    let (_, backend) = config.backend(&name).expect("it is there");
+    let backend = config.backend(&name).expect("it is there");
     assert_eq!(backend.capacity_rps, Some(3000.0));
     assert!(
         config
-            .policy(&BackendName::parse("payments/moon").expect("a name"))
+            .backend(&BackendName::parse("payments/moon").expect("a name"))
             .is_none()
     );
 }

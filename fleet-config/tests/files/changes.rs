@@ -1,6 +1,6 @@
 //! Tests the diff that an operator sees before applying a new fleet file.
 
-use fleet_config::{FleetConfig, diff, settings};
+use fleet_config::{model::Fleet, secrets::Sight};
 
 const OLD: &str = r#"
 pops: {fra1: {region_order: [eu-west]}, iad1: {region_order: [us-east, eu-west]}}
@@ -33,13 +33,13 @@ services:
   more: {routes: [{path_prefix: /more}], backends: {us-west: {endpoints: ["http://10.0.0.10:8081"]}}}
 "#;
 
-fn parse(text: &str) -> FleetConfig {
-    FleetConfig::parse(text, "fleet.yaml").unwrap_or_else(|errors| panic!("{errors}"))
+fn parse(text: &str) -> Fleet {
+    Fleet::parse(text, "fleet.yaml").unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 #[test]
 fn each_change_is_one_line_by_key() {
-    let lines = diff(&parse(OLD), &parse(NEW));
+    let lines = parse(OLD).diff(&parse(NEW), &Sight::All);
     insta::assert_snapshot!(lines.join("\n"), @r"
     ~ pops.fra1.region_order: [eu-west] → [eu-west, us-west]
     ~ pops.iad1.region_order: [us-east, eu-west] → [us-west, eu-west]
@@ -74,7 +74,7 @@ fn another_way_to_check_health_is_shown_with_its_protocol() {
     let with = |check: &str| parse(&OLD.replace("throttle: {rate: 5}", check));
     let http = with("health_check: {path: /ready, interval: 2s}");
     let grpc = with("health_check: {protocol: grpc, grpc_service: shop.v1.Pay, interval: 2s}");
-    insta::assert_snapshot!(diff(&http, &grpc).join("\n"), @"
+    insta::assert_snapshot!(http.diff(&grpc, &Sight::All).join("\n"), @"
     + services.pay.health_check.grpc_service: shop.v1.Pay
     - services.pay.health_check.path: /ready
     ~ services.pay.health_check.protocol: http → grpc
@@ -89,14 +89,14 @@ fn the_same_meaning_in_other_words_is_no_change() {
         .replace("1MiB", "1024KiB")
         .replace("/pay,", "/pay/,");
     assert_ne!(OLD, other);
-    assert_eq!(diff(&old, &parse(&other)), [""; 0]);
+    assert_eq!(old.diff(&parse(&other), &Sight::All), [""; 0]);
 }
 
 #[test]
 fn every_setting_is_listed_with_its_default() {
     let file = "pops: {p: {region_order: [r]}}\nservices: {s: {routes: [{path_prefix: /}], \
                 backends: {r: {endpoints: ['http://h:1']}}, breaker: {open_duration: 9s}}}";
-    let all = settings(&parse(file));
+    let all = parse(file).settings();
     for (key, value) in [
         ("pops.p.region_order", "[r]"),
         ("services.s.backends.r.endpoints", "[http://h:1]"),

@@ -1,8 +1,8 @@
 //! Tests the parsing of a service's `cors` setting.
 
-use fleet_config::{Cors, FleetConfig, diff};
+use fleet_config::{Cors, model::Fleet, secrets::Sight};
 
-fn fleet(cors: &str) -> Result<FleetConfig, String> {
+fn fleet(cors: &str) -> Result<Fleet, String> {
     let text = format!(
         "pops: {{p: {{region_order: [r]}}}}
 services:
@@ -12,7 +12,7 @@ services:
     {cors}
 "
     );
-    FleetConfig::parse(&text, "fleet.yaml").map_err(|errors| errors.to_string())
+    Fleet::parse(&text, "fleet.yaml").map_err(|errors| errors.to_string())
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn origins_are_as_browsers_send_them() {
     assert_eq!(read.services["s"].cors, Some(expected));
     let none = fleet("").expect("good");
     assert_eq!(none.services["s"].cors, None);
-    assert!(!diff(&none, &read).is_empty());
+    assert!(!none.diff(&read, &Sight::All).is_empty());
 }
 
 #[test]

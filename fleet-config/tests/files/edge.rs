@@ -1,7 +1,11 @@
 //! Tests the keys for routes, filters, splits and discovery: their error messages, the hiding of
 //! secrets, and the file that older agents get.
 
-use fleet_config::{FleetFile, diff_with_options, features, secrets, secrets::Sight};
+use fleet_config::{
+    features,
+    model::Fleet,
+    secrets::{self, Sight},
+};
 
 fn file(keys: &str) -> String {
     format!(
@@ -16,7 +20,7 @@ services:
 
 fn errors(routes: &str) -> String {
     let text = file(&format!("routes: [{routes}]"));
-    FleetFile::parse(&text, "f").expect_err(routes).to_string()
+    Fleet::parse(&text, "f").expect_err(routes).to_string()
 }
 
 #[test]
@@ -55,7 +59,7 @@ fn each_mistake_is_named_with_its_cause() {
 #[test]
 fn a_service_without_routes_is_closed_to_agents_that_know_no_gateway() {
     let text = file("gzip: true");
-    FleetFile::parse(&text, "f").unwrap();
+    Fleet::parse(&text, "f").unwrap();
     assert_eq!(fleet_config::features::file_for(8, &text), None);
     let older = fleet_config::features::file_for(7, &text).unwrap();
     assert!(older.contains("needs-newer-agent"), "{older}");
@@ -69,7 +73,7 @@ fn redirects_that_end_are_no_loop() {
         "{path_prefix: /, redirect: {path_prefix: /app}}, {path_prefix: /app}",
         "{hosts: [old.test], path_prefix: /, redirect: {host: b.test, path_prefix: /old}}",
     ] {
-        FleetFile::parse(&file(&format!("routes: [{routes}]")), "f").expect(routes);
+        Fleet::parse(&file(&format!("routes: [{routes}]")), "f").expect(routes);
     }
 }
 
@@ -86,10 +90,9 @@ fn viewers_and_diffs_get_no_value_of_request_headers() {
         hidden.contains("x-a") && !hidden.contains("hush"),
         "{hidden}"
     );
-    FleetFile::parse(&hidden, "f").expect_err("hidden values cannot be applied");
-    let [old, new] = ["hush", "hushed"].map(|value| FleetFile::parse(&with(value), "f").unwrap());
-    let changes =
-        diff_with_options((&old.config, &old.options), (&new.config, &new.options)).concat();
+    Fleet::parse(&hidden, "f").expect_err("hidden values cannot be applied");
+    let [old, new] = ["hush", "hushed"].map(|value| Fleet::parse(&with(value), "f").unwrap());
+    let changes = old.diff(&new, &Sight::All).concat();
     assert!(
         changes.contains("x-a") && !changes.contains("hush"),
         "{changes}"
@@ -101,14 +104,14 @@ fn an_older_agent_serves_nothing_that_it_cannot_guard_and_goes_without_what_is_o
     let regions_for_older_agents = |keys: &str| {
         let text = file(keys);
         let older = features::file_for(3, &text).unwrap_or(text);
-        let config = FleetFile::parse_lenient(&older, "f").expect(&older).config;
+        let config = Fleet::parse_lenient(&older, "f").expect(&older);
         let pop = config.pops.keys().find(|pop| pop.as_str() == "p").unwrap();
         let name = config
             .services
             .keys()
             .find(|name| name.as_str().starts_with('a'))
             .unwrap();
-        config.region_order(pop, name).count()
+        config.region_order(pop.as_str(), name.as_str()).count()
     };
     for (keys, regions) in [
         (

@@ -158,9 +158,9 @@ fn a_file_without_anything_in_it_is_refused_and_one_without_settings_is_not() {
 
 #[test]
 fn rejection_status_is_429_or_503() {
-    let parse = |value| HostConfig::parse_with_options(&format!("rejection_status: {value}"), "f");
+    let parse = |value| HostConfig::parse(&format!("rejection_status: {value}"), "f");
     for (value, status) in [("429", 429), ("'429'", 429), ("503", 503)] {
-        assert_eq!(parse(value).unwrap().1.rejection_status as u16, status);
+        assert_eq!(parse(value).unwrap().rejection_status as u16, status);
     }
     for value in ["200", "busy", "[429]"] {
         let error = parse(value).unwrap_err().to_string();

@@ -23,3 +23,11 @@ mod slips;
 mod spelling;
 mod teams;
 mod write_region;
+
+/// Parses a fleet file as a control plane does, and also returns the text that it would store.
+fn respelled(
+    text: &str,
+) -> Result<(fleet_config::model::Fleet, String), fleet_config::ConfigErrors> {
+    use fleet_config::files::{File, Files};
+    Files::parse(&[File::new("f", text)])?.assemble(None)
+}

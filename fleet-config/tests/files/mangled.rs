@@ -1,6 +1,6 @@
 //! Tests that parsing a corrupted file returns a configuration or errors, and never panics.
 
-use fleet_config::{FleetConfig, diff};
+use fleet_config::{model::Fleet, secrets::Sight};
 use proptest::prelude::*;
 
 const FILE: &str = r#"
@@ -46,10 +46,10 @@ proptest! {
         edits in prop::collection::vec((0..2000_usize, 0..12_usize, 0..PIECES.len()), 0..5),
     ) {
         let text = mangle(&edits);
-        match FleetConfig::parse(&text, "fleet.yaml") {
+        match Fleet::parse(&text, "fleet.yaml") {
             Ok(config) => {
-                prop_assert!(diff(&config, &config).is_empty());
-                let (lenient, _) = FleetConfig::parse_lenient(&text, "fleet.yaml").expect("lenient");
+                prop_assert!(config.diff(&config, &Sight::All).is_empty());
+                let lenient = Fleet::parse_lenient(&text, "fleet.yaml").expect("lenient");
                 prop_assert_eq!(config, lenient);
             }
             Err(errors) => {
@@ -62,7 +62,7 @@ proptest! {
 
     #[test]
     fn garbage_is_refused_with_a_message(text in "\\PC{0,200}") {
-        let errors = FleetConfig::parse(&text, "fleet.yaml").expect_err("garbage");
+        let errors = Fleet::parse(&text, "fleet.yaml").expect_err("garbage");
         prop_assert!(!errors.to_string().is_empty());
     }
 }

@@ -1,6 +1,10 @@
 //! Tests the settings for host names and paths in backend requests and health checks.
 
-use fleet_config::{Affinity, FleetConfig, HostHeader, PathMatch, Service, diff};
+use fleet_config::{
+    HostHeader,
+    model::{Affinity, Fleet, PathMatch, Service},
+    secrets::Sight,
+};
 
 fn fleet(route: &str, backend: &str, settings: &str) -> String {
     format!(
@@ -13,12 +17,12 @@ services:
     )
 }
 
-fn parse(route: &str, backend: &str, settings: &str) -> FleetConfig {
+fn parse(route: &str, backend: &str, settings: &str) -> Fleet {
     let text = fleet(route, backend, settings);
-    FleetConfig::parse(&text, "f").unwrap_or_else(|errors| panic!("{errors}"))
+    Fleet::parse(&text, "f").unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-fn service(config: &FleetConfig) -> &Service {
+fn service(config: &Fleet) -> &Service {
     &config.services["s"]
 }
 
@@ -136,7 +140,7 @@ fn clients_keep_to_an_endpoint_by_address_or_field() {
         let config = parse("", PLAIN, &format!("affinity: {written}"));
         assert_eq!(service(&config).affinity, Some(expected));
     }
-    let query = FleetConfig::parse(&fleet("", PLAIN, "affinity: query:io"), "f");
+    let query = Fleet::parse(&fleet("", PLAIN, "affinity: query:io"), "f");
     let error = query.expect_err("it is refused").to_string();
     assert!(error.contains("cookie:NAME"), "{error}");
 }
@@ -217,7 +221,7 @@ fn contradictory_settings_are_refused_with_what_to_do() {
         ),
     ] {
         let text = fleet(route, backend, settings);
-        let errors = FleetConfig::parse(&text, "f").expect_err(&text).to_string();
+        let errors = Fleet::parse(&text, "f").expect_err(&text).to_string();
         assert!(errors.contains(expected), "{errors}");
     }
 }
@@ -233,7 +237,7 @@ fn a_diff_shows_them() {
     );
     let path = PathMatch::Prefix("/s".to_owned());
     assert_eq!(
-        diff(&old, &new),
+        old.diff(&new, &Sight::All),
         [
             "+ services.s.backends.r.path: /v2".to_owned(),
             "~ services.s.health_check.expected_status: [200-399] → [200, 401-403]".to_owned(),

@@ -1,9 +1,8 @@
-//! Tests that settings added after the first release are parsed, inherited, compared and listed
-//! like the others.
+//! Tests how optional settings are parsed, inherited, compared and listed.
 
 use std::time::Duration;
 
-use fleet_config::{FleetFile, diff_with_options, settings_with_options};
+use fleet_config::{model::Fleet, secrets::Sight};
 
 fn text(defaults: &str, own: &str) -> String {
     let backends = "backends: {r: {endpoints: ['http://10.0.0.1:80']}}";
@@ -14,14 +13,14 @@ fn text(defaults: &str, own: &str) -> String {
     )
 }
 
-fn file(defaults: &str, own: &str) -> FleetFile {
-    FleetFile::parse(&text(defaults, own), "f").unwrap_or_else(|errors| panic!("{errors}"))
+fn file(defaults: &str, own: &str) -> Fleet {
+    Fleet::parse(&text(defaults, own), "f").unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 fn changes(old: &str, new: &str) -> Vec<String> {
     let old = file("", old);
     let new = file("", new);
-    diff_with_options((&old.config, &old.options), (&new.config, &new.options))
+    old.diff(&new, &Sight::All)
 }
 
 #[test]
@@ -30,13 +29,13 @@ fn options_merge_with_the_defaults_key_by_key() {
         "breaker: {latency_target: 2s, half_open_successes: 3}",
         "breaker: {latency_target: 300ms, max_open_duration: 5m, min_request_volume: 5}",
     );
-    let a = file.options.of("a").tuning;
-    let b = file.options.of("b").tuning;
+    let a = &file.service("a").breaker;
+    let b = &file.service("b").breaker;
     assert_eq!(a.latency_target, Some(Duration::from_millis(300)));
     assert_eq!(b.latency_target, Some(Duration::from_secs(2)));
-    assert!(a.fixed_successes && a.fixed_open_duration && !a.fixed_trials);
-    assert!(a.fixed_volume && !b.fixed_volume);
-    assert!(b.fixed_successes && !b.fixed_open_duration);
+    assert!(a.explicit.successes && a.explicit.open_duration && !a.explicit.trials);
+    assert!(a.explicit.volume && !b.explicit.volume);
+    assert!(b.explicit.successes && !b.explicit.open_duration);
 }
 
 #[test]
@@ -59,13 +58,13 @@ fn writing_a_default_down_is_a_change_where_that_fixes_it() {
 
 #[test]
 fn options_are_listed_among_the_settings() {
-    let all = settings_with_options(file("breaker: {latency_target: 2s}", ""));
+    let all = file("breaker: {latency_target: 2s}", "").settings();
     assert!(all.contains(&("services.b.breaker.latency_target".into(), "2s".into())));
 }
 
 #[test]
 fn a_latency_target_out_of_range_is_refused() {
-    let errors = FleetFile::parse(&text("", "breaker: {latency_target: 2h}"), "f");
+    let errors = Fleet::parse(&text("", "breaker: {latency_target: 2h}"), "f");
     let errors = errors.expect_err("it is too long").to_string();
     assert!(errors.contains("breaker.latency_target"), "{errors}");
 }
@@ -73,13 +72,15 @@ fn a_latency_target_out_of_range_is_refused() {
 #[test]
 fn a_wait_for_an_endpoint_is_within_the_total_and_can_be_turned_off() {
     let wait = |own| {
-        let options = file("timeouts: {wait_for_endpoint: 10s}", own).options;
-        options.of("a").wait_for_endpoint.map(|wait| wait.as_secs())
+        let file = file("timeouts: {wait_for_endpoint: 10s}", own);
+        file.service("a")
+            .wait_for_endpoint
+            .map(|wait| wait.as_secs())
     };
     assert_eq!(wait(""), Some(10));
     assert_eq!(wait("timeouts: {total: 4s}"), Some(4));
     assert_eq!(wait("timeouts: {wait_for_endpoint: 0s}"), None);
-    FleetFile::parse(&text("", "timeouts: {wait_for_endpoint: 2m}"), "f").expect_err("too long");
+    Fleet::parse(&text("", "timeouts: {wait_for_endpoint: 2m}"), "f").expect_err("too long");
     assert_eq!(
         changes("", "timeouts: {connect: 1s, wait_for_endpoint: 5s}"),
         [
@@ -90,7 +91,7 @@ fn a_wait_for_an_endpoint_is_within_the_total_and_can_be_turned_off() {
 }
 
 fn refused(defaults: &str, own: &str) -> String {
-    let errors = FleetFile::parse(&text(defaults, own), "f");
+    let errors = Fleet::parse(&text(defaults, own), "f");
     errors.expect_err("it is wrong").to_string()
 }
 
@@ -101,13 +102,13 @@ fn a_quota_is_read_under_both_names_and_sent_to_agents_under_the_older_one() {
             "throttle: {rate: 5, burst: 9}",
             &format!("{key}: {{rate: 20}}"),
         );
-        let (read, sent) = FleetFile::parse_respelled(&new, "f").unwrap();
+        let (read, sent) = crate::respelled(&new).unwrap();
         assert_eq!(
             read,
             file("quota: {rate: 5, burst: 9}", "throttle: {rate: 20}")
         );
         assert!(!sent.contains("quota"), "{sent}");
-        assert_eq!(FleetFile::parse(&sent, "f").unwrap(), read);
+        assert_eq!(Fleet::parse(&sent, "f").unwrap(), read);
     }
     let both = refused("", "quota: {rate: 1}, throttle: {rate: 2}");
     assert!(
@@ -120,10 +121,7 @@ fn a_quota_is_read_under_both_names_and_sent_to_agents_under_the_older_one() {
 fn older_agents_do_not_serve_a_service_with_a_quota_by_address() {
     use fleet_config::features::{LEVEL, file_for};
     let quota = "quota: {rate: 1, key: client_address}";
-    assert_eq!(
-        file("", quota).options.of("a").requires,
-        ["quota_by_address"]
-    );
+    assert_eq!(file("", quota).service("a").requires, ["quota_by_address"]);
     let older = file_for(0, &text("", quota)).unwrap();
     assert!(
         older.contains("a-needs-newer-agent") && !older.contains("client_address"),
@@ -136,9 +134,7 @@ fn older_agents_do_not_serve_a_service_with_a_quota_by_address() {
 #[test]
 fn a_limit_for_the_fleet_brings_a_queue_unless_the_file_says_otherwise() {
     let queue = |defaults| {
-        file(defaults, "limits: {fleet_concurrency: 6}")
-            .config
-            .services["a"]
+        file(defaults, "limits: {fleet_concurrency: 6}").services["a"]
             .limits
             .max_queue
     };
@@ -153,8 +149,7 @@ fn a_limit_for_the_fleet_brings_a_queue_unless_the_file_says_otherwise() {
 #[test]
 fn a_load_report_needs_a_known_metric_and_the_depth_of_a_full_queue() {
     let report = file("", "load_report: {}")
-        .options
-        .of("a")
+        .service("a")
         .load_report
         .clone()
         .unwrap();
@@ -173,7 +168,7 @@ fn older_agents_do_not_serve_a_service_whose_credentials_they_would_ignore() {
     let named = "fallback: {credential_headers: [X-Customer]}";
     for (defaults, own) in [(named, ""), ("", named)] {
         assert_eq!(
-            file(defaults, own).options.of("a").credential_headers,
+            file(defaults, own).service("a").credential_headers,
             ["x-customer"]
         );
         assert!(
@@ -210,11 +205,11 @@ fn failure_statuses_are_error_statuses() {
 fn a_first_byte_timeout_is_within_the_total_and_shows_in_a_diff() {
     let parse = |time: &str| {
         let route = format!("path: /a, timeouts: {{first_byte: {time}}}");
-        FleetFile::parse(&text("", "").replace("path: /a", &route), "f")
+        Fleet::parse(&text("", "").replace("path: /a", &route), "f")
     };
     parse("2m").expect_err("too long");
     let [old, new] = ["0s", "3s"].map(|time| parse(time).expect("valid"));
-    let changes = diff_with_options((&old.config, &old.options), (&new.config, &new.options));
+    let changes = old.diff(&new, &Sight::All);
     assert!(changes[0].ends_with("first_byte: 0s → 3s"), "{changes:?}");
 }
 
@@ -222,10 +217,10 @@ fn a_first_byte_timeout_is_within_the_total_and_shows_in_a_diff() {
 fn a_route_name_is_a_word_that_is_unique_within_its_service_and_shows_in_a_diff() {
     let parse = |routes: &str| {
         let text = text("", "").replace("{path: /b}", "{path: /b, name: pay}");
-        FleetFile::parse(&text.replace("{path: /a}", routes), "f")
+        Fleet::parse(&text.replace("{path: /a}", routes), "f")
     };
     let [old, new] = ["{path: /a}", "{path: /a, name: pay}"].map(|one| parse(one).expect("valid"));
-    let changes = diff_with_options((&old.config, &old.options), (&new.config, &new.options));
+    let changes = old.diff(&new, &Sight::All);
     assert_eq!(changes, ["+ services.a.routes.[path /a].name: pay"]);
     let twice = "{path: /a, name: pay}, {path: /c, name: pay}";
     for (routes, why) in [

@@ -1,6 +1,6 @@
 //! Tests that the YAML examples in `docs/` are valid exactly as printed.
 
-use fleet_config::{FleetConfig, HostConfig};
+use fleet_config::{HostConfig, model::Fleet};
 
 /// Extracts the examples from a documentation page: its YAML blocks, and indented lines that start
 /// with `health_check:`.
@@ -52,8 +52,8 @@ fn every_example_in_the_docs_is_accepted() {
         for example in examples(page) {
             let parsed = match example.split(':').next() {
                 Some("listeners") => HostConfig::parse(&example, "host.yaml").map(drop),
-                Some("pops") => FleetConfig::parse(&example, "fleet.yaml").map(drop),
-                _ => FleetConfig::parse(&service(&example), "fleet.yaml").map(drop),
+                Some("pops") => Fleet::parse(&example, "fleet.yaml").map(drop),
+                _ => Fleet::parse(&service(&example), "fleet.yaml").map(drop),
             };
             assert!(
                 parsed.is_ok(),

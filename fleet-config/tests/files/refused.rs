@@ -1,9 +1,9 @@
 //! Tests that invalid fleet files are rejected with helpful error messages.
 
-use fleet_config::{FleetConfig, MAX_FILE_BYTES};
+use fleet_config::{MAX_FILE_BYTES, model::Fleet};
 
 fn errors(text: &str) -> String {
-    match FleetConfig::parse(text, "fleet.yaml") {
+    match Fleet::parse(text, "fleet.yaml") {
         Ok(config) => panic!("accepted: {config:?}"),
         Err(errors) => errors.to_string(),
     }
@@ -226,7 +226,7 @@ fn settings_that_order_and_meter_traffic_must_be_able_to() {
 #[test]
 fn settings_that_lead_nowhere_are_warned_of() {
     let text = with("    breaker: {overload_rate_threshold: 5%}\n    failover: {mode: manual}");
-    let config = FleetConfig::parse(&text, "fleet.yaml").expect("it is allowed");
+    let config = Fleet::parse(&text, "fleet.yaml").expect("it is allowed");
     insta::assert_snapshot!(config.warnings.join("\n"), @r"
     services.pay.breaker: overload_rate_threshold (5%) is not above the 10% of overload responses that the throttle causes to test the backend's capacity, so the breaker would open on them: raise the threshold, or set overload_throttle: false
     services.pay.failover has no effect: there is no other region than eu-west
@@ -237,7 +237,7 @@ fn settings_that_lead_nowhere_are_warned_of() {
 fn upgrades_that_a_backend_of_http_2_may_not_understand_are_warned_of() {
     let both = "    protocol: http2\n    upgrades: [websocket, echo]";
     let warnings = |text: &str| {
-        let config = FleetConfig::parse(text, "fleet.yaml").expect("it is allowed");
+        let config = Fleet::parse(text, "fleet.yaml").expect("it is allowed");
         config.warnings.join("\n")
     };
     insta::assert_snapshot!(warnings(&with(both)), @"services.pay.upgrades reach backends over HTTP/1.1 although protocol is http2: if an http endpoint in eu-west supports only HTTP/2, clients that request echo or websocket get 502");
@@ -283,10 +283,7 @@ fn endpoints_must_be_plain_http_addresses() {
         "http://my_svc",
     ] {
         let text = with("").replace("http://10.0.0.1:80", endpoint);
-        assert!(
-            FleetConfig::parse(&text, "fleet.yaml").is_ok(),
-            "{endpoint}"
-        );
+        assert!(Fleet::parse(&text, "fleet.yaml").is_ok(), "{endpoint}");
     }
 }
 
@@ -322,7 +319,7 @@ fn ten_thousand_services_are_allowed_and_no_more() {
         }
         text
     };
-    let config = FleetConfig::parse(&file(10_000), "fleet.yaml").expect("it is allowed");
+    let config = Fleet::parse(&file(10_000), "fleet.yaml").expect("it is allowed");
     assert_eq!(config.backends().count(), 10_000);
     insta::assert_snapshot!(errors(&file(10_001)), @"fleet.yaml:2: services: 10001 entries: give 1 to 10000, each named after its service");
 }

@@ -1,7 +1,9 @@
 //! Tests ties between routes, required features, and the hiding of secrets.
 
 use fleet_config::{
-    FleetFile, diff, diff_with_options, features, model::Fleet, secrets, secrets::Sight,
+    features,
+    model::Fleet,
+    secrets::{self, Sight},
     with_services_of,
 };
 
@@ -15,12 +17,12 @@ fn file(services: &[(&str, &str, &str)]) -> String {
     text
 }
 
-fn parse(text: &str) -> FleetFile {
-    FleetFile::parse(text, "f").expect("valid")
+fn parse(text: &str) -> Fleet {
+    Fleet::parse(text, "f").expect("valid")
 }
 
 fn refusal(text: &str) -> String {
-    FleetFile::parse(text, "f").expect_err("wrong").to_string()
+    Fleet::parse(text, "f").expect_err("wrong").to_string()
 }
 
 const Z: (&str, &str, &str) = ("z", "headers: {x-canary: 'true'}", "");
@@ -30,18 +32,18 @@ const A: (&str, &str, &str) = ("a", "headers: {x-tenant: blue}", "");
 fn routes_that_tie_get_a_warning_and_their_order_is_a_change() {
     let one = parse(&file(&[Z, A]));
     let other = parse(&file(&[A, Z]));
-    let warning = one.config.warnings.concat();
+    let warning = one.warnings.concat();
     assert!(
         warning.starts_with("services.a.routes[0]: ties with services.z.routes[0]"),
         "{warning}"
     );
-    let changes = diff_with_options((&one.config, &one.options), (&other.config, &other.options));
+    let changes = one.diff(&other, &Sight::All);
     assert!(
         changes.concat().contains("a now comes before z"),
         "{changes:?}"
     );
     let joined = with_services_of(&file(&[Z]), &file(&[A]), &["a"]).unwrap();
-    assert_eq!(parse(&joined).options, one.options);
+    assert_eq!(parse(&joined).route_order, one.route_order);
 }
 
 #[test]
@@ -53,7 +55,7 @@ fn routes_that_exclude_or_outrank_each_other_do_not_tie() {
         "headers: {b: c}, hosts: [b.test]",
     ] {
         assert_eq!(
-            parse(&file(&[A, ("b", route, "")])).config.warnings,
+            parse(&file(&[A, ("b", route, "")])).warnings,
             [""; 0],
             "{route}"
         );
@@ -70,8 +72,8 @@ fn an_agent_that_lacks_a_feature_gets_the_services_routes_and_no_region_for_them
     );
     let text = file(&[needy, other]);
     assert_eq!(features::file_for(features::LEVEL, &text), None);
-    let whole = parse(&text).config;
-    let old = parse(&features::file_for(0, &text).unwrap()).config;
+    let whole = parse(&text);
+    let old = parse(&features::file_for(0, &text).unwrap());
     assert_eq!(old.services["z"], whole.services["z"]);
     assert!(!old.services.contains_key("a"));
     let closed = &old.services["a-needs-newer-agent-1"];
@@ -85,7 +87,7 @@ fn an_unknown_feature_is_refused_from_people_and_closes_its_service_at_an_agent(
     let text = file(&[("a", "", "requires: [teleport]\n    protocol: http9")]);
     assert!(refusal(&text).contains("\"teleport\" is not a feature"));
     let closed = parse(&features::file_for(features::LEVEL, &text).unwrap());
-    assert!(!closed.config.services.contains_key("a"));
+    assert!(!closed.services.contains_key("a"));
     assert_eq!(features::level_of("0.1.0"), 0);
     assert_eq!(
         features::level_of(&features::version_with_level("0.1.0")),
@@ -104,8 +106,8 @@ fn with_secret(secret: &str) -> String {
 
 #[test]
 fn a_diff_names_a_changed_secret_and_does_not_show_it() {
-    let [old, new] = ["hunter", "hunter2"].map(|secret| parse(&with_secret(secret)).config);
-    let changes = diff(&old, &new).join("\n");
+    let [old, new] = ["hunter", "hunter2"].map(|secret| parse(&with_secret(secret)));
+    let changes = old.diff(&new, &Sight::All).join("\n");
     assert!(
         changes.contains("headers: [x-probe: <hidden>] → [x-probe: <hidden>]"),
         "{changes}"
@@ -143,7 +145,7 @@ fn a_file_with_hidden_secrets_can_be_read_and_cannot_be_applied() {
         hidden.contains("blue") && !hidden.contains("hunter"),
         "{hidden}"
     );
-    FleetFile::parse_lenient(&hidden, "f").unwrap();
+    Fleet::parse_lenient(&hidden, "f").unwrap();
     assert!(refusal(&hidden).contains("read the file as an admin"));
     let with_extras = file(&[A]) + "x-old: {path: /hunter}\n# {path: /hunter}";
     assert!(!secrets::hide_in_file(&with_extras, &Sight::All).contains("hunter"));
@@ -183,7 +185,7 @@ fn only_a_routes_owner_sees_its_paths_and_values() {
             assert_eq!(shown.contains("hunter"), may_see, "{shown}");
         }
         Fleet::parse_lenient(&file, "f").unwrap();
-        assert_eq!(FleetFile::parse(&file, "f").is_ok(), may_see);
+        assert_eq!(Fleet::parse(&file, "f").is_ok(), may_see);
     }
     let changes = old.changes_to(&new, &Sight::PUBLIC);
     assert!(
@@ -282,14 +284,9 @@ fn no_typing_mistake_puts_a_secret_into_an_error_or_a_warning() {
         ]);
     }
     for text in files {
-        for parsed in [
-            FleetFile::parse(&text, "f"),
-            FleetFile::parse_lenient(&text, "f"),
-        ] {
-            let said = parsed.map_or_else(
-                |errors| errors.to_string(),
-                |file| file.config.warnings.concat(),
-            );
+        for parsed in [Fleet::parse(&text, "f"), Fleet::parse_lenient(&text, "f")] {
+            let said =
+                parsed.map_or_else(|errors| errors.to_string(), |file| file.warnings.concat());
             assert!(!said.contains("hunter"), "{text}\n{said}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fleet_config::{ConfigErrors, FleetConfig, HostConfig};
+use fleet_config::{ConfigErrors, HostConfig, model::Fleet};
 use serde_json::Value;
 
 /// A key that resembles no real key, so that the parser lists all known keys instead of suggesting
@@ -40,7 +40,7 @@ fn known_to_reader<T: std::fmt::Debug>(
 fn the_fleet_schema_and_the_reader_know_the_same_keys() {
     let schema = schema(include_str!("../../../docs/fleet.schema.json"));
     let in_schema = |pointer: &str| in_schema(&schema, pointer);
-    let known_to_reader = |file: &str| known_to_reader(FleetConfig::parse, file);
+    let known_to_reader = |file: &str| known_to_reader(Fleet::parse, file);
     for (pointer, file) in [
         ("", "{HERE}"),
         ("/$defs/pop", "pops: {p: {HERE}}"),

@@ -1,6 +1,6 @@
 //! Tests the warning about routes that outrank a gateway's choice of service.
 
-use fleet_config::FleetConfig;
+use fleet_config::model::Fleet;
 
 const NAMED: &str = "path_prefix: /, headers: {x-service: search}";
 const INTERNAL: &str = "hosts: [stock.internal], path_prefix: /";
@@ -16,7 +16,7 @@ services:
     routes: [{{{stock}}}]
     backends: {{east: {{endpoints: ['http://10.0.0.2:80']}}}}"
     );
-    let config = FleetConfig::parse(&text, "fleet.yaml").expect("it is valid");
+    let config = Fleet::parse(&text, "fleet.yaml").expect("it is valid");
     config.warnings.join("\n")
 }
 

@@ -1,7 +1,7 @@
 //! Tests that valid values which are probably mistakes produce a warning that names the cause.
 
 use fleet_config::{
-    FleetConfig, HostConfig,
+    HostConfig,
     files::{File, Files},
     model::Fleet,
 };
@@ -15,7 +15,7 @@ services:
     backends: {{east: {{endpoints: ['http://10.0.0.1:80'], {backend}}}}}
     {more}"
     );
-    let config = FleetConfig::parse(&text, "fleet.yaml").expect("it is valid");
+    let config = Fleet::parse(&text, "fleet.yaml").expect("it is valid");
     config.warnings.join("\n")
 }
 

@@ -1,10 +1,7 @@
 //! Tests that the different ways in which people, templates and editors write the same value are
 //! parsed alike.
 
-use std::assert_matches;
-use std::borrow::Cow;
-
-use fleet_config::{FleetConfig, HostConfig, decode, parse_duration};
+use fleet_config::{HostConfig, decode, model::Fleet, parse_duration};
 
 const FILE: &str = "pops: {fra1: {region_order: [us-east]}}
 services:
@@ -20,18 +17,17 @@ services:
 
 /// Parses `FILE` with `typed` replaced by `as_typed`. Returns the configuration, and the normalised
 /// text that agents receive.
-fn otherwise(typed: &str, as_typed: &str) -> (FleetConfig, String) {
+fn otherwise(typed: &str, as_typed: &str) -> (Fleet, String) {
     let text = FILE.replace(typed, as_typed);
     assert_ne!(text, FILE, "{typed}");
-    let read = FleetConfig::parse_respelled(&text, "f");
-    let (config, plain) = read.unwrap_or_else(|errors| panic!("{as_typed}: {errors}"));
-    (config, plain.into_owned())
+    let read = crate::respelled(&text);
+    read.unwrap_or_else(|errors| panic!("{as_typed}: {errors}"))
 }
 
 #[test]
 fn other_spellings_mean_the_same_and_travel_as_every_version_reads_them() {
-    let (plain, text) = FleetConfig::parse_respelled(FILE, "f").expect("good");
-    assert_matches!(text, Cow::Borrowed(FILE));
+    let (plain, text) = crate::respelled(FILE).expect("good");
+    assert_eq!(text, FILE);
     for (typed, as_typed) in [
         ("volume: 20", "volume: 20.0"),
         ("volume: 20", "volume: 2e+01"),
@@ -67,7 +63,7 @@ fn a_value_that_an_anchor_repeats_is_respelled_where_it_stands() {
         .replace("pops:", "x-slow: &slow {min_request_volume: \"20\"}\npops:")
         .replace("{mode: SHADOW,", "{<<: *slow, mode: SHADOW,")
         .replace(" min_request_volume: 20,", "");
-    let (config, travels) = FleetConfig::parse_respelled(&text, "f").expect("good");
+    let (config, travels) = crate::respelled(&text).expect("good");
     assert_eq!(config.services["pay"].breaker.min_request_volume, 20);
     assert_eq!(travels, text.replace("\"20\"", "20"));
     HostConfig::parse("x-a: &a {max_headers: 50}\nlimits: *a", "f").expect("good");
@@ -77,7 +73,7 @@ fn a_value_that_an_anchor_repeats_is_respelled_where_it_stands() {
 fn ambiguous_values_are_refused_as_they_were_typed() {
     let refused = |typed: &str, as_typed: &str| {
         let text = FILE.replace(typed, as_typed);
-        let errors = FleetConfig::parse(&text, "f").expect_err(as_typed);
+        let errors = Fleet::parse(&text, "f").expect_err(as_typed);
         errors.to_string()
     };
     let messages = [

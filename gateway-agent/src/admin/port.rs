@@ -76,10 +76,7 @@ impl HostInForce {
                 forwarded_proto: None,
             });
         }
-        let settings = config
-            .settings()
-            .into_iter()
-            .chain(self.host.load().options.settings());
+        let settings = config.settings().into_iter();
         settings
             .map(|(key, value)| (key, Value::from(value)))
             .collect()

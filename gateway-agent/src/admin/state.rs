@@ -15,7 +15,7 @@ use fleet_client::{
     admit::{
         counts::{
             errors::ErrorLabels,
-            recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, Tally, fates},
+            recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
         },
         outliers::counts::{CandidateCounts, GroupBy},
         rejection::RejectionReason,
@@ -149,7 +149,7 @@ fn service(control: &Control, service_state: &ServiceState, now: Timestamp) -> V
         "kept": kept(service_state),
         "demand": counters.wanted().total() as u64,
         "demand_by_priority": counters.wanted().0.map(|count| count as u64),
-        "served": named(&counters, &Vec::from_iter(fates())),
+        "served": named(&counters, &SERVED),
         "errors": sums(service.errors().into_iter()),
     })
 }

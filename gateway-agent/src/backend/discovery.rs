@@ -18,7 +18,7 @@ use fleet_client::{
         drive::{Shared, stopped},
     },
 };
-use fleet_config::{Cluster, HostOptions, KubernetesService, Scheme};
+use fleet_config::{Cluster, HostConfig, KubernetesService, Scheme};
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
@@ -61,7 +61,7 @@ pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Rece
             Arc::ptr_eq(known_table, &table) && Arc::ptr_eq(known_host, &host)
         };
         if !seen.as_ref().is_some_and(is_known) {
-            let wanted = sources(&table, &host.options);
+            let wanted = sources(&table, &host.config);
             for (name, (_, task)) in
                 running.extract_if(.., |name, (source, _)| wanted.get(name) != Some(source))
             {
@@ -94,13 +94,13 @@ pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Rece
 /// Returns the number of endpoint discovery sources (Kubernetes Services and SRV names) that this
 /// agent watches. Each source uses one connection or DNS lookup at a time, so one file descriptor
 /// must be reserved for it.
-pub(crate) fn count(table: &Snapshot, host: &HostOptions) -> usize {
+pub(crate) fn count(table: &Snapshot, host: &HostConfig) -> usize {
     sources(table, host).len()
 }
 
 /// Returns the discovery source of each backend that has one. Kubernetes is used only for backends
 /// in the agent's own cluster, because pod addresses are not reachable from outside it.
-fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source> {
+fn sources(table: &Snapshot, host: &HostConfig) -> BTreeMap<BackendName, Source> {
     let sources = table.backends().filter_map(|backend| {
         let name = &backend.name;
         let settings = table.fleet().backend(&backend.name)?;

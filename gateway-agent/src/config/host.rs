@@ -20,7 +20,7 @@ use fleet_client::{
     config::configuration::cut,
     fleet::drive::{Shared, stopped},
 };
-use fleet_config::{HostConfig, HostLimits, HostOptions, Scheme};
+use fleet_config::{HostConfig, HostLimits, Scheme};
 use identity::expiry::{Expiry, check_replacement};
 use tokio::{
     sync::{Notify, watch},
@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use self::{files::Files, gateway_secrets::GatewaySecrets};
-use crate::serve::{tls, tls::ServerTls};
+use crate::serve::tls::{self, ServerTls};
 
 /// How often to check the host file and its certificates for changes.
 const LOOK: Duration = Duration::from_secs(5);
@@ -48,9 +48,6 @@ pub struct Host {
     pub limits: HostLimits,
     /// The parsed host file.
     pub config: HostConfig,
-    /// Further settings from the host file, kept separately because `HostConfig` has no fields for
-    /// them.
-    pub(crate) options: HostOptions,
     /// The validity periods of the certificates that the host file refers to.
     pub(crate) expiries: Vec<Expiry>,
     /// The secrets of which a gateway must send one, or `None` if its address is proof enough.
@@ -99,16 +96,11 @@ impl Host {
 
     /// Returns whether `client` is listed under `behind_gateway`.
     pub(crate) fn may_be_gateway(&self, client: std::net::IpAddr) -> bool {
-        let mut gateways = self.options.behind_gateway.iter();
+        let mut gateways = self.config.behind_gateway.iter();
         gateways.any(|range| range.contains(client))
     }
 
-    fn load(
-        path: &Path,
-        config: HostConfig,
-        options: HostOptions,
-        files: &Files,
-    ) -> Result<Self, String> {
+    fn load(path: &Path, config: HostConfig, files: &Files) -> Result<Self, String> {
         let listener = |listener: &fleet_config::Listener| {
             let address = listener.address;
             let tls = listener.tls.as_ref();
@@ -129,13 +121,12 @@ impl Host {
         for why in expiries.iter().filter_map(|expiry| expiry.check().err()) {
             tracing::error!("{why}: clients will reject this certificate");
         }
-        let secrets = options.gateway_secret_file.as_ref().map(|file| {
+        let secrets = config.gateway_secret_file.as_ref().map(|file| {
             let secrets = GatewaySecrets::parse(&files.text(file)?);
             secrets.map_err(|why| format!("gateway_secret_file {}: {why}", file.display()))
         });
         Ok(Self {
             gateway_secrets: secrets.transpose()?,
-            options,
             expiries,
             listeners: listeners?,
             limits: config.limits.clone(),
@@ -169,8 +160,8 @@ impl HostFile {
         let Some(path) = path else {
             return Ok(Self::default());
         };
-        let files = Files::read(&path, &Host::default());
-        let host = Host::load(&path, files.config(&path)?, files.options(&path), &files)?;
+        let files = Files::read(&path, &HostConfig::default());
+        let host = Host::load(&path, files.config(&path)?, &files)?;
         let hasher = RandomState::new();
         Ok(Self {
             seen: hasher.hash_one((&files, files.validity(&path))),
@@ -199,7 +190,7 @@ impl HostFile {
             return Ok(false);
         };
         let running = self.host.load_full();
-        let mut files = Files::read(path, &running);
+        let mut files = Files::read(path, &running.config);
         let seen = self.hasher.hash_one((&files, files.validity(path)));
         if seen == std::mem::replace(&mut self.seen, seen) {
             return Ok(false);
@@ -210,7 +201,7 @@ impl HostFile {
         let config = config.and_then(|config| {
             check_replacement(&running.expiries, &files.expiries(&config)).map(|()| config)
         });
-        match config.and_then(|config| Host::load(path, config, files.options(path), &files)) {
+        match config.and_then(|config| Host::load(path, config, &files)) {
             Ok(next) => {
                 self.host.store(Arc::new(next));
                 self.in_use = files;
@@ -221,12 +212,7 @@ impl HostFile {
                 }
             }
             Err(error) => {
-                if let Ok(renewed) = Host::load(
-                    path,
-                    running.config.clone(),
-                    running.options.clone(),
-                    &files,
-                ) {
+                if let Ok(renewed) = Host::load(path, running.config.clone(), &files) {
                     self.host.store(Arc::new(renewed));
                     self.in_use = files;
                 }

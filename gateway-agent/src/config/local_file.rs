@@ -11,7 +11,7 @@ use fleet_client::{
     config::configuration::cut,
     fleet::drive::{Shared, stopped},
 };
-use fleet_config::{FleetConfig, FleetFile, model::Fleet};
+use fleet_config::model::Fleet;
 use tokio::{
     sync::{Notify, watch},
     time::interval,
@@ -28,20 +28,14 @@ const MAX_BYTES: u64 = 2 * fleet_config::MAX_FILE_BYTES as u64 + 2;
 /// # Errors
 ///
 /// Returns a message for the file's author if the file is unreadable or invalid.
-pub fn read(path: &Path) -> Result<(String, FleetConfig), String> {
-    read_file(path).map(|(text, file)| (text, file.config))
-}
-
-/// Reads a fleet file, and returns its text and the parsed `FleetFile`. Unlike the result of
-/// [`read`], this includes the options that `FleetConfig` has no fields for.
-pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
+pub(crate) fn read(path: &Path) -> Result<(String, Fleet), String> {
     let named = path.display().to_string();
     let text =
         read_text(path).map_err(|error| format!("--config {named} cannot be read: {error}"))?;
-    let file = FleetFile::parse(&text, &named).map_err(|errors| errors.to_string())?;
-    let safe = Fleet::of_views(&file.config, &file.options).check_hazards(None);
-    safe.map_err(|errors| errors.to_string())?;
-    for warning in &file.config.warnings {
+    let file = Fleet::parse(&text, &named).map_err(|errors| errors.to_string())?;
+    file.check_hazards(None)
+        .map_err(|errors| errors.to_string())?;
+    for warning in &file.warnings {
         tracing::warn!("{warning}");
     }
     Ok((text, file))
@@ -80,7 +74,7 @@ pub async fn watch(
 }
 
 fn take(control: &Shared, path: &Path) {
-    let read = read_file(path);
+    let read = read(path);
     let mut control = control.lock();
     let now = control.clock.now();
     let taken = read.and_then(|(text, file)| control.install_local(&text, file, now));

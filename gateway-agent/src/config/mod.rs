@@ -5,6 +5,3 @@ pub(crate) mod bootstrap;
 pub(crate) mod external;
 pub mod host;
 pub mod local_file;
-
-#[doc(hidden)]
-pub use crate::released::config::{alone, configuration, memory, persist, state_dir};

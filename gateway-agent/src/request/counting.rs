@@ -88,10 +88,11 @@ impl Counting {
         let address = || client.address_key(&parts.headers);
         let ranking = route.and_then(|number| self.rankings.get(number));
         let key = ranking.map_or_else(address, |ranking| ranking.client(&parts.headers, address));
-        let mut asked = Asked::default();
-        asked.method = Method::of(parts.method.as_str());
-        asked.url = RequestClass::of(parts.method.as_str(), parts.uri.path(), None).url;
-        asked.websocket_status = upgrade::websocket_status(parts);
+        let asked = Asked {
+            method: Method::of(parts.method.as_str()),
+            url: RequestClass::of(parts.method.as_str(), parts.uri.path(), None).url,
+            websocket_status: upgrade::websocket_status(parts),
+        };
         self.answers
             .begin_for_client(core, route, (key.bits(), asked), || {
                 target().map(|target| {

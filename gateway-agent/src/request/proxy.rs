@@ -104,7 +104,7 @@ fn reject(
     record.ours();
     // Read the current host file instead of the connection's, because a gateway in front of the
     // agent may keep its connections open for days.
-    let status = core.edge.host.load().options.rejection_status;
+    let status = core.edge.host.load().config.rejection_status;
     Box::new(rejection.answer(status, grpc))
 }
 

@@ -7,8 +7,9 @@
 use std::{cell::RefCell, rc::Rc};
 
 use fleet_config::{
-    Endpoint, HostHeader, PathMatch, Scheme,
+    Endpoint, HostHeader, Scheme,
     model::{Backend, Service},
+    paths,
 };
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request, Uri, header,
@@ -230,8 +231,7 @@ impl Renamed {
         let inner = match front {
             None => path.to_owned(),
             Some(front) => {
-                let front = PathMatch::Prefix(front.to_owned());
-                front.matches(path).then(|| front.rewrite(path, "/"))?
+                paths::has_prefix(path, front).then(|| paths::replace_prefix(path, front, "/"))?
             }
         };
         let outer = self

@@ -55,19 +55,8 @@ impl Server {
     ///
     /// When `drain` becomes true, the server stops accepting connections and asks clients to
     /// reconnect elsewhere. It stops once all requests have finished, or when the drain timeout
-    /// expires.
-    pub fn start(
-        listeners: Listeners,
-        gates: Vec<CoreGate>,
-        edge: &Edge,
-        drain: &watch::Receiver<bool>,
-    ) -> io::Result<Self> {
-        Self::start_with(listeners, gates, edge, drain, || {})
-    }
-
-    /// Starts the server like [`Self::start`], but each core first calls `prepare` inside its
-    /// runtime. Tests use this to control the core's clock.
-    pub(crate) fn start_with(
+    /// expires. Each core first calls `prepare` inside its runtime, which lets tests control its clock.
+    pub(crate) fn start(
         listeners: Listeners,
         gates: Vec<CoreGate>,
         edge: &Edge,

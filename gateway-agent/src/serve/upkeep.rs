@@ -39,7 +39,7 @@ async fn refresh(core: &Core) {
     let mut names = Names::default();
     loop {
         let snapshot = core.gate.snapshot();
-        names.use_servers(&core.edge.host.load().options.dns_servers);
+        names.use_servers(&core.edge.host.load().config.dns_servers);
         let news = !seen
             .as_ref()
             .is_some_and(|seen| Arc::ptr_eq(seen, &snapshot));

@@ -48,6 +48,8 @@ fn start_on(
 ) -> Result<Agent, StartError> {
     let settings = Settings {
         admin_access: Default::default(),
+        bootstrap: None,
+        collector: None,
         id: AgentId::new("a1").ok(),
         pop: PopId::new(pop).expect("a name"),
         cores: 2,

@@ -35,6 +35,8 @@ fn settings(dir: &Path, cores: usize) -> Settings {
     fs::write(&path, fleet("")).expect("written");
     Settings {
         admin_access: Default::default(),
+        bootstrap: None,
+        collector: None,
         id: AgentId::new("a1").ok(),
         pop: PopId::new("fra1").expect("a name"),
         cores,

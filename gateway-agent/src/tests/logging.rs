@@ -20,6 +20,8 @@ fn start(dir: &Path) -> Agent {
     fs::write(&path, fleet("")).expect("written");
     let settings = Settings {
         admin_access: Default::default(),
+        bootstrap: None,
+        collector: None,
         id: AgentId::new("a1").ok(),
         pop: PopId::new("fra1").expect("a name"),
         cores: 2,

@@ -13,7 +13,6 @@ use x509_parser::{prelude::FromDer, public_key::PublicKey, x509::SubjectPublicKe
 
 /// Why a token is not valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TokenFault {
     /// No known key has the token's key ID.
     UnknownKey,
@@ -32,7 +31,6 @@ pub enum TokenFault {
 
 /// The requirements that a valid token must meet.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Expected {
     /// The accepted values of the `iss` claim.
     pub issuers: Vec<String>,

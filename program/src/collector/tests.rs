@@ -15,7 +15,7 @@ use tokio::{net::TcpListener, sync::mpsc};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
-use super::{Collector, Sender, otlp, released};
+use super::{Collector, Sender, otlp};
 use crate::metrics::{Families, Histogram, Labels};
 
 const PAGE: &str = r#"# HELP requests_total Requests, by "region".
@@ -65,12 +65,8 @@ fn families() -> Families {
 }
 
 #[test]
-fn prometheus_and_the_collector_get_the_same_metrics() {
+fn prometheus_gets_the_metrics_as_text() {
     assert_eq!(families().to_string(), PAGE);
-    assert_eq!(
-        otlp::metrics(&families(), (1, 2)),
-        released::metrics(PAGE, (1, 2))
-    );
 }
 
 struct Receiving(mpsc::Sender<ExportMetricsServiceRequest>);

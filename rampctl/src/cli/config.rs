@@ -42,6 +42,40 @@ pub struct Apply {
     /// The author of the change and the reason for it.
     #[command(flatten)]
     pub by: By,
+    /// Treat warnings as errors: apply nothing, and exit with code 6
+    #[arg(long, env = "RAMPMETER_CTL_STRICT", value_parser = BoolishValueParser::new())]
+    pub strict: bool,
+    /// How the change is rolled out.
+    #[command(flatten)]
+    pub stages: Stages,
+}
+
+/// The arguments of `rampctl apply` that concern the rollout.
+#[derive(Debug, Default, Args)]
+pub struct Stages {
+    /// Confirm an effect that the dry run predicts, such as redirect:catalog or deny:admin, so that
+    /// it causes no warning and no rollback; may be repeated
+    #[arg(
+        long,
+        env = "RAMPMETER_CTL_CONFIRM",
+        value_name = "EFFECT[:SERVICE]",
+        value_delimiter = ','
+    )]
+    pub confirm: Vec<String>,
+    /// Roll out the change in stages, even if the file has no `rollout` section
+    #[arg(long, env = "RAMPMETER_CTL_STAGED", value_parser = BoolishValueParser::new())]
+    pub staged: bool,
+    /// Apply the change to all agents at once, even if the file has a `rollout` section. This
+    /// cancels any running rollout of the same owner
+    #[arg(long, env = "RAMPMETER_CTL_SKIP_STAGES", value_parser = BoolishValueParser::new())]
+    pub skip_stages: bool,
+    /// Declare that the change is meant to reject requests, as a lower capacity is. Rejections and
+    /// 4xx responses then cause no rollback. For a new quota or access rule, use --confirm
+    #[arg(long, env = "RAMPMETER_CTL_ALLOW_REJECTIONS", value_parser = BoolishValueParser::new())]
+    pub allow_rejections: bool,
+    /// Return as soon as the rollout has started, instead of waiting for it to finish
+    #[arg(long, env = "RAMPMETER_CTL_NO_WAIT", value_parser = BoolishValueParser::new())]
+    pub no_wait: bool,
 }
 
 impl Apply {
@@ -78,4 +112,22 @@ pub enum Candidate {
     /// Stop evaluating the candidate configuration
     #[command(after_help = "Example:\n  rampctl candidate drop --reason 'it would open too often'")]
     Drop(Why),
+}
+
+/// The subcommands of `rampctl rollout`.
+#[derive(Debug, Subcommand)]
+pub enum Rollout {
+    /// List the last 100 rollouts
+    List,
+    /// Wait for the running rollouts to finish; exit with code 6 unless their changes became active
+    Wait,
+    /// Pause the rollout at its current stage; it is still rolled back if it harms clients
+    Pause(Why),
+    /// Resume a paused rollout
+    Resume(Why),
+    /// Skip the remaining stages, activate the new configuration on all agents, and stop watching it
+    Promote(Why),
+    /// Cancel the rollout, and return its agents to the old configuration
+    #[command(after_help = "Example:\n  rampctl rollout abort --reason 'wrong totals'")]
+    Abort(Why),
 }

@@ -50,7 +50,12 @@ Examples:
 #[derive(Debug, Args)]
 pub struct Failover {
     /// The service to drill
-    pub service: String,
+    #[arg(required_unless_present = "all_services")]
+    pub service: Option<String>,
+    /// Instead of one SERVICE, drill every service that has traffic in the region and another region
+    /// to fail over to
+    #[arg(long, env = "RAMPMETER_CTL_ALL_SERVICES", value_parser = BoolishValueParser::new(), conflicts_with = "service")]
+    pub all_services: bool,
     /// The region to inject the fault into
     #[arg(long, env = "RAMPMETER_CTL_REGION")]
     pub region: String,

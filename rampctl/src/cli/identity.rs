@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
+use fleet_config::owners;
 
 use super::{By, EVERY_COMMAND, Why};
 
@@ -85,6 +86,9 @@ pub enum Token {
         /// this to create the first token
         #[arg(long, env = "RAMPMETER_CTL_PKI", value_name = "DIR")]
         pki: Option<PathBuf>,
+        /// Limit the token's role to the services of this owner; may be repeated
+        #[arg(long = "owner", env = "RAMPMETER_CTL_OWNER", value_name = "OWNER", value_delimiter = ',', value_parser = owner)]
+        owners: Vec<String>,
         /// The person who creates the token, and the reason.
         #[command(flatten)]
         by: By,
@@ -180,4 +184,10 @@ impl From<Role> for identity::Role {
 fn life(text: &str) -> Result<Duration, String> {
     super::duration(text)
         .map_err(|_| "use a number with the unit m, h or d, for example 1h or 7d".to_owned())
+}
+
+fn owner(name: &str) -> Result<String, &'static str> {
+    owners::is_name(name)
+        .then(|| name.to_owned())
+        .ok_or(owners::NAME_RULE)
 }

@@ -9,7 +9,7 @@ use super::duration;
 /// The arguments of `rampctl primary`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").args(["region", "home"]).requires_all(["service", "reason"]))]
-pub(crate) struct Primary {
+pub struct Primary {
     /// The service to show or move. By default, all services with a write region are shown
     pub(crate) service: Option<String>,
     /// The region to move the service's writes to. Naming the current write region cancels a

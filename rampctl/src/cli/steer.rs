@@ -60,6 +60,9 @@ pub enum Mode {
 
 /// The arguments of `rampctl drain`.
 #[derive(Debug, Args)]
+#[command(mut_arg("reason", |reason| {
+    reason.required(false).required_unless_present("dry_run").default_value_if("dry_run", "true", "-")
+}))]
 pub struct Drain {
     /// The region to drain
     pub region: String,
@@ -71,9 +74,10 @@ pub struct Drain {
         long = "for",
         env = "RAMPMETER_CTL_FOR",
         value_name = "DURATION",
-        value_parser = duration
+        value_parser = duration,
+        required_unless_present = "dry_run"
     )]
-    pub expires_in: Duration,
+    pub expires_in: Option<Duration>,
     /// The author of the change and the reason for it.
     #[command(flatten)]
     pub why: Why,
@@ -81,6 +85,13 @@ pub struct Drain {
     /// do not confirm the move of its writes
     #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
     pub break_glass: bool,
+    /// Show where the traffic would go, without draining. Exits with code 6 if some requests would
+    /// not be served
+    #[arg(long, env = "RAMPMETER_CTL_DRAIN_DRY_RUN", value_parser = BoolishValueParser::new())]
+    pub dry_run: bool,
+    /// Skip services that have no other region to send their traffic to
+    #[arg(long, env = "RAMPMETER_CTL_ONLY_MOVABLE", value_parser = BoolishValueParser::new())]
+    pub only_movable: bool,
 }
 
 /// The arguments of `rampctl undrain`.
@@ -131,6 +142,70 @@ pub struct Approve {
     )]
     pub version: Option<Version>,
     /// The person who approves the plan, and the reason.
+    #[command(flatten)]
+    pub why: Why,
+}
+
+/// The subcommands of `rampctl split`.
+#[derive(Debug, Subcommand)]
+pub enum Split {
+    /// List all splits, comparing each target's failed and slow requests with those of its service
+    List,
+    /// Stop sending requests to a split's target until the split is resumed
+    #[command(
+        after_help = "Example:\n  rampctl split rollback payments-v2 --reason 'wrong totals'"
+    )]
+    Rollback {
+        /// The target to roll back, or a service to roll back all of its targets
+        name: String,
+        #[command(flatten)]
+        why: Why,
+    },
+    /// Send a rolled-back target its share of the traffic again
+    #[command(
+        after_help = "Example:\n  rampctl split resume payments-v2 --reason 'v2.1 is deployed'"
+    )]
+    Resume {
+        /// The target to resume, or a service to resume all of its targets
+        name: String,
+        #[command(flatten)]
+        why: Why,
+    },
+}
+
+/// The subcommands of `rampctl endpoint`.
+#[derive(Debug, Subcommand)]
+pub enum Endpoint {
+    /// Temporarily stop sending new requests to an endpoint; requests in flight are completed
+    #[command(
+        after_help = "Example:\n  rampctl endpoint drain 10.0.0.10:8080 --for 10m --reason 'deploy of v42'"
+    )]
+    Drain {
+        #[command(flatten)]
+        target: Target,
+        /// How long to drain the endpoint, from 1s to 1d. It then receives requests again
+        /// automatically
+        #[arg(long = "for", env = "RAMPMETER_CTL_FOR", value_name = "DURATION", value_parser = duration)]
+        expires_in: Duration,
+    },
+    /// End a drain, so that the endpoint receives requests again
+    #[command(
+        after_help = "Example:\n  rampctl endpoint undrain 10.0.0.10:8080 --reason 'v42 is up'"
+    )]
+    Undrain(Target),
+    /// List the drained endpoints
+    List,
+}
+
+/// The arguments that `rampctl endpoint drain` and `rampctl endpoint undrain` share.
+#[derive(Debug, Args)]
+pub struct Target {
+    /// The endpoint's HOST:PORT, as written in the fleet file
+    pub endpoint: String,
+    /// Limit the change to this backend (SERVICE/REGION). By default it applies to every backend
+    /// that has the endpoint
+    #[arg(long, env = "RAMPMETER_CTL_BACKEND")]
+    pub backend: Option<String>,
     #[command(flatten)]
     pub why: Why,
 }

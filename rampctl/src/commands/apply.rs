@@ -22,7 +22,7 @@ use super::{
     validate::check_warnings,
 };
 use crate::{
-    cli::{AddedFlags, Apply, By, Output},
+    cli::{Apply, By, Output, Stages},
     client::Client,
     failure::Failure,
 };
@@ -47,7 +47,7 @@ const PREDICTIONS_SHOWN: usize = 10;
 struct Job<'a> {
     client: Client,
     output: Output,
-    flags: &'a AddedFlags,
+    flags: &'a Stages,
     files: Vec<File>,
     request: ChangeConfigRequest,
 }
@@ -57,12 +57,12 @@ pub(super) async fn run(
     output: Output,
     io: &mut Io<'_>,
     apply: Apply,
-    flags: &AddedFlags,
     files: Vec<File>,
 ) -> Result<(), Failure> {
+    let flags = &apply.stages;
     let mut request = signed(client, apply.break_glass, apply.by);
     request.expected_revision = apply.expected_revision;
-    request.staged = flags.staged;
+    request.staged = (flags.staged || flags.skip_stages).then_some(!flags.skip_stages);
     request.allow_rejections = flags.allow_rejections;
     request.confirm.clone_from(&flags.confirm);
     request.no_wait = flags.no_wait;
@@ -71,11 +71,9 @@ pub(super) async fn run(
         Some(0) => read_config(client, 0).await?.revision,
         revision => revision.unwrap_or_default(),
     };
-    request.files.extend(files.iter().map(|file| {
-        let mut wire = ConfigFile::default();
-        wire.name = file.name.clone();
-        wire.text = file.text.clone();
-        wire
+    request.files.extend(files.iter().map(|file| ConfigFile {
+        name: file.name.clone(),
+        text: file.text.clone(),
     }));
     let mut job = Job {
         client: client.clone(),
@@ -84,10 +82,10 @@ pub(super) async fn run(
         files,
         request,
     };
-    if apply.dry_run || flags.strict {
+    if apply.dry_run || apply.strict {
         let answer = job.ask(io, true).await?;
         let checked = check_warnings(
-            flags.strict,
+            apply.strict,
             answer.warnings.len() + answer.file_warnings.len(),
         );
         if apply.dry_run || checked.is_err() {
@@ -109,7 +107,7 @@ pub(super) async fn revert(
     Job {
         client: client.clone(),
         output,
-        flags: &AddedFlags::default(),
+        flags: &Stages::default(),
         files: Vec::new(),
         request: signed(client, break_glass, by),
     }
@@ -118,11 +116,12 @@ pub(super) async fn revert(
 }
 
 fn signed(client: &Client, break_glass: bool, by: By) -> ChangeConfigRequest {
-    let mut request = ChangeConfigRequest::default();
-    request.break_glass = break_glass;
-    request.reason = by.reason.unwrap_or_default();
-    request.actor = client.actor(by.actor);
-    request
+    ChangeConfigRequest {
+        break_glass,
+        reason: by.reason.unwrap_or_default(),
+        actor: client.actor(by.actor),
+        ..Default::default()
+    }
 }
 
 /// Returns whether a call failed because the control plane or its store is unreachable.
@@ -259,8 +258,10 @@ impl Job<'_> {
             (revision @ 1.., None | Some(false)) => read_config(client, revision).await?.yaml,
             _ => return client.newer(Err(Status::unimplemented(""))),
         };
-        let mut answer = ChangeConfigResponse::default();
-        answer.file_warnings = file_warnings(&yaml);
+        let mut answer = ChangeConfigResponse {
+            file_warnings: file_warnings(&yaml),
+            ..Default::default()
+        };
         let request = ApplyConfigRequest {
             yaml,
             validate_only,

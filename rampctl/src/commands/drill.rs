@@ -44,7 +44,7 @@ pub(super) async fn failover(
     let mut interrupted = tokio::spawn(std::mem::replace(&mut io.interrupt, never));
     let everything = WatchEventsRequest::default();
     let events = client.answer(client.fleet().watch_events(everything).await)?;
-    let service = args.service.clone();
+    let service = args.service.clone().unwrap_or_default();
     let request = client.request(start_request(client, args)?);
     let answer = client.answer(client.operator().start_drill(request).await)?;
     let mut drill = answer.drill.unwrap_or_default();
@@ -98,7 +98,7 @@ fn start_request(client: &Client, args: Failover) -> Result<StartDrillRequest, F
         }
     };
     Ok(StartDrillRequest {
-        backend: format!("{}/{}", args.service, args.region),
+        backend: format!("{}/{}", args.service.unwrap_or_default(), args.region),
         fault: fault.into(),
         share: args.share,
         delay: args.delay.and_then(|delay| delay.try_into().ok()),

@@ -23,9 +23,11 @@ pub(super) async fn list(
     name: Option<String>,
     limit: u32,
 ) -> Result<(), Failure> {
-    let mut request = ListOutagesRequest::default();
-    request.name = name.unwrap_or_default();
-    request.page_size = limit;
+    let request = ListOutagesRequest {
+        name: name.unwrap_or_default(),
+        page_size: limit,
+        ..Default::default()
+    };
     let answer = client.newer(client.history().list_outages(client.request(request)).await)?;
     io.answer(output, &answer, |answer, eye| {
         outages::list(&answer.outages, eye)
@@ -42,8 +44,7 @@ pub(super) async fn show(
     io: &mut Io<'_>,
     id: String,
 ) -> Result<(), Failure> {
-    let mut request = GetOutageRequest::default();
-    request.id = id;
+    let request = GetOutageRequest { id };
     let answer = client.newer(client.history().get_outage(client.request(request)).await)?;
     io.answer(output, &answer, |answer, _| {
         breaker_core::text::escape_lines(&answer.markdown).into_owned()
@@ -53,10 +54,12 @@ pub(super) async fn show(
 /// Fetches the ongoing outages of the backend or service `name`, or of the whole fleet if `name` is
 /// empty.
 pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
-    let mut request = ListOutagesRequest::default();
-    request.name = name.to_owned();
-    request.ongoing = true;
-    request.page_size = PAGE_SIZE;
+    let mut request = ListOutagesRequest {
+        name: name.to_owned(),
+        ongoing: true,
+        page_size: PAGE_SIZE,
+        ..Default::default()
+    };
     let mut all: Vec<Outage> = Vec::new();
     for _ in 0..MAX_PAGES {
         let page = client
@@ -84,9 +87,11 @@ pub(crate) async fn incidents(client: &Client) -> Vec<Incident> {
 
 /// Fetches the traffic graph of `backend`, or of every backend if `backend` is empty.
 pub(crate) async fn graphs(client: &Client, backend: &str, span: Duration) -> Vec<Graph> {
-    let mut request = ListGraphsRequest::default();
-    request.backend = backend.to_owned();
-    request.span = span.try_into().ok();
+    let mut request = ListGraphsRequest {
+        backend: backend.to_owned(),
+        span: span.try_into().ok(),
+        ..Default::default()
+    };
     let mut all = Vec::new();
     for _ in 0..MAX_PAGES {
         let page = client

@@ -82,12 +82,12 @@ pub(super) async fn token(
     output: Output,
     io: &mut Io<'_>,
     command: Token,
-    owners: Vec<String>,
 ) -> Result<(), Failure> {
     let Token::Create {
         name,
         role,
         ttl,
+        owners,
         by,
         ..
     } = command
@@ -106,11 +106,9 @@ pub(super) async fn token(
     let answer = if owners.is_empty() {
         client.answer(client.identity().create_token(request).await)?
     } else {
-        let request = request.map(|token| {
-            let mut limited = CreateOwnerTokenRequest::default();
-            limited.token = Some(token);
-            limited.owners = owners;
-            limited
+        let request = request.map(|token| CreateOwnerTokenRequest {
+            token: Some(token),
+            owners,
         });
         client.newer(client.owner_tokens().create_owner_token(request).await)?
     };

@@ -294,8 +294,10 @@ pub(super) async fn show_agents(
 /// empty if the control plane is too old to provide these details.
 pub(crate) async fn list_hosts(client: &Client) -> agents::Hosts {
     let mut all = agents::Hosts::new();
-    let mut request = ListHostsRequest::default();
-    request.page_size = PAGE_SIZE;
+    let mut request = ListHostsRequest {
+        page_size: PAGE_SIZE,
+        ..Default::default()
+    };
     for _ in 0..MAX_PAGES {
         let page = client
             .machines()

@@ -10,7 +10,7 @@ use rampmeter_api::v1::{
 
 use super::{Io, steer};
 use crate::{
-    cli::{AddedFlags, Drain, Output},
+    cli::{Drain, Output},
     client::Client,
     failure::Failure,
     view::{regions, shadow},
@@ -32,13 +32,14 @@ pub(super) async fn predict(
     client: &Client,
     region: &str,
     service: Option<String>,
-    drain: Option<&AddedFlags>,
+    drain: Option<&Drain>,
 ) -> Result<PredictLossResponse, Failure> {
-    let mut request = PredictLossRequest::default();
-    request.region = region.to_owned();
-    request.service = service.unwrap_or_default();
-    request.drain = drain.is_some();
-    request.only_movable = drain.is_some_and(|flags| flags.only_movable);
+    let request = PredictLossRequest {
+        region: region.to_owned(),
+        service: service.unwrap_or_default(),
+        drain: drain.is_some(),
+        only_movable: drain.is_some_and(|drain| drain.only_movable),
+    };
     client.newer(client.regions().predict_loss(client.request(request)).await)
 }
 
@@ -79,18 +80,17 @@ pub(super) async fn drain(
     output: Output,
     io: &mut Io<'_>,
     drain: Drain,
-    flags: AddedFlags,
 ) -> Result<(), Failure> {
     let region = drain.region.clone();
-    let predicted = predict(client, &region, drain.service.clone(), Some(&flags)).await;
-    if flags.dry_run {
+    let predicted = predict(client, &region, drain.service.clone(), Some(&drain)).await;
+    if drain.dry_run {
         let answer = predicted?;
         io.answer(output, &answer, |answer, eye| {
             regions::loss(&region, answer, eye)
         })?;
         return judge(&region, &answer, false);
     }
-    steer::drain(client, output, io, drain, flags.only_movable).await?;
+    steer::drain(client, output, io, drain).await?;
     // Show the predicted effect of the drain if there is a prediction. A missing prediction is not
     // an error, because older control planes cannot make predictions.
     match predicted.ok().filter(|_| output == Output::Table) {
@@ -105,8 +105,9 @@ pub(super) async fn shadow(
     io: &mut Io<'_>,
     last: Duration,
 ) -> Result<(), Failure> {
-    let mut request = GetShadowReportRequest::default();
-    request.span = last.try_into().ok();
+    let request = GetShadowReportRequest {
+        span: last.try_into().ok(),
+    };
     let answer = client.newer(
         client
             .shadow()

@@ -27,10 +27,11 @@ pub(super) async fn run(
     action: Option<cli::Rollout>,
 ) -> Result<(), Failure> {
     let asked = |why: Why| {
-        let mut request = ControlRolloutRequest::default();
-        request.id = id.clone().unwrap_or_default();
-        request.reason = why.reason;
-        request.actor = client.actor(why.actor);
+        let request = ControlRolloutRequest {
+            id: id.clone().unwrap_or_default(),
+            reason: why.reason,
+            actor: client.actor(why.actor),
+        };
         client.request(request)
     };
     let rollout = match action {

@@ -25,10 +25,11 @@ pub(super) async fn run(
             })
         }
         Split::Rollback { name, why } => {
-            let mut request = RollBackSplitRequest::default();
-            request.name = name;
-            request.reason = why.reason;
-            request.actor = client.actor(why.actor);
+            let request = RollBackSplitRequest {
+                name,
+                reason: why.reason,
+                actor: client.actor(why.actor),
+            };
             let answer = client.newer(
                 client
                     .splits()
@@ -40,10 +41,11 @@ pub(super) async fn run(
             })
         }
         Split::Resume { name, why } => {
-            let mut request = ResumeSplitRequest::default();
-            request.name = name;
-            request.reason = why.reason;
-            request.actor = client.actor(why.actor);
+            let request = ResumeSplitRequest {
+                name,
+                reason: why.reason,
+                actor: client.actor(why.actor),
+            };
             let answer =
                 client.newer(client.splits().resume_split(client.request(request)).await)?;
             io.answer(output, &answer, |answer, eye| {

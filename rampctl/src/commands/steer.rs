@@ -83,17 +83,16 @@ pub(crate) async fn drain(
     output: Output,
     io: &mut Io<'_>,
     drain: Drain,
-    only_movable: bool,
 ) -> Result<(), Failure> {
     let request = client.switching_request(DrainRegionRequest {
         region: drain.region.clone(),
         service: drain.service.unwrap_or_default(),
         reason: drain.why.reason,
-        expires_in: drain.expires_in.try_into().ok(),
+        expires_in: drain.expires_in.and_then(|span| span.try_into().ok()),
         actor: client.actor(drain.why.actor),
         break_glass: drain.break_glass,
     });
-    let answer = if only_movable {
+    let answer = if drain.only_movable {
         client.newer(client.regions().drain_movable_services(request).await)?
     } else {
         client.answer(client.operator().drain_region(request).await)?

@@ -49,9 +49,11 @@ pub(crate) async fn endpoints(
     backend: &str,
     rows: &Rows,
 ) -> Result<ListEndpointsResponse, Failure> {
-    let mut request = ListEndpointsRequest::default();
-    request.backend = backend.to_owned();
-    request.filter = rows.filter.clone().unwrap_or_default();
+    let mut request = ListEndpointsRequest {
+        backend: backend.to_owned(),
+        filter: rows.filter.clone().unwrap_or_default(),
+        ..Default::default()
+    };
     (request.page_size, request.sort_by_name) = (page_size(rows), rows.all);
     let mut list = ListEndpointsResponse::default();
     for _ in 0..MAX_PAGES {
@@ -74,9 +76,11 @@ pub(crate) async fn routes(
     service: &str,
     rows: &Rows,
 ) -> Result<ListRoutesResponse, Failure> {
-    let mut request = ListRoutesRequest::default();
-    request.service = service.to_owned();
-    request.filter = rows.filter.clone().unwrap_or_default();
+    let mut request = ListRoutesRequest {
+        service: service.to_owned(),
+        filter: rows.filter.clone().unwrap_or_default(),
+        ..Default::default()
+    };
     (request.page_size, request.sort_by_name) = (page_size(rows), rows.all);
     let mut list = ListRoutesResponse::default();
     for _ in 0..MAX_PAGES {

@@ -353,9 +353,11 @@ impl Form {
             Kind::Drain => Change::Drain(Drain {
                 region,
                 service,
-                expires_in: self.lasts()?,
+                expires_in: Some(self.lasts()?),
                 why,
                 break_glass,
+                dry_run: false,
+                only_movable: false,
             }),
             Kind::ClearDrain => Change::Undrain(Undrain {
                 region,

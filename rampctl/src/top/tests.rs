@@ -430,10 +430,12 @@ fn the_headline_follows_the_clients_although_every_breaker_is_closed() {
     let show = |fleet: &Fleet| picture(fleet, &mut Screen::default(), (80, 24), eye());
     assert!(show(&fleet).starts_with("▲ payments is rejecting requests"));
 
-    let mut incident = Incident::default();
-    incident.service = "payments".into();
-    incident.summary = "its summary".into();
-    incident.advice = "Check the database.".into();
+    let mut incident = Incident {
+        service: "payments".into(),
+        summary: "its summary".into(),
+        advice: "Check the database.".into(),
+        ..Default::default()
+    };
     for (harm, sign) in [
         (Harm::Recent, '▲'),
         (Harm::Slow, '▲'),
@@ -465,14 +467,18 @@ fn a_fault_that_opens_no_breaker_is_shown_with_its_backend() {
     let backends = vec![well("auth/us-east"), well("payments/us-east")];
     fleet.hear(News::Backends(backends), eye().now);
     let show = |fleet: &Fleet| picture(fleet, &mut Screen::default(), (80, 24), eye());
-    let mut incident = Incident::default();
-    incident.service = "payments".into();
-    incident.summary = "all get 401".into();
+    let mut incident = Incident {
+        service: "payments".into(),
+        summary: "all get 401".into(),
+        ..Default::default()
+    };
     incident.set_harm(Harm::Unserved);
     incident.severity = 1;
-    let mut cause = IncidentCause::default();
-    cause.backend = "payments/us-east".into();
-    cause.summary = "one endpoint sends 401".into();
+    let cause = IncidentCause {
+        backend: "payments/us-east".into(),
+        summary: "one endpoint sends 401".into(),
+        ..Default::default()
+    };
     incident.causes.push(cause);
     fleet.hear(News::Incidents(vec![incident]), eye().now);
     let shown = show(&fleet);

@@ -100,9 +100,11 @@ mod tests {
         let now = SystemTime::UNIX_EPOCH + 100 * HOUR;
         let mut graph = Graph::default();
         for minutes_ago in 0..30 {
-            let mut point = GraphPoint::default();
-            point.time = Some((now - Duration::from_mins(minutes_ago)).into());
-            point.requests_per_second = if minutes_ago < 12 { 0.0 } else { 40.0 };
+            let point = GraphPoint {
+                time: Some((now - Duration::from_mins(minutes_ago)).into()),
+                requests_per_second: if minutes_ago < 12 { 0.0 } else { 40.0 },
+                ..Default::default()
+            };
             graph.points.push(point);
         }
         let eye = Eye {

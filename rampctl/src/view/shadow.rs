@@ -113,13 +113,18 @@ mod tests {
 
     /// Returns the fields that released control planes send.
     fn older() -> GetShadowReportResponse {
-        let mut cart = ShadowEstimate::default();
-        cart.service = "cart".to_owned();
-        (cart.saved, cart.refused, cart.harmed) = (1500.0, 190.0, 3.0);
-        let mut response = GetShadowReportResponse::default();
-        response.summary = "ENFORCE mode would have saved 1,500 requests".to_owned();
-        response.services = vec![cart];
-        response
+        let cart = ShadowEstimate {
+            service: "cart".to_owned(),
+            saved: 1500.0,
+            refused: 190.0,
+            harmed: 3.0,
+            ..Default::default()
+        };
+        GetShadowReportResponse {
+            summary: "ENFORCE mode would have saved 1,500 requests".to_owned(),
+            services: vec![cart],
+            ..Default::default()
+        }
     }
 
     #[test]

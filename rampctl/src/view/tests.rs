@@ -208,11 +208,12 @@ fn the_fleet_at_a_glance() {
 
 /// Returns an ongoing outage of the region us-east.
 pub(crate) fn east_down() -> RegionOutage {
-    let mut outage = RegionOutage::default();
-    outage.region = "us-east".into();
-    outage.headline = "us-east is down since 14:00 UTC".into();
-    outage.details = "2 services moved".into();
-    outage
+    RegionOutage {
+        region: "us-east".into(),
+        headline: "us-east is down since 14:00 UTC".into(),
+        details: "2 services moved".into(),
+        ..Default::default()
+    }
 }
 
 #[test]
@@ -453,11 +454,13 @@ fn agents_show_their_errors() {
         suspect_for: vec!["search/eu-west".into()],
         ..agent("fra1-agent-with-a-long-name")
     };
-    let mut host = rampmeter_api::v1::Host::default();
-    host.name = "edge-7".into();
-    host.peer_address = "10.0.0.5".into();
-    host.commit = "9bbb8654ab".into();
-    host.file_error = "line 3: unknown key".into();
+    let host = rampmeter_api::v1::Host {
+        name: "edge-7".into(),
+        peer_address: "10.0.0.5".into(),
+        commit: "9bbb8654ab".into(),
+        file_error: "line 3: unknown key".into(),
+        ..Default::default()
+    };
     let hosts = [("fra1-a".to_owned(), host)].into();
     insta::assert_snapshot!(agents::render(&[agent("fra1-a"), behind], &hosts, eye()), @r"
     AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  LAST SEEN  RTT  CONFIG  SYNC  HOST    PEER      COMMIT      NOTE

@@ -13,7 +13,7 @@ use std::{io::Write, net::SocketAddr, time::Duration};
 
 use clap::Parser;
 use fake::Fake;
-use rampctl::{Cli, Failure, Interrupt, Invocation, Io};
+use rampctl::{Cli, Failure, Interrupt, Io};
 use rampmeter_api::v1::{BreakerState, ListEventsRequest, Mode};
 use tokio::{io::AsyncWriteExt, net::TcpListener};
 
@@ -53,8 +53,8 @@ async fn at(control_planes: &str, args: &[&str], interrupt: Interrupt) -> Outcom
         .into_iter()
         .chain(args.iter().copied());
     let matches = rampctl::command_line().try_get_matches_from(all);
-    let invocation = matches.and_then(|matches| Invocation::read(&matches));
-    let invocation = invocation.unwrap_or_else(|error| panic!("{error}"));
+    let cli = matches.and_then(|matches| Cli::read(&matches));
+    let cli = cli.unwrap_or_else(|error| panic!("{error}"));
     let mut out = Vec::new();
     let mut notes = Vec::new();
     let mut io = Io {
@@ -63,7 +63,7 @@ async fn at(control_planes: &str, args: &[&str], interrupt: Interrupt) -> Outcom
         colour: false,
         interrupt,
     };
-    let result = invocation.run(&mut io).await;
+    let result = rampctl::run(cli, &mut io).await;
     Outcome {
         out: String::from_utf8(out).expect("text"),
         notes: String::from_utf8(notes).expect("text"),

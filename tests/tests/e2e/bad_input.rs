@@ -97,9 +97,7 @@ async fn absurd_reports_are_cut_and_counted_and_convict_nobody() {
     };
     let say = async |message| {
         requests
-            .send(ConnectRequest {
-                message: Some(message),
-            })
+            .send(ConnectRequest::from(message))
             .await
             .expect("the stream takes it");
     };

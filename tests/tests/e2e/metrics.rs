@@ -8,7 +8,7 @@ use control_plane::{
     plane::Plane,
     store::{ReplicaId, memory::MemoryStore},
 };
-use gateway_agent::fleet::{control::Control, drive::Shared, local::Identity};
+use fleet_client::fleet::{control::Control, drive::Shared, local::Identity};
 use program::metrics::Families;
 
 const FIRST_TABLE: &str = "## Agent\n";

@@ -16,17 +16,13 @@ use std::{
 
 use breaker_core::{AgentId, PopId};
 use e2e::{ControlPlane, eventually, settled};
-use gateway_agent::{
-    admin::state::state,
-    config::host::SharedHost,
-    fleet::{
-        control::Control,
-        drive::{self, Shared},
-        local::Identity,
-        stream::{ControlPlane as Address, Dialer},
-    },
-    probe::prober,
+use fleet_client::fleet::{
+    control::Control,
+    drive::{self, Shared},
+    local::Identity,
+    stream::{ControlPlane as Address, Dialer},
 };
+use gateway_agent::{admin::state::state, config::host::SharedHost, probe::prober};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

@@ -11,7 +11,7 @@ use anyhow::Context;
 use breaker_core::Timestamp;
 use control_plane::{simulation::WholeReplica, store::ReplicaId};
 use futures_util::{StreamExt, stream::BoxStream};
-use rampmeter_api::{AgentMessage, PlaneMessage, v1};
+use rampmeter_api::v1;
 use tokio::{sync::oneshot, task::spawn_local};
 use tonic::Status;
 
@@ -53,8 +53,9 @@ impl Cluster {
         let parsed = fleet_config::model::Fleet::parse_lenient(file, "fleet.yaml")?;
         let service = parsed.service(SERVICE);
         let most_trials = service
-            .tuning
-            .fixed_trials
+            .breaker
+            .explicit
+            .trials
             .then_some(service.breaker.half_open_max_trials);
         let invariants = Arc::new(Invariants::new(&stage, clock, most_trials));
         let cluster = Rc::new(Self {
@@ -143,8 +144,8 @@ impl Cluster {
         &self,
         agent: usize,
         address: &str,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         let Some((wires, replica)) = self.reach(agent, address) else {
             return futures_util::stream::iter([Err(Status::unavailable("connection refused"))])
                 .boxed();
@@ -153,7 +154,7 @@ impl Cluster {
         let (replica, invariants) = (Arc::downgrade(&replica), self.invariants.clone());
         wires.stream(agent, up, |up| async move {
             let down = replica.upgrade().map(|replica| replica.accept(up));
-            let observe = move |message: &Result<PlaneMessage, Status>| {
+            let observe = move |message: &Result<v1::ConnectResponse, Status>| {
                 if let (Ok(message), Some(replica)) = (message, replica.upgrade()) {
                     invariants.sent(message, replica.is_isolated());
                 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use control_plane::simulation::Replica;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
-use rampmeter_api::{AgentMessage, PlaneMessage};
+use rampmeter_api::v1;
 use tokio::{
     sync::{
         mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
@@ -74,8 +74,8 @@ impl Links {
     pub(crate) fn call(
         &self,
         agent: usize,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         let replica = self.replica();
         let mut next = self.replica.subscribe();
         self.wires.stream(agent, up, |up| async move {

@@ -171,8 +171,8 @@ impl Fleet {
 
     /// Remembers the active fleet file, as an agent's state directory does.
     async fn save_file(&self) {
-        if let Some(Some(active)) = self.plane.ask(async |replica| replica.fleet()).await {
-            self.file.replace((active.revision, active.yaml.clone()));
+        if let Some(Some(active)) = self.plane.ask(async |replica| replica.fleet_file()).await {
+            self.file.replace(active);
         }
     }
 

@@ -209,7 +209,6 @@ macro_rules! over_the_network {
 }
 
 // The trait's default methods silently store nothing.
-#[deny(clippy::missing_trait_methods)]
 impl Store for Handle {
     over_the_network! {
         append(about: About, events: Vec<Bytes>) -> ();

@@ -15,20 +15,15 @@ use control_plane::{
     simulation::{self, Replica},
     store::ReplicaId,
 };
+use fleet_client::fleet::local::Identity;
 use fleet_config::Endpoint;
 use futures_util::{
     FutureExt, StreamExt, TryStreamExt,
     future::LocalBoxFuture,
     stream::{self, BoxStream},
 };
-use gateway_agent::{
-    fleet::local::Identity,
-    simulation::{Agent, Network},
-};
-use rampmeter_api::{
-    AgentMessage, PlaneMessage,
-    v1::{self, fleet_service_server::FleetService},
-};
+use gateway_agent::simulation::{Agent, Network};
+use rampmeter_api::v1::{self, fleet_service_server::FleetService};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream},
     task::{LocalSet, spawn_local},
@@ -78,8 +73,8 @@ impl Network for Uplink {
 
     fn call(
         &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         let replica = self.replica.clone();
         let down = stream::once(async move { replica.connect(up).await });
         down.try_flatten().boxed()

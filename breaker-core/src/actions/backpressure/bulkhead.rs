@@ -18,7 +18,6 @@ use crate::rules::Mechanism;
 
 /// A number of requests in flight, and the sum of their ages in seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Held {
     /// The number of requests.
     pub requests: f64,
@@ -45,7 +44,6 @@ impl AddAssign for Held {
 
 /// The requests that have been in flight for a second or more, and all those under a [`Cap`].
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Holders {
     /// All of these requests.
     pub all: Held,
@@ -99,7 +97,6 @@ impl Holders {
 
 /// The cap on one client or route.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Cap {
     /// The key in [`Holders::by_key`].
     pub key: u64,

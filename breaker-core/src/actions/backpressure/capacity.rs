@@ -18,7 +18,6 @@ pub(super) const DIFFERS: f64 = 1.3;
 
 /// What the latest overload has shown about a backend's size.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Capacity {
     /// The number of requests that the backend processes in parallel.
     pub workers: f64,

@@ -40,7 +40,6 @@ pub fn speed(seconds: f64) -> f64 {
 /// Counts of the requests sent during one time step. Counts from several agents and reports can be
 /// added together.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Step {
     /// The number of requests sent in this time step.
     pub sent: f64,

@@ -19,7 +19,6 @@ const KEPT_PER_SAMPLE: f64 = 0.98;
 /// A sample of one agent's requests to one backend. Arrays are indexed by priority, most important
 /// first.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Sample {
     /// The number of requests that the agent wanted to send to the backend since the last sample,
     /// for each priority.
@@ -40,7 +39,6 @@ pub struct Sample {
 
 /// The combined demand of any number of agents for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Demand {
     /// The requests per second that agents want to send to the backend. There are two entries for
     /// each priority: first normal traffic, then failover traffic.

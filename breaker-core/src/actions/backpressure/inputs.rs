@@ -21,7 +21,6 @@ const LEAST_DELAY_SHARE: f64 = 0.2;
 /// What the limit algorithm has learned about a backend. Another replica or agent can
 /// resume from this state instead of starting over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct LearnedState {
     /// The concurrency limit, or 0 if nothing has been learned yet.
     pub places: f64,
@@ -33,7 +32,6 @@ pub struct LearnedState {
 
 /// The estimates behind a limit. A replica that has them can take over without learning them again.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Estimates {
     /// The number of requests that the backend processes in parallel, or `None` if it has shown no queue.
     pub workers: Option<f64>,
@@ -47,7 +45,6 @@ pub struct Estimates {
 
 /// A backend's steady state.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Normal {
     /// The seconds per response.
     pub latency: f64,
@@ -62,7 +59,6 @@ pub struct Normal {
 /// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
 /// Measurements of individual requests are supplied separately.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct LimitInputs {
     /// The demand for the backend from the agents whose requests this replica or agent measures
     /// itself.

@@ -19,7 +19,6 @@ const BEHIND_BY: f64 = 0.5;
 
 /// An active concurrency limit for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Limit {
     /// The size of the concurrency limit, and the learned state that it is based on.
     pub memory: LearnedState,
@@ -48,7 +47,6 @@ pub struct Limit {
 /// One agent's share of a backend's concurrency limit ([`Limit`]). Arrays are indexed by request
 /// priority.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Grant {
     /// The mean number of requests that the agent may have in flight.
     pub places: f64,

@@ -9,7 +9,6 @@
 
 /// What the limit algorithm is currently doing for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Phase {
     /// No limit is enforced.
     #[default]

@@ -53,7 +53,6 @@ pub struct Evaluation<'a> {
 
 /// A change that the controller proposes, for the calling code to apply and commit.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Decision<'a> {
     /// The input to apply to the breaker. The calling code commits any resulting change.
     pub input: Input<'a>,
@@ -64,7 +63,6 @@ pub struct Decision<'a> {
 
 /// The result of one evaluation of a backend.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Conclusion {
     /// Whether the recent request outcomes justify opening the breaker. Slow calls caused by a
     /// traffic spike or a brief pause do not count as a reason to open.

@@ -24,7 +24,6 @@ pub const CANDIDATES_TOLD: usize = 8;
 /// The statistics from which the controller makes decisions about one backend, combined over all
 /// known agents.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Observations<'a> {
     /// The backend's recent request outcomes, grouped by point of presence (POP).
     pub view: &'a FleetView,

@@ -12,7 +12,7 @@ use crate::{
     breaker::{Breaker, Circuit},
     diagnosis::condition::is_down_after,
     evidence::Rule,
-    policy::{BreakerPolicy, Mode, Tuning},
+    policy::{BreakerPolicy, Mode},
     queue::QueueState,
     rules::{Exception, Mechanism},
     time::Timestamp,
@@ -40,7 +40,7 @@ impl Controller {
     /// backend, its breaker opens less readily and trial requests are sent sooner.
     pub fn policy_for<'a>(
         &mut self,
-        (configured, tuning): (&'a BreakerPolicy, Tuning),
+        configured: &'a BreakerPolicy,
         others: &Alternatives,
         queue: &QueueState,
         breaker: &Breaker,
@@ -64,11 +64,11 @@ impl Controller {
                 || (breaker.is_shut_for_slowness() && queue.usual == 0.0);
             self.must_stay_if_slow = !(is_down && others.has_waiting_standby);
             let mut policy = if self.must_stay_if_slow {
-                let mut policy = configured.during_outage(tuning, true, age.unwrap_or_default());
+                let mut policy = configured.during_outage(true, age.unwrap_or_default());
                 policy.to_mut().slow_call_duration = None;
                 policy
             } else {
-                Cow::Owned(configured.while_hung(tuning, breaker))
+                Cow::Owned(configured.while_hung(breaker))
             };
             policy.to_mut().has_waiting_standby = others.has_waiting_standby;
             if is_silent && breaker.is_shut_for_slowness() {
@@ -81,14 +81,14 @@ impl Controller {
             && ((others.replace_if_slow && !is_alone) || Mechanism::HungRegion.decides());
         self.must_stay_if_slow = !others.replace_if_slow && !is_hung_beside_standby;
         if is_alone && is_hung_beside_standby {
-            return Cow::Owned(configured.while_hung(tuning, breaker));
+            return Cow::Owned(configured.while_hung(breaker));
         }
-        let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
+        let mut policy = configured.during_outage(is_alone, age.unwrap_or_default());
         if others.has_waiting_standby {
             policy.to_mut().has_waiting_standby = true;
         }
         if !is_alone {
-            self.stall.shorten(&mut policy, tuning, &breaker.fleet, now);
+            self.stall.shorten(&mut policy, &breaker.fleet, now);
         } else if is_silent && breaker.is_shut_for_slowness() {
             policy.to_mut().keep_open_if_slow();
         }
@@ -160,10 +160,8 @@ impl BreakerPolicy {
     /// for all of its traffic. This is the policy [without a standby](Self::during_outage), except that
     /// slow calls count, because a backend that serves nobody is no better than a rejection.
     #[must_use]
-    pub fn while_hung(&self, tuning: Tuning, breaker: &Breaker) -> Self {
-        let mut policy = self
-            .during_outage(tuning, true, Duration::ZERO)
-            .into_owned();
+    pub fn while_hung(&self, breaker: &Breaker) -> Self {
+        let mut policy = self.during_outage(true, Duration::ZERO).into_owned();
         // Trials do not run side by side, because each one makes a client wait.
         policy.half_open_max_trials = self.half_open_max_trials;
         if matches!(breaker.fleet, Circuit::Closed { .. }) {
@@ -184,22 +182,22 @@ impl BreakerPolicy {
     /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other
     /// region can serve (`is_alone`), the default settings are adjusted to detect a recovery
     /// sooner. Settings that the operator made in the fleet's configuration file are never changed.
-    pub fn during_outage(&self, tuning: Tuning, is_alone: bool, age: Duration) -> Cow<'_, Self> {
+    pub fn during_outage(&self, is_alone: bool, age: Duration) -> Cow<'_, Self> {
         if !is_alone {
             return Cow::Borrowed(self);
         }
         let mut policy = self.alone();
-        if !tuning.fixed_open_duration {
+        if !self.explicit.open_duration {
             policy.open_duration = policy.open_duration.min(FIRST_PAUSE + age / AGE_PARTS);
             policy.max_open_duration = policy.open_duration;
         }
-        if !tuning.fixed_trials {
+        if !self.explicit.trials {
             policy.half_open_max_trials = Self::SIDE_BY_SIDE;
         }
         // Close the breaker after one successful trial request, unless the operator configured the
         // number of successes or the open duration. Configuring either one suggests that the
         // operator prefers a proven recovery to a quick one.
-        if !tuning.fixed_successes && !tuning.fixed_open_duration {
+        if !self.explicit.successes && !self.explicit.open_duration {
             policy.half_open_successes = 1;
         }
         Cow::Owned(policy)

@@ -20,7 +20,6 @@ const STAYING_SHARE: f64 = 0.05;
 
 /// The instruction to try other regions before a slow backend.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct Avoidance {
     /// The share of the requests that stays, from 0 to 1.
     pub staying: f64,

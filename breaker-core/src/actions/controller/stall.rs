@@ -13,7 +13,7 @@ use super::{
 use crate::{
     breaker::{Breaker, Circuit},
     diagnosis::condition::NOTICED,
-    policy::{BreakerPolicy, Tuning},
+    policy::BreakerPolicy,
     queue::QueueState,
     rules::Exception,
     time::Timestamp,
@@ -120,11 +120,10 @@ impl Stall {
     pub(super) fn shorten(
         &self,
         policy: &mut Cow<'_, BreakerPolicy>,
-        tuning: Tuning,
         fleet: &Circuit,
         now: Timestamp,
     ) {
-        let is_fixed = tuning.fixed_open_duration || tuning.fixed_trials;
+        let is_fixed = policy.explicit.open_duration || policy.explicit.trials;
         let Some(silence) = self
             .silence
             .filter(|silence| !silence.is_relapse && !is_fixed)

@@ -11,7 +11,6 @@ use crate::{
 
 /// The endpoints of a backend that may get requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Usable {
     /// The indexes of the usable endpoints in the backend's full list.
     pub indexes: Vec<usize>,

@@ -41,7 +41,6 @@ impl Default for Ejection {
 
 /// Why an endpoint is ejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum EjectionReason {
     /// The endpoint failed as many requests in a row as [`Ejection::consecutive_failures`]
     /// specifies.
@@ -145,7 +144,6 @@ impl Ejection {
 
 /// Permission to eject one more endpoint.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Room<'a, T> {
     /// The ejected endpoint that must return to load balancing, so that the new ejection does not
     /// exceed the limit on ejected endpoints.
@@ -154,7 +152,6 @@ pub struct Room<'a, T> {
 
 /// An endpoint's ejection history. The default value means that the endpoint was never ejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EjectionRecord {
     /// The time at which the endpoint was last ejected from load balancing.
     pub since: Duration,

@@ -42,7 +42,6 @@ pub fn returning_share(left: Duration) -> f64 {
 
 /// The fleet's decisions about one backend's endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Ejections {
     /// The ejected and recently returned endpoints, by the hashes of their addresses.
     pub endpoints: BTreeMap<u64, Ejected>,
@@ -50,7 +49,6 @@ pub struct Ejections {
 
 /// An endpoint that is ejected, or recently was.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Ejected {
     /// The evidence for the ejection.
     pub outlier: Outlier,

@@ -90,7 +90,6 @@ pub struct Peers<'a> {
 
 /// An endpoint that does clearly worse than its siblings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Outlier {
     /// The hash of the endpoint's address.
     pub key: u64,
@@ -155,7 +154,6 @@ impl fmt::Display for Outlier {
 
 /// An endpoint that has had enough faults to be ejected, but stays in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NearMiss {
     /// The hash of the endpoint's address.
     pub key: u64,

@@ -1,14 +1,11 @@
-//! Tests the load-balancing and ejection rules together, with one balancer in front of scripted
-//! endpoints.
+//! Tests the load-balancing rules, with one balancer in front of scripted endpoints.
 
 use std::time::Duration;
 
 use super::{
     Ending::{self, Abandoned, ClientError, Failed, Refused, Served},
     choice::cheaper_of_two,
-    comparison::{Comparison, Totals},
     cost::{Cost, Misses, SLOW_START},
-    ejection::{Ejection, EjectionReason},
     peak_ewma::PeakEwma,
 };
 
@@ -19,15 +16,10 @@ const GOOD: Ending = Served(Duration::from_millis(10));
 struct Endpoint {
     latency: PeakEwma,
     misses: Misses,
-    comparison: Comparison,
     in_flight: u32,
     /// The endpoint's remaining slow-start time, which stays constant during the test.
     starting: Duration,
     requests: usize,
-    errors: usize,
-    /// The first reason found to eject the endpoint, and its error count at that point. The test
-    /// keeps using the endpoint.
-    verdict: Option<(EjectionReason, usize)>,
 }
 
 /// Sends a request every millisecond. `ends` decides each outcome from the endpoint's index, the
@@ -40,7 +32,6 @@ fn run(
 ) -> Vec<Endpoint> {
     let places = Vec::from_iter(0..endpoints.len());
     let mut running: Vec<(Duration, usize, Ending)> = Vec::new();
-    let mut all = Totals::default();
     let mut dice = 0x9e37_79b9_7f4a_7c15_u64;
     let mut roll = || {
         dice ^= dice << 13;
@@ -54,15 +45,8 @@ fn run(
             let endpoint = &mut endpoints[at];
             endpoint.in_flight -= 1;
             endpoint.misses = endpoint.misses.with(ending);
-            endpoint.comparison.add(ending, all);
-            all = all.with(ending);
             if let Served(waited) = ending {
                 endpoint.latency = endpoint.latency.with(waited, now);
-            } else if ending.is_error() {
-                endpoint.errors += 1;
-                let reason = endpoint.comparison.verdict(all, &Ejection::default());
-                let verdict = reason.map(|reason| (reason, endpoint.errors));
-                endpoint.verdict = endpoint.verdict.or(verdict);
             }
         }
         let cost = |at: &usize| {
@@ -89,22 +73,6 @@ fn equals(count: usize) -> Vec<Endpoint> {
 
 fn requests(endpoints: &[Endpoint]) -> Vec<usize> {
     endpoints.iter().map(|e| e.requests).collect()
-}
-
-fn ejected(endpoints: &[Endpoint]) -> Vec<usize> {
-    Vec::from_iter((0..endpoints.len()).filter(|at| endpoints[*at].verdict.is_some()))
-}
-
-/// Returns the comparison for an endpoint with the given outcomes, while the other endpoints serve
-/// every request.
-fn compared(endings: &[Ending]) -> Comparison {
-    let mut comparison = Comparison::default();
-    let mut all = Totals::default();
-    for ending in endings {
-        comparison.add(*ending, all);
-        all = all.with(*ending).with(GOOD);
-    }
-    comparison
 }
 
 #[test]
@@ -142,68 +110,15 @@ fn quick_errors_get_no_more_than_an_even_share_also_among_errors_that_all_have()
 }
 
 #[test]
-fn an_endpoint_that_refuses_everything_is_ejected_after_a_few_requests() {
-    for count in [2, 3, 8] {
-        let ends = |at, _, _| if at == 0 { Refused } else { GOOD };
-        let endpoints = run(equals(count), 1000, ends);
-        assert_eq!(ejected(&endpoints), [0]);
-        let (reason, errors) = endpoints[0].verdict.expect("it is ejected");
-        assert_eq!(reason, EjectionReason::RefusesMoreOften);
-        assert!((5..=8).contains(&errors), "of {count}: {errors}");
-    }
-}
-
-#[test]
-fn one_of_five_that_fails_a_third_is_ejected_also_among_other_errors() {
-    for (shared, most) in [(0.0, 15), (0.02, 30)] {
-        let ends = |at, _, luck| {
-            let rate = if at == 0 { 0.33 } else { shared };
-            if luck < rate { Failed } else { GOOD }
-        };
-        let endpoints = run(equals(5), 3000, ends);
-        assert_eq!(ejected(&endpoints), [0]);
-        let (reason, errors) = endpoints[0].verdict.expect("it is ejected");
-        assert_eq!(reason, EjectionReason::FailsMoreOften);
-        assert!(errors <= most, "beside {shared}: {errors}");
-    }
-}
-
-#[test]
-fn an_endpoint_that_fails_one_in_fifty_is_worth_keeping() {
-    let ends = |at, _, luck| if at == 0 && luck < 0.02 { Failed } else { GOOD };
-    let endpoints = run(equals(3), 10_000, ends);
-    assert!(endpoints[0].errors > 30 && ejected(&endpoints).is_empty());
-}
-
-#[test]
-fn errors_that_all_share_eject_nobody_and_move_no_load() {
+fn errors_that_all_share_move_no_load() {
     for count in [2, 5] {
         for share in [0.01, 0.15, 0.3, 0.6, 0.9] {
             let ends = |_, _, luck| if luck < share { Refused } else { GOOD };
             let endpoints = run(equals(count), 200_000, ends);
-            assert_eq!(ejected(&endpoints), [0; 0], "{share} of {count}");
             let got = requests(&endpoints);
             assert!(got.iter().all(|n| n * count > 180_000), "{share}: {got:?}");
         }
     }
-}
-
-#[test]
-fn blips_of_all_endpoints_eject_nobody() {
-    for lasts in [5, 30, 300] {
-        let ends = |_, step, _| if step % 1000 < lasts { Failed } else { GOOD };
-        assert_eq!(ejected(&run(equals(3), 200_000, ends)), [0; 0], "{lasts}");
-    }
-}
-
-#[test]
-fn callers_that_leave_eject_nobody() {
-    let ends = |at, step, _| match at {
-        0 if step % 50 == 0 => Failed,
-        0 => Abandoned,
-        _ => GOOD,
-    };
-    assert_eq!(ejected(&run(equals(3), 10_000, ends)), [0; 0]);
 }
 
 #[test]
@@ -250,34 +165,4 @@ fn a_needed_endpoint_keeps_an_equal_share_beside_a_sibling_with_a_queue() {
     assert!(!needed.wins(sibling(2), 0.1));
     assert!(!failed(4).wins(sibling(9), 0.1));
     assert!(!failed(16).needed(true).wins(sibling(9), 0.1));
-}
-
-#[test]
-fn quick_refusals_of_siblings_whose_answers_are_due_do_not_bring_back_a_dead_endpoint() {
-    let mut review = compared(&[Failed; 5]).review();
-    assert!((0..100).all(|sent| review.add(Refused, 2 * sent)));
-    assert!(!review.add(Refused, 0));
-}
-
-#[test]
-fn an_ejection_ends_when_the_siblings_do_no_better() {
-    let lasts = |comparison: Comparison, siblings: &[Ending]| {
-        let mut review = comparison.review();
-        let endings = siblings.iter().cycle().take(1000);
-        endings.take_while(|ending| review.add(**ending, 0)).count()
-    };
-    let dead = compared(&[Failed; 5]);
-    let flaky = compared(&[Failed, GOOD, GOOD]);
-    let queued = Served(900 * MS);
-    assert_eq!(lasts(flaky, &[Served(200 * MS)]), 1000, "slower, but quick");
-    assert_eq!(lasts(dead, &[Failed]), 9);
-    assert_eq!(lasts(dead, &[GOOD, GOOD, Failed]), 1000);
-    assert_eq!(lasts(dead, &[queued]), 1000, "late is better than never");
-    assert_eq!(lasts(flaky, &[GOOD, ClientError]), 1000);
-    let slow = compared(&[Failed, Served(500 * MS)]);
-    assert_eq!(lasts(slow, &[queued]), 7, "no answer is quick");
-    assert_eq!(lasts(slow, &[queued, queued, GOOD]), 1000);
-    for bad in [Refused, Abandoned] {
-        assert!(lasts(flaky, &[GOOD, bad]) < 20, "{bad:?}");
-    }
 }

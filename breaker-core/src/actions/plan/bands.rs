@@ -10,9 +10,6 @@
 //! a fault that the fleet does not. Such requests are spread over the other regions' spare capacity
 //! in the same way, so that no region is overloaded.
 
-#[doc(hidden)]
-pub use crate::released::plan_bands::*;
-
 /// The tolerance for floating-point error when checking whether the regions' traffic shares add up
 /// to 1.
 const ROUNDING: f64 = 1e-9;

@@ -27,7 +27,6 @@ const ALREADY_FAILING: f64 = 0.2;
 
 /// The cumulative request counts of one group of clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ClientTotals {
     /// The number of requests started.
     pub started: u64,
@@ -40,7 +39,6 @@ pub struct ClientTotals {
 
 /// The requests that each group of clients sent with the old fleet file.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct GroupOutcomes {
     /// The requests that were served well.
     pub served: [f64; CLIENT_GROUPS],
@@ -78,7 +76,6 @@ impl GroupOutcomes {
 
 /// One service's request counts for each group of clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct ClientGroups {
     /// The requests before the rollout stage.
     pub before: [f64; CLIENT_GROUPS],

@@ -45,7 +45,6 @@ const IN_FLIGHT: Duration = Duration::from_secs(2);
 
 /// What the requests with the new fleet file are compared with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reference {
     /// Agents with the old file use the same backends, and would see the same outages.
     #[default]
@@ -58,7 +57,6 @@ pub enum Reference {
 
 /// The effects that a service's changed fleet-wide limits can have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     /// Whether the limits can reject more requests.
     pub reject: bool,
@@ -70,7 +68,6 @@ pub struct Limits {
 
 /// What the control plane knows about a service and its change, apart from the request counts.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Criteria {
     /// What the requests are compared with.
     pub reference: Reference,
@@ -95,7 +92,6 @@ pub struct Criteria {
 
 /// The result of evaluating one service, from the least to the most serious.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Finding {
     /// The clients are no worse off than before.
     #[default]

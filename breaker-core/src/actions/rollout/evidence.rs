@@ -21,7 +21,6 @@ const ASSUMED_REQUESTS: f64 = 10.0;
 
 /// One agent's latest report during a rollout stage.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct AgentReport {
     /// The POP that the agent belongs to.
     pub pop: String,
@@ -42,7 +41,6 @@ pub struct AgentReport {
 
 /// One service's request outcomes during a rollout stage.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct ServiceEvidence {
     /// The outcomes at the agents that have the new fleet file.
     pub staged: Counts,
@@ -161,7 +159,6 @@ impl ServiceEvidence {
 
 /// The results of a rollout stage. Results from several replicas can be merged.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Evidence {
     /// The results for each service, by service name.
     pub services: BTreeMap<String, ServiceEvidence>,

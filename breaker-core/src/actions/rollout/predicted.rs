@@ -7,7 +7,6 @@ use crate::traffic::Method;
 
 /// Something that a new fleet file does to requests that the old file forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Effect {
     /// The agent responds with a redirect.
     Redirect,

@@ -54,7 +54,6 @@ pub fn quantile(buckets: &[f64], share: f64) -> Duration {
 
 /// The result that a client got, classified by the response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ResponseClass {
     /// The client got a normal response: not a 4xx, a 5xx or a rejection by the agent.
     Served,
@@ -70,7 +69,6 @@ pub enum ResponseClass {
 
 /// Cumulative request counts since an agent loaded its current fleet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Totals {
     /// The number of requests started, including those still in flight.
     pub started: u64,
@@ -130,7 +128,6 @@ impl Totals {
 
 /// Request counts by the result that the client got.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Counts {
     /// The total number of requests.
     pub requests: f64,
@@ -232,7 +229,6 @@ impl AddAssign for Counts {
 
 /// Request counts over the three periods that a rollout compares.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Windows {
     /// The request counts for about the last minute before the new fleet file was applied.
     pub before: Counts,

@@ -30,7 +30,6 @@ const MAX_GROUPS: usize = 4096;
 
 /// Some of the requests with one method on one route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct RequestGroup {
     /// The key of the route that the active fleet file chooses.
     pub route: u64,
@@ -64,7 +63,6 @@ impl RequestGroup {
 
 /// The outcomes of one group of requests. An agent reports its own as if it had the new fleet file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GroupEvidence {
     /// The outcomes in the stage at the agents that have the new fleet file.
     pub staged: Outcomes,
@@ -187,7 +185,6 @@ impl RouteEvidence {
 
 /// What the two fleet files say about the requests of one of the old file's routes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RouteChange {
     /// The route's conditions, for messages.
     pub name: String,

@@ -11,7 +11,6 @@ const MOST_AGENTS: usize = 10;
 
 /// An agent that could take part in a rollout stage.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Candidate {
     /// The agent's name.
     pub name: String,
@@ -25,7 +24,6 @@ pub struct Candidate {
 
 /// The agents that get a new fleet file before the whole fleet does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Stages {
     /// The names of the agents in the first stage.
     pub agents: Vec<String>,

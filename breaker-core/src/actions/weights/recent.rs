@@ -41,7 +41,6 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
 /// The outcomes of the requests in one report from a proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-#[non_exhaustive]
 pub struct ProxyOutcomes {
     /// The number of requests that got a successful response.
     pub served: u64,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    Breaker, BreakerPolicy, Tuning, controller::Controller, health::Availability, queue::QueueState,
+    Breaker, BreakerPolicy, controller::Controller, health::Availability, queue::QueueState,
 };
 
 const UNKNOWN: f64 = f64::INFINITY;
@@ -126,7 +126,7 @@ fn a_hung_backend_opens_beside_a_small_standby_but_not_without_one() {
         from.queue.is_hung = is_hung;
         let others = of_a(&from, &[region(b, 10.0)], &[("ab", 100.0)]);
         assert!(others.is_alone());
-        let configured = (&policy, Tuning::default());
+        let configured = &policy;
         let breaker = Breaker::new(1, now);
         let mut controller = Controller::default();
         !controller

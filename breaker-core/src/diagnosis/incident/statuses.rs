@@ -43,7 +43,6 @@ const BACK_WITHIN: f64 = 0.1;
 
 /// A status code that has become much more common.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct StatusChange {
     /// The status code, or the first digit of several codes.
     pub status: u16,

@@ -105,7 +105,6 @@ enum State {
 
 /// The inputs to the queue limiter other than the queue measurements.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct LimiterInputs {
     /// The latency to keep the backend within, if the service sets `breaker.latency_target`.
     pub latency_target: Option<Duration>,

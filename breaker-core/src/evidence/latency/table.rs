@@ -14,7 +14,6 @@ pub struct Table(Vec<(Key, NormalLatency, Basis)>);
 
 /// Whose baseline a request is compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Source {
     /// The baseline of the request's own kind.
     Own,
@@ -26,7 +25,6 @@ pub enum Source {
 
 /// The latencies that separate normal and slow calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Threshold {
     /// A quicker response shows that the backend works normally.
     pub normal_below: Duration,

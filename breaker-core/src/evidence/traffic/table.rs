@@ -143,7 +143,6 @@ impl Table {
 
 /// A recent period of a [`Table`], which ends now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Period {
     /// The start of the period, for [`Entry::summary`].
     pub from: Timestamp,

@@ -3,21 +3,16 @@
 use std::time::Duration;
 
 use breaker_core::{
-    BreakerPolicy, Tuning,
     breaker::{StateName, TrialOutcome},
     controller::HOT,
+    policy::Explicit,
 };
 
 use super::scene::{FAILED, NOTHING, SERVED, SLOW, Scene, secs};
 
 /// Runs one tick with the policy that the controller selects for the situation.
-fn tick(scene: &mut Scene, is_alone: bool, tuning: Tuning) {
-    let configured = BreakerPolicy::default();
-    let policy =
-        scene
-            .controller
-            .policy((&configured, tuning), is_alone, &scene.breaker, scene.now);
-    scene.policy = policy.into_owned();
+fn tick(scene: &mut Scene, is_alone: bool, explicit: Explicit) {
+    scene.select_policy(explicit, is_alone);
     scene.tick(NOTHING);
 }
 
@@ -31,10 +26,10 @@ fn opened() -> Scene {
 }
 
 /// Returns the time until the given number of trial leases is outstanding.
-fn until_leases(scene: &mut Scene, leases: usize, is_alone: bool, tuning: Tuning) -> Duration {
+fn until_leases(scene: &mut Scene, leases: usize, is_alone: bool, explicit: Explicit) -> Duration {
     let began = scene.now;
     while scene.lessees().len() < leases {
-        tick(scene, is_alone, tuning);
+        tick(scene, is_alone, explicit);
     }
     scene.now.since(began)
 }
@@ -45,14 +40,14 @@ fn it_is_tried_within_a_tenth_of_its_age_and_a_second_and_one_success_admits_all
     let began = scene.now;
     while scene.now.since(began) < secs(300) {
         let allowed = (scene.now.since(began) / 10 + secs(1)).min(secs(6));
-        assert!(until_leases(&mut scene, 1, true, Tuning::default()) <= allowed);
+        assert!(until_leases(&mut scene, 1, true, Explicit::default()) <= allowed);
         assert_eq!(scene.lessees().len(), 1);
         scene.end_trial(TrialOutcome::Failed, false);
-        tick(&mut scene, true, Tuning::default());
+        tick(&mut scene, true, Explicit::default());
     }
-    until_leases(&mut scene, 1, true, Tuning::default());
+    until_leases(&mut scene, 1, true, Explicit::default());
     scene.end_trial(TrialOutcome::Succeeded, false);
-    tick(&mut scene, true, Tuning::default());
+    tick(&mut scene, true, Explicit::default());
     assert!(scene.breaker.is_unrestricted());
 }
 
@@ -60,24 +55,26 @@ fn it_is_tried_within_a_tenth_of_its_age_and_a_second_and_one_success_admits_all
 fn it_stays_open_while_others_serve_and_is_tried_at_once_when_they_are_full() {
     let mut scene = opened();
     for _ in 0..200 {
-        tick(&mut scene, false, Tuning::default());
+        tick(&mut scene, false, Explicit::default());
     }
     assert_eq!(scene.state(), StateName::Open);
-    assert_eq!(until_leases(&mut scene, 1, true, Tuning::default()), HOT);
+    assert_eq!(until_leases(&mut scene, 1, true, Explicit::default()), HOT);
 }
 
 #[test]
 fn a_trial_that_hangs_holds_up_no_other_unless_the_file_limits_them() {
     let mut scene = opened();
-    until_leases(&mut scene, 1, true, Tuning::default());
-    assert!(until_leases(&mut scene, 2, true, Tuning::default()) <= secs(1));
+    until_leases(&mut scene, 1, true, Explicit::default());
+    assert!(until_leases(&mut scene, 2, true, Explicit::default()) <= secs(1));
     let mut scene = opened();
-    let mut tuning = Tuning::default();
-    tuning.fixed_trials = true;
-    tuning.fixed_open_duration = true;
-    assert!(until_leases(&mut scene, 1, true, tuning) >= secs(4));
+    let explicit = Explicit {
+        trials: true,
+        open_duration: true,
+        ..Default::default()
+    };
+    assert!(until_leases(&mut scene, 1, true, explicit) >= secs(4));
     for _ in 0..100 {
-        tick(&mut scene, true, tuning);
+        tick(&mut scene, true, explicit);
         assert_eq!(scene.lessees().len(), 1);
     }
 }
@@ -90,7 +87,7 @@ fn agents_that_seldom_see_a_request_get_leases_together() {
         .candidates
         .iter_mut()
         .for_each(|agent| agent.demand = 0.5);
-    until_leases(&mut scene, 1, true, Tuning::default());
+    until_leases(&mut scene, 1, true, Explicit::default());
     assert_eq!(scene.lessees(), ["a", "b"]);
 }
 

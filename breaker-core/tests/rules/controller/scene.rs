@@ -5,8 +5,10 @@ use std::{cell::Cell, time::Duration};
 use breaker_core::{
     AgentId, Breaker, BreakerPolicy, Circuit, Counts, FleetView, OutlierCandidate, PopId, PopView,
     Seen, Timestamp, Window,
+    alternatives::Alternatives,
     breaker::{BreakerEvent, StateName, TrialCandidate, TrialOutcome},
     controller::{Conclusion, Controller, HOT, Observations, Surroundings, TrialResult},
+    policy::Explicit,
 };
 
 pub(crate) const fn secs(seconds: u64) -> Duration {
@@ -110,6 +112,19 @@ pub(crate) struct Scene {
 }
 
 impl Scene {
+    /// Uses the policy that the controller selects for the situation.
+    pub(crate) fn select_policy(&mut self, explicit: Explicit, is_alone: bool) {
+        let configured = BreakerPolicy {
+            explicit,
+            ..BreakerPolicy::default()
+        };
+        let (others, queue) = (Alternatives::assumed(is_alone), self.controller.queue());
+        let policy =
+            self.controller
+                .policy_for(&configured, &others, &queue, &self.breaker, self.now);
+        self.policy = policy.into_owned();
+    }
+
     pub(crate) fn new() -> Self {
         let now = Timestamp::from_millis(1_000_000);
         let agents = ["a", "b"].map(|name| AgentId::new(name).expect("a valid name"));

@@ -3,9 +3,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use breaker_core::{
-    BreakerPolicy, Circuit, OutlierCandidate, OutlierKind, Seen, Timestamp, Tuning, Window,
+    Circuit, OutlierCandidate, OutlierKind, Seen, Timestamp, Window,
     breaker::{StateName, TrialOutcome},
     controller::HOT,
+    policy::Explicit,
 };
 
 use super::scene::{NOTHING, SERVED, Scene, secs};
@@ -13,7 +14,7 @@ use super::scene::{NOTHING, SERVED, Scene, secs};
 /// A backend that loses some requests. Their clients give up after 5 s.
 struct Stalling {
     scene: Scene,
-    tuning: Tuning,
+    explicit: Explicit,
     is_alone: bool,
     /// When requests were lost, and how many at each agent.
     lost: VecDeque<(Timestamp, u64)>,
@@ -25,7 +26,7 @@ impl Stalling {
         scene.run(secs(10), SERVED);
         Self {
             scene,
-            tuning: Tuning::default(),
+            explicit: Explicit::default(),
             is_alone: false,
             lost: VecDeque::new(),
         }
@@ -34,11 +35,7 @@ impl Stalling {
     /// Runs one tick, in which the backend loses `lost` of 10 requests if its breaker is closed.
     fn tick(&mut self, lost: u64) {
         let scene = &mut self.scene;
-        let configured = BreakerPolicy::default();
-        let configured = (&configured, self.tuning);
-        let policy =
-            (scene.controller).policy(configured, self.is_alone, &scene.breaker, scene.now);
-        scene.policy = policy.into_owned();
+        scene.select_policy(self.explicit, self.is_alone);
         let mut seen = Seen::default();
         if scene.state() == StateName::Closed {
             let sent_ago = |age| self.lost.iter().find(|(at, _)| scene.now.since(*at) == age);
@@ -182,7 +179,7 @@ fn an_early_trial_that_never_ends_holds_up_the_next_only_briefly() {
 #[test]
 fn an_open_period_from_the_fleet_file_applies_to_a_stall_too() {
     let mut backend = Stalling::new();
-    backend.tuning.fixed_open_duration = true;
+    backend.explicit.open_duration = true;
     backend.until(StateName::Open, 10);
     assert_eq!(backend.until(StateName::HalfOpen, 10), secs(30));
 }

@@ -86,7 +86,6 @@ const ASSUMED_DEMAND: f64 = 100.0;
 /// The sockets on which a replica receives HAProxy log lines and agent checks, and the addresses
 /// that may send them.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct HaProxyOptions {
     /// The TCP listener for agent checks.
     pub checks: Option<TcpListener>,

@@ -71,12 +71,12 @@ impl Outcomes {
     }
 
     pub(super) fn ends(&self) -> ProxyOutcomes {
-        let mut ends = ProxyOutcomes::default();
-        ends.served = self.served;
-        ends.failed = self.failed + self.overloads;
-        ends.gone = self.client_gone;
-        ends.waited = self.waited;
-        ends
+        ProxyOutcomes {
+            served: self.served,
+            failed: self.failed + self.overloads,
+            gone: self.client_gone,
+            waited: self.waited,
+        }
     }
 
     /// Divides the reported period `span` into time slots, and spreads the request outcomes evenly

@@ -147,7 +147,17 @@ mod tests {
             Some(Message::Heartbeat(v1::Heartbeat { nonce: 7 })),
             None,
         ];
-        let encode = |message| framed(v1::ConnectRequest { message }.encode_to_vec().into()).0;
+        let encode = |message| {
+            framed(
+                v1::ConnectRequest {
+                    message,
+                    ..Default::default()
+                }
+                .encode_to_vec()
+                .into(),
+            )
+            .0
+        };
         let bytes = sent.clone().map(encode).concat();
         for size in 1..=bytes.len() {
             let read = of_agent(in_frames(&bytes, size)).map_ok(|inbound| inbound.message);

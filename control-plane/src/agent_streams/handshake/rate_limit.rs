@@ -61,7 +61,7 @@ const PLACES: usize = 20_000;
 /// A rate limiter for agent connections. An agent that arrives too early gets a reserved time at
 /// which to retry, so each agent needs only two attempts after a control plane restart.
 #[derive(Debug)]
-pub struct HelloLimit(Mutex<AdmissionSlots>);
+pub(crate) struct HelloLimit(Mutex<AdmissionSlots>);
 
 #[derive(Debug)]
 struct AdmissionSlots {
@@ -85,7 +85,7 @@ impl Default for HelloLimit {
 impl HelloLimit {
     /// Periodically measures how late this process's timers fire, and slows the admission of
     /// connecting agents while that delay indicates overload. Never returns.
-    pub async fn follow_load(&self) {
+    pub(crate) async fn follow_load(&self) {
         loop {
             let due = Instant::now() + MEASURED;
             tokio::time::sleep_until(due).await;

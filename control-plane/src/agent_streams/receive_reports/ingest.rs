@@ -62,7 +62,7 @@ impl Ingest {
             pop: &identity.pop,
             round_trip: session.round_trip(),
         };
-        let mut intake = figures.record_with_waits(reporter, report, waits, known, now);
+        let mut intake = figures.record(reporter, report, waits, known, now);
         let has_quota = |name: &ServiceName| {
             let service = fleet.file.services.get(name);
             service.is_some_and(|s| s.quota.is_some())
@@ -73,7 +73,7 @@ impl Ingest {
         let known = |name: &ServiceName| fleet.file.services.contains_key(name);
         let services = &figures.services;
         let demand_of = |name: &ServiceName| demand::known(ctx.as_ref(), &fleet, name, now);
-        let taken = services.record_within(
+        let taken = services.record(
             &identity.agent,
             &identity.pop,
             report,

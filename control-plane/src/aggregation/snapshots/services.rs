@@ -10,11 +10,11 @@ use crate::store::ServiceView;
 
 /// The last evaluated state of all services.
 #[derive(Debug, Default)]
-pub struct ServiceSnapshots(RwLock<BTreeMap<ServiceName, Arc<ServiceSnapshot>>>);
+pub(crate) struct ServiceSnapshots(RwLock<BTreeMap<ServiceName, Arc<ServiceSnapshot>>>);
 
 /// The state of one service at its last evaluation.
 #[derive(Debug, Clone, Default)]
-pub struct ServiceSnapshot {
+pub(crate) struct ServiceSnapshot {
     /// The service's committed failover plan, drains and drill.
     pub steering: Steering,
     /// The service's statistics, summed over all replicas.
@@ -49,12 +49,12 @@ impl ServiceSnapshot {
 
 impl ServiceSnapshots {
     /// Returns the state of one service.
-    pub fn get(&self, name: &str) -> Option<Arc<ServiceSnapshot>> {
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<ServiceSnapshot>> {
         self.0.read().get(name).cloned()
     }
 
     /// Returns the state of all services, sorted by name.
-    pub fn all(&self) -> Vec<(ServiceName, Arc<ServiceSnapshot>)> {
+    pub(crate) fn all(&self) -> Vec<(ServiceName, Arc<ServiceSnapshot>)> {
         let services = self.0.read();
         let seen = services.iter();
         seen.map(|(name, seen)| (name.clone(), seen.clone()))
@@ -62,7 +62,7 @@ impl ServiceSnapshots {
     }
 
     /// Updates a service's statistics.
-    pub fn show_figures(&self, name: &ServiceName, figures: ServiceView) {
+    pub(crate) fn show_figures(&self, name: &ServiceName, figures: ServiceView) {
         let mut services = self.0.write();
         let held = services.get(name);
         let steering = held.map(|held| held.steering.clone()).unwrap_or_default();
@@ -74,7 +74,7 @@ impl ServiceSnapshots {
 
     /// Updates a service's cached failover plan, drains and drill, unless the cache already holds a
     /// newer version.
-    pub fn show(&self, name: &ServiceName, steering: &Steering) {
+    pub(crate) fn show(&self, name: &ServiceName, steering: &Steering) {
         let mut services = self.0.write();
         let held = services.get(name);
         if held.is_some_and(|held| held.steering.version > steering.version) {
@@ -88,14 +88,14 @@ impl ServiceSnapshots {
     }
 
     /// Removes the services for which `keep` returns false.
-    pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         let mut services = self.0.write();
         services.retain(|name, _| keep(name));
     }
 }
 
 /// Summarises a service's traffic over the last ten seconds, for the API.
-pub fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
+pub(crate) fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
     v1::ServiceTraffic {
         demand: Some(figures.demand().into()),
         succeeded_per_second: figures.rates.succeeded,

@@ -31,7 +31,7 @@ const NOT_RISEN: &str = "too few checks in a row have passed";
 
 /// The health check results of this replica's agents.
 #[derive(Debug, Default)]
-pub struct HealthCheckResults(Mutex<HashMap<BackendName, ByEndpoint>>);
+pub(crate) struct HealthCheckResults(Mutex<HashMap<BackendName, ByEndpoint>>);
 
 /// Health check results, keyed by endpoint and then by the agent that ran the check.
 type ByEndpoint = BTreeMap<String, BTreeMap<AgentId, ProbeFinding>>;
@@ -84,7 +84,7 @@ impl HealthCheckResults {
 
     /// Adds the current health check results to `view`, this replica's statistics for a backend. If
     /// `view` is `None` but there are results, returns statistics that contain only those results.
-    pub fn join(
+    pub(crate) fn join(
         &self,
         view: Option<ReplicaView>,
         name: &BackendName,
@@ -113,7 +113,7 @@ impl HealthCheckResults {
 
     /// Returns the last time that a health check of any of the backend's endpoints succeeded. If
     /// `pop` is given, only checks from that POP count.
-    pub fn succeeded(&self, name: &BackendName, pop: Option<&PopId>) -> Option<Timestamp> {
+    pub(crate) fn succeeded(&self, name: &BackendName, pop: Option<&PopId>) -> Option<Timestamp> {
         let backends = self.0.lock();
         let found = backends.get(name)?.values().flat_map(BTreeMap::values);
         let here = found.filter(|found| pop.is_none_or(|pop| found.pop == *pop));
@@ -121,7 +121,7 @@ impl HealthCheckResults {
     }
 
     /// Drops backends that are no longer configured.
-    pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.0.lock().retain(|name, _| keep(name));
     }
 }

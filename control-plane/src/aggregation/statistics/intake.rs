@@ -48,7 +48,7 @@ const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(400);
 /// The result of recording an agent's report: the backends that now need evaluating, and the
 /// problems that were found in the report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Intake {
+pub(crate) struct Intake {
     /// Backends that had no recent traffic from this replica's agents before this report.
     pub woken: Vec<BackendName>,
     /// Backends with failed or slow requests, which must be evaluated immediately.
@@ -66,7 +66,7 @@ pub struct Intake {
 /// Counts the problems of one kind that were found in an agent's report. Only the first problem's
 /// text is kept, because a report can contain thousands.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Noted {
+pub(crate) struct Noted {
     /// The number of problems.
     pub count: u64,
     /// The description of the first problem, or an empty string if there was none.
@@ -91,29 +91,11 @@ pub(crate) struct Reporter<'a> {
 }
 
 impl Statistics {
-    /// Adds one agent's report, received at `now`, to the statistics of the backends that it
-    /// covers.
-    pub fn record(
-        &self,
-        agent: &AgentId,
-        pop: &PopId,
-        report: &v1::Report,
-        known: impl Fn(&BackendName) -> bool,
-        now: Timestamp,
-    ) -> Intake {
-        let reporter = Reporter {
-            agent,
-            pop,
-            round_trip: Duration::ZERO,
-        };
-        self.record_with_waits(reporter, report, Some(&[]), known, now)
-    }
-
     /// Adds one agent's report to the backends' statistics, together with the agent's round-trip
     /// time and `waits`, the times that requests waited for each backend. Older agents send no wait
     /// times. `waits` is `None` if the agent does not time requests at all, in which case its
     /// demand is not used to estimate a backend's queue.
-    pub(crate) fn record_with_waits(
+    pub(crate) fn record(
         &self,
         reporter: Reporter<'_>,
         report: &v1::Report,

@@ -52,7 +52,7 @@ const RATE_LIMIT: f64 = (BUDGET / SPAN.as_secs()) as f64;
 /// The request rates that this replica's agents report for each service's quota (fleet-wide rate
 /// limit).
 #[derive(Debug, Default)]
-pub struct QuotaStatistics(Mutex<HashMap<ServiceName, QuotaDemand>>);
+pub(crate) struct QuotaStatistics(Mutex<HashMap<ServiceName, QuotaDemand>>);
 
 #[derive(Debug, Default)]
 struct QuotaDemand {
@@ -67,7 +67,7 @@ struct AgentDemand {
 
 /// One agent's demand on one quota, in requests a second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Rates {
+pub(crate) struct Rates {
     /// The rate of all requests, whether admitted or not.
     pub wanted: f64,
     /// The rate of requests that the quota admitted.
@@ -80,12 +80,12 @@ pub struct Rates {
 }
 
 /// The demand on one quota key, per agent.
-pub type OfKey = BTreeMap<AgentId, Rates>;
+pub(crate) type OfKey = BTreeMap<AgentId, Rates>;
 
 impl QuotaStatistics {
     /// Records the quota usage in one agent's report, received at `now`. `known` must return true
     /// for services that have a quota.
-    pub fn record(
+    pub(crate) fn record(
         &self,
         agent: &AgentId,
         report: &v1::Report,
@@ -109,7 +109,7 @@ impl QuotaStatistics {
     /// Returns each agent's demand on each quota key of a service. An agent's rates are computed as
     /// of its last message, whose time `last_message` supplies. Agents for which `last_message`
     /// returns `None` are removed.
-    pub fn demand(
+    pub(crate) fn demand(
         &self,
         service: &ServiceName,
         last_message: impl Fn(&AgentId) -> Option<Timestamp>,
@@ -138,7 +138,7 @@ impl QuotaStatistics {
     }
 
     /// Drops services that have no quota any more.
-    pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         self.0.lock().retain(|name, _| keep(name));
     }
 }

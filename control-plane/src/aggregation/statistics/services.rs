@@ -61,7 +61,7 @@ const RECENT: Duration = Duration::from_secs(1);
 
 /// The demand and outcome statistics of all services.
 #[derive(Debug, Default)]
-pub struct ServiceStatistics(Mutex<Inner>);
+pub(crate) struct ServiceStatistics(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -105,7 +105,7 @@ struct ServiceTotals {
 /// The result of recording the per-service part of an agent's report: the services that now need
 /// evaluating, and the problems that were found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Taken {
+pub(crate) struct Taken {
     /// Services that had no demand from this replica's agents before this report.
     pub woken: Vec<ServiceName>,
     /// Reported service names that are not in the configuration.
@@ -117,22 +117,12 @@ pub struct Taken {
 impl ServiceStatistics {
     /// Records each service's demand and request outcomes from one agent's report, received at
     /// `now`. A report that lists no services counts as zero demand.
-    pub fn record(
-        &self,
-        agent: &AgentId,
-        pop: &PopId,
-        report: &v1::Report,
-        known: impl Fn(&ServiceName) -> bool,
-        now: Timestamp,
-    ) -> Taken {
-        self.record_within(agent, pop, report, known, |_| None, now)
-    }
-
-    /// Records an agent's report as [`record`](Self::record) does, but caps the reported demand, so
+    ///
+    /// The reported demand is capped, so
     /// that one agent's inflated numbers cannot cause other agents' requests to be shed.
     /// `demand_of` returns a service's fleet-wide demand, or `None` if the service never sheds
     /// load.
-    pub fn record_within(
+    pub(crate) fn record(
         &self,
         agent: &AgentId,
         pop: &PopId,
@@ -191,7 +181,7 @@ impl ServiceStatistics {
     /// Summarises this replica's statistics for a service, for sharing with other replicas. Returns
     /// `None` if the service has no activity. `order` returns the service's regions in a POP's
     /// order of preference, and `drill` is the ID of the running failover drill.
-    pub fn view(
+    pub(crate) fn view(
         &self,
         name: &ServiceName,
         order: impl Fn(&PopId) -> RegionOrder,
@@ -239,7 +229,7 @@ impl ServiceStatistics {
     }
 
     /// Drops services that are no longer configured.
-    pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         self.0.lock().services.retain(|name, _| keep(name));
     }
 }

@@ -9,7 +9,7 @@ use breaker_core::{
 };
 use rampmeter_api::{convert::duration, v1};
 
-use super::{Intake, Statistics, intake::BUDGET};
+use super::{Intake, Reporter, Statistics, intake::BUDGET};
 use crate::store::ReplicaView;
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
@@ -43,13 +43,19 @@ fn record(figures: &Statistics, agent: &str, wire: v1::BackendReport, now: Times
         backends: vec![wire],
         ..v1::Report::default()
     };
-    figures.record(&agent, &pop, &report, |name| *name == backend(), now)
+    let reporter = Reporter {
+        agent: &agent,
+        pop: &pop,
+        round_trip: Duration::ZERO,
+    };
+    figures.record(reporter, &report, Some(&[]), |name| *name == backend(), now)
 }
 
 fn view(figures: &Statistics, now: Timestamp) -> Option<ReplicaView> {
     figures.view(
         &backend(),
         &BreakerPolicy::default(),
+        BreakerPolicy::default().window,
         Baseline::default(),
         Timestamp::default(),
         now,

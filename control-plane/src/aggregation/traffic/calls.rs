@@ -150,9 +150,11 @@ mod tests {
 
     /// Adds 100 requests from `caller` to `service`, which take `ms` each, and of which `failed` fail.
     fn add(calls: &mut Calls, [caller, service]: [&str; 2], ms: u64, failed: u64, second: u64) {
-        let mut row = v1::CallsRow::default();
-        row.caller = service_tag(caller);
-        row.sent = 100;
+        let mut row = v1::CallsRow {
+            caller: service_tag(caller),
+            sent: 100,
+            ..Default::default()
+        };
         (row.waited_us, row.at_backend_us) = (100_000 * ms, 100_000 * ms);
         (row.unserved, row.failed) = (failed, failed);
         let name = ServiceName::new(service).expect("a name");

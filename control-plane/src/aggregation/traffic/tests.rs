@@ -19,9 +19,11 @@ services: {pay: {routes: [{path_prefix: /}], backends: {east: {endpoints: ['http
 fn report(to: &FleetTraffic, backend: &str, (agent, pop): (&str, &str), subjects: &[(u64, u32)]) {
     let mut fault = v1::AttemptFault::default();
     fault.set_kind(v1::AttemptFaultKind::Reset);
-    let mut report = v1::AttemptsReport::default();
-    report.backend = backend.to_owned();
-    report.urgent = true;
+    let mut report = v1::AttemptsReport {
+        backend: backend.to_owned(),
+        urgent: true,
+        ..Default::default()
+    };
     for subject in subjects {
         let mut row = v1::AttemptsRow::default();
         (row.key, row.method) = *subject;
@@ -39,8 +41,10 @@ fn all_replicas_count_each_failure_once_and_know_who_saw_it() {
     let replicas = [(); 2].map(|()| FleetTraffic::default());
     let exchange = || {
         for (from, to) in [(0, 1), (1, 0)] {
-            let mut usage = UsageRegister::default();
-            usage.attempts = replicas[from].register(true, NOW);
+            let usage = UsageRegister {
+                attempts: replicas[from].register(true, NOW),
+                ..Default::default()
+            };
             let older = (ReplicaId::new("older"), UsageRegister::default());
             replicas[to].learn(&fleet(), &[(ReplicaId::new("other"), usage), older], NOW);
         }

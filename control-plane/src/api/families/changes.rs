@@ -80,7 +80,7 @@ mod tests {
         ] {
             let name = ReplicaId::new("one");
             let store = Arc::new(MemoryStore::new(name.clone()));
-            let plane = Plane::unstarted(name, store, String::new());
+            let plane = Plane::new(name, store, String::new());
             let mut rollout = v1::Rollout::default();
             (rollout.id, rollout.reason) = ("7".to_owned(), format!("{why}{details}"));
             rollout.set_state(v1::RolloutState::TakenBack);

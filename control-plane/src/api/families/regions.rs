@@ -102,16 +102,20 @@ mod tests {
     async fn an_outage_affects_only_the_services_that_are_down_and_have_not_moved() {
         let name = ReplicaId::new("one");
         let store = Arc::new(MemoryStore::new(name.clone()));
-        let plane = Plane::unstarted(name, store, String::new());
-        let mut outage = RegionOutage::default();
-        outage.region = "east".to_owned();
+        let plane = Plane::new(name, store, String::new());
+        let mut outage = RegionOutage {
+            region: "east".to_owned(),
+            ..Default::default()
+        };
         for (name, fate, recovered) in [
             ("moved", Fate::Moved, false),
             ("shed", Fate::Shed, false),
             ("recovered", Fate::Nowhere, true),
         ] {
-            let mut service = AffectedService::default();
-            service.service = name.to_owned();
+            let mut service = AffectedService {
+                service: name.to_owned(),
+                ..Default::default()
+            };
             service.set_fate(fate);
             service.recovered = recovered;
             outage.services.push(service);

@@ -113,11 +113,12 @@ impl ConfigService for Configs {
         &self,
         request: Request<v1::ListOwnersRequest>,
     ) -> Result<Response<v1::ListOwnersResponse>, Status> {
-        let mut response = v1::ListOwnersResponse::default();
-        response.owners = owners(
-            &self.0,
-            &request.extensions().get().cloned().unwrap_or_default(),
-        );
+        let response = v1::ListOwnersResponse {
+            owners: owners(
+                &self.0,
+                &request.extensions().get().cloned().unwrap_or_default(),
+            ),
+        };
         Ok(Response::new(response))
     }
 

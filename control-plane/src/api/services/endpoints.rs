@@ -55,8 +55,10 @@ impl EndpointService for Endpoints {
             check_others_remain(&fleet, drain, &in_force)?;
             drain.expire_time = Some(timestamp(plane.clock().now() + lasting));
         }
-        let mut response = v1::DrainEndpointResponse::default();
-        response.warnings = self.put("DrainEndpoint", &mut drains, &caller).await;
+        let mut response = v1::DrainEndpointResponse {
+            warnings: self.put("DrainEndpoint", &mut drains, &caller).await,
+            ..Default::default()
+        };
         response.warnings.extend(unable(plane));
         response.warnings.extend(unreached(plane));
         response.drains = drains;
@@ -87,9 +89,10 @@ impl EndpointService for Endpoints {
             return Err(grpc_errors::precondition("NO_DRAIN", message));
         }
         drains.iter_mut().for_each(|drain| drain.expire_time = None);
-        let mut response = v1::ClearEndpointDrainResponse::default();
-        response.warnings = self.put("ClearEndpointDrain", &mut drains, &caller).await;
-        response.drains = drains;
+        let response = v1::ClearEndpointDrainResponse {
+            warnings: self.put("ClearEndpointDrain", &mut drains, &caller).await,
+            drains,
+        };
         Ok(Response::new(response))
     }
 
@@ -97,8 +100,9 @@ impl EndpointService for Endpoints {
         &self,
         _: Request<v1::ListEndpointDrainsRequest>,
     ) -> Result<Response<v1::ListEndpointDrainsResponse>, Status> {
-        let mut response = v1::ListEndpointDrainsResponse::default();
-        response.drains = endpoint_drains::in_force(self.0.as_ref());
+        let response = v1::ListEndpointDrainsResponse {
+            drains: endpoint_drains::in_force(self.0.as_ref()),
+        };
         Ok(Response::new(response))
     }
 
@@ -106,8 +110,9 @@ impl EndpointService for Endpoints {
         &self,
         _: Request<v1::ListStandbysRequest>,
     ) -> Result<Response<v1::ListStandbysResponse>, Status> {
-        let mut response = v1::ListStandbysResponse::default();
-        response.standbys = self.0.standbys().list();
+        let response = v1::ListStandbysResponse {
+            standbys: self.0.standbys().list(),
+        };
         Ok(Response::new(response))
     }
 }
@@ -188,9 +193,11 @@ fn targets(
     {
         for configured in of.endpoints.iter().map(ToString::to_string) {
             if is_meant(&configured, endpoint) {
-                let mut drain = v1::EndpointDrain::default();
-                drain.backend = name.to_string();
-                drain.endpoint = configured.clone();
+                let drain = v1::EndpointDrain {
+                    backend: name.to_string(),
+                    endpoint: configured.clone(),
+                    ..Default::default()
+                };
                 drains.push(drain);
             }
             known.insert(configured);

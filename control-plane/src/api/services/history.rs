@@ -167,8 +167,9 @@ impl HistoryService for History {
         &self,
         _: Request<v1::ListIncidentsRequest>,
     ) -> Result<Response<v1::ListIncidentsResponse>, Status> {
-        let mut response = v1::ListIncidentsResponse::default();
-        response.incidents = self.0.incidents().list();
+        let response = v1::ListIncidentsResponse {
+            incidents: self.0.incidents().list(),
+        };
         Ok(Response::new(response))
     }
 
@@ -194,10 +195,11 @@ impl HistoryService for History {
             .iter()
             .filter(|name| *name.as_str() > *request.page_token)
         {
-            let mut graph = v1::Graph::default();
-            graph.backend = name.to_string();
-            graph.configure_time = Some(timestamp(fleet.since(name)));
-            graph.points = plane.graphs().points(name, since.max(fleet.since(name)));
+            let graph = v1::Graph {
+                backend: name.to_string(),
+                configure_time: Some(timestamp(fleet.since(name))),
+                points: plane.graphs().points(name, since.max(fleet.since(name))),
+            };
             points += graph.points.len().max(1);
             response.graphs.push(graph);
             if points >= POINTS {
@@ -226,10 +228,11 @@ impl History {
         }?;
         let events = self.events(&moves::as_outage(&period)).await;
         let now = self.0.clock().now();
-        let mut response = v1::GetOutageResponse::default();
-        response.markdown = moves::words::markdown(&period, events.as_deref(), now);
-        response.events = events.unwrap_or_default();
-        response.outage = Some(moves::wire(&period, now));
+        let response = v1::GetOutageResponse {
+            markdown: moves::words::markdown(&period, events.as_deref(), now),
+            events: events.unwrap_or_default(),
+            outage: Some(moves::wire(&period, now)),
+        };
         Some(response)
     }
 

@@ -25,9 +25,10 @@ impl HostService for Hosts {
             request.page_size,
             &request.page_token,
         )?;
-        let mut response = v1::ListHostsResponse::default();
-        response.hosts = page.into_iter().cloned().collect();
-        response.next_page_token = next;
+        let response = v1::ListHostsResponse {
+            hosts: page.into_iter().cloned().collect(),
+            next_page_token: next,
+        };
         Ok(Response::new(response))
     }
 }

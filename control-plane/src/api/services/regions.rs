@@ -33,10 +33,11 @@ impl RegionService for Regions {
         let mut losses = self.0.what_if.losses();
         let mut response = v1::ListRegionsResponse::default();
         for name in what_if::regions(&fleet) {
-            let mut one = v1::Region::default();
-            one.name = name.to_string();
-            one.outage = region::latest(self.0.journal(), name.as_str());
-            one.loss = losses.remove(name).and_then(|loss| loss.now);
+            let one = v1::Region {
+                name: name.to_string(),
+                outage: region::latest(self.0.journal(), name.as_str()),
+                loss: losses.remove(name).and_then(|loss| loss.now),
+            };
             response.regions.push(one);
         }
         response.regions.sort_by_key(|one| {

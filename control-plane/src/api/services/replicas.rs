@@ -21,9 +21,10 @@ impl ReplicaService for Replicas {
         if let Some(seen) = &request.get_ref().seen {
             stores::record(self.0.as_ref(), seen);
         }
-        let mut response = v1::SurveyResponse::default();
-        response.status = Some((**self.0.replica_status().borrow()).clone());
-        response.store_available = *self.0.store_up().borrow();
+        let response = v1::SurveyResponse {
+            status: Some((**self.0.replica_status().borrow()).clone()),
+            store_available: *self.0.store_up().borrow(),
+        };
         Ok(Response::new(response))
     }
 }

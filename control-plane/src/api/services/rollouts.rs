@@ -26,8 +26,9 @@ impl RolloutService for Rollouts {
         &self,
         _: Request<v1::ListRolloutsRequest>,
     ) -> Result<Response<v1::ListRolloutsResponse>, Status> {
-        let mut response = v1::ListRolloutsResponse::default();
-        response.rollouts = rollouts::shown(self.0.as_ref());
+        let response = v1::ListRolloutsResponse {
+            rollouts: rollouts::shown(self.0.as_ref()),
+        };
         Ok(Response::new(response))
     }
 

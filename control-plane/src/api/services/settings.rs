@@ -14,22 +14,22 @@ pub(super) fn of_service(
     let fleet = plane.config().ok_or_else(grpc_errors::no_config)?;
     lookup::known_service(&fleet, name)?;
     let listing = ServiceListing::of(fleet.file.service(name), sight);
-    let mut response = v1::ServiceSettings::default();
-    response.revision = fleet.revision;
-    response.configured = listing.configured.into_iter().map(setting).collect();
-    response.defaults = listing.defaults.into_iter().map(setting).collect();
+    let mut response = v1::ServiceSettings {
+        revision: fleet.revision,
+        configured: listing.configured.into_iter().map(setting).collect(),
+        defaults: listing.defaults.into_iter().map(setting).collect(),
+        ..Default::default()
+    };
     for (conditions, settings) in listing.routes {
-        let mut route = v1::RouteSettings::default();
-        route.conditions = conditions;
-        route.settings = settings.into_iter().map(setting).collect();
+        let route = v1::RouteSettings {
+            conditions,
+            settings: settings.into_iter().map(setting).collect(),
+        };
         response.routes.push(route);
     }
     Ok(response)
 }
 
 fn setting((key, value): (String, String)) -> v1::Setting {
-    let mut setting = v1::Setting::default();
-    setting.key = key;
-    setting.value = value;
-    setting
+    v1::Setting { key, value }
 }

@@ -23,8 +23,9 @@ impl SplitService for Splits {
         &self,
         _: Request<v1::ListSplitsRequest>,
     ) -> Result<Response<v1::ListSplitsResponse>, Status> {
-        let mut response = v1::ListSplitsResponse::default();
-        response.splits = splits::with_outcomes(self.0.as_ref());
+        let response = v1::ListSplitsResponse {
+            splits: splits::with_outcomes(self.0.as_ref()),
+        };
         Ok(Response::new(response))
     }
 
@@ -36,8 +37,9 @@ impl SplitService for Splits {
         let asked = request.into_inner();
         self.check_owns(&from, &asked.name)?;
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
-        let mut response = v1::RollBackSplitResponse::default();
-        response.splits = self.change(&asked.name, true, &caller).await?;
+        let response = v1::RollBackSplitResponse {
+            splits: self.change(&asked.name, true, &caller).await?,
+        };
         Ok(Response::new(response))
     }
 
@@ -49,8 +51,9 @@ impl SplitService for Splits {
         let asked = request.into_inner();
         self.check_owns(&from, &asked.name)?;
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
-        let mut response = v1::ResumeSplitResponse::default();
-        response.splits = self.change(&asked.name, false, &caller).await?;
+        let response = v1::ResumeSplitResponse {
+            splits: self.change(&asked.name, false, &caller).await?,
+        };
         Ok(Response::new(response))
     }
 }

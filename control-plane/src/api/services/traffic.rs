@@ -39,9 +39,11 @@ impl TrafficService for Traffic {
         let reader = Reader::new(self.0.as_ref(), &fleet);
         let rows = backends.iter().flat_map(|name| reader.endpoints(name));
         let rows = select(rows, &request.filter, request.sort_by_name)?;
-        let mut response = v1::ListEndpointsResponse::default();
-        response.total_size = rows.len() as u32;
-        response.coverage = Some(reader.endpoint_coverage(&backends));
+        let mut response = v1::ListEndpointsResponse {
+            total_size: rows.len() as u32,
+            coverage: Some(reader.endpoint_coverage(&backends)),
+            ..Default::default()
+        };
         (response.endpoints, response.next_page_token) =
             page(rows, request.page_size, &request.page_token)?;
         Ok(Response::new(response))
@@ -58,9 +60,11 @@ impl TrafficService for Traffic {
         let reader = Reader::new(self.0.as_ref(), &fleet);
         let rows = services.iter().flat_map(|name| reader.routes(name, &sight));
         let rows = select(rows, &request.filter, request.sort_by_name)?;
-        let mut response = v1::ListRoutesResponse::default();
-        response.total_size = rows.len() as u32;
-        response.coverage = Some(reader.route_coverage(&services));
+        let mut response = v1::ListRoutesResponse {
+            total_size: rows.len() as u32,
+            coverage: Some(reader.route_coverage(&services)),
+            ..Default::default()
+        };
         let priorities = crate::reporting::priorities::rates(
             self.0.as_ref(),
             &request.service,

@@ -12,7 +12,7 @@ const SCOPES: [&str; 2] = ["scope", "scp"];
 
 /// A rule that grants a role to tokens with a given claim value, written `CLAIM=VALUE=ROLE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RoleRule {
+pub(crate) struct RoleRule {
     /// The name of the claim. Dots select nested claims.
     pub claim: String,
     /// The value that the claim must equal or, if the claim is a list, contain.

@@ -197,10 +197,11 @@ impl Sampler {
                 let own = demand_for(region, &demand, seen.steering.plan.as_ref());
                 let history = self.backends.get(&backend.name);
                 if let Some(history) = history.filter(|_| own > 0.0) {
-                    let mut last = LastDemand::default();
-                    last.backend = backend.name.to_string();
-                    last.agent_per_second = own;
-                    last.fleet_per_second = history.highest().unwrap_or(f64::INFINITY);
+                    let last = LastDemand {
+                        backend: backend.name.to_string(),
+                        agent_per_second: own,
+                        fleet_per_second: history.highest().unwrap_or(f64::INFINITY),
+                    };
                     all.push(last);
                 }
             }

@@ -146,10 +146,12 @@ mod tests {
 
     /// Reads the snapshot of the replica "b", which has four agents and started at second 0.
     fn read(coverage: &mut Coverage, started: u64, second: u64) {
-        let mut exchange = v1::LimitExchange::default();
-        exchange.time_ms = at(second).as_millis();
-        exchange.senior_since_ms = at(10).as_millis();
-        exchange.agents = 4;
+        let exchange = v1::LimitExchange {
+            time_ms: at(second).as_millis(),
+            senior_since_ms: at(10).as_millis(),
+            agents: 4,
+            ..Default::default()
+        };
         coverage.note_read(Duration::from_secs(second - started), at(second));
         coverage.learn(&ReplicaId::new("b"), &exchange, at(second));
         coverage.count(6, 2, at(second));

@@ -123,13 +123,15 @@ mod tests {
         let whose = |key, reported: Option<(u64, bool)>| {
             let mut pool = Pool::default();
             pool.cap.insert(Cap::default()).key = key;
-            let mut flow = v1::FlowReport::default();
-            flow.capped_example = "GET a.test/users/ann@example.com from 203.0.113.9".to_owned();
-            flow.capped = reported.map(|(key, is_client)| {
-                let mut request = v1::CappedRequest::default();
-                (request.key, request.is_client, request.group) = (key, is_client, group);
-                request
-            });
+            let flow = v1::FlowReport {
+                capped_example: "GET a.test/users/ann@example.com from 203.0.113.9".to_owned(),
+                capped: reported.map(|(key, is_client)| {
+                    let mut request = v1::CappedRequest::default();
+                    (request.key, request.is_client, request.group) = (key, is_client, group);
+                    request
+                }),
+                ..Default::default()
+            };
             pool.record(
                 &session,
                 (&Default::default(), &flow),

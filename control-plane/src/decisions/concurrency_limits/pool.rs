@@ -281,9 +281,7 @@ impl Pool {
         }
         terms.is_capped = self.cap.is_some();
         terms.in_drill = self.limit.is_some() && has_drill(ctx, name);
-        terms.target = config::tuning(ctx, name)
-            .latency_target
-            .map(|target| target.as_secs_f64());
+        terms.target = config::latency_target(ctx, name).map(|target| target.as_secs_f64());
         terms.patience = ctx.snapshots().queue(name).patience;
         terms.unix = seconds(now);
         let seen = ctx.snapshots().get(name);

@@ -87,7 +87,6 @@ impl ConfigFile {
 
     /// Like [`Self::read`], but also returns a file that is unreadable or invalid. A replica that
     /// starts with such a file runs the store's configuration until the file is repaired.
-    #[doc(hidden)]
     pub fn open(path: &Path) -> Self {
         let files = read(path);
         let checked = match &files {
@@ -111,7 +110,6 @@ impl ConfigFile {
     }
 
     /// Returns why the file was unreadable or invalid when it was opened.
-    #[doc(hidden)]
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }

@@ -188,11 +188,13 @@ impl Impact {
         let mut all = Vec::new();
         for (outcome, services) in &self.0 {
             for (service, affected) in services {
-                let mut prediction = v1::PredictedEffect::default();
-                prediction.name = name_of(outcome.effect, service.as_str());
-                prediction.description = describe(outcome, affected.routes.values());
-                prediction.requests_per_second = affected.per_second();
-                prediction.confirmed = confirmations.cover(outcome.effect, service.as_str());
+                let mut prediction = v1::PredictedEffect {
+                    name: name_of(outcome.effect, service.as_str()),
+                    description: describe(outcome, affected.routes.values()),
+                    requests_per_second: affected.per_second(),
+                    confirmed: confirmations.cover(outcome.effect, service.as_str()),
+                    ..Default::default()
+                };
                 prediction.warned = affected.needs_warning(outcome) && !prediction.confirmed;
                 for (key, methods) in &affected.keys {
                     let mut route = v1::PredictedRoute::default();
@@ -264,16 +266,14 @@ fn examples(route: &Route) -> impl Iterator<Item = RequestSample> {
     let hosts = route.hosts.iter().map(Some).chain(any_host);
     let paths = route.path.examples();
     hosts.flat_map(move |host| {
-        paths.clone().into_iter().map(move |path| {
-            let mut sample = RequestSample::default();
-            sample.host = HostPattern::example(host);
-            sample.path = path;
-            sample.method = route
+        paths.clone().into_iter().map(move |path| RequestSample {
+            host: HostPattern::example(host),
+            path,
+            method: route
                 .methods
                 .first()
                 .map_or("GET", String::as_str)
-                .to_owned();
-            sample
+                .to_owned(),
         })
     })
 }

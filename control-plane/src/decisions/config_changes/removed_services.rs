@@ -18,7 +18,7 @@ use crate::{
 /// Services that may still have traffic, each with its measured demand in requests per second. The
 /// demand is 0 if it is unknown.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct InUse(Vec<(ServiceName, f64)>);
+pub(crate) struct InUse(Vec<(ServiceName, f64)>);
 
 impl InUse {
     /// Returns the services that still have traffic in `live` but are missing from the new

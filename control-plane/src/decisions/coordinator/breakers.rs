@@ -19,13 +19,7 @@ use crate::{
         commit::{Attempt, BackendRecord},
         downstream, leader,
     },
-    state::{
-        StateContext,
-        clock::jitter,
-        config::{self, ActiveConfig},
-        events,
-        sessions::TrialGrant,
-    },
+    state::{StateContext, clock::jitter, config::ActiveConfig, events, sessions::TrialGrant},
     store::{BackendState, ReplicaView, StoreError},
 };
 
@@ -44,9 +38,8 @@ impl Coordinator {
         let mut record = BackendRecord::of(state);
         let others = alternatives::of(ctx.as_ref(), fleet, name, &record.breaker);
         let memory = self.memory.entry(name.clone()).or_default();
-        let tuning = config::tuning(ctx.as_ref(), name);
         let mut now = ctx.clock().now();
-        let configured = (policy(fleet, name), tuning);
+        let configured = policy(fleet, name);
         let policy = &*memory.controller.policy_for(
             configured,
             &others,
@@ -69,7 +62,7 @@ impl Coordinator {
         let waits = ctx.statistics().take_waits(name);
         let mut observed = figures.observations(jitter());
         observed.waits = Some(&waits);
-        observed.latency_target = tuning.latency_target;
+        observed.latency_target = configured.latency_target;
         observed.served_share = ctx
             .concurrency_limits()
             .get(name)

@@ -40,8 +40,10 @@ impl MovedReads {
             return;
         }
         self.sent = avoidance.map(|_| now);
-        let mut message = v1::MovedReads::default();
-        message.backend = name.to_string();
+        let mut message = v1::MovedReads {
+            backend: name.to_string(),
+            ..Default::default()
+        };
         if let Some(avoidance) = avoidance {
             message.valid_for = Some(duration(VALID_FOR));
             message.staying = avoidance.staying as f32;

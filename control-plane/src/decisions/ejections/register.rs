@@ -15,9 +15,11 @@ use rampmeter_api::v1;
 use super::Decided;
 
 pub(super) fn write((name, decided): (&BackendName, &Decided)) -> v1::BackendEjectionsRegister {
-    let mut wire = v1::BackendEjectionsRegister::default();
-    wire.backend = name.to_string();
-    wire.changed_ms = decided.changed.as_millis();
+    let mut wire = v1::BackendEjectionsRegister {
+        backend: name.to_string(),
+        changed_ms: decided.changed.as_millis(),
+        ..Default::default()
+    };
     let endpoints = decided.ejections.endpoints.iter();
     let endpoints = endpoints.map(|(key, one)| write_one(one, decided.address(*key)));
     wire.endpoints = endpoints.collect();
@@ -38,12 +40,14 @@ pub(super) fn read(wire: v1::BackendEjectionsRegister) -> Option<(BackendName, D
 
 fn write_one(one: &Ejected, address: &str) -> v1::EjectionRegister {
     let (outlier, trials) = (&one.outlier, &one.trials);
-    let mut wire = v1::EjectionRegister::default();
-    wire.key = outlier.key;
-    wire.address = address.to_owned();
-    wire.reason = outlier.reason.as_str().to_owned();
-    wire.onset_ms = outlier.onset.as_millis();
-    wire.ejected_ms = outlier.at.as_millis();
+    let mut wire = v1::EjectionRegister {
+        key: outlier.key,
+        address: address.to_owned(),
+        reason: outlier.reason.as_str().to_owned(),
+        onset_ms: outlier.onset.as_millis(),
+        ejected_ms: outlier.at.as_millis(),
+        ..Default::default()
+    };
     (wire.faults, wire.requests) = outlier.own;
     (wire.sibling_faults, wire.sibling_requests) = outlier.siblings;
     wire.in_a_row = outlier.in_a_row;
@@ -74,13 +78,14 @@ fn read_one(wire: &v1::EjectionRegister) -> Ejected {
     outlier.siblings = (wire.sibling_faults, wire.sibling_requests);
     outlier.in_a_row = wire.in_a_row;
     outlier.latency = wire.latency_us.map(Duration::from_micros);
-    let mut scope = Scope::default();
-    scope.pops = wire
-        .pops
-        .iter()
-        .filter_map(|pop| PopId::new(pop).ok())
-        .collect();
-    scope.is_everywhere = wire.is_everywhere;
+    let scope = Scope {
+        pops: wire
+            .pops
+            .iter()
+            .filter_map(|pop| PopId::new(pop).ok())
+            .collect(),
+        is_everywhere: wire.is_everywhere,
+    };
     let mut one = Ejected::new(outlier, scope);
     one.times = wire.times.max(1);
     one.trials.due = at(wire.trial_due_ms);

@@ -44,8 +44,10 @@ fn with_ejection() -> FleetEjections {
 }
 
 fn shared_by(replica: &str, copy: Vec<u8>) -> [(ReplicaId, UsageRegister); 1] {
-    let mut usage = UsageRegister::default();
-    usage.ejections = copy;
+    let usage = UsageRegister {
+        ejections: copy,
+        ..Default::default()
+    };
     [(ReplicaId::new(replica), usage)]
 }
 

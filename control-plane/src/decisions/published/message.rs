@@ -38,9 +38,7 @@ impl Inner {
             None => self.tell_all(&mut message, now),
             Some(since) => self.tell_since(since, changes, &mut message, now),
         }
-        v1::ConnectResponse {
-            message: Some(v1::connect_response::Message::Decisions(message)),
-        }
+        v1::ConnectResponse::from(v1::connect_response::Message::Decisions(message))
     }
 
     /// Adds all active decisions and health check results to `message`. Such a complete message

@@ -29,11 +29,11 @@ const KEYS_SHOWN: usize = 100;
 
 /// One replica's demand and admitted rate for each of a service's quota keys, indexed by the key's
 /// hash.
-pub type Views = BTreeMap<u64, QuotaView>;
+pub(crate) type Views = BTreeMap<u64, QuotaView>;
 
 /// The demand on every service's quota, at this replica and at the other replicas.
 #[derive(Debug, Default)]
-pub struct Quotas {
+pub(crate) struct Quotas {
     demand: Mutex<BTreeMap<ServiceName, ServiceDemand>>,
     pub(crate) spent: Spent,
 }
@@ -49,7 +49,7 @@ struct ServiceDemand {
 
 impl Quotas {
     /// Returns this replica's quota demand for a service, to be shared with other replicas.
-    pub fn register(&self, service: &ServiceName, rate: f64) -> Views {
+    pub(crate) fn register(&self, service: &ServiceName, rate: f64) -> Views {
         let quotas = self.demand.lock();
         let own = quotas.get(service).map(|q| &q.own).into_iter().flatten();
         let sent = own.filter(|(key, view)| **key == 0 || view.wanted >= SENT_FROM * rate);
@@ -59,7 +59,7 @@ impl Quotas {
     }
 
     /// Stores the quota demand that other replicas have reported for a service.
-    pub fn learn<'a>(
+    pub(crate) fn learn<'a>(
         &self,
         service: &ServiceName,
         others: impl Iterator<Item = (&'a ReplicaId, &'a Views)>,

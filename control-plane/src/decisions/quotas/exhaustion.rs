@@ -26,7 +26,7 @@ const REFUSED_RATE: f64 = 0.1;
 
 /// A change in a quota's state that is reported as an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum QuotaEvent {
+pub(crate) enum QuotaEvent {
     /// The quota started rejecting requests.
     Exhausted,
     /// The quota stopped rejecting requests.

@@ -204,9 +204,11 @@ mod tests {
     fn prediction(name: &str, confirmed: bool) -> v1::PredictedEffect {
         let mut route = v1::PredictedRoute::default();
         (route.route, route.methods) = (7, method_bit(Method::Post));
-        let mut prediction = v1::PredictedEffect::default();
-        prediction.name = name.to_owned();
-        prediction.confirmed = confirmed;
+        let mut prediction = v1::PredictedEffect {
+            name: name.to_owned(),
+            confirmed,
+            ..Default::default()
+        };
         prediction.routes.push(route);
         prediction
     }

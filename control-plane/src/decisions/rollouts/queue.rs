@@ -155,8 +155,10 @@ fn earlier_elsewhere(ctx: &dyn DecisionContext, own: Timestamp) -> Vec<(Timestam
             if (since, &replica) >= (own, ctx.name()) {
                 continue;
             }
-            let mut reach = Reach::default();
-            reach.is_fleet_wide = change.is_fleet_wide;
+            let mut reach = Reach {
+                is_fleet_wide: change.is_fleet_wide,
+                ..Default::default()
+            };
             let owners = change.owners.into_iter();
             reach.owners = BTreeSet::from_iter(owners.map(|of| (!of.is_empty()).then_some(of)));
             let claim = Claim {
@@ -257,8 +259,10 @@ impl Queue {
         let present = entries.iter().filter(|entry| entry.is_present());
         let encoded = present.filter_map(|entry| {
             let reach = entry.claim.reach.as_ref()?;
-            let mut change = v1::QueuedChange::default();
-            change.since_ms = entry.since.as_millis();
+            let mut change = v1::QueuedChange {
+                since_ms: entry.since.as_millis(),
+                ..Default::default()
+            };
             let owners = reach.owners.iter().cloned();
             change.owners = owners.map(Option::unwrap_or_default).collect();
             change.is_fleet_wide = reach.is_fleet_wide;

@@ -42,10 +42,11 @@ pub(super) fn changes(old: &Fleet, new: &Fleet, reach: &Reach) -> BTreeMap<u64, 
         let mut takers = added.iter().filter(is_shorter);
         let taker = takers.find(|other| may_overlap(other.route, entry.route));
         let shorter = kept.get(&key).filter(is_shorter).into_iter().chain(taker);
-        let mut change = RouteChange::default();
-        change.name = entry.title();
-        change.impossible_before = impossible(old, entry);
-        change.shorter_timeout = shorter.map(|other| timeout(*other)).min();
+        let change = RouteChange {
+            name: entry.title(),
+            impossible_before: impossible(old, entry),
+            shorter_timeout: shorter.map(|other| timeout(*other)).min(),
+        };
         changes.entry(key).or_insert(change);
     }
     changes

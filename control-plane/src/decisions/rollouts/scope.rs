@@ -44,8 +44,10 @@ pub(super) struct LimitChanges {
 
 impl LimitChanges {
     pub(super) fn effects(self) -> Limits {
-        let mut limits = Limits::default();
-        limits.delay = self.lowers_concurrency;
+        let mut limits = Limits {
+            delay: self.lowers_concurrency,
+            ..Default::default()
+        };
         limits.reroute = limits.delay
             || self.lowers_capacity
             || self.changes_breaker
@@ -229,6 +231,9 @@ impl Scope {
         let mut breaker = old.breaker.clone();
         // The trial timeout is derived from the service's timeouts.
         breaker.trial_timeout = new.breaker.trial_timeout;
+        // These two count as changes of the concurrency limit.
+        breaker.latency_target = new.breaker.latency_target;
+        breaker.explicit = new.breaker.explicit;
         let has_smaller_backend = old.backends.iter().any(|(region, old)| {
             new.backends.get(region).is_none_or(|new| {
                 is_lower(old.capacity_rps, new.capacity_rps)
@@ -243,7 +248,8 @@ impl Scope {
             lowers_concurrency: is_lower(old.fleet_concurrency, new.fleet_concurrency)
                 || old.load_report != new.load_report
                 || old.limits != new.limits
-                || old.tuning != new.tuning,
+                || old.breaker.latency_target != new.breaker.latency_target
+                || old.breaker.explicit != new.breaker.explicit,
             changes_breaker: breaker != new.breaker || old.failure_statuses != new.failure_statuses,
             changes_health_check: new.health_check.is_some()
                 && (old.health_check != new.health_check || old.host_header != new.host_header),
@@ -263,9 +269,11 @@ impl Scope {
     }
 
     pub(super) fn candidate(&self, name: &str, report: &AgentReport) -> v1::StageCandidate {
-        let mut agent = v1::StageCandidate::default();
-        agent.name = name.to_owned();
-        agent.pop = report.pop.clone();
+        let mut agent = v1::StageCandidate {
+            name: name.to_owned(),
+            pop: report.pop.clone(),
+            ..Default::default()
+        };
         for (service, windows) in &report.services {
             agent.requests += windows.before.requests;
             agent.affected +=

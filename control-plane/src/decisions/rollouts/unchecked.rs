@@ -59,11 +59,11 @@ pub(super) fn in_note(note: &str) -> Option<String> {
 }
 
 pub(super) fn part(service: &str, reason: &str, name: &str) -> UncheckedPart {
-    let mut part = UncheckedPart::default();
-    part.service = service.to_owned();
-    part.reason = reason.to_owned();
-    part.name = shorten(name, LONGEST_LIST);
-    part
+    UncheckedPart {
+        service: service.to_owned(),
+        reason: reason.to_owned(),
+        name: shorten(name, LONGEST_LIST),
+    }
 }
 
 pub(super) fn whole(service: &str, reason: &str) -> UncheckedPart {

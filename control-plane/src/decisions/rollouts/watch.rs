@@ -83,8 +83,10 @@ impl Watch {
         let min_requests = f64::from(scope.settings().min_requests.max(1));
         let settled = Settled::read(ctx, &rollout.id);
         let settled = settled.names();
-        let mut evidence = Evidence::default();
-        evidence.route_changes = scope.route_changes.clone();
+        let mut evidence = Evidence {
+            route_changes: scope.route_changes.clone(),
+            ..Default::default()
+        };
         for name in scope
             .watchable(&live.file)
             .filter(|name| !settled.contains(*name))

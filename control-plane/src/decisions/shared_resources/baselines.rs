@@ -95,8 +95,10 @@ impl Baselines {
         fleet.backend(&name)?;
         let factor = fleet.service(name.service()).breaker.slow_call_factor;
         let backend = self.backends.entry(name).or_insert_with_key(|name| {
-            let mut published = v1::Baselines::default();
-            published.backend = name.to_string();
+            let published = v1::Baselines {
+                backend: name.to_string(),
+                ..Default::default()
+            };
             Backend {
                 learner: Learner::default(),
                 created: now,
@@ -141,8 +143,10 @@ impl Baselines {
         if now.since(self.shared.1) >= SHARED_FOR {
             self.backends
                 .retain(|name, _| fleet.backend(name).is_some());
-            let mut register = v1::LatencyRegister::default();
-            register.reports = std::mem::take(&mut self.unforwarded);
+            let mut register = v1::LatencyRegister {
+                reports: std::mem::take(&mut self.unforwarded),
+                ..Default::default()
+            };
             self.unforwarded_bytes = 0;
             register.baselines = self.next_to_pass_on(now);
             self.shared = (register.encode_to_vec(), now);

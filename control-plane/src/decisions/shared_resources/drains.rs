@@ -34,11 +34,9 @@ impl Drains {
             agents.retain(|_, (_, at)| now.since(*at) < VALID);
             !agents.is_empty()
         });
-        let register = |name: &BackendName| {
-            let mut register = DrainRegister::default();
-            register.backend = name.to_string();
-            register.remaining = self.remaining(name, &[]);
-            register
+        let register = |name: &BackendName| DrainRegister {
+            backend: name.to_string(),
+            remaining: self.remaining(name, &[]),
         };
         self.0.keys().map(register).collect()
     }

@@ -47,10 +47,11 @@ impl Endpoints {
         self.0.retain(|name, _| wanted(name));
         let registers = self.0.iter_mut().filter_map(|(name, ready)| {
             ready.agents.retain(|_, (_, at)| now.since(*at) < VALID);
-            let mut register = EndpointsRegister::default();
-            register.backend = name.to_string();
-            register.agents = u32::try_from(ready.agents.len()).unwrap_or(u32::MAX);
-            register.ready = median(ready.counts()).or(ready.last)?;
+            let register = EndpointsRegister {
+                backend: name.to_string(),
+                agents: u32::try_from(ready.agents.len()).unwrap_or(u32::MAX),
+                ready: median(ready.counts()).or(ready.last)?,
+            };
             Some(register)
         });
         registers.collect()

@@ -116,15 +116,18 @@ impl HeavyClients {
             own.all.iter().sum::<f64>() >= 0.5
         });
         let register = |((service, order), of_origin): (&Origin, &OriginClients)| {
-            let mut register = CallersRegister::default();
-            register.service = service.to_string();
-            register.order = order.iter().map(ToString::to_string).collect();
-            register.requests = of_origin.own.all.to_vec();
+            let mut register = CallersRegister {
+                service: service.to_string(),
+                order: order.iter().map(ToString::to_string).collect(),
+                requests: of_origin.own.all.to_vec(),
+                ..Default::default()
+            };
             for ((priority, key_hash), requests) in &of_origin.own.callers {
-                let mut caller = CallerRegister::default();
-                caller.priority = *priority as u32;
-                caller.key_hash = *key_hash;
-                caller.requests = *requests;
+                let caller = CallerRegister {
+                    priority: *priority as u32,
+                    key_hash: *key_hash,
+                    requests: *requests,
+                };
                 register.callers.push(caller);
             }
             register
@@ -182,10 +185,11 @@ impl Counts {
     fn heavy(&self) -> Vec<v1::Caller> {
         let heavy = |((priority, key_hash), requests): (&(usize, u64), &f64)| {
             let all = *self.all.get(*priority)?;
-            let mut caller = v1::Caller::default();
-            caller.priority = *priority as u32;
-            caller.key_hash = *key_hash;
-            caller.share = requests / all;
+            let caller = v1::Caller {
+                priority: *priority as u32,
+                key_hash: *key_hash,
+                share: requests / all,
+            };
             heavy_clients::is_heavy(*requests, all).then_some(caller)
         };
         self.callers.iter().filter_map(heavy).collect()
@@ -206,13 +210,16 @@ mod tests {
     /// Reports `requests` NORMAL requests, of which `share` come from the client `key`. Returns the
     /// heavy clients with their shares.
     fn report(callers: &mut HeavyClients, requests: u32, key: u64, share: f64) -> Vec<(u64, f64)> {
-        let mut caller = v1::Caller::default();
-        caller.priority = 2;
-        caller.key_hash = key;
-        caller.share = share;
-        let mut wire = v1::CallersReport::default();
-        wire.requests = vec![0, 0, requests, 0];
-        wire.callers = vec![caller];
+        let caller = v1::Caller {
+            priority: 2,
+            key_hash: key,
+            share,
+        };
+        let wire = v1::CallersReport {
+            requests: vec![0, 0, requests, 0],
+            callers: vec![caller],
+            ..Default::default()
+        };
         let origin = (ServiceName::new("pay").unwrap(), Vec::new());
         let heavy = callers.record(origin, &wire, (50.0, 0.0), NOW).callers;
         heavy.iter().map(|c| (c.key_hash, c.share)).collect()
@@ -224,8 +231,10 @@ mod tests {
         let mut other = HeavyClients::default();
         report(&mut one, 150, 7, 1.0);
         report(&mut other, 50, 8, 0.1);
-        let mut register = UsageRegister::default();
-        register.callers = one.register(NOW);
+        let register = UsageRegister {
+            callers: one.register(NOW),
+            ..Default::default()
+        };
         other.learn(&[(ReplicaId::new("one"), register)]);
         assert_eq!(report(&mut other, 0, 8, 0.0), [(7, 0.75)]);
     }

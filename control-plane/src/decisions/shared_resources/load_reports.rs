@@ -150,18 +150,19 @@ impl BackendLoad {
         // Use the median, so that a single agent among several cannot skew the load.
         let mut loads: Vec<f64> = self.loads.values().map(|(load, _)| *load).collect();
         loads.sort_by(f64::total_cmp);
-        let mut register = LoadRegister::default();
-        register.backend = name.to_string();
-        register.load = loads
-            .get(loads.len().saturating_sub(1) / 2)
-            .copied()
-            .unwrap_or_default();
-        register.agents = u32::try_from(loads.len()).unwrap_or(u32::MAX);
-        register.answers_rps = self.answers.0 / self.answers.1.max(0.1);
-        register.fleet_load = self.load;
-        register.full_at = self.full_at;
-        register.limit_rps = self.limiter.limit();
-        register
+
+        LoadRegister {
+            backend: name.to_string(),
+            load: loads
+                .get(loads.len().saturating_sub(1) / 2)
+                .copied()
+                .unwrap_or_default(),
+            agents: u32::try_from(loads.len()).unwrap_or(u32::MAX),
+            answers_rps: self.answers.0 / self.answers.1.max(0.1),
+            fleet_load: self.load,
+            full_at: self.full_at,
+            limit_rps: self.limiter.limit(),
+        }
     }
 
     fn follow<'a>(&mut self, replicas: impl Iterator<Item = &'a LoadRegister>, now: Timestamp) {
@@ -195,10 +196,12 @@ mod tests {
     fn reported(loads: &[f64]) -> Loads {
         let mut all = Loads::default();
         for (n, load) in loads.iter().enumerate() {
-            let mut wire = v1::LoadReport::default();
-            wire.load = Some(*load);
-            wire.answers = 10;
-            wire.covers_ms = 250;
+            let wire = v1::LoadReport {
+                load: Some(*load),
+                answers: 10,
+                covers_ms: 250,
+                ..Default::default()
+            };
             all.record(
                 (east(), 0.9),
                 &AgentId::new(&format!("a{n}")).unwrap(),
@@ -220,8 +223,10 @@ mod tests {
     fn a_replica_without_agents_plans_with_the_limit_of_the_other() {
         let mut one = reported(&[1.2]);
         let mut other = Loads::default();
-        let mut register = UsageRegister::default();
-        register.loads = one.register(NOW);
+        let register = UsageRegister {
+            loads: one.register(NOW),
+            ..Default::default()
+        };
         let changed = other.learn(
             &ReplicaId::new("another"),
             &[(ReplicaId::new("one"), register)],

@@ -60,14 +60,12 @@ impl Quotas {
         let used = |(counts, rate): &(QuotaCounts, f64)| counts.wanted / rate;
         unsent.sort_by(|(_, a), (_, b)| used(b).total_cmp(&used(a)));
         let entries = unsent.into_iter().take(KEYS);
-        let entries = entries.map(|((service, key), (counts, _))| {
-            let mut entry = QuotaCountsRegister::default();
-            entry.batch = self.batch;
-            entry.service = service.to_string();
-            entry.key_hash = key;
-            entry.wanted = counts.wanted;
-            entry.admitted = counts.admitted;
-            entry
+        let entries = entries.map(|((service, key), (counts, _))| QuotaCountsRegister {
+            batch: self.batch,
+            service: service.to_string(),
+            key_hash: key,
+            wanted: counts.wanted,
+            admitted: counts.admitted,
         });
         self.batches.push_front(entries.collect());
         self.batches.truncate(BATCHES);
@@ -129,8 +127,10 @@ mod tests {
                 admitted: 2.0,
             };
             writer.exchange(&pay, [(7, counts, 10.0)].into_iter());
-            let mut register = UsageRegister::default();
-            register.quotas = writer.register();
+            let register = UsageRegister {
+                quotas: writer.register(),
+                ..Default::default()
+            };
             let others = [(ReplicaId::new("writer"), register)];
             (0..reads).for_each(|_| reader.learn(&others));
             for (_, counts) in reader.exchange(&pay, std::iter::empty()) {

@@ -153,10 +153,12 @@ impl Slots {
             let holders = pool.holders.values();
             let used =
                 sum(holders.map(|holder| holder.in_flight.max(holder.wanted).min(holder.occupied)));
-            let mut own = SlotsRegister::default();
-            own.backend = name.to_string();
-            own.claimed = used.saturating_add(pool.reserved);
-            own
+
+            SlotsRegister {
+                backend: name.to_string(),
+                claimed: used.saturating_add(pool.reserved),
+                ..Default::default()
+            }
         });
         claims.collect()
     }
@@ -229,11 +231,13 @@ impl Pool {
         // they may still be sending requests. Reserve at most half of the limit, because those
         // agents may instead be dead.
         self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
-        let mut own = SlotsRegister::default();
-        own.backend = name.to_string();
-        own.agents = u32::try_from(self.holders.len()).unwrap_or(u32::MAX);
-        own.wanted =
-            sum(self.holders.values().map(|holder| holder.wanted)).saturating_add(self.reserved);
+        let mut own = SlotsRegister {
+            backend: name.to_string(),
+            agents: u32::try_from(self.holders.len()).unwrap_or(u32::MAX),
+            wanted: sum(self.holders.values().map(|holder| holder.wanted))
+                .saturating_add(self.reserved),
+            ..Default::default()
+        };
 
         let mut all: Vec<_> = claims(name, others).chain([(round.me, &own)]).collect();
         all.retain(|(_, claim)| claim.agents > 0 || claim.wanted > 0);
@@ -305,11 +309,13 @@ impl Pool {
                 && std::mem::take(&mut holder.is_changed)
             {
                 holder.sequence += 1;
-                let mut grant = v1::SlotGrant::default();
-                grant.backend = name.to_string();
-                grant.sequence = holder.sequence;
-                grant.slots = holder.granted;
-                grant.slots_alone = holder.alone;
+                let mut grant = v1::SlotGrant {
+                    backend: name.to_string(),
+                    sequence: holder.sequence,
+                    slots: holder.granted,
+                    slots_alone: holder.alone,
+                    ..Default::default()
+                };
                 grant.numbers.clone_from(&holder.numbers);
                 session.allowances.put_slots(grant);
             }

@@ -77,13 +77,14 @@ impl Splits {
             .iter()
             .filter_map(|((service, target), (resumed, seen))| {
                 let seen = seen.as_ref()?;
-                let mut register = SplitRegister::default();
-                register.service = service.to_string();
-                register.target = target.to_string();
-                register.resumed_ms = resumed.as_millis();
-                register.all = seen.agents.all().figures(now);
-                register.worst = seen.agents.worst().figures(now);
-                register.worst_users = seen.users.worst(now).figures(now);
+                let register = SplitRegister {
+                    service: service.to_string(),
+                    target: target.to_string(),
+                    resumed_ms: resumed.as_millis(),
+                    all: seen.agents.all().figures(now),
+                    worst: seen.agents.worst().figures(now),
+                    worst_users: seen.users.worst(now).figures(now),
+                };
                 Some(register)
             });
         registers.collect()

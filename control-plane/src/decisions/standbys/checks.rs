@@ -32,9 +32,11 @@ pub(super) fn of_active(service: &Service, backend: &Backend) -> Vec<Check> {
     if !backend.is_discovered() {
         return of(service, backend);
     }
-    let mut message = v1::ConnectionCheck::default();
-    message.backend = backend.name.to_string();
-    message.tls = Some(tls(service, backend));
+    let message = v1::ConnectionCheck {
+        backend: backend.name.to_string(),
+        tls: Some(tls(service, backend)),
+        ..Default::default()
+    };
     let endpoint = "discovered endpoints".to_owned();
     vec![complete(message, endpoint, service, backend)]
 }
@@ -73,11 +75,12 @@ fn complete(
 fn tls(service: &Service, backend: &Backend) -> v1::ConnectionTls {
     let settings = service.tls_of(backend);
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    let mut tls = v1::ConnectionTls::default();
-    tls.server_name = settings.server_name;
-    tls.ca_file = settings.ca_file.as_deref().map(text);
-    tls.cert_file = settings.client.as_ref().map(|pair| text(&pair.cert_file));
-    tls.key_file = settings.client.as_ref().map(|pair| text(&pair.key_file));
-    tls.http2 = service.protocol == UpstreamProtocol::Http2;
-    tls
+
+    v1::ConnectionTls {
+        server_name: settings.server_name,
+        ca_file: settings.ca_file.as_deref().map(text),
+        cert_file: settings.client.as_ref().map(|pair| text(&pair.cert_file)),
+        key_file: settings.client.as_ref().map(|pair| text(&pair.key_file)),
+        http2: service.protocol == UpstreamProtocol::Http2,
+    }
 }

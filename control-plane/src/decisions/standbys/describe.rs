@@ -94,8 +94,10 @@ impl Findings {
             _ if all == 0 => "is not checked".to_owned(),
             _ => "has not been checked by enough agents".to_owned(),
         };
-        let mut standby = v1::Standby::default();
-        standby.backend = name.to_string();
+        let mut standby = v1::Standby {
+            backend: name.to_string(),
+            ..Default::default()
+        };
         standby.set_reachability(match reachability {
             Reachability::Reachable => v1::Reachability::Reachable,
             Reachability::Unreachable => v1::Reachability::Unreachable,

@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{AgentId, ids::ServiceName};
 use prost::Message;
-use rampmeter_api::{
-    PlaneMessage,
-    v1::{self, WriteMoveCause},
-};
+use rampmeter_api::v1::{self, WriteMoveCause};
 
 use super::{Published, confirmations::share, placement, roles, service_of};
 use crate::{
@@ -31,12 +28,14 @@ pub(super) async fn publish_with(
     let decisions = BTreeMap::from_iter(all.iter().map(|one| (one.service.clone(), one.clone())));
     let results = own_results(ctx, &checkers);
     let claims = claims(ctx, fleet, &decisions, &results);
-    let mut message = PlaneMessage::default();
-    message.write_regions = Some(Box::new(v1::WriteRegions {
-        decisions: all,
-        claims: claims.values().cloned().collect(),
-        checked_services: Vec::new(),
-    }));
+    let message = v1::ConnectResponse {
+        write_regions: Some(Box::new(v1::WriteRegions {
+            decisions: all,
+            claims: claims.values().cloned().collect(),
+            checked_services: Vec::new(),
+        })),
+        ..Default::default()
+    };
     let published = Arc::new(Published {
         decisions,
         claims,

@@ -1,7 +1,6 @@
 //! Exchanges backups on one agent's stream. The agent first uploads its own backup if this replica
 //! does not know it, and then receives each new backup.
 
-use crate::state::tasks;
 use std::{future::ready, sync::Arc, time::Duration};
 
 use breaker_core::AgentId;
@@ -11,7 +10,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use prost::Message;
-use rampmeter_api::{PlaneMessage, v1};
+use rampmeter_api::v1;
 use tokio::{
     sync::{SemaphorePermit, mpsc, oneshot},
     time::{sleep, timeout},
@@ -19,7 +18,7 @@ use tokio::{
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use super::{Backups, Outline};
-use crate::recovery::RecoveryContext;
+use crate::{recovery::RecoveryContext, state::tasks};
 
 /// The longest time that decisions are withheld from an agent while its backup is being merged.
 const HELD_BACK: Duration = Duration::from_secs(10);
@@ -112,8 +111,10 @@ async fn ask<'a>(
     if backups.known(digest).is_some() {
         return None;
     }
-    let mut message = PlaneMessage::default();
-    message.backup_request = Some(v1::BackupRequest::default());
+    let message = v1::ConnectResponse {
+        backup_request: Some(v1::BackupRequest::default()),
+        ..Default::default()
+    };
     steps
         .send(Step::Send(message.encode_to_vec().into()))
         .await
@@ -127,8 +128,10 @@ async fn ask<'a>(
 fn updates(backups: &Backups, mut held: Outline) -> BoxStream<'static, Step> {
     let newest = WatchStream::new(backups.newest.subscribe()).filter_map(ready);
     let update = move |backup: Arc<v1::Backup>| {
-        let mut message = PlaneMessage::default();
-        message.backup = Some(without_held(&backup, &held).into());
+        let message = v1::ConnectResponse {
+            backup: Some(without_held(&backup, &held).into()),
+            ..Default::default()
+        };
         held = Outline::of(&backup);
         Step::Send(message.encode_to_vec().into())
     };
@@ -136,15 +139,19 @@ fn updates(backups: &Backups, mut held: Outline) -> BoxStream<'static, Step> {
 }
 
 fn without_held(backup: &v1::Backup, held: &Outline) -> v1::Backup {
-    let mut sent = v1::Backup::default();
-    sent.digest = backup.digest.clone();
-    sent.fleet = backup.fleet.clone();
-    sent.signature = backup.signature.clone();
-    sent.certificate = backup.certificate.clone();
+    let mut sent = v1::Backup {
+        digest: backup.digest.clone(),
+        fleet: backup.fleet.clone(),
+        signature: backup.signature.clone(),
+        certificate: backup.certificate.clone(),
+        ..Default::default()
+    };
     for whole in &backup.parts {
-        let mut part = v1::BackupPart::default();
-        part.kind = whole.kind.clone();
-        part.digest = whole.digest.clone();
+        let mut part = v1::BackupPart {
+            kind: whole.kind.clone(),
+            digest: whole.digest.clone(),
+            ..Default::default()
+        };
         if !held.parts.contains(&whole.digest) {
             part.records.clone_from(&whole.records);
         }

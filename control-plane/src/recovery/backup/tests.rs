@@ -7,7 +7,7 @@ use breaker_core::{
     ids::{RegionName, ServiceName},
     steering::SteeringInput,
 };
-use rampmeter_api::{PlaneMessage, v1::operator_service_server::OperatorService};
+use rampmeter_api::v1::{self, operator_service_server::OperatorService};
 use tempfile::TempDir;
 use tokio::{sync::oneshot, time::sleep};
 
@@ -46,7 +46,6 @@ async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
         addresses: Vec::new(),
         listen: [127, 0, 0, 1].into(),
         is_insecure: false,
-        oidc: None,
     });
     let plane = Plane::new(name, Arc::new(store), String::new()).with(access.unwrap());
     plane.access.record.send_replace(Arc::default());
@@ -257,7 +256,7 @@ async fn an_agent_keeps_its_backup_until_that_is_merged_and_the_next_is_not_aske
     let connect =
         |answer| Exchange::new(after.clone(), &agent(), Some(held.digest.clone()), answer);
     let next = async |exchange: &mut Exchange| match exchange.steps.next().await.unwrap() {
-        Step::Send(message) => Some(PlaneMessage::decode(message).unwrap()),
+        Step::Send(message) => Some(v1::ConnectResponse::decode(message).unwrap()),
         Step::Release => None,
     };
     let (answer, answered) = oneshot::channel();
@@ -281,7 +280,7 @@ async fn an_agent_keeps_its_backup_until_that_is_merged_and_the_next_is_not_aske
 async fn a_configuration_without_room_is_left_out_and_named() {
     let (_pki, plane, _) = before_and_after().await;
     plane
-        .fleet
+        .active_config()
         .send_modify(|fleet| Arc::make_mut(fleet.as_mut().unwrap()).yaml = " ".repeat(MOST_BYTES));
     assert_eq!(
         backup_of(&plane).parts.len(),

@@ -65,7 +65,6 @@ impl Fleet {
                 addresses: Vec::new(),
                 listen: [127, 0, 0, 1].into(),
                 is_insecure: false,
-                oidc: None,
             });
             let name = ReplicaId::new(name);
             let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
@@ -189,8 +188,10 @@ impl Person {
             ..Default::default()
         };
         self.operator().drain_region(region).await.unwrap();
-        let mut endpoint = v1::DrainEndpointRequest::default();
-        endpoint.endpoint = "a:80".to_owned();
+        let mut endpoint = v1::DrainEndpointRequest {
+            endpoint: "a:80".to_owned(),
+            ..Default::default()
+        };
         (endpoint.reason, endpoint.expires_in) = (reason.clone(), expires_in);
         let mut endpoints = EndpointServiceClient::new(self.channel.clone());
         endpoints.drain_endpoint(endpoint).await.unwrap();
@@ -390,8 +391,10 @@ async fn a_later_command_of_somebody_else_stands() {
 async fn a_resumed_rollout_pauses_again_and_an_approval_is_not_repeated() {
     let fleet = Fleet::start().await;
     let (cut_off, healthy) = (fleet.cut_off.as_ref(), fleet.healthy.as_ref());
-    let mut rollout = v1::Rollout::default();
-    rollout.id = "2-a".to_owned();
+    let mut rollout = v1::Rollout {
+        id: "2-a".to_owned(),
+        ..Default::default()
+    };
     rollout.set_state(v1::RolloutState::Paused);
     rollout.update_time = Some(rampmeter_api::convert::timestamp(cut_off.clock.now()));
     cut_off.journal.lock().rollouts.put(rollout);
@@ -402,8 +405,10 @@ async fn a_resumed_rollout_pauses_again_and_an_approval_is_not_repeated() {
     rollouts.resume_rollout(resume).await.unwrap();
 
     let call = find(cut_off, |_| true).remove(0);
-    let mut approval = Approval::default();
-    approval.service = "s".to_owned();
+    let mut approval = Approval {
+        service: "s".to_owned(),
+        ..Default::default()
+    };
     approval.routes.push("east,west>west".to_owned());
     approval.time_ms = cut_off.clock.now().as_millis();
     let approve = async { commands::put(cut_off, &mut cut_off.journal.lock(), approval) };

@@ -134,14 +134,16 @@ async fn advance(
             .map(start)
             .filter(|at| now.since(*at) < CONTINUES_WITHIN);
         let began = starts.min().unwrap_or(now).max(ended.unwrap_or_default());
-        let mut outage = RegionOutage::default();
-        outage.id = format!(
-            "{region}@{}Z",
-            records::date_and_time(began).replace(' ', "T")
-        );
-        outage.region = region.to_owned();
-        outage.start_time = Some(timestamp(began));
-        outage
+
+        RegionOutage {
+            id: format!(
+                "{region}@{}Z",
+                records::date_and_time(began).replace(' ', "T")
+            ),
+            region: region.to_owned(),
+            start_time: Some(timestamp(began)),
+            ..Default::default()
+        }
     });
     let mut services = BTreeMap::from_iter(
         outage
@@ -376,11 +378,15 @@ mod tests {
 
     #[test]
     fn an_earlier_overload_is_no_part_of_a_regions_outage() {
-        let mut outage = RegionOutage::default();
-        outage.start_time = Some(timestamp(Timestamp::from_millis(200_000)));
-        outage.update_time = Some(timestamp(Timestamp::from_millis(300_000)));
-        let mut record = OutageRecord::default();
-        record.update_ms = 203_000;
+        let outage = RegionOutage {
+            start_time: Some(timestamp(Timestamp::from_millis(200_000))),
+            update_time: Some(timestamp(Timestamp::from_millis(300_000))),
+            ..Default::default()
+        };
+        let mut record = OutageRecord {
+            update_ms: 203_000,
+            ..Default::default()
+        };
         for (start_ms, worst, belongs) in [
             (100_000, OutageState::Throttled, false),
             (201_000, OutageState::Throttled, true),
@@ -396,10 +402,12 @@ mod tests {
         let now = Timestamp::from_millis(90_000);
         let mut service = AffectedService::default();
         service.set_fate(Fate::Moved);
-        let mut outage = RegionOutage::default();
-        outage.region = "east".to_owned();
-        outage.services = vec![service; 2];
-        outage.start_time = Some(timestamp(Timestamp::from_millis(60_000)));
+        let mut outage = RegionOutage {
+            region: "east".to_owned(),
+            services: vec![service; 2],
+            start_time: Some(timestamp(Timestamp::from_millis(60_000))),
+            ..Default::default()
+        };
         let mut check = |drill, serving, end: Option<Timestamp>, expected: (&str, &str)| {
             outage.drill = drill;
             outage.serving = serving;

@@ -171,20 +171,26 @@ mod tests {
     #[test]
     fn the_report_has_a_cause_the_moved_requests_and_a_timeline() {
         let records = ["cart", "pay"].map(|service| {
-            let mut record = OutageRecord::default();
-            record.backend = format!("{service}/east");
-            record.start_ms = 1000;
-            record.end_ms = 9000;
-            record.first_cause = OutageCause::Connect.into();
+            let mut record = OutageRecord {
+                backend: format!("{service}/east"),
+                start_ms: 1000,
+                end_ms: 9000,
+                first_cause: OutageCause::Connect.into(),
+                ..Default::default()
+            };
             record.cause = record.first_cause;
             record.moved = 601.0;
             record
         });
-        let mut pay = AffectedService::default();
-        pay.service = "pay".to_owned();
+        let mut pay = AffectedService {
+            service: "pay".to_owned(),
+            ..Default::default()
+        };
         pay.set_fate(Fate::Nowhere);
-        let mut outage = RegionOutage::default();
-        outage.services = vec![pay];
+        let outage = RegionOutage {
+            services: vec![pay],
+            ..Default::default()
+        };
         let drain = Event {
             event_time: Some(timestamp(Timestamp::from_millis(5000))),
             summary: "drained: a | b".to_owned(),

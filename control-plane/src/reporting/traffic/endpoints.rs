@@ -68,10 +68,12 @@ impl Reader<'_> {
         }
         let configured = self.drained_or_unhealthy(name);
         let rows = reported.into_iter().map(|(address, reported)| {
-            let mut row = v1::EndpointRow::default();
-            row.backend = name.to_string();
-            row.endpoint = urls.get(&address).cloned().unwrap_or_default();
-            row.statistics = statistics(&reported.summary, period);
+            let mut row = v1::EndpointRow {
+                backend: name.to_string(),
+                endpoint: urls.get(&address).cloned().unwrap_or_default(),
+                statistics: statistics(&reported.summary, period),
+                ..Default::default()
+            };
             let decided = configured.get(&row.endpoint).cloned();
             let (state, detail, since) =
                 decided.or(ejections.remove(&address)).unwrap_or_else(|| {

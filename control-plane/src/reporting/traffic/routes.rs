@@ -40,14 +40,12 @@ impl Reader<'_> {
             if methods.is_empty() {
                 methods.insert("", Summary::default());
             }
-            rows.extend(methods.into_iter().map(|(method, summary)| {
-                let mut row = v1::RouteRow::default();
-                row.service = service.to_owned();
-                row.route = names.get(&key).cloned().unwrap_or_default();
-                row.label = labels.get(&key).cloned().unwrap_or_default();
-                row.method = method.to_owned();
-                row.statistics = statistics(&summary, period);
-                row
+            rows.extend(methods.into_iter().map(|(method, summary)| v1::RouteRow {
+                service: service.to_owned(),
+                route: names.get(&key).cloned().unwrap_or_default(),
+                label: labels.get(&key).cloned().unwrap_or_default(),
+                method: method.to_owned(),
+                statistics: statistics(&summary, period),
             }));
         }
         rows.sort_by_cached_key(Row::rank);

@@ -75,16 +75,19 @@ pub(super) fn observe(ctx: &dyn ReportingContext, name: &ServiceName) {
     }
     let mean = state.demand.entry(name.clone()).or_default();
     mean.add(&seen.figures.origins);
-    let mut peak = Peak::default();
-    peak.service = name.to_string();
-    peak.time_ms = ctx.clock().now().as_millis();
+    let mut peak = Peak {
+        service: name.to_string(),
+        time_ms: ctx.clock().now().as_millis(),
+        ..Default::default()
+    };
     for (order, sum) in &mean.sums {
-        let mut origin = PeakOrigin::default();
-        // Convert the decaying sum of demand samples to an average, as if the sum already covered a
-        // full history of samples. This underestimates demand at first, so that the first few
-        // samples alone cannot set a peak.
-        origin.regions = order.iter().map(RegionName::to_string).collect();
-        origin.demand = sum.0.map(|rate| rate * (1.0 - KEPT)).into();
+        let origin = PeakOrigin {
+            // Convert the decaying sum of demand samples to an average, as if the sum already covered a
+            // full history of samples. This underestimates demand at first, so that the first few
+            // samples alone cannot set a peak.
+            regions: order.iter().map(RegionName::to_string).collect(),
+            demand: sum.0.map(|rate| rate * (1.0 - KEPT)).into(),
+        };
         peak.origins.push(origin);
     }
     drop(state);

@@ -130,13 +130,12 @@ fn destinations(with: &Plan, without: &Plan) -> Vec<v1::Destination> {
     let fuller = without.regions.iter().filter(|(name, figures)| {
         figures.planned > with.regions[*name].planned + NOTHING * with.demand()
     });
-    let destinations = fuller.map(|(name, figures)| {
-        let mut to = v1::Destination::default();
-        to.region = name.to_string();
-        to.requests_per_second = figures.planned;
-        to.capacity_per_second = figures.capacity;
-        to.capacity_learned = figures.capacity.is_some() && !figures.configured;
-        to
+    let destinations = fuller.map(|(name, figures)| v1::Destination {
+        region: name.to_string(),
+        requests_per_second: figures.planned,
+        capacity_per_second: figures.capacity,
+        capacity_learned: figures.capacity.is_some() && !figures.configured,
+        ..Default::default()
     });
     destinations.collect()
 }
@@ -213,11 +212,13 @@ pub(super) fn sum_up(mut services: Vec<v1::ServiceLoss>) -> v1::PredictLossRespo
             .as_ref()
             .is_some_and(|peak| peak.demand_per_second > 0.0)
     });
-    let mut response = v1::PredictLossResponse::default();
-    response.now = Some(total(used.clone().flat_map(|loss| &loss.now)));
-    response.peak = Some(total(used.flat_map(|loss| &loss.peak)));
-    response.services = services;
-    response
+
+    v1::PredictLossResponse {
+        now: Some(total(used.clone().flat_map(|loss| &loss.now))),
+        peak: Some(total(used.flat_map(|loss| &loss.peak))),
+        services,
+        ..Default::default()
+    }
 }
 
 fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v1::LossTotal {

@@ -26,7 +26,7 @@ const CONFIRMED_BY: usize = 2;
 /// The decisions that one agent sent when it connected. They are used to restore the store if it
 /// has lost its data.
 #[derive(Debug, Default)]
-pub struct AgentDecisions {
+pub(crate) struct AgentDecisions {
     /// The identity of the fleet that the decisions belong to, or empty if the agent does not know
     /// it.
     pub fleet: String,
@@ -39,7 +39,7 @@ pub struct AgentDecisions {
 /// The decisions that agents sent before this replica knew the ID of its own fleet, grouped by the
 /// fleet ID that each agent reported.
 #[derive(Debug, Default)]
-pub struct Gathering(Mutex<Arrivals>);
+pub(crate) struct Gathering(Mutex<Arrivals>);
 
 #[derive(Debug, Default)]
 struct Arrivals {
@@ -64,7 +64,7 @@ struct FleetDecisions {
 impl Gathering {
     /// Collects the decisions that an agent sent when it connected, under the fleet ID that the
     /// agent reported.
-    pub fn add(&self, agent: &AgentId, brought: AgentDecisions) {
+    pub(crate) fn add(&self, agent: &AgentId, brought: AgentDecisions) {
         let mut came = self.0.lock();
         came.first.get_or_insert_with(Instant::now);
         if came.agents.len() >= HELD_KEPT && !came.agents.contains_key(agent) {
@@ -98,14 +98,14 @@ impl Gathering {
 
     /// Returns when the first agent connected and the collection of decisions began, or `None` if
     /// no agent has connected yet.
-    pub fn first(&self) -> Option<Instant> {
+    pub(crate) fn first(&self) -> Option<Instant> {
         self.0.lock().first
     }
 
     /// Returns how many agents reported each fleet ID. These counts are the votes for choosing the
     /// ID of a store that has none. Agents that sent neither an ID nor any decisions are not
     /// counted.
-    pub fn votes(&self) -> BTreeMap<String, u32> {
+    pub(crate) fn votes(&self) -> BTreeMap<String, u32> {
         let came = self.0.lock();
         let mut votes = BTreeMap::new();
         for fleet in came.agents.values() {
@@ -121,7 +121,7 @@ impl Gathering {
     /// Removes and returns the decisions collected for `fleet`, together with the number of agents
     /// that belong to other fleets. If several agents sent decisions, an override or drain that
     /// only one of them holds is left out. The other fleets' decisions are discarded.
-    pub fn take(&self, fleet: &str) -> (AgentDecisions, usize) {
+    pub(crate) fn take(&self, fleet: &str) -> (AgentDecisions, usize) {
         let mut came = std::mem::take(&mut *self.0.lock());
         let Some(mut of_fleet) = came.fleets.remove(fleet) else {
             return (AgentDecisions::default(), came.agents.len());

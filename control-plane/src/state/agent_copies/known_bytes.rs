@@ -14,7 +14,7 @@ use super::HELD_KEPT;
 /// The hashes of encoded decisions that agents have sent and that the control plane already has in
 /// the same or a newer version. Such decisions need not be decoded again.
 #[derive(Debug, Default)]
-pub struct KnownBytes {
+pub(crate) struct KnownBytes {
     inner: Mutex<Inner>,
     hasher: RandomState,
 }
@@ -30,7 +30,7 @@ struct Inner {
 impl KnownBytes {
     /// Filters the encoded decisions that an agent sent (`held`), and returns only those that are
     /// not yet known under the configuration `revision`.
-    pub fn without(&self, revision: u64, mut held: Vec<Bytes>) -> Vec<Bytes> {
+    pub(crate) fn without(&self, revision: u64, mut held: Vec<Bytes>) -> Vec<Bytes> {
         let inner = self.of(revision);
         held.retain(|bytes| !inner.hashes.contains(&self.hasher.hash_one(bytes)));
         held
@@ -38,7 +38,7 @@ impl KnownBytes {
 
     /// Remembers that the control plane already has these encoded decisions, so that they are
     /// skipped when another agent sends them.
-    pub fn add(&self, revision: u64, known: &[Bytes]) {
+    pub(crate) fn add(&self, revision: u64, known: &[Bytes]) {
         if known.is_empty() {
             return;
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use breaker_core::{
-    BackendName, BreakerPolicy, Timestamp, Tuning, kinds::group_of, shed::ShedKey, traffic::Method,
+    BackendName, BreakerPolicy, Timestamp, kinds::group_of, shed::ShedKey, traffic::Method,
 };
 use fleet_config::{features, model};
 
@@ -155,25 +155,11 @@ impl ActiveConfig {
         self.clusters.get_or_init(|| ClusterIndex::of(&self.file))
     }
 
-    /// Returns the tuning settings of a backend's breaker.
-    pub(crate) fn tuning(&self, name: &BackendName) -> Tuning {
-        self.file.service(name.service()).tuning
-    }
-
-    /// Returns the tuning settings of a backend's breaker in the candidate configuration.
-    pub(crate) fn candidate_tuning(&self, name: &BackendName) -> Tuning {
-        self.candidate
-            .as_ref()
-            .map(|candidate| candidate.file.service(name.service()).tuning)
-            .unwrap_or_default()
-    }
-
     /// Returns whether a backend's breaker settings differ between the candidate configuration and
     /// the active one.
     pub(crate) fn candidate_differs(&self, name: &BackendName) -> bool {
         let policy = self.candidate.as_ref().and_then(|c| c.policy(name));
-        let live = (self.policy(name), self.tuning(name));
-        policy.is_some() && (policy, self.candidate_tuning(name)) != live
+        policy.is_some() && policy != self.policy(name)
     }
 }
 
@@ -267,10 +253,13 @@ mod tests {
         let in_force = plane.config().expect("a configuration");
         assert!(in_force.candidate_differs(&name));
         let targets = [
-            config::tuning(&plane, &name),
-            in_force.candidate_tuning(&name),
+            config::latency_target(&plane, &name),
+            in_force
+                .candidate
+                .as_ref()
+                .and_then(|all| all.policy(&name)?.latency_target),
         ];
         let expected = [2, 3].map(|seconds| Some(Duration::from_secs(seconds)));
-        assert_eq!(targets.map(|tuning| tuning.latency_target), expected);
+        assert_eq!(targets, expected);
     }
 }

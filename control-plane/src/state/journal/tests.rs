@@ -17,11 +17,12 @@ fn plane(store: &MemoryStore, name: &str) -> Plane {
 }
 
 fn host(agent: &str, name: &str, seconds: u64) -> v1::Host {
-    let mut host = v1::Host::default();
-    host.agent = agent.to_owned();
-    host.name = name.to_owned();
-    host.update_time = Some(timestamp(Timestamp::from_millis(seconds * 1000)));
-    host
+    v1::Host {
+        agent: agent.to_owned(),
+        name: name.to_owned(),
+        update_time: Some(timestamp(Timestamp::from_millis(seconds * 1000))),
+        ..Default::default()
+    }
 }
 
 async fn settle(planes: &[&Plane]) {

@@ -5,7 +5,7 @@ use rampmeter_api::v1;
 
 /// The sorted list of (backend, endpoint) pairs that one agent health-checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Assignment(Vec<(BackendName, String)>);
+pub(crate) struct Assignment(Vec<(BackendName, String)>);
 
 impl Assignment {
     pub(crate) fn of(probed: &[&Probed]) -> Self {
@@ -19,7 +19,7 @@ impl Assignment {
 
     /// Returns the parsed name of `backend` if the agent is assigned to health-check `endpoint` of
     /// that backend, or `None` if it is not.
-    pub fn backend_of(&self, backend: &str, endpoint: &str) -> Option<&BackendName> {
+    pub(crate) fn backend_of(&self, backend: &str, endpoint: &str) -> Option<&BackendName> {
         let wanted = (backend, endpoint);
         let at = self
             .0
@@ -29,7 +29,7 @@ impl Assignment {
 
     /// Converts this list of endpoints to the message that tells the agent which health checks to
     /// run.
-    pub fn wire(&self) -> v1::ProbeAssignment {
+    pub(crate) fn wire(&self) -> v1::ProbeAssignment {
         let target = |(backend, endpoint): &(BackendName, String)| v1::ProbeTarget {
             backend: backend.as_str().to_owned(),
             endpoint: endpoint.clone(),

@@ -14,7 +14,7 @@ pub(crate) type QuotaName = (ServiceName, u64);
 
 /// One agent's share of a quota, valid for a limited time.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Lease {
+pub(crate) struct Lease {
     /// The rate that the agent may admit, in requests per second.
     pub rate: f64,
     /// The fallback rate that the agent may admit after the lease expires, in requests per second.
@@ -25,7 +25,7 @@ pub struct Lease {
 
 /// The quota leases that are waiting to be written to one agent's stream.
 #[derive(Debug, Default)]
-pub struct QuotaOutbox {
+pub(crate) struct QuotaOutbox {
     waiting: Mutex<BTreeMap<QuotaName, Lease>>,
     filled: Notify,
 }
@@ -33,21 +33,21 @@ pub struct QuotaOutbox {
 impl QuotaOutbox {
     /// Queues quota leases for sending to the agent. Each new lease replaces any unsent lease for
     /// the same quota.
-    pub fn put(&self, leases: impl IntoIterator<Item = (QuotaName, Lease)>) {
+    pub(crate) fn put(&self, leases: impl IntoIterator<Item = (QuotaName, Lease)>) {
         self.waiting.lock().extend(leases);
         self.filled.notify_one();
     }
 
     /// Waits until quota leases have been queued for sending to the agent. This method is cancel
     /// safe.
-    pub async fn filled(&self) {
+    pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }
 
     /// Removes the queued quota leases and returns them as a message to send to the agent at `now`,
     /// or `None` if nothing is queued. Expired leases are included, because they still tell the
     /// agent its fallback rate (the rate to admit after expiry).
-    pub fn take(&self, now: Timestamp) -> Option<v1::QuotaGrant> {
+    pub(crate) fn take(&self, now: Timestamp) -> Option<v1::QuotaGrant> {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let quota = |((service, key_hash), lease): (QuotaName, Lease)| v1::Quota {
             service: service.as_str().to_owned(),

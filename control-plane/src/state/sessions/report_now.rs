@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 /// The backends on which one agent should be asked to report immediately. They accumulate here
 /// until the agent's stream can send the request.
 #[derive(Debug, Default)]
-pub struct ReportNowOutbox {
+pub(crate) struct ReportNowOutbox {
     waiting: Mutex<BTreeSet<BackendName>>,
     filled: Notify,
 }
@@ -18,20 +18,20 @@ pub struct ReportNowOutbox {
 impl ReportNowOutbox {
     /// Adds `backends` to those on which the agent will be asked to report immediately, and wakes
     /// the agent's stream.
-    pub fn put(&self, backends: &[BackendName]) {
+    pub(crate) fn put(&self, backends: &[BackendName]) {
         self.waiting.lock().extend(backends.iter().cloned());
         self.filled.notify_one();
     }
 
     /// Waits until there are backends on which the agent should be asked to report immediately.
     /// Cancel safe.
-    pub async fn filled(&self) {
+    pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }
 
     /// Returns the message that asks the agent to report immediately on the pending backends, and
     /// clears those backends. Returns `None` if no backend is pending.
-    pub fn take(&self) -> Option<v1::ReportNow> {
+    pub(crate) fn take(&self) -> Option<v1::ReportNow> {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let names = waiting.iter().map(|name| name.as_str().to_owned());
         let backends: Vec<_> = names.collect();

@@ -11,13 +11,14 @@ use crate::store::DiversionView;
 pub(in crate::store) fn encode_diversions(views: &[DiversionView]) -> Vec<u8> {
     let mut all = stored::DiversionsRegister::default();
     for view in views {
-        let mut one = stored::DiversionRegister::default();
-        one.backend = view.backend.to_string();
-        one.reason = view.reason.into();
-        one.pop = view.pop.to_string();
-        one.agents = view.agents;
-        one.moved_milli = view.moved_milli;
-        one.refused_milli = view.refused_milli;
+        let one = stored::DiversionRegister {
+            backend: view.backend.to_string(),
+            reason: view.reason.into(),
+            pop: view.pop.to_string(),
+            agents: view.agents,
+            moved_milli: view.moved_milli,
+            refused_milli: view.refused_milli,
+        };
         all.diversions.push(one);
     }
     all.encode_to_vec()
@@ -46,10 +47,12 @@ mod tests {
 
     #[test]
     fn a_diversion_for_a_later_versions_reason_is_read() {
-        let mut later = stored::DiversionRegister::default();
-        later.backend = "pay/east".into();
-        later.reason = 99;
-        later.pop = "fra1".into();
+        let later = stored::DiversionRegister {
+            backend: "pay/east".into(),
+            reason: 99,
+            pop: "fra1".into(),
+            ..Default::default()
+        };
         let mut all = stored::DiversionsRegister::default();
         all.diversions.push(later);
         let views = decode_diversions(&all.encode_to_vec()).unwrap();

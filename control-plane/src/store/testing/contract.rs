@@ -179,8 +179,10 @@ pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place
     let b = place.join("b").await;
     let of = |claimed| {
         let mut usage = UsageRegister::default();
-        let mut slots = SlotsRegister::default();
-        slots.claimed = claimed;
+        let slots = SlotsRegister {
+            claimed,
+            ..Default::default()
+        };
         usage.slots.push(slots);
         usage
     };

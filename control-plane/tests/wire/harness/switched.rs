@@ -8,10 +8,11 @@ use std::sync::{
 use breaker_core::{BackendName, Steering, ids::ServiceName};
 use bytes::Bytes;
 use control_plane::store::{
-    About, Answer, Commit, CommitService, ConfigRecord, EventPage, EventQuery, Hints, Identify,
-    Identity, Presence, PutConfig, Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest,
-    memory::MemoryStore,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, DiversionView, EventPage,
+    EventQuery, Hints, Identify, Identity, JournalReply, JournalRequest, Presence, PutConfig,
+    Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
+use rampmeter_api::store::UsageRegister;
 
 /// A store that can be switched off.
 pub(crate) struct Switched {
@@ -112,6 +113,38 @@ impl Store for Switched {
         } else {
             self.when_on(self.inner.identify(ask))
         }
+    }
+
+    fn access(&self) -> Answer<'_, Option<AccessRecord>> {
+        self.inner.access()
+    }
+
+    fn put_access(&self, expected: u64, next: AccessRecord) -> Answer<'_, bool> {
+        self.inner.put_access(expected, next)
+    }
+
+    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
+        self.inner.share_diversions(own)
+    }
+
+    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
+        self.inner.share_usage(own)
+    }
+
+    fn hint_usage(&self) -> Answer<'_, ()> {
+        self.inner.hint_usage()
+    }
+
+    fn usage_hints(&self) -> Hints {
+        self.inner.usage_hints()
+    }
+
+    fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
+        self.inner.journal(request)
+    }
+
+    fn is_durable(&self) -> Answer<'_, bool> {
+        self.inner.is_durable()
     }
 
     fn hints(&self) -> Hints {

@@ -170,8 +170,10 @@ mod tests {
             Tracked::new(&backend.shards[nth as usize % 2], info, sent, true)
         }));
         let described = |key| {
-            let mut cap = Cap::default();
-            cap.key = key;
+            let cap = Cap {
+                key,
+                ..Default::default()
+            };
             backend.shared.cap.set(Some(cap));
             let capped = backend.capped_request()?;
             Some((capped.is_client, capped.group))

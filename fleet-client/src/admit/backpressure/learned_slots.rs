@@ -307,7 +307,6 @@ impl KeptSlot {
     }
 
     /// Returns whether the request's client or route is capped.
-    #[doc(hidden)]
     pub fn is_capped(&self) -> bool {
         self.shard.shared.cap.share_for(&self.info).is_some()
     }

@@ -18,7 +18,7 @@ use breaker_core::{
     backpressure::Grant,
     traffic::{Attempt, End},
 };
-use fleet_config::{Limits, Service, model};
+use fleet_config::{Limits, model::Service};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::sub_queues::SubQueues;
@@ -74,23 +74,13 @@ pub(super) struct Settings {
 
 impl Queue {
     pub(crate) fn configure(&self, service: &Service) {
-        self.settings.store(Arc::new(Settings {
-            limits: service.limits,
-            total: service.timeouts.total,
-            ..**self.settings.load()
-        }));
-    }
-
-    /// Applies the queue options that the fleet file sets explicitly. Must be called after
-    /// [`configure`](Self::configure).
-    pub(crate) fn set_options(&self, options: &model::Service) {
-        let Settings { limits, total, .. } = **self.settings.load();
+        let limits = service.limits;
         self.settings.store(Arc::new(Settings {
             limits,
-            total,
-            max_queue: Some(limits.max_queue).filter(|most| options.fixed_max_queue && *most > 0),
-            timeout: options.fixed_queue_timeout.then_some(limits.queue_timeout),
-            latency_target: options.tuning.latency_target,
+            total: service.timeouts.total,
+            max_queue: Some(limits.max_queue).filter(|most| service.fixed_max_queue && *most > 0),
+            timeout: service.fixed_queue_timeout.then_some(limits.queue_timeout),
+            latency_target: service.breaker.latency_target,
         }));
     }
 

@@ -251,8 +251,10 @@ mod tests {
 
     /// Returns a queue in a sustained overload that serves CRITICAL, HIGH and half of NORMAL.
     fn overloaded() -> SubQueues {
-        let mut grant = Grant::default();
-        grant.served = [1.0, 1.0, 0.5, 0.0];
+        let grant = Grant {
+            served: [1.0, 1.0, 0.5, 0.0],
+            ..Default::default()
+        };
         SubQueues {
             grant: Some(grant),
             ..SubQueues::default()

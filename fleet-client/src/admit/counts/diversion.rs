@@ -19,7 +19,6 @@ use crate::admit::{
 /// Why a request was diverted from its intended backend, that is, sent to another region or
 /// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DiversionReason {
     /// The request was diverted because the backend keeps rejecting requests with a Retry-After
     /// header.
@@ -43,8 +42,8 @@ pub enum DiversionReason {
     AfterRefusal,
     /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// The sum of the reasons from `BreakerOpen` to `LearnedLimit`, for the metric and the page that
-    /// were released without them.
+    /// The sum of the reasons from `BreakerOpen` to `LearnedLimit`, which a documented metric and
+    /// `/state` show.
     Decision,
     /// The request was diverted because connections to all of the backend's endpoints keep
     /// breaking.
@@ -141,7 +140,6 @@ impl DiversionReason {
 /// The backend that a request was meant for before it was sent to another region, and the reason
 /// for the move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MovedFrom {
     pub backend: BackendIndex,
     pub reason: DiversionReason,
@@ -150,7 +148,6 @@ pub struct MovedFrom {
 /// How many requests were diverted from one backend for one reason, split into those sent to
 /// another region and those rejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Diverted {
     /// The number of requests that were sent to another region.
     pub moved: u64,

@@ -7,9 +7,6 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-#[doc(hidden)]
-pub use crate::released::admit_counts_errors::*;
-
 /// The number of entries in the table that counts the agent's own error responses. Each (reason,
 /// detail) pair needs one entry, so this number must exceed the number of pairs in the code.
 const ENTRIES: usize = 128;

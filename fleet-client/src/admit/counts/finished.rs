@@ -17,7 +17,6 @@ pub(crate) struct FinishedBuffer(pub(crate) Samples<Finished>);
 
 /// What is known about a request when it arrives, apart from its route and its client.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Asked {
     /// The request's method.
     pub method: Method,
@@ -29,7 +28,6 @@ pub struct Asked {
 
 /// Who made a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Responder {
     /// A backend, for this request or earlier for the cache.
     Backend,

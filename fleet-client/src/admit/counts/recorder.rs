@@ -184,7 +184,7 @@ pub const REFUSALS: [(&str, Tally); 9] = [
 ];
 
 /// Outcomes of a service's requests, with their names in metrics and in `/state`.
-pub const SERVED: [(&str, Tally); 7] = [
+pub const SERVED: [(&str, Tally); 8] = [
     ("succeeded", Tally::Success),
     ("failed", Tally::Failed),
     ("refused", Tally::Refused),
@@ -192,14 +192,8 @@ pub const SERVED: [(&str, Tally); 7] = [
     ("shadowed", Tally::Shadowed),
     ("drilled", Tally::Drilled),
     ("over_quota", Tally::OverQuota),
+    ("abandoned", Tally::Abandoned),
 ];
-
-/// Returns the name and counter of every outcome that a service's requests can have. These are the
-/// outcomes in [`SERVED`], plus newer ones that cannot be added to that array because its length is
-/// part of the released API.
-pub fn fates() -> impl Iterator<Item = (&'static str, Tally)> {
-    SERVED.into_iter().chain([("abandoned", Tally::Abandoned)])
-}
 
 impl Tally {
     /// Returns the counter for an outcome class.

@@ -65,7 +65,6 @@ struct ClientCounts {
 
 /// How a request reached the backend that served it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Delivery {
     /// The first attempt went to the preferred region.
     #[default]
@@ -179,16 +178,18 @@ impl ResponseCounters {
             .iter()
             .filter_map(OnceLock::get)
             .map(|counts| {
-                let mut totals = Totals::default();
-                totals.started = counts.started.load(Relaxed);
-                totals.answers = counts.answers.each_ref().map(|count| count.load(Relaxed));
-                totals.latencies = counts.latencies.each_ref().map(|count| count.load(Relaxed));
-                totals.late_errors = counts
-                    .late_errors
-                    .each_ref()
-                    .map(|count| count.load(Relaxed));
-                totals.retried = counts.retried.load(Relaxed);
-                totals.moved = counts.moved.load(Relaxed);
+                let mut totals = Totals {
+                    started: counts.started.load(Relaxed),
+                    answers: counts.answers.each_ref().map(|count| count.load(Relaxed)),
+                    latencies: counts.latencies.each_ref().map(|count| count.load(Relaxed)),
+                    late_errors: counts
+                        .late_errors
+                        .each_ref()
+                        .map(|count| count.load(Relaxed)),
+                    retried: counts.retried.load(Relaxed),
+                    moved: counts.moved.load(Relaxed),
+                    ..Default::default()
+                };
                 for (total, group) in totals.clients.iter_mut().zip(&counts.clients) {
                     total.started = group.started.load(Relaxed);
                     total.served_well = group.served_well.load(Relaxed);
@@ -246,7 +247,6 @@ pub struct Counted<'a> {
 
 impl Counted<'_> {
     /// Records the response's status code, and who made the response.
-    #[doc(hidden)]
     #[inline]
     pub fn responded(&mut self, status: u16, responder: Responder) {
         self.request.status = status;

@@ -17,7 +17,6 @@ use breaker_core::{ids::ServiceName, shed::ShedKey, split::USER_GROUPS};
 pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
 
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum Version {
     /// The original service of a traffic split. It is named by the route, and gets all requests
     /// that the split does not send to its target.
@@ -26,7 +25,6 @@ pub enum Version {
 }
 
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum Count {
     Request,
     Failed,
@@ -45,7 +43,6 @@ pub(crate) type GroupCounts = [[u64; 3]; USER_GROUPS + 1];
 /// per group of users. Users are hashed into [`USER_GROUPS`] groups, and an extra group holds the
 /// requests without a known user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UserGroup(u32);
 
 impl UserGroup {

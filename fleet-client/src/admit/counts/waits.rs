@@ -140,8 +140,10 @@ mod tests {
         counts.end(at(1000));
         counts.left(Duration::from_secs(3));
         let sample = |now| {
-            let mut waits = Waits::default();
-            waits.in_flight = 2;
+            let mut waits = Waits {
+                in_flight: 2,
+                ..Default::default()
+            };
             counts.take(&mut waits, at(now));
             let oldest = waits.waiting.longest().as_secs_f64().round();
             (waits.left.total(), waits.waiting.total(), oldest)

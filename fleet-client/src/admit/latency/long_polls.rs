@@ -188,14 +188,12 @@ impl SharedState {
 
 impl Permit {
     /// Returns whether the request's duration says nothing about the backend's speed.
-    #[doc(hidden)]
     pub fn is_long_poll(&self) -> bool {
         self.handling != Handling::Ordinary
     }
 
     /// Returns whether the request or its route says that it is a long poll. Such a request has no
     /// baseline, and must not change that of ordinary requests for the same path.
-    #[doc(hidden)]
     pub fn asks_to_wait(&self) -> bool {
         self.info.kind.wait_hint() >= WaitHint::Asks
     }

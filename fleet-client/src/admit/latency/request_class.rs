@@ -88,8 +88,7 @@ impl RequestClass {
     }
 
     /// Adds the key of the request's route, which is 0 without routes. The request's group takes
-    /// the high half of `folder`, because this released struct can have no further field.
-    #[doc(hidden)]
+    /// the high half of `folder`, which keeps the class small.
     #[must_use]
     pub fn on_route(self, route: u64, method: Method) -> Self {
         let folder = self.folder & PARENT | u64::from(group_of(route, method)) << 32;
@@ -98,7 +97,6 @@ impl RequestClass {
 
     /// Adds what the request says about waiting, or what its route has `declared` in `long_poll`.
     /// The hint takes the high bits of `size`.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_wait_hint(
         self,

@@ -45,7 +45,6 @@ impl Stall {
 
 impl SharedState {
     /// Returns whether the backend has sent this agent a response after the time `since`.
-    #[doc(hidden)]
     pub fn has_responded_since(&self, since: Timestamp) -> bool {
         self.answered_ms.load(Relaxed) > since.as_millis()
     }

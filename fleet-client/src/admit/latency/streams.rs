@@ -103,7 +103,6 @@ pub struct Streams(OnceLock<Box<[[AtomicU64; ENTRIES]]>>, Bodies);
 
 impl Streams {
     /// Returns what is known about how quickly the backend's response bodies end.
-    #[doc(hidden)]
     pub fn bodies(&self) -> &Bodies {
         &self.1
     }

@@ -5,14 +5,11 @@
 use std::time::Duration;
 
 use breaker_core::{
-    BreakerPolicy, OutlierKind, Seen, Timestamp, Window, kinds,
+    OutlierKind, Seen, Timestamp, Window,
     outliers::{LEAST_SHARED, group},
 };
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::OutcomeSample};
-
-#[doc(hidden)]
-pub use crate::released::admit_outliers_counts::*;
 
 /// The maximum number of failing URLs that are tracked at a time. The same limit applies separately
 /// to failing clients. A small table is enough, because only the worst offenders matter.
@@ -66,8 +63,6 @@ pub struct OutlierTracker {
     /// The failing methods and path prefixes, by level.
     groups: [Vec<CandidateCounts>; group::LEVELS],
     pub(crate) endpoints: EndpointFailures,
-    /// The evidence for the released [`Self::failing_alone`], which the agent itself does not call.
-    kinds: kinds::Evidence,
 }
 
 /// A URL's or client's share of the traffic, as two counts: its own requests, then all requests.
@@ -131,29 +126,8 @@ impl OutlierTracker {
         &self.accused
     }
 
-    /// Adds the request outcomes in `notes` to the per-URL and per-client statistics, dated `now`.
-    /// `part` supplies the traffic share of a URL or client that has just started failing.
-    pub fn add(
-        &mut self,
-        notes: &[OutcomeSample],
-        now: Timestamp,
-        part: impl Fn(GroupBy, u64) -> Part,
-    ) {
-        for note in notes {
-            self.count(note, now, &part);
-            if let Some(end) = kinds::End::of(note.seen) {
-                let outcome = kinds::Outcome {
-                    url: note.url,
-                    client: note.caller,
-                    end,
-                    ..Default::default()
-                };
-                self.kinds.add(&outcome, now);
-            }
-        }
-    }
-
-    /// Adds one outcome to the statistics of its URL and its client.
+    /// Adds one outcome to the statistics of its URL and its client. `part` supplies the traffic share
+    /// of one that has just started failing.
     pub(crate) fn count(
         &mut self,
         note: &OutcomeSample,
@@ -205,18 +179,6 @@ impl OutlierTracker {
                 accused.unreported.compact(now, keep);
             }
         }
-    }
-
-    /// Returns the URLs that keep failing while the backend serves all other URLs. The counts of
-    /// each returned URL are reset, so it is returned again only if it keeps failing.
-    pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
-        let rule = kinds::Rule {
-            policy,
-            elsewhere: &[],
-            fleet: None,
-        };
-        let failing = self.kinds.take_failing(&rule);
-        failing.iter().map(|failing| failing.kind).collect()
     }
 
     /// Returns the worst-failing URLs and clients for a report to the control plane, and marks
@@ -329,7 +291,7 @@ mod tests {
         let mut blame = OutlierTracker::default();
         for nth in 0..requests {
             let (url, counts) = of(nth);
-            blame.add(&[note(url, 1000 + nth, counts)], at(20 * nth), |_, _| {
+            blame.count(&note(url, 1000 + nth, counts), at(20 * nth), &|_, _| {
                 (0, 64)
             });
         }
@@ -352,39 +314,6 @@ mod tests {
         assert_eq!(total, Some(expected));
         let callers = blame.accused().iter().filter(|a| a.by == GroupBy::Caller);
         assert_eq!(callers.count(), 2);
-    }
-
-    #[test]
-    fn a_url_that_fails_alone_is_named_once_and_others_never() {
-        let policy = BreakerPolicy::default();
-        let mut one_bad = blame(50, |nth| match nth % 5 {
-            0 => (7, FAILED),
-            other => (other, GOOD),
-        });
-        assert_eq!(one_bad.failing_alone(&policy), [7]);
-        assert!(one_bad.failing_alone(&policy).is_empty());
-        let mut all_bad = blame(50, |nth| (nth % 5, FAILED));
-        assert!(all_bad.failing_alone(&policy).is_empty());
-        let mut only_one = blame(50, |_| (7, FAILED));
-        assert!(
-            only_one.failing_alone(&policy).is_empty(),
-            "nobody knows of others"
-        );
-        let mut now_and_then = blame(200, |nth| match nth % 20 {
-            0 => (7, FAILED),
-            other => (7 * (other % 2), GOOD),
-        });
-        assert!(now_and_then.failing_alone(&policy).is_empty());
-    }
-
-    #[test]
-    fn a_url_does_not_fail_alone_if_the_others_were_served_only_after_its_last_failure() {
-        let mut recovered = blame(16, |nth| if nth < 8 { (7, FAILED) } else { (1, GOOD) });
-        assert!(
-            recovered
-                .failing_alone(&BreakerPolicy::default())
-                .is_empty()
-        );
     }
 
     #[test]

@@ -19,9 +19,6 @@ use breaker_core::{Seen, Timestamp, kinds::MAX_MOVED};
 
 use crate::admit::latency::request_class::RequestClass;
 
-#[doc(hidden)]
-pub use crate::released::admit_outliers_samples::*;
-
 /// The outcome of one request together with its URL and client, recorded so that failures can be
 /// traced to a single URL or client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

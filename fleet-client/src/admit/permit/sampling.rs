@@ -38,7 +38,6 @@ pub(crate) struct Counted {
 impl Permit {
     /// Records that an attempt at the endpoint `to` begins. `route` is the key of the request's
     /// route, or 0 if there are no routes.
-    #[doc(hidden)]
     pub fn sending(&mut self, to: &TargetAddress, route: u64, method: Method, now: Instant) {
         self.route = (route, method, self.route.2);
         self.sending.set(Some(Sending {
@@ -51,13 +50,11 @@ impl Permit {
     }
 
     /// Records the prefixes of the request's path, as the client sent it.
-    #[doc(hidden)]
     pub fn on_path(&mut self, prefixes: Prefixes) {
         self.route.2 = prefixes;
     }
 
     /// Records the status code of the current attempt's response.
-    #[doc(hidden)]
     pub fn responded(&mut self, status: u16) {
         if let Some(sending) = self.sending.get_mut() {
             sending.status = status;
@@ -65,7 +62,6 @@ impl Permit {
     }
 
     /// Records that session affinity has chosen the current attempt's endpoint for `client`.
-    #[doc(hidden)]
     pub fn sent_for(&mut self, client: ShedKey) {
         if let Some(sending) = self.sending.get_mut() {
             sending.client = client.bits();

@@ -76,10 +76,11 @@ fn an_endpoint_drain_survives_a_restart_until_it_expires_or_is_lifted() {
                 .map(|drain| drain.endpoint),
         )
     };
-    let mut drain = v1::DrainedEndpoint::default();
-    drain.backend = "pay/us-east".to_owned();
-    drain.endpoint = "http://127.0.0.1:1".to_owned();
-    drain.expires_in = Some(rampmeter_api::convert::duration(Duration::from_hours(1)));
+    let drain = v1::DrainedEndpoint {
+        backend: "pay/us-east".to_owned(),
+        endpoint: "http://127.0.0.1:1".to_owned(),
+        expires_in: Some(rampmeter_api::convert::duration(Duration::from_hours(1))),
+    };
     let mut list = v1::DrainedEndpoints::default();
     list.endpoints.push(drain);
     let mut control = Control::new(identity(), 1);

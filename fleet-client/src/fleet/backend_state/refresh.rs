@@ -104,7 +104,7 @@ impl BackendState {
     fn throttle(&mut self, rule: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
         self.limit_settings.is_on =
             self.local.configured.overload_throttle && self.mode(context) == Mode::Enforce;
-        self.limit_settings.latency_target = self.tuning.latency_target;
+        self.limit_settings.latency_target = self.local.configured.latency_target;
         match self.limit.as_ref().and_then(|limit| limit.share()) {
             Some(share) => rule.throttled(share, Mix::of(self.wanted)),
             None => rule,
@@ -152,10 +152,7 @@ impl BackendState {
             now,
         };
         let (queue, is_slow) = (self.queue(), self.moved_reads.is_some());
-        for happening in self
-            .local
-            .evaluate_with(&moment, self.tuning, queue, is_slow)
-        {
+        for happening in self.local.evaluate(&moment, queue, is_slow) {
             self.log(&happening);
         }
         self.is_avoided = self.backend.shared.avoid.holds(DiversionReason::Slow, now);

@@ -9,7 +9,6 @@ use crate::fleet::{local::Identity, stream::End};
 
 /// An uninhabited type, because there can be no credentials without the `tls` feature.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Credentials {}
 
 impl Credentials {

@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream::BoxStream};
-use rampmeter_api::{AgentMessage, PlaneMessage};
+use futures_util::{Stream, StreamExt, stream::BoxStream};
+use rampmeter_api::v1::{self, agent_service_client::AgentServiceClient};
 use tokio::time::timeout;
 use tonic::{
-    Status,
+    Status, Streaming,
     transport::{Channel, Endpoint},
 };
 
@@ -136,10 +136,10 @@ impl ControlPlane {
 }
 
 /// The stream of messages that the agent sends to the control plane.
-pub(super) type Upstream = BoxStream<'static, AgentMessage>;
+pub(super) type Upstream = BoxStream<'static, v1::ConnectRequest>;
 
 /// The stream of messages that the agent receives from the control plane.
-pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
+pub(crate) type Downstream = BoxStream<'static, Result<v1::ConnectResponse, Status>>;
 
 /// A connection to a control plane.
 pub(super) enum Connection {
@@ -148,15 +148,21 @@ pub(super) enum Connection {
     Simulated(String),
 }
 
+/// Calls `Connect`. The compiler can prove that this future is `Send` only while the stream is generic.
+fn connect(
+    channel: Channel,
+    messages: impl Stream<Item = v1::ConnectRequest> + Send + 'static,
+) -> impl Future<Output = Result<Streaming<v1::ConnectResponse>, Status>> + Send {
+    let mut client = AgentServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    async move { Ok(client.connect(messages).await?.into_inner()) }
+}
+
 impl Connection {
     /// Opens the bidirectional stream to the control plane, sends `messages` on it, and returns the
     /// incoming messages.
     pub(super) async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
         match self {
-            Self::Grpc(channel) => {
-                let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
-                Ok(down.await?.boxed())
-            }
+            Self::Grpc(channel) => Ok(connect(channel.clone(), messages).await?.boxed()),
             Self::Simulated(url) => crate::simulation::network()
                 .map(|network| network.call_replica(url, messages))
                 .ok_or_else(|| Status::unavailable("the simulation has ended")),

@@ -80,8 +80,9 @@ async fn ask(
     who: &Identity,
     seen: Option<&v1::StoreIdentity>,
 ) -> Option<Replica> {
-    let mut request = v1::SurveyRequest::default();
-    request.seen = seen.cloned();
+    let request = v1::SurveyRequest {
+        seen: seen.cloned(),
+    };
     let simulated = crate::simulation::network()
         .map(|network| network.survey(plane.address(), request.clone()));
     if let Some(response) = simulated {

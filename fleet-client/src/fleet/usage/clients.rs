@@ -44,14 +44,17 @@ pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersRe
     }
     let mut keys = Vec::from_iter(keys);
     keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let mut report = v1::CallersReport::default();
-    report.service = service.name.to_string();
-    report.requests = all.to_vec();
+    let mut report = v1::CallersReport {
+        service: service.name.to_string(),
+        requests: all.to_vec(),
+        ..Default::default()
+    };
     for ((priority, key_hash), count) in keys.into_iter().take(CLIENTS_NAMED) {
-        let mut caller = v1::Caller::default();
-        caller.priority = priority as u32;
-        caller.key_hash = key_hash;
-        caller.share = count as f64 / f64::from(all[priority as usize]);
+        let caller = v1::Caller {
+            priority: priority as u32,
+            key_hash,
+            share: count as f64 / f64::from(all[priority as usize]),
+        };
         report.callers.push(caller);
     }
     Some(report)

@@ -52,8 +52,10 @@ impl PriorityReports {
                 let new = |at: usize| counts[fate][at].saturating_sub(before[fate][at]) as f64;
                 ByPriority(std::array::from_fn(new))
             });
-            let mut report = v1::AttemptsReport::default();
-            report.service = service.name.to_string();
+            let mut report = v1::AttemptsReport {
+                service: service.name.to_string(),
+                ..Default::default()
+            };
             let wire = report.priorities.insert(v1::PriorityOutcomes::default());
             [wire.served, wire.failed, wire.refused] =
                 [served, failed + abandoned, refused].map(|counts| Some(counts.into()));

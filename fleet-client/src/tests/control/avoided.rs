@@ -115,13 +115,17 @@ fn the_fleet_s_move_takes_a_whole_group_and_expires_without_a_control_plane() {
         kind: RequestClass::of(method.as_str(), path, Some(0)).on_route(7, method),
         ..RequestInfo::default()
     };
-    let mut kind = v1::MovedKind::default();
-    kind.kind = request(Method::Post, "/orders").kind.group().into();
-    kind.test_in = Some(prost(secs(60)));
-    let mut message = v1::MovedKinds::default();
-    message.backend = "pay/a".to_owned();
-    message.kinds = vec![kind];
-    message.valid_for = Some(prost(secs(3)));
+    let kind = v1::MovedKind {
+        kind: request(Method::Post, "/orders").kind.group().into(),
+        test_in: Some(prost(secs(60))),
+        ..Default::default()
+    };
+    let message = v1::MovedKinds {
+        backend: "pay/a".to_owned(),
+        kinds: vec![kind],
+        valid_for: Some(prost(secs(3))),
+        ..Default::default()
+    };
     let mut rig = rig();
     let now = rig.now();
     rig.control.take_moved_kinds(&[message], now);

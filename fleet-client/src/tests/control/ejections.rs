@@ -20,21 +20,24 @@ fn ejected(addresses: &Addresses, now: Instant) -> Vec<usize> {
 
 /// Builds the control plane's entry for the endpoint with the index `at`.
 fn entry(at: u8, trial: u64, returns_in: Option<Duration>) -> v1::EjectedEndpoint {
-    let mut endpoint = v1::EjectedEndpoint::default();
-    endpoint.key = breaker_core::endpoints::key_of(([10, 0, 0, at + 1], 80).into()).bits();
-    endpoint.reason = EjectionReason::SlowerThanSiblings.as_str().to_owned();
-    endpoint.trial = trial;
-    endpoint.returns_in = returns_in.map(duration);
-    endpoint
+    v1::EjectedEndpoint {
+        key: breaker_core::endpoints::key_of(([10, 0, 0, at + 1], 80).into()).bits(),
+        reason: EjectionReason::SlowerThanSiblings.as_str().to_owned(),
+        trial,
+        returns_in: returns_in.map(duration),
+    }
 }
 
 fn tell(control: &mut Control, endpoints: Vec<v1::EjectedEndpoint>) {
-    let mut backend = v1::BackendEjections::default();
-    backend.backend = BACKEND.to_owned();
-    backend.endpoints = endpoints;
-    let mut message = v1::Ejections::default();
-    message.backends = vec![backend];
-    message.valid_for = Some(duration(secs(30)));
+    let backend = v1::BackendEjections {
+        backend: BACKEND.to_owned(),
+        endpoints,
+    };
+    let message = v1::Ejections {
+        backends: vec![backend],
+        valid_for: Some(duration(secs(30))),
+        ..Default::default()
+    };
     let now = control.clock.now();
     control.take_ejections(&message, now);
 }
@@ -154,9 +157,11 @@ fn the_answer_about_a_suspected_endpoint_does_not_delay_the_report_of_a_failure(
     }
     rig.sent();
     let bytes = rig.control.status.report_bytes;
-    let mut question = v1::Ejections::default();
-    question.valid_for = Some(duration(secs(30)));
-    question.suspected = vec![BACKEND.to_owned()];
+    let question = v1::Ejections {
+        valid_for: Some(duration(secs(30))),
+        suspected: vec![BACKEND.to_owned()],
+        ..Default::default()
+    };
     let now = rig.now();
     rig.control.take_ejections(&question, now);
     rig.pass(millis(2));

@@ -47,8 +47,10 @@ fn moves(rig: &Rig) -> [bool; 2] {
 
 /// Gives the home region a learned limit that is reached. `served` is the share that fits.
 fn limit(rig: &Rig, served: f64) {
-    let mut grant = Grant::default();
-    grant.served = [served; 4];
+    let grant = Grant {
+        served: [served; 4],
+        ..Default::default()
+    };
     home(rig).learned_slots.set_limit(Some(0));
     home(rig).queue.follow(Some(grant), rig.now());
 }
@@ -206,10 +208,12 @@ fn a_throttle_gives_writes_the_share_of_the_reads_that_can_leave() {
 fn the_control_plane_moves_most_reads_until_it_says_otherwise_or_falls_silent() {
     let read = read();
     let tell = |rig: &mut Rig, valid_for: Option<Duration>| {
-        let mut message = v1::MovedReads::default();
-        message.backend = "pay/a".to_owned();
-        message.valid_for = valid_for.map(prost);
-        message.staying = 0.05;
+        let message = v1::MovedReads {
+            backend: "pay/a".to_owned(),
+            valid_for: valid_for.map(prost),
+            staying: 0.05,
+            ..Default::default()
+        };
         let now = rig.now();
         rig.control.take_moved_reads(&[message], now);
     };

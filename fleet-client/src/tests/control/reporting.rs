@@ -102,7 +102,7 @@ fn a_control_plane_that_does_not_read_costs_a_bounded_queue() {
             .finish(OutcomeClass::Success, None);
         rig.pass(secs(1));
     }
-    assert_eq!(rig.reports().len(), QUEUE);
+    assert_eq!(rig.up.expect("connected").len(), QUEUE);
 }
 
 #[test]

@@ -10,10 +10,25 @@ use breaker_core::{
     AgentId, FailureKind, OutcomeClass, PopId, Priority, Timestamp, breaker::StateName,
     shed::ShedKey,
 };
+use fleet_client::{
+    admit::{
+        backend::BackendIndex,
+        counts::recorder::Tally,
+        gate::CoreGate,
+        permit::Permit,
+        rejection::{Denied, Rejected, RejectionReason},
+        service::{RequestInfo, Service},
+    },
+    config::configuration::{ConfigSource, FleetText},
+    fleet::{
+        backend_state::BackendState,
+        control::Control,
+        link::{CALM, Connected, HOT, Link, QUEUE},
+        local::Identity,
+    },
+};
 use rampmeter_api::v1::{self, connect_request::Message as Up};
 use tokio::sync::mpsc;
-
-use crate::{admit::{backend::BackendIndex, gate::CoreGate, permit::Permit, counts::recorder::Tally, rejection::{Denied, Rejected, RejectionReason}, service::{RequestInfo, Service}}, config::configuration::{ConfigSource, FleetText}, fleet::{backend_state::BackendState, control::Control, link::{CALM, Connected, HOT, Link, QUEUE}, local::Identity}};
 
 const BACKEND: &str = "pay/us-east";
 

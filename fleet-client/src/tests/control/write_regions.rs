@@ -3,7 +3,7 @@
 use std::{assert_matches, pin::pin};
 
 use futures_util::poll;
-use rampmeter_api::AgentMessage;
+use rampmeter_api::v1;
 
 use super::{moves::informed, *};
 use crate::{admit::backpressure::Waiter, config::bootstrap};
@@ -61,8 +61,8 @@ fn tell(rig: &mut Rig, decision: v1::WriteRegion, claims: Option<v1::RoleClaims>
 
 /// Returns a function that says which terms the agent has newly confirmed.
 fn confirmations(rig: &mut Rig) -> impl FnMut() -> Vec<u64> + use<> {
-    let (up, mut queue) = mpsc::channel::<AgentMessage>(QUEUE);
-    rig.control.link = Some(Link::of_messages(up, CALM, HOT));
+    let (up, mut queue) = mpsc::channel::<v1::ConnectRequest>(QUEUE);
+    rig.control.link = Some(Link::new(up, CALM, HOT));
     move || {
         let reports = std::iter::from_fn(|| queue.try_recv().ok()).filter_map(|m| m.write_regions);
         let confirmations = reports.flat_map(|report| report.confirmations);

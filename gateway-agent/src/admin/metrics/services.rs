@@ -2,7 +2,7 @@
 
 use breaker_core::Priority;
 use fleet_client::{
-    admit::counts::{priorities::FATES, recorder::fates},
+    admit::counts::{priorities::FATES, recorder::SERVED},
     clock::nanos,
     fleet::{control::Control, service_state::ServiceState},
 };
@@ -59,7 +59,9 @@ fn demand(listed: &Listed<'_>, all: &mut Families) {
         .by(&["service", "priority"], wanted);
     let served = listed.0.iter().flat_map(|(labels, s)| {
         let counters = s.counters();
-        fates().map(move |(fate, tally)| (labels.and(fate), counters.get(tally)))
+        SERVED
+            .into_iter()
+            .map(move |(fate, tally)| (labels.and(fate), counters.get(tally)))
     });
     let help = "Requests for the service, by the outcome that the client saw (abandoned: the client \
          stopped waiting). Do not sum the outcomes: shed is part of refused, drilled is part of \

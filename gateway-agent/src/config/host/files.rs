@@ -7,10 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fleet_config::{HostConfig, HostOptions};
+use fleet_config::HostConfig;
 use identity::expiry::{Expiry, check_replacement};
-
-use super::Host;
 
 /// The maximum size of the host file, and of each file that it refers to, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -29,13 +27,12 @@ impl fmt::Debug for Files {
 
 impl Files {
     /// Reads the host file and all files that either it or the `running` configuration refers to.
-    pub(super) fn read(path: &Path, running: &Host) -> Self {
+    pub(super) fn read(path: &Path, running: &HostConfig) -> Self {
         let mut files = Self::default();
         files.0.insert(path.to_owned(), read_host_file(path));
         // Parse errors are ignored here, and reported when the host file is loaded.
-        let (config, options) = files.parse(path).unwrap_or_default();
-        files.add_named_by(&config, &options);
-        files.add_named_by(&running.config, &running.options);
+        files.add_named_by(&files.config(path).unwrap_or_default());
+        files.add_named_by(running);
         files
     }
 
@@ -93,8 +90,8 @@ impl Files {
         refused
     }
 
-    fn add_named_by(&mut self, config: &HostConfig, options: &HostOptions) {
-        if let Some(path) = &options.gateway_secret_file {
+    fn add_named_by(&mut self, config: &HostConfig) {
+        if let Some(path) = &config.gateway_secret_file {
             self.add(path);
         }
         for tls in config.listeners.iter().filter_map(|l| l.tls.as_ref()) {
@@ -125,23 +122,13 @@ impl Files {
     }
 
     pub(super) fn config(&self, path: &Path) -> Result<HostConfig, String> {
-        self.parse(path).map(|(config, _)| config)
-    }
-
-    /// Returns the host file settings that are not part of `HostConfig`, or the defaults if the
-    /// file is invalid.
-    pub(super) fn options(&self, path: &Path) -> HostOptions {
-        self.parse(path).unwrap_or_default().1
+        HostConfig::parse(&self.text(path)?, &path.display().to_string())
+            .map_err(|errors| errors.to_string())
     }
 
     pub(super) fn text(&self, path: &Path) -> Result<String, String> {
         let text = fleet_config::decode(self.bytes(path)?.to_vec());
         text.map_err(|error| format!("{}: {error}", path.display()))
-    }
-
-    fn parse(&self, path: &Path) -> Result<(HostConfig, HostOptions), String> {
-        HostConfig::parse_with_options(&self.text(path)?, &path.display().to_string())
-            .map_err(|errors| errors.to_string())
     }
 }
 

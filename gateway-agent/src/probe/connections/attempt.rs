@@ -224,10 +224,12 @@ mod tests {
             (Some("expired"), Some("CertificateExpired")),
             (None, Some("CertificateRequired")),
         ] {
-            let mut check = v1::ConnectionCheck::default();
-            check.host = "127.0.0.1".to_owned();
-            check.port = listener.local_addr().unwrap().port().into();
-            check.timeout_ms = 60_000;
+            let mut check = v1::ConnectionCheck {
+                host: "127.0.0.1".to_owned(),
+                port: listener.local_addr().unwrap().port().into(),
+                timeout_ms: 60_000,
+                ..Default::default()
+            };
             let tls = check.tls.get_or_insert_default();
             tls.ca_file = Some(path("ca.pem".to_owned()));
             tls.cert_file = client.map(|name| path(format!("{name}.pem")));

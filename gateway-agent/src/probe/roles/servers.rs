@@ -105,7 +105,7 @@ impl Servers {
 fn of_backend(control: &Shared, name: &BackendName, check: &HealthCheck) -> Vec<Server> {
     let control = control.lock();
     let snapshot = control.table.load();
-    let settings = snapshot.config.as_ref().and_then(|all| all.backend(name));
+    let settings = snapshot.fleet().backend_with_service(name);
     let Some((settings, state)) = settings.zip(control.backends.get(name)) else {
         return Vec::new();
     };

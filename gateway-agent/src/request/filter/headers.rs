@@ -40,7 +40,6 @@ impl Changes {
                         files.push(external.value(path)?);
                         Value::File(files.len() - 1)
                     }
-                    _ => return None,
                 };
                 Some((field(name)?, value))
             };

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, ids::PopId};
 use fleet_client::health::findings::{Findings, ProbeTarget};
-use fleet_config::{FleetConfig, HealthCheck};
+use fleet_config::{HealthCheck, model::Fleet};
 use rampmeter_api::v1;
 
 use crate::tests::{control::secs, probing::fleet};
@@ -15,9 +15,9 @@ const EAST: &str = "pay/us-east";
 
 /// Returns a configuration with one backend, whose endpoints on ports 1 to 3 are health-checked
 /// every 5 s.
-fn config() -> Arc<FleetConfig> {
+fn config() -> Arc<Fleet> {
     let endpoints = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let config = FleetConfig::parse(&fleet(&endpoints, "rise: 2, fall: 2"), "test");
+    let config = Fleet::parse(&fleet(&endpoints, "rise: 2, fall: 2"), "test");
     Arc::new(config.expect("a good fleet file"))
 }
 
@@ -272,7 +272,7 @@ fn a_check_that_is_taken_out_frees_its_endpoints() {
     rig.take_fleet(&[(1, &[])]);
     let endpoint = SocketAddr::from(([127, 0, 0, 1], 1));
     let without = fleet(&[endpoint], "").replace("health_check: {}", "");
-    let config = FleetConfig::parse(&without, "test").expect("a good fleet file");
+    let config = Fleet::parse(&without, "test").expect("a good fleet file");
     rig.findings.configure(Arc::new(config), false, rig.now);
     assert_eq!(rig.unhealthy(), [""; 0]);
 }

@@ -12,7 +12,7 @@ use super::{
 };
 
 pub(super) fn limit(rig: &Rig, region: &str, places: u32) {
-    rig.backend(region).shared.failover.set(Some(places));
+    rig.backend(region).shared.set_learned_limit(Some(places));
 }
 
 pub(super) async fn holds(rig: &Rig, region: &str, count: u32) {

@@ -2,7 +2,7 @@
 
 use breaker_core::OutcomeClass;
 use fleet_client::{admit::rejection::RejectionReason, classify, fleet::control::Control};
-use fleet_config::FleetFile;
+use fleet_config::model::Fleet;
 use http::{HeaderMap, StatusCode};
 use rampmeter_api::convert::attempts::service_tag;
 
@@ -169,7 +169,7 @@ async fn only_agents_of_one_fleet_or_one_local_file_give_users_the_same_hashes()
     let in_fleet = |id| members_after(move |control| control.enter(id, control.clock.now()));
     let with_file = |comment| {
         let text = fleet(&[("r", ([127, 0, 0, 1], 80).into())], comment);
-        let file = FleetFile::parse(&text, "test").unwrap();
+        let file = Fleet::parse(&text, "test").unwrap();
         members_after(move |control| {
             control
                 .install_local(&text, file, control.clock.now())

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use fleet_client::health::findings::Job;
-use fleet_config::{FleetConfig, UpstreamLimits};
+use fleet_config::{UpstreamLimits, model::Fleet};
 use http::{Request, Response, Version};
 use hyper::body::Incoming;
 use tokio::task::LocalSet;
@@ -20,7 +20,7 @@ fn job(address: SocketAddr, settings: &str) -> Job {
         "pops: {{p: {{region_order: [r]}}}}\nservices:\n  s:\n    routes: [{{path_prefix: /}}]\n    \
          backends: {{r: {{endpoints: ['http://{address}']}}}}\n    {settings}"
     );
-    let config = FleetConfig::parse(&text, "test").expect("a good fleet file");
+    let config = Fleet::parse(&text, "test").expect("a good fleet file");
     let service = &config.services["s"];
     let backend = &service.backends["r"];
     let check = service.health_check.as_ref().expect("there is one");

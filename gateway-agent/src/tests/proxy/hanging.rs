@@ -5,10 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use breaker_core::breaker::TrialOutcome;
-use fleet_client::admit::{
-    counts::recorder::Tally, rejection::RejectionReason, routing::Strategy, steer::Bands,
-};
+use breaker_core::{breaker::TrialOutcome, plan::bands::Bands};
+use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason, routing::Strategy};
 
 use super::{
     GET, OK,

@@ -2,10 +2,10 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use breaker_core::plan::bands::Bands;
 use fleet_client::admit::{
     counts::recorder::Tally,
     routing::{RegionRouting, Strategy},
-    steer::Bands,
 };
 use http::Response;
 

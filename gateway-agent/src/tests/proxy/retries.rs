@@ -9,12 +9,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Timestamp, steering::Fault};
+use breaker_core::{Timestamp, plan::bands::Bands, steering::Fault};
 use fleet_client::admit::{
     counts::recorder::Tally,
     rejection::RejectionReason,
     routing::{Injection, Strategy},
-    steer::Bands,
 };
 use parking_lot::Mutex;
 use tokio::{

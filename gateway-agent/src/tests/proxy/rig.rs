@@ -30,7 +30,7 @@ use fleet_client::{
     config::configuration::ConfigSource,
     fleet::{control::Control, local::Identity},
 };
-use fleet_config::{FleetFile, HostConfig, UpstreamLimits};
+use fleet_config::{HostConfig, UpstreamLimits, model::Fleet};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -189,7 +189,7 @@ impl Rig {
         };
         let held = clock.clone();
         let prepare = move || held.into_iter().for_each(HeldClock::hold);
-        let server = Server::start_with(listeners, vec![gate], &edge, &draining, prepare);
+        let server = Server::start(listeners, vec![gate], &edge, &draining, prepare);
         let server = server.expect("a thread");
         Self {
             address: server.addresses()[0],
@@ -249,12 +249,12 @@ impl Rig {
     }
 
     pub(super) fn configure(&self, fleet: &str) {
-        let file = FleetFile::parse(fleet, "test").expect("a good fleet file");
+        let file = Fleet::parse(fleet, "test").expect("a good fleet file");
         let mut control = self.control.lock();
         let revision = control.config_revision() + 1;
         let now = control.clock.now();
         control
-            .install_file(ConfigSource::File, revision, file, now)
+            .install(ConfigSource::File, revision, file, now)
             .expect("it has the POP");
     }
 

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use breaker_core::PopId;
 use fleet_client::admit::snapshot::Snapshot;
-use fleet_config::{FleetConfig, RouteRequest};
+use fleet_config::{RouteRequest, model::Fleet};
 use http::Method;
 
 use super::rig::Rig;
-use crate::backend::{connections::Connections, endpoints::Share};
-use crate::request::destination::router;
+use crate::{
+    backend::{connections::Connections, endpoints::Share},
+    request::destination::router,
+};
 
 /// A fleet file whose services are named after the kind of route that they have.
 const FLEET: &str = "
@@ -26,10 +28,10 @@ services:
 ";
 
 fn service(host: &str, path: &str, method: Method, canary: Option<&'static str>) -> Option<String> {
-    let config = FleetConfig::parse(FLEET, "test").expect("a good fleet file");
+    let config = Fleet::parse(FLEET, "test").expect("a good fleet file");
     let config = Arc::new(config);
     let pop = PopId::new("p").expect("a name");
-    let snapshot = Snapshot::empty().next(1, config, &pop, 1, &Arc::default());
+    let snapshot = Snapshot::empty().next(None, 1, config, &pop, 1, &Arc::default());
     let connections = Connections::new(Share { core: 0, cores: 1 }, Default::default(), None);
     let router = router(&snapshot, &connections);
     let has_header = |name: &str, value: &str| name == "x-canary" && Some(value) == canary;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use breaker_core::{Mix, Priority, Timestamp, shed::ByPriority, steering::Fault};
+use breaker_core::{
+    Mix, Priority, Timestamp, plan::bands::Bands, shed::ByPriority, steering::Fault,
+};
 use fleet_client::admit::{
     counts::recorder::Tally,
     routing::{Injection, RegionRouting, Strategy},
-    steer::Bands,
 };
 use http::StatusCode;
 

@@ -28,7 +28,7 @@ impl Call {
         loop {
             let message = within("a message of the agent", self.up.message()).await;
             let message = message.expect("the stream is up").expect("it goes on");
-            // Skip diversion reports, as released control planes do.
+            // Skip the messages that have only reports outside the oneof.
             if let Some(message) = message.message {
                 return message;
             }
@@ -57,9 +57,7 @@ impl Call {
     }
 
     pub(in crate::tests) async fn say(&self, message: Down) {
-        let response = v1::ConnectResponse {
-            message: Some(message),
-        };
+        let response = v1::ConnectResponse::from(message);
         let said = self.down.send(Ok(response)).await;
         said.expect("the stream is up");
     }

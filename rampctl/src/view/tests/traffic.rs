@@ -19,9 +19,11 @@ fn statistics(failures: u32, statuses: &[(&str, u32)]) -> Option<RequestStatisti
 }
 
 fn coverage(warning: &str) -> Option<Coverage> {
-    let mut coverage = Coverage::default();
-    coverage.window = Duration::from_secs(60).try_into().ok();
-    coverage.warning = warning.to_owned();
+    let coverage = Coverage {
+        window: Duration::from_secs(60).try_into().ok(),
+        warning: warning.to_owned(),
+        ..Default::default()
+    };
     Some(coverage)
 }
 
@@ -34,20 +36,22 @@ fn endpoints_say_why_they_get_no_requests_and_what_is_left_out() {
         row.set_state(state);
         row
     };
-    let mut list = ListEndpointsResponse::default();
-    list.endpoints = vec![
-        row(
-            "10.0.0.1:80",
-            EndpointState::Ejected,
-            statistics(3, &[("500", 3)]),
-        ),
-        row(
-            "10.0.0.2:80",
-            EndpointState::Active,
-            statistics(0, &[("200", 600)]),
-        ),
-        row("10.0.0.3:80", EndpointState::Idle, None),
-    ];
+    let mut list = ListEndpointsResponse {
+        endpoints: vec![
+            row(
+                "10.0.0.1:80",
+                EndpointState::Ejected,
+                statistics(3, &[("500", 3)]),
+            ),
+            row(
+                "10.0.0.2:80",
+                EndpointState::Active,
+                statistics(0, &[("200", 600)]),
+            ),
+            row("10.0.0.3:80", EndpointState::Idle, None),
+        ],
+        ..Default::default()
+    };
     list.endpoints[0].detail = "at every POP".to_owned();
     list.endpoints[0].state_time = Some((eye().now - Duration::from_secs(20)).into());
     list.endpoints[1].endpoint = "http://pay:80".to_owned();
@@ -71,11 +75,13 @@ fn routes_show_their_most_frequent_status_codes() {
         row
     };
     let mixed = [("401", 60), ("200", 30), ("504", 9), ("none", 1)];
-    let mut list = ListRoutesResponse::default();
-    list.routes = vec![
-        row("path /login", "POST", statistics(9, &mixed)),
-        row("path /old", "", None),
-    ];
+    let mut list = ListRoutesResponse {
+        routes: vec![
+            row("path /login", "POST", statistics(9, &mixed)),
+            row("path /old", "", None),
+        ],
+        ..Default::default()
+    };
     list.routes[0].label = "login".to_owned();
     (list.total_size, list.coverage) = (2, coverage(""));
     let text = "Routes\n".to_owned() + &traffic::routes(&list, "  ", "", eye());

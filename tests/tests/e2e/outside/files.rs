@@ -1,6 +1,6 @@
 //! Tests input that users write: fleet files, reasons and requests.
 
-use control_plane::store::{self, Presence, ReplicaId};
+use control_plane::store::{self, Presence, ReplicaId, Store};
 use e2e::{Process, RedisServer};
 use rampmeter_api::v1::{
     ConnectRequest, Hello, agent_service_client::AgentServiceClient, connect_request,
@@ -85,9 +85,7 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
     let mut client =
         AgentServiceClient::new(tonic::transport::Endpoint::new(url).unwrap().connect_lazy());
     let mut down = client
-        .connect(up.map(|message| ConnectRequest {
-            message: Some(message),
-        }))
+        .connect(up.map(ConnectRequest::from))
         .await
         .unwrap()
         .into_inner();
@@ -177,7 +175,7 @@ async fn requires_is_refused_while_an_older_control_plane_runs() {
     let plane = site
         .control_plane(&format!("--store {}", redis.url()))
         .await;
-    let old = store::open(&redis.url(), ReplicaId::new("old"))
+    let old = store::redis::RedisStore::open(&redis.url(), ReplicaId::new("old"))
         .await
         .unwrap();
     let why = soon("it is refused", async || {

@@ -4,10 +4,8 @@ use std::{cell::RefCell, num::NonZeroUsize, rc::Rc};
 
 use anyhow::{Context, anyhow};
 use breaker_core::{AgentId, PopId};
-use gateway_agent::{
-    fleet::local::Identity,
-    simulation::{Agent, Disk},
-};
+use fleet_client::fleet::local::Identity;
+use gateway_agent::simulation::{Agent, Disk};
 use rampmeter_api::v1;
 use tokio::task::{AbortHandle, spawn_local};
 use tracing::{Instrument, Span};

@@ -9,7 +9,7 @@ use futures_util::{
     stream::BoxStream,
 };
 use gateway_agent::simulation::{Disk, Network};
-use rampmeter_api::{AgentMessage, PlaneMessage, v1};
+use rampmeter_api::v1;
 use tokio::{
     io::DuplexStream,
     sync::mpsc::{UnboundedSender, unbounded_channel},
@@ -105,8 +105,8 @@ impl Network for Uplink {
 
     fn call(
         &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         self.call_replica(&self.replicas()[0], up)
     }
 
@@ -120,8 +120,8 @@ impl Network for Uplink {
     fn call_replica(
         &self,
         url: &str,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         match &self.plane {
             Plane::Lone(links) => links.call(self.agent, up),
             Plane::Cluster(cluster) => cluster.call(self.agent, url, up),

@@ -86,9 +86,11 @@ impl Envoys {
         let world = &backends.stage.world;
         let all = Vec::from_iter((0..world.agents).map(|_| Rc::<State>::default()));
         for (agent, state) in all.iter().enumerate() {
-            let mut node = Node::default();
-            node.id = format!("agent{agent}");
-            node.cluster = format!("pop{}", world.pop_of(agent));
+            let node = Node {
+                id: format!("agent{agent}"),
+                cluster: format!("pop{}", world.pop_of(agent)),
+                ..Default::default()
+            };
             let node = Bytes::from(node.encode_to_vec());
             let client = Rc::new(Client {
                 state: state.clone(),
@@ -194,8 +196,10 @@ impl Client {
     }
 
     async fn report(&self) {
-        let mut first = LoadStatsRequest::default();
-        first.node = self.node.clone();
+        let first = LoadStatsRequest {
+            node: self.node.clone(),
+            ..Default::default()
+        };
         loop {
             let (up, mut down) = self.call(false, &first);
             let mut interval = None;
@@ -228,10 +232,12 @@ impl Client {
         let covered = std::mem::replace(since, Instant::now()).elapsed();
         let mut request = LoadStatsRequest::default();
         for (first, cluster) in self.state.clusters.iter().enumerate().take(self.regions) {
-            let mut stats = ClusterStats::default();
-            stats.cluster_name = cluster_name(first);
-            stats.total_dropped_requests = cluster.dropped.take();
-            stats.load_report_interval = covered.try_into().ok();
+            let mut stats = ClusterStats {
+                cluster_name: cluster_name(first),
+                total_dropped_requests: cluster.dropped.take(),
+                load_report_interval: covered.try_into().ok(),
+                ..Default::default()
+            };
             for (region, locality) in cluster.localities.iter().enumerate() {
                 let mut counts = UpstreamLocalityStats::default();
                 (
@@ -254,9 +260,11 @@ impl Client {
     }
 
     async fn obey(&self) {
-        let mut first = DiscoveryRequest::default();
-        first.node = self.node.clone();
-        first.resource_names = vec!["rampmeter".to_owned()];
+        let first = DiscoveryRequest {
+            node: self.node.clone(),
+            resource_names: vec!["rampmeter".to_owned()],
+            ..Default::default()
+        };
         loop {
             let (_up, mut down) = self.call(true, &first);
             let mut next = timeout(PATIENCE, down.next()).await.ok().flatten();

@@ -8,17 +8,15 @@ use control_plane::{
     simulation::{self, Replica},
     store::ReplicaId,
 };
+use fleet_client::fleet::local::Identity;
 use fleet_config::Endpoint;
 use futures_util::{
     FutureExt, StreamExt,
     future::{LocalBoxFuture, join_all},
     stream::BoxStream,
 };
-use gateway_agent::{
-    fleet::local::Identity,
-    simulation::{Agent, Network},
-};
-use rampmeter_api::{AgentMessage, PlaneMessage};
+use gateway_agent::simulation::{Agent, Network};
+use rampmeter_api::v1;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream},
     sync::Semaphore,
@@ -211,8 +209,8 @@ impl Network for Uplink {
 
     fn call(
         &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         if self.clock.now() >= self.moves_at {
             return self.replicas[1].call(self.number, up);
         }

@@ -36,7 +36,6 @@ macro_rules! unless_it_hangs {
     )*};
 }
 
-#[deny(clippy::missing_trait_methods)]
 impl Store for Hanging {
     unless_it_hangs! {
         sync(request: SyncRequest) -> SyncReply;

@@ -22,7 +22,6 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 /// What a question is about. Each suspect has its own pauses, so the regular questions about an
 /// ejection do not delay the decision that further POPs must avoid the endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Suspect {
     /// The endpoint with this key may have to be ejected.
     Endpoint(u64),

@@ -28,7 +28,6 @@ const SPARED: f64 = 4.0;
 
 /// The POPs that avoid an endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Scope {
     /// The POPs that have seen the fault.
     pub pops: BTreeSet<PopId>,

@@ -28,7 +28,6 @@ const FIRST_PAUSE: Duration = Duration::from_secs(2);
 
 /// One agent's permission to send one request to an ejected endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Trial {
     /// The agent.
     pub agent: AgentId,
@@ -56,7 +55,6 @@ impl Trial {
 
 /// The progress of an ejected endpoint's trials.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Trials {
     /// The time from which the next result is wanted.
     pub due: Timestamp,

@@ -17,7 +17,6 @@ const CLIENT_NUMBERS: usize = 2 * CLIENT_GROUPS;
 
 /// What a client got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Outcome {
     /// The request was served.
     Served,

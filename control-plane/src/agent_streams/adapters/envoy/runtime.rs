@@ -107,20 +107,23 @@ fn response(name: &str, layer: &Layer, version: u64) -> DiscoveryResponse {
         .keys
         .iter()
         .map(|(key, value)| (key.clone(), (*value as f64).into()));
-    let mut runtime = Runtime::default();
-    runtime.name = name.to_owned();
-    runtime.layer = Some(Struct {
-        fields: fields.collect(),
-    });
-    let mut resource = Resource::default();
-    resource.name = name.to_owned();
-    resource.version = version.to_string();
-    resource.ttl = layer.ttl().map(duration);
-    resource.resource = Some(any(RUNTIME_TYPE, runtime.encode_to_vec()));
-    let mut response = DiscoveryResponse::default();
-    response.version_info = version.to_string();
-    response.nonce = version.to_string();
-    response.type_url = RUNTIME_TYPE.to_owned();
-    response.resources = vec![any(RESOURCE_TYPE, resource.encode_to_vec())];
-    response
+    let runtime = Runtime {
+        name: name.to_owned(),
+        layer: Some(Struct {
+            fields: fields.collect(),
+        }),
+    };
+    let resource = Resource {
+        name: name.to_owned(),
+        version: version.to_string(),
+        ttl: layer.ttl().map(duration),
+        resource: Some(any(RUNTIME_TYPE, runtime.encode_to_vec())),
+    };
+
+    DiscoveryResponse {
+        version_info: version.to_string(),
+        nonce: version.to_string(),
+        type_url: RUNTIME_TYPE.to_owned(),
+        resources: vec![any(RESOURCE_TYPE, resource.encode_to_vec())],
+    }
 }

@@ -48,8 +48,10 @@ mod tests {
         let mut changed = Changed::default();
         let backend = BackendName::parse("pay/east").unwrap();
         let mut sends = |share| {
-            let mut weight = Weight::default();
-            weight.share = share;
+            let weight = Weight {
+                share,
+                ..Default::default()
+            };
             changed.follow(&backend, Some(weight))
         };
         assert!(!sends(1.0) && !sends(0.0) && sends(0.3));

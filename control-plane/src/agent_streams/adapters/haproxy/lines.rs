@@ -400,11 +400,10 @@ mod tests {
     #[test]
     fn a_server_goes_down_only_if_its_region_is_out_and_another_takes_its_requests() {
         let answers = |weight: Option<(f64, bool)>| {
-            let weight = weight.map(|(share, is_out)| {
-                let mut weight = Weight::default();
-                weight.share = share;
-                weight.is_out = is_out;
-                weight
+            let weight = weight.map(|(share, is_out)| Weight {
+                share,
+                is_out,
+                ..Default::default()
             });
             ["pay/east", "pay/east.ramp.2"].map(|server| {
                 AgentCheck { server, name: "" }

@@ -12,11 +12,12 @@ fn east() -> BackendName {
 }
 
 fn report(region: &str, reason: i32, moved: u64, refused: u64) -> v1::DiversionsReport {
-    let mut wire = v1::DiversionReport::default();
-    wire.backend = format!("pay/{region}");
-    wire.reason = reason;
-    wire.moved = moved;
-    wire.refused = refused;
+    let wire = v1::DiversionReport {
+        backend: format!("pay/{region}"),
+        reason,
+        moved,
+        refused,
+    };
     let mut report = v1::DiversionsReport::default();
     report.diversions.push(wire);
     report

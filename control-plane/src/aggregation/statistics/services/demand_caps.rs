@@ -38,7 +38,7 @@ const BY_CHANCE: f64 = 12.0;
 
 /// A service's demand and capacity across all replicas, in requests per second.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct FleetDemand {
+pub(crate) struct FleetDemand {
     /// The total rate that the service's regions can currently accept.
     pub fits: f64,
     /// The current demand of all agents.

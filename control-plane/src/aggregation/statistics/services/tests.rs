@@ -43,7 +43,7 @@ fn record(
         services: wire,
         ..v1::Report::default()
     };
-    services.record(&agent, &pop, &report, |name| *name == pay(), now)
+    services.record(&agent, &pop, &report, |name| *name == pay(), |_| None, now)
 }
 
 /// Returns a POP's region order. POP `x` prefers west, POP `z` has no regions, and all others
@@ -227,7 +227,7 @@ fn take(services: &ServiceStatistics, report: &v1::Report, now: Timestamp) {
     let pop = PopId::new("a");
     let agent = agent.expect("a valid name");
     let pop = pop.expect("a valid name");
-    services.record(&agent, &pop, report, |_| true, now);
+    services.record(&agent, &pop, report, |_| true, |_| None, now);
 }
 
 fn near(services: &ServiceStatistics, expected: f64, now: Timestamp) {
@@ -316,7 +316,7 @@ fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
                 ..v1::Report::default()
             };
             let known = |_: &ServiceName| Some(known);
-            let taken = services.record_within(&liar, &pop, &claim, |_| true, known, now);
+            let taken = services.record(&liar, &pop, &claim, |_| true, known, now);
             assert_eq!(taken.cut.count, 1);
         }
     }
@@ -357,7 +357,7 @@ fn believed_share(agents: u32, rate: f64) -> f64 {
                     agents,
                 };
                 let agent = AgentId::new(&format!("a{n}")).unwrap();
-                services.record_within(&agent, &pop, &report, |_| true, |_| Some(known), now);
+                services.record(&agent, &pop, &report, |_| true, |_| Some(known), now);
             }
         }
         if slot % 10 == 0 {
@@ -391,7 +391,7 @@ fn hot_reports_about_other_things_do_not_lower_a_calm_demand() {
     for step in 0..100 {
         let now = NOW + ms(100 * step);
         match step % 10 {
-            0 if step <= 50 => services.record(&agent, &pop, &calm, |_| true, now),
+            0 if step <= 50 => services.record(&agent, &pop, &calm, |_| true, |_| None, now),
             _ => record(&services, "a1", Vec::new(), now),
         };
         let rate = demand(&services, now);

@@ -9,7 +9,7 @@ use crate::{
     aggregation::AggregationContext,
     decisions::{
         DecisionContext,
-        candidate::{CandidateBreaker, Episode, judged_by},
+        candidate::{CandidateBreaker, Episode, policies},
         config_changes,
     },
     plane::Plane,
@@ -62,7 +62,7 @@ fn backend(
 ) -> v1::CandidateBackend {
     let live = plane.snapshots().get(name);
     let live = live.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
-    let beside = match judged_by(fleet, name) {
+    let beside = match policies(fleet, name) {
         Some((set, _)) => plane.candidates().get(set, name),
         None => None,
     };

@@ -26,11 +26,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     reporting::{ReportingContext, outages},
-    state::{
-        StateContext,
-        config::{self, ActiveConfig},
-        endpoint_drains, events,
-    },
+    state::{StateContext, config::ActiveConfig, endpoint_drains, events},
     store::EventQuery,
 };
 
@@ -45,11 +41,7 @@ pub(super) async fn explain(
     let configured = fleet.policy(name).ok_or_else(grpc_errors::no_config)?;
     let now = plane.clock().now();
     let seen = plane.snapshots().get(name);
-    let in_force = configured.during_outage(
-        config::tuning(plane, name),
-        plane.published().is_alone(name),
-        Duration::MAX,
-    );
+    let in_force = configured.during_outage(plane.published().is_alone(name), Duration::MAX);
     let policy = &*in_force;
     let fresh = Breaker::new(0, fleet.applied);
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);

@@ -92,15 +92,17 @@ impl Identities {
         until: SystemTime,
         caller: &Caller,
     ) {
-        let mut token = v1::Token::default();
-        token.id = id.to_owned();
-        token.name = name.to_owned();
-        token.role = role.to_owned();
-        token.actor = caller.actor.clone();
-        token.reason = caller.reason.clone();
-        token.owners = owners;
-        token.create_time = Some(SystemTime::now().into());
-        token.expire_time = Some(until.into());
+        let token = v1::Token {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            role: role.to_owned(),
+            actor: caller.actor.clone(),
+            reason: caller.reason.clone(),
+            owners,
+            create_time: Some(SystemTime::now().into()),
+            expire_time: Some(until.into()),
+            ..Default::default()
+        };
         self.plane.journal().lock().tokens.put(token);
         // Write the token's record to the store now. A failure is ignored, because the periodic
         // sync with the store writes the record later.

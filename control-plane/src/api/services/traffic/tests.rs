@@ -46,8 +46,10 @@ fn join_fleet(plane: &Plane, id: Option<&str>) {
 
 /// Returns a row of `count` responses with one status code.
 fn responses(status: u32, count: u32) -> v1::AttemptsRow {
-    let mut row = v1::AttemptsRow::default();
-    row.statuses = vec![status, count];
+    let mut row = v1::AttemptsRow {
+        statuses: vec![status, count],
+        ..Default::default()
+    };
     match status {
         500.. => row.failed = count,
         400.. => row.client_errors = count,
@@ -112,8 +114,10 @@ async fn states(plane: &Arc<Plane>) -> Vec<String> {
 }
 
 async fn routes(plane: &Arc<Plane>, filter: &str) -> Vec<String> {
-    let mut request = v1::ListRoutesRequest::default();
-    request.filter = filter.to_owned();
+    let request = v1::ListRoutesRequest {
+        filter: filter.to_owned(),
+        ..Default::default()
+    };
     let api = Traffic(plane.clone());
     let list = api
         .list_routes(Request::new(request))
@@ -144,12 +148,14 @@ async fn every_configured_endpoint_has_a_state_and_the_failing_one_is_first() {
     let urls = [1, 2, 3, 4].map(|host| format!("'http://10.0.0.{host}'"));
     let plane = plane(&urls.join(", ")).await;
     report(&plane, [at(1, 200, 90), at(3, 200, 20), at(3, 500, 10)]);
-    let mut drain = v1::EndpointDrain::default();
-    drain.backend = "pay/east".to_owned();
-    drain.endpoint = "http://10.0.0.4:80".to_owned();
-    drain.expire_time = Some(rampmeter_api::convert::timestamp(
-        plane.clock().now() + HISTORY,
-    ));
+    let mut drain = v1::EndpointDrain {
+        backend: "pay/east".to_owned(),
+        endpoint: "http://10.0.0.4:80".to_owned(),
+        expire_time: Some(rampmeter_api::convert::timestamp(
+            plane.clock().now() + HISTORY,
+        )),
+        ..Default::default()
+    };
     endpoint_drains::put(plane.as_ref(), &mut drain);
     let expected = [
         "10.0.0.3:80 http://10.0.0.3:80 Failing",

@@ -37,7 +37,7 @@ struct Rig {
 impl Rig {
     async fn on(store: Arc<MemoryStore>) -> Self {
         let name = ReplicaId::new("one");
-        let plane = Plane::unstarted(name.clone(), Arc::new(store.join(name)), String::new());
+        let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
         let applied = config_changes::apply(&plane, FLEET, "test", "", 0, false).await;
         applied.expect("a valid file");
         Self {
@@ -54,8 +54,10 @@ impl Rig {
         rig.connect("big", 80.0);
         rig.connect("small", 20.0);
         rig.run(30).await;
-        let mut peak = rampmeter_api::store::Peak::default();
-        peak.service = "pay".to_owned();
+        let mut peak = rampmeter_api::store::Peak {
+            service: "pay".to_owned(),
+            ..Default::default()
+        };
         peak.origins.push(Default::default());
         peak.origins[0].demand = vec![100.0];
         rig.plane.journal.lock().peaks.put(peak);
@@ -127,7 +129,14 @@ impl Rig {
                 }],
                 ..v1::Report::default()
             };
-            services.record(&session.who.agent, &session.who.pop, &report, |_| true, now);
+            services.record(
+                &session.who.agent,
+                &session.who.pop,
+                &report,
+                |_| true,
+                |_| None,
+                now,
+            );
         }
         let fleet = self.plane.config().expect("a configuration");
         let name = ServiceName::new("pay").expect("a name");

@@ -14,10 +14,12 @@ const SHOP: &str = "routes: [{path_prefix: /shop}]";
 /// Returns the impact of a change to `shop`, whose first route gets 9 reads and 1 write per second.
 fn impact(old: &str, new: &str) -> Impact {
     let (old, new) = (fleet(old), fleet(new));
-    let mut used = RouteTraffic::default();
-    used.requests = 10.0;
-    // A thousand requests took 4 ms, and one took 2 s.
-    used.latencies = vec![0.0; 29];
+    let mut used = RouteTraffic {
+        requests: 10.0,
+        // A thousand requests took 4 ms, and one took 2 s.
+        latencies: vec![0.0; 29],
+        ..Default::default()
+    };
     (used.latencies[10], used.latencies[28]) = (1000.0, 1.0);
     for method in ["GET"; 9].into_iter().chain(["POST"]) {
         let mut sample = RequestSample::default();

@@ -150,8 +150,10 @@ mod tests {
 
     /// The reach of a change by `owner`, or of a fleet-wide change if `owner` is `*`.
     fn reach(owner: &str) -> Option<Arc<Reach>> {
-        let mut reach = Reach::default();
-        reach.is_fleet_wide = owner == "*";
+        let mut reach = Reach {
+            is_fleet_wide: owner == "*",
+            ..Default::default()
+        };
         reach.owners.insert(Some(owner.to_owned()));
         (owner != "?").then(|| Arc::new(reach))
     }

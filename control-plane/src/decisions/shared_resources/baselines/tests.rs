@@ -29,8 +29,10 @@ services: {pay: {routes: [{path_prefix: /}], backends: {eu: {endpoints: ['http:/
     }
 
     fn hear(&mut self, other: &mut Self) {
-        let mut usage = UsageRegister::default();
-        usage.latency = other.baselines.register(&other.fleet, other.now);
+        let usage = UsageRegister {
+            latency: other.baselines.register(&other.fleet, other.now),
+            ..Default::default()
+        };
         let others = [(ReplicaId::new("other"), usage)];
         self.baselines.learn(&self.fleet, &others, self.now);
     }
@@ -44,8 +46,10 @@ services: {pay: {routes: [{path_prefix: /}], backends: {eu: {endpoints: ['http:/
 }
 
 fn report(responses: usize, took_ms: u64, is_slow: bool) -> v1::LatencyReport {
-    let mut report = v1::LatencyReport::default();
-    report.backend = "pay/eu".to_owned();
+    let mut report = v1::LatencyReport {
+        backend: "pay/eu".to_owned(),
+        ..Default::default()
+    };
     let keys = Keys::new(KIND, 2 * KIND, 3 * KIND, 4 * KIND);
     for _ in 0..responses {
         report.push(Response::new(keys, Duration::from_millis(took_ms), is_slow));

@@ -83,11 +83,13 @@ fn step(
         }
         let staying = agent.in_flight.saturating_sub(rng.u32(..2));
         agent.in_flight = staying.max(wanted(at, n).min(agent.grant.slots));
-        let mut report = v1::SlotsReport::default();
-        report.backend = "db/east".to_owned();
-        report.sequence = agent.grant.sequence;
-        report.wanted = wanted(at, n).max(agent.in_flight);
-        report.in_flight = agent.in_flight;
+        let report = v1::SlotsReport {
+            backend: "db/east".to_owned(),
+            sequence: agent.grant.sequence,
+            wanted: wanted(at, n).max(agent.in_flight),
+            in_flight: agent.in_flight,
+            ..Default::default()
+        };
         if rng.bool() {
             this.slots.record(&agent.session, &report);
         }

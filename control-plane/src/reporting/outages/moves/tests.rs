@@ -86,9 +86,11 @@ fn moves_just_before_and_during_an_outage_belong_to_the_outage() {
     let mut scene = Scene::default();
     let moves = [5, 6, 19, 50].map(|second| (second, DiversionReason::LocalOpen));
     scene.run(0..7, &moves);
-    let mut outage = OutageRecord::default();
-    outage.backend = "pay/east".to_owned();
-    outage.worst_state = OutageState::Down.into();
+    let mut outage = OutageRecord {
+        backend: "pay/east".to_owned(),
+        worst_state: OutageState::Down.into(),
+        ..Default::default()
+    };
     scene.tables.outages.put(outage.clone());
     scene.run(7..20, &moves);
     outage.end_ms = at(20).as_millis();

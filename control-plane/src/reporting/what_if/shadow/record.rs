@@ -51,11 +51,12 @@ impl Second {
         let span = SPAN.as_secs_f64();
         // Agents report a client that gave up on an overdue response as one of the service's failures.
         let abandoned = clients.failed * gave_up / failures.max(1.0);
-        let mut rates = ShadowCounts::default();
-        rates.served = clients.succeeded;
-        rates.failed = clients.failed - abandoned;
-        rates.abandoned = abandoned + disconnects / span;
-        rates.rejected = clients.refused;
+        let rates = ShadowCounts {
+            served: clients.succeeded,
+            failed: clients.failed - abandoned,
+            abandoned: abandoned + disconnects / span,
+            rejected: clients.refused,
+        };
         Self {
             now,
             served: sum(Sample::served),

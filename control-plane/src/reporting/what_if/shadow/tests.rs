@@ -503,9 +503,11 @@ fn several_replicas_count_each_request_once() {
 #[test]
 fn an_older_replicas_estimate_counts_only_where_there_is_no_other() {
     let mut journal = Tables::default();
-    let mut hour = ShadowHour::default();
-    hour.service = "cart".to_owned();
-    hour.start_ms = at(0.0).as_millis();
+    let mut hour = ShadowHour {
+        service: "cart".to_owned(),
+        start_ms: at(0.0).as_millis(),
+        ..Default::default()
+    };
     (hour.saved, hour.refused) = (70.0, 376.0);
     journal.shadow_hours.put(hour);
     assert_eq!(gain(&report_of(&journal)), 70.0);

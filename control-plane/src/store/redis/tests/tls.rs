@@ -54,7 +54,12 @@ async fn a_store_over_tls_is_verified_and_sees_our_certificate() {
     ]);
     let url = format!("rediss://127.0.0.1:{port}/0");
     let open = async |tls: StoreTls| {
-        let opened = RedisStore::open_with(&url, &tls, ReplicaId::new("a")).await;
+        let settings = crate::store::redis::Settings {
+            tls,
+            ..Default::default()
+        };
+        let opened =
+            RedisStore::open_as(settings, Default::default(), &url, ReplicaId::new("a")).await;
         opened.expect("it may be away")
     };
     let ours = StoreTls {

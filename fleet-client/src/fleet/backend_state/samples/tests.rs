@@ -4,7 +4,7 @@ use breaker_core::{
     FailureKind, OutcomeClass,
     traffic::{Method, Row, Subject},
 };
-use rampmeter_api::{AgentMessage, convert::attempts};
+use rampmeter_api::{convert::attempts, v1};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -21,7 +21,7 @@ const FAILED: OutcomeClass = OutcomeClass::Failure(FailureKind::Http5xx);
 
 struct Agent {
     control: Control,
-    sent: mpsc::Receiver<AgentMessage>,
+    sent: mpsc::Receiver<v1::ConnectRequest>,
 }
 
 impl Agent {
@@ -31,7 +31,7 @@ impl Agent {
         let installed = control.install_text(ConfigSource::ControlPlane, text, now);
         installed.expect("a good configuration");
         let (up, sent) = mpsc::channel(QUEUE);
-        control.link = Some(Link::of_messages(up, CALM, HOT));
+        control.link = Some(Link::new(up, CALM, HOT));
         Self { control, sent }
     }
 

@@ -106,7 +106,7 @@ async fn the_requests_of_an_overloaded_backend_reach_further_servers() {
         let (pool, _busy) = balanced(3).await;
         drop(take(&pool, Duration::ZERO));
         assert_eq!(pool.open.get(), 1, "the backend is not overloaded");
-        pool.shared.failover.set(Some(4));
+        pool.shared.set_learned_limit(Some(4));
         let mut streams = Vec::new();
         for (expected, connections) in [("0", 2), ("1", 2), ("1", 3), ("2", 3)] {
             let mut stream = take(&pool, Duration::ZERO);

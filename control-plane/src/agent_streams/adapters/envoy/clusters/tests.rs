@@ -20,8 +20,10 @@ services:
 /// Builds cluster statistics with one successful request for each (priority, locality region,
 /// address).
 fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
-    let mut stats = ClusterStats::default();
-    stats.cluster_name = name.to_owned();
+    let mut stats = ClusterStats {
+        cluster_name: name.to_owned(),
+        ..Default::default()
+    };
     for (priority, region, ip) in endpoints {
         let mut locality = UpstreamLocalityStats::default();
         let mut endpoint = UpstreamEndpointStats::default();

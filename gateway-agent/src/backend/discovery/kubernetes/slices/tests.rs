@@ -1,4 +1,4 @@
-use fleet_config::FleetFile;
+use fleet_config::model::Fleet;
 use serde_json::{Value, json};
 
 use super::*;
@@ -26,13 +26,8 @@ fn found(slices: &Slices, port: &str) -> String {
         "{{pops: {{p: {{region_order: [r]}}}}, services: {{s: {{routes: [{{path: /}}], backends: {{r: \
          {{endpoints: ['http://a'], kubernetes: {{service: n/s, port: {port}}}}}}}}}}}}}"
     );
-    let file = FleetFile::parse(&file, "f").unwrap();
-    match slices.finding(
-        file.options.of("s").backends["r"]
-            .kubernetes
-            .as_ref()
-            .unwrap(),
-    ) {
+    let file = Fleet::parse(&file, "f").unwrap();
+    match slices.finding(file.service("s").backends["r"].kubernetes.as_ref().unwrap()) {
         Finding::Listed(all) => Vec::from_iter(all.iter().map(|one| one.authority())).join(" "),
         Finding::Unusable(why) | Finding::Unreachable(why) => why,
     }

@@ -1,5 +1,4 @@
-//! The host file settings that were added after [`HostConfig`](super::HostConfig) was released.
-//! That struct cannot gain fields without breaking its users.
+//! Reads the host file's keys for discovering endpoints, and for running behind a gateway.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -8,7 +7,7 @@ use std::{
 
 use breaker_core::ids::RegionName;
 
-use super::AddressRange;
+use super::{AddressRange, HostConfig};
 use crate::{
     access::{http_url, is_private},
     diff::{branch, given, leaf, list, list_settings},
@@ -20,26 +19,8 @@ use crate::{
 /// The directory in which Kubernetes mounts a pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The host settings for discovering endpoints, and for running behind a gateway.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct HostOptions {
-    /// The Kubernetes cluster that the agent runs in.
-    pub kubernetes: Option<Cluster>,
-    /// The DNS servers that resolve endpoint names. If empty, the system's servers are used.
-    pub dns_servers: Vec<SocketAddr>,
-    /// The status with which the agent rejects requests that a service cannot take.
-    pub rejection_status: RejectionStatus,
-    /// The addresses of the gateways in front of the agent. They are trusted proxies that choose the
-    /// service, and whose requests reach it unchanged.
-    pub behind_gateway: Vec<AddressRange>,
-    /// The file with the secrets by which gateways prove that a request is theirs.
-    pub gateway_secret_file: Option<PathBuf>,
-}
-
 /// The status with which an agent rejects requests that a service cannot take.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RejectionStatus {
     /// HTTP 503, or gRPC `UNAVAILABLE`.
     #[default]
@@ -51,7 +32,6 @@ pub enum RejectionStatus {
 
 /// The settings for connecting to a Kubernetes cluster's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Cluster {
     /// The region in the fleet file that this cluster corresponds to.
     pub region: RegionName,
@@ -64,10 +44,9 @@ pub struct Cluster {
     pub token_file: PathBuf,
 }
 
-impl HostOptions {
-    /// Returns the configured settings as (key, value) pairs for display, in the same form
-    /// as [`HostConfig::settings`](super::HostConfig::settings).
-    pub fn settings(&self) -> Vec<(String, String)> {
+impl HostConfig {
+    /// Returns those of this module's settings that differ from their defaults, for display.
+    pub(super) fn surroundings(&self) -> Vec<(String, String)> {
         let kubernetes = self.kubernetes.as_ref().map(|cluster| {
             given([
                 ("region", Some(leaf(&cluster.region))),
@@ -100,25 +79,20 @@ impl HostOptions {
         ]))
     }
 
-    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
-        let mut options = Self {
-            kubernetes: fields.optional("kubernetes", cluster),
-            ..Self::default()
-        };
+    pub(super) fn read_surroundings(&mut self, fields: &mut Fields<'_>) {
+        self.kubernetes = fields.optional("kubernetes", cluster);
         section(fields, "dns", |dns| {
-            dns.read("servers", &mut options.dns_servers, |at| items(at, server));
+            dns.read("servers", &mut self.dns_servers, |at| items(at, server));
         });
         fields.read(
             "rejection_status",
-            &mut options.rejection_status,
+            &mut self.rejection_status,
             rejection_status,
         );
-        let has_secret = fields.read(
-            "gateway_secret_file",
-            &mut options.gateway_secret_file,
-            |at| file(at).map(Some),
-        );
-        fields.read("behind_gateway", &mut options.behind_gateway, |at| {
+        let has_secret = fields.read("gateway_secret_file", &mut self.gateway_secret_file, |at| {
+            file(at).map(Some)
+        });
+        fields.read("behind_gateway", &mut self.behind_gateway, |at| {
             gateways(at, has_secret)
         });
         if has_secret && !fields.has("behind_gateway") {
@@ -126,7 +100,6 @@ impl HostOptions {
                 .at
                 .error("gateway_secret_file needs behind_gateway: list the gateways' addresses");
         }
-        options
     }
 }
 
