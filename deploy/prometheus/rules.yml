@@ -163,7 +163,7 @@ groups:
           service:rampmeter_critical_bad:rate2m
             / (sum by (service) (service_priority_fate:rampmeter_requests:rate2m{priority="CRITICAL"}) > 0)
       # The services at which backpressure does its job: CRITICAL requests are served, and the others are rejected rather than
-      # failed. Older agents do not count by priority, so they must have little of the traffic.
+      # failed. Envoy and HAProxy do not count by priority, so they must have little of the traffic.
       - record: service:rampmeter_critical_served:info
         expr: |
           service:rampmeter_critical_bad:ratio_rate2m <= 0.05

@@ -13,12 +13,6 @@ use crate::{
     values::{boolean, duration, header_name, list, one_of},
 };
 
-/// The `cors` keys that, when set, make the agent handle CORS for backends' responses too. The
-/// exception is `answers: own`, which limits CORS handling to responses that the agent generates
-/// itself.
-pub(crate) const KEYS_OF_ALL: [&str; 5] =
-    ["answers", "methods", "headers", "expose_headers", "max_age"];
-
 /// The CORS settings that say which web origins may read the responses that the agent generates
 /// itself, such as rejections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

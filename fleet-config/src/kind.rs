@@ -60,7 +60,7 @@ impl Kind {
         }
     }
 
-    /// Returns the version string that an agent of this kind announces, such as `0.1.0+features.4`
+    /// Returns the version string that an agent of this kind announces, such as `0.3.0+features.8`
     /// or `envoy/1.40.0`. `of_software` is the software's own version number, and may be empty.
     pub fn version(self, of_software: &str) -> String {
         match self {

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use breaker_core::ids::ServiceName;
 
 use crate::{
-    features,
     fleet::Services,
     matcher::PathMatcher,
     model::{Fleet, HostPattern, PathMatch, Route, RouteEntry},
@@ -44,10 +43,6 @@ pub(crate) fn imply_routes(services: &mut Services<'_>) {
                 ..Route::default()
             };
             service.routes.push((service.at.clone(), route));
-            let requires = &mut service.settings.requires;
-            requires.push(features::BEHIND_GATEWAY.to_owned());
-            requires.sort_unstable();
-            requires.dedup();
         }
     }
 }

@@ -217,12 +217,10 @@ impl From<Grant> for v1::LimitGrant {
             served: floats(&grant.served),
             rejected: floats(&grant.rejected),
             bridge_seconds: grant.bridge.map(|seconds| seconds as f32),
-            reserve: grant.reserve as f32,
             probes: grant.probes as f32,
             latency_seconds: grant.latency as f32,
             base_seconds: grant.base as f32,
             client_timeout_seconds: grant.client_timeout.map(|seconds| seconds as f32),
-            falls_behind: grant.falls_behind,
             ..Self::default()
         }
     }
@@ -240,15 +238,13 @@ impl v1::LimitGrant {
     /// concurrency limit. Returns `None` if the backend no longer has a limit.
     pub fn grant(&self) -> Option<Grant> {
         let mut grant = Grant::default();
-        [grant.places, grant.probes, grant.reserve] =
-            [self.places?, self.probes, self.reserve.min(1.0)].map(number);
+        [grant.places, grant.probes] = [self.places?, self.probes].map(number);
         [grant.latency, grant.base] = [self.latency_seconds, self.base_seconds].map(number);
         grant.chance = numbers(&self.chance);
         grant.served = numbers(&self.served);
         grant.rejected = numbers(&self.rejected);
         grant.bridge = self.bridge_seconds.map(number);
         grant.client_timeout = self.client_timeout_seconds.map(number);
-        grant.falls_behind = self.falls_behind;
         Some(grant)
     }
 }

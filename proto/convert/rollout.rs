@@ -21,7 +21,7 @@ impl From<Counts> for v1::AnswerCounts {
             slow,
             retried: counts.retried as f32,
             moved: counts.moved as f32,
-            failover_unknown: counts.failover_unknown as f32,
+            ..Self::default()
         }
     }
 }
@@ -40,7 +40,6 @@ fn counts(wire: Option<v1::AnswerCounts>) -> Counts {
         .map(f64::from),
     )
     .with_failover(wire.retried.into(), wire.moved.into())
-    .with_failover_unknown(wire.failover_unknown.into())
 }
 
 fn encode_clients(groups: &ClientGroups) -> v1::ClientGroupCounts {
@@ -103,11 +102,6 @@ impl v1::StageAnswers {
     /// Converts the message back to the service's request counts for three periods: before the
     /// current rollout stage, during the stage, and recently.
     pub fn windows(&self) -> Windows {
-        // The agents that do not tell clients apart do not count retried and moved requests either.
-        let counts = |wire| {
-            let counts = counts(wire);
-            counts.with_failover_unknown(f64::from(self.clients.is_none()) * counts.requests)
-        };
         let mut windows = Windows::default();
         [windows.before, windows.stage, windows.recent] =
             [self.before, self.stage, self.recent].map(counts);
@@ -149,32 +143,6 @@ impl From<&Evidence> for v1::StageRegister {
             vanished: evidence.vanished.to_vec(),
             refusal: evidence.refusal.clone(),
             ..Self::default()
-        }
-    }
-}
-
-impl v1::StageRegister {
-    /// Marks all failover as unknown if an older replica has added up the requests of agents that
-    /// count it and of agents that do not.
-    #[doc(hidden)]
-    pub fn mark_unknown_failover(&mut self) {
-        let all = self.services.iter_mut().flat_map(|of| {
-            [
-                &mut of.staged,
-                &mut of.before,
-                &mut of.others,
-                &mut of.testers,
-                &mut of.just_before,
-                &mut of.others_before,
-                &mut of.others_recent,
-            ]
-        });
-        let all = Vec::from_iter(all.flatten());
-        if !self.counts_failover && all.iter().all(|counts| counts.failover_unknown == 0.0) {
-            for counts in all {
-                (counts.retried, counts.moved) = (0.0, 0.0);
-                counts.failover_unknown = counts.requests;
-            }
         }
     }
 }

@@ -192,7 +192,6 @@ impl Session {
             agent: self.agent.id.clone(),
             instance: self.instance.clone(),
             pop: self.agent.pop.as_str().to_owned(),
-            // Without a feature level, the control plane would skip the work for newer features.
             version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
             config_revision: self.config_revision,
             address: format!("10.0.{}.{}:8080", self.index / 250, self.index % 250),

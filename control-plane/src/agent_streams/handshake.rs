@@ -11,6 +11,7 @@ use std::{
 
 use breaker_core::{AgentId, PopId, Version};
 use bytes::Bytes;
+use fleet_config::{Kind, features};
 use futures_util::{Stream, TryStreamExt};
 use identity::Holder;
 use rampmeter_api::{
@@ -208,11 +209,20 @@ fn read_identity(hello: &v1::Hello, fleet: Option<&ActiveConfig>) -> Result<Agen
         return Err(grpc_errors::invalid("hello.fleet", error));
     }
     text("hello.fleet", &hello.fleet)?;
+    let version = text("hello.version", &hello.version)?;
+    if Kind::of(&version).can().reads_fleet_file
+        && features::level_of(&version) < features::OLDEST_LEVEL
+    {
+        let error = format!(
+            "version {version} is no longer supported, because it could ignore access rules: upgrade this agent to 0.3.0 or later"
+        );
+        return Err(grpc_errors::invalid("hello.version", error));
+    }
     Ok(AgentIdentity {
         agent,
         instance: text("hello.instance", &hello.instance)?,
         pop,
-        version: text("hello.version", &hello.version)?,
+        version,
         address: text("hello.address", &hello.address)?,
     })
 }

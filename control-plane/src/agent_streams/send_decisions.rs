@@ -14,7 +14,6 @@ use std::{
 
 use breaker_core::report_requests::pace;
 use bytes::Bytes;
-use fleet_config::features::{self, ENDPOINT_DRAIN, SPLIT};
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
 use rampmeter_api::{
@@ -333,7 +332,7 @@ impl Writer {
     }
 
     fn send_drained_endpoints(&mut self) {
-        if self.holds_back || self.agent_lacks(ENDPOINT_DRAIN) {
+        if self.holds_back {
             return;
         }
         let message = v1::ConnectResponse {
@@ -369,7 +368,7 @@ impl Writer {
     }
 
     fn send_rollbacks(&mut self) {
-        if self.holds_back || self.agent_lacks(SPLIT) {
+        if self.holds_back {
             return;
         }
         let message = v1::ConnectResponse {
@@ -382,7 +381,7 @@ impl Writer {
     fn send_replica_status(&mut self) {
         let status = self.ctx.replica_status().borrow().clone();
         // Every agent that reads this message also supports rollouts.
-        if status.store.is_none() || self.agent_lacks(features::ROLLOUT) {
+        if status.store.is_none() {
             return;
         }
         let message = v1::ConnectResponse {
@@ -390,10 +389,6 @@ impl Writer {
             ..Default::default()
         };
         self.waiting.push_back(message.encode_to_vec().into());
-    }
-
-    fn agent_lacks(&self, feature: &str) -> bool {
-        features::lacks(features::level_of(&self.session.who.version), feature)
     }
 
     fn go_away(&mut self, reason: &str) {

@@ -4,7 +4,7 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use fleet_config::features;
+use fleet_config::Kind;
 
 use super::AuthContext;
 use crate::state::{StateContext, shutdown::pause};
@@ -12,10 +12,6 @@ use crate::state::{StateContext, shutdown::pause};
 /// How often to check whether the list of revoked credentials would survive a restart. The check
 /// repeats because the store can be reconfigured or get a new master.
 const EVERY: Duration = Duration::from_mins(1);
-
-/// The lowest feature level (a number derived from an agent's version) at which an agent keeps a
-/// backup of the list of revoked credentials.
-const BACKUP_LEVEL: usize = 6;
 
 const WARNING: &str = "revocations will be lost if the store and the control planes restart, until an agent \
      restores them from its backup. They cannot be saved because the --pki directory is not \
@@ -51,10 +47,10 @@ pub(crate) fn problem(ctx: &dyn AuthContext) -> Option<String> {
     is_at_risk.then(|| format!("no connected agent keeps a backup, and {WARNING}"))
 }
 
-/// Returns whether any replica has a connected agent that is new enough to keep a backup of the
+/// Returns whether any replica has a connected agent that keeps a backup of the
 /// list of revoked credentials.
 fn has_backup(ctx: &dyn StateContext) -> bool {
-    let keeps = |version: &str| features::level_of(version) >= BACKUP_LEVEL;
+    let keeps = |version: &str| Kind::of(version).can().reads_fleet_file;
     let own = ctx.sessions().connected();
     let all = ctx.peers().agents();
     own.iter().any(|session| keeps(&session.who.version))

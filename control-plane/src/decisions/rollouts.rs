@@ -40,7 +40,7 @@ mod watch;
 use std::{collections::BTreeSet, time::Duration};
 
 use breaker_core::shed::ShedKey;
-use fleet_config::{features, reach::Reach};
+use fleet_config::reach::Reach;
 use prost::Message;
 use rampmeter_api::{
     convert::{duration, timestamp},
@@ -221,14 +221,6 @@ pub(crate) async fn begin(
     };
     rollout.owners.extend(teams.into_iter().flatten());
     unchecked::note_agents(&mut rollout, ctx.peers());
-    let mut replicas = ctx.peers().replicas().into_iter();
-    if !rollout.confirmed.is_empty()
-        && replicas.any(|(_, of)| features::level_of(&of.version) < unchecked::ROUTES_LEVEL)
-    {
-        let note = "an older control plane does not know confirmations, and may roll the change \
-                    back: upgrade it, or use --allow-rejections";
-        rollout.notes.push(note.to_owned());
-    }
     rollout.stage_time = Some(duration(next.file.rollout.unwrap_or_default().stage_time));
     [
         rollout.start_time,

@@ -1,24 +1,21 @@
 //! Tells operators which priorities of a service are served.
 
 use breaker_core::Timestamp;
-use fleet_config::features;
+use fleet_config::Kind;
 
 use crate::{
     aggregation::traffic::priorities::Outcomes, decisions::DecisionContext,
     state::peers::is_connected,
 };
 
-/// The feature level from which agents count outcomes by priority.
-const COUNTED_FROM: usize = 8;
-
 /// Returns a service's requests per second by outcome and priority. Returns `None` if it has only one
-/// priority, or if older agents may lose requests without counting them.
+/// priority, or if Envoy or HAProxy may lose requests without counting them.
 pub(crate) fn rates(ctx: &dyn DecisionContext, service: &str, now: Timestamp) -> Option<Outcomes> {
     let rates = ctx.traffic().priorities(service, now)?;
     let agents = ctx.peers().agents().into_iter().map(|(_, agent)| agent);
     let mut agents = agents.filter(is_connected);
     agents
-        .all(|agent| features::level_of(&agent.version) >= COUNTED_FROM)
+        .all(|agent| Kind::of(&agent.version).can().reads_fleet_file)
         .then_some(rates)
 }
 

@@ -5,14 +5,14 @@ mod endpoints;
 mod labels;
 mod routes;
 
-use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
+use std::{cmp::Reverse, time::Duration};
 
 use breaker_core::{
     Timestamp,
     text::some_of,
     traffic::{HISTORY, Period, Summary, Table},
 };
-use fleet_config::features;
+use fleet_config::Kind;
 use rampmeter_api::{convert::duration, v1};
 
 use self::labels::Labeller;
@@ -20,9 +20,6 @@ use crate::{
     decisions::DecisionContext,
     state::{config::ActiveConfig, endpoint_drains},
 };
-
-/// The feature level from which agents and replicas have statistics by endpoint and route.
-const REPORTING_LEVEL: usize = 7;
 
 /// A row's share of failures is ranked as if it had this many more requests, so that one failure
 /// among few requests does not outrank a real fault.
@@ -79,7 +76,7 @@ impl<'a> Reader<'a> {
             let count = self.unreporting.len();
             let names = some_of(&self.unreporting);
             missing.push(format!(
-                "Requests through Envoy, HAProxy and older versions are not included. This \
+                "Requests through Envoy and HAProxy are not included. This \
                  concerns {count} of the connected agents: {names}."
             ));
         }
@@ -100,12 +97,8 @@ impl<'a> Reader<'a> {
 }
 
 fn unreporting(ctx: &dyn DecisionContext) -> Vec<String> {
-    let is_old = |version: &str| features::level_of(version) < REPORTING_LEVEL;
-    let replicas = ctx.peers().replicas().into_iter();
-    let old = replicas.filter(|(_, replica)| is_old(&replica.version));
-    let old = BTreeSet::from_iter(old.map(|(name, _)| name));
     let agents = ctx.peers().agents().into_iter();
-    let agents = agents.filter(|(replica, agent)| old.contains(replica) || is_old(&agent.version));
+    let agents = agents.filter(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file);
     agents.map(|(_, agent)| agent.agent.to_string()).collect()
 }
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId, Timestamp};
-use fleet_config::{Kind, features};
+use fleet_config::Kind;
 use parking_lot::Mutex;
 
 use super::{
@@ -26,9 +26,6 @@ pub(crate) const PRESENCE: Duration = Duration::from_secs(1);
 /// If a replica heard from an agent within this time, the replica's statistics are assumed to
 /// include that agent's traffic.
 const COUNTED: Duration = Duration::from_secs(2);
-
-/// The feature level from which Rampmeter's own agents enforce the learned concurrency limit.
-const LEARNED_LIMIT_LEVEL: usize = 6;
 
 /// The known replicas and their agents, including this replica.
 #[derive(Debug, Default)]
@@ -86,7 +83,7 @@ impl Peers {
     }
 
     /// Returns whether every connected agent of the fleet enforces the learned concurrency limit.
-    /// Envoy, HAProxy and older agents do not.
+    /// Envoy and HAProxy do not.
     pub(crate) fn all_enforce_learned_limits(&self) -> bool {
         let known = self.0.lock();
         *known.enforce_limits.get_or_init(|| {
@@ -94,10 +91,9 @@ impl Peers {
                 .replicas
                 .iter()
                 .flat_map(|(_, presence)| &presence.agents);
-            agents.filter(|agent| is_connected(agent)).all(|agent| {
-                matches!(Kind::of(&agent.version), Kind::Gateway | Kind::Tower)
-                    && features::level_of(&agent.version) >= LEARNED_LIMIT_LEVEL
-            })
+            agents
+                .filter(|agent| is_connected(agent))
+                .all(|agent| Kind::of(&agent.version).can().reads_fleet_file)
         })
     }
 

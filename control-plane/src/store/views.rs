@@ -278,9 +278,6 @@ pub struct QuotaView {
     pub admitted: f64,
     /// The number of agents that receive requests with this quota key.
     pub agents: u32,
-    /// Whether the replica divides the quota's rate among agents by max-min fairness. Replicas of
-    /// older versions divide the rate in proportion to demand.
-    pub fair: bool,
 }
 
 #[cfg(test)]

@@ -240,7 +240,7 @@ pub(crate) fn hello(name: &str, pop: &str) -> v1::Hello {
         agent: name.to_owned(),
         instance: format!("{name}-1"),
         pop: pop.to_owned(),
-        version: "test".to_owned(),
+        version: fleet_config::features::version_with_level("test"),
         address: "127.0.0.1:1".to_owned(),
         ..v1::Hello::default()
     }
@@ -265,10 +265,15 @@ impl Agent {
         let _ = self.up.send(request(message)).await;
     }
 
-    /// Returns the next message from the replica, automatically responding to heartbeats and
+    /// Returns the next main message from the replica, automatically responding to heartbeats and
     /// acknowledging decisions.
     pub(crate) async fn next(&mut self) -> Result<Option<Down>, Status> {
-        let message = self.down.message().await?.and_then(|m| m.message);
+        let message = loop {
+            match self.down.message().await? {
+                Some(response) if response.message.is_none() => {}
+                other => break other.and_then(|response| response.message),
+            }
+        };
         match &message {
             Some(Down::Heartbeat(beat)) => self.say(Up::Heartbeat(*beat)).await,
             Some(Down::Welcome(welcome)) => self.welcome = welcome.clone(),

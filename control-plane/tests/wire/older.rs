@@ -39,12 +39,29 @@ async fn apply(replica: &Replica, text: &str, revision: u64) -> Result<Vec<Strin
 }
 
 #[tokio::test]
+async fn an_agent_from_before_the_last_release_is_told_to_upgrade() {
+    let replica = Replica::alone(&format!("{PLATFORM}{}", service("a", ""))).await;
+    for version in ["0.1.0", "0.2.0+features.7", "tower/0.2.0+features.7"] {
+        let hello = v1::Hello {
+            version: version.to_owned(),
+            ..hello("old", "p")
+        };
+        let status = replica.try_agent(hello).await.err().expect(version);
+        assert!(
+            status
+                .message()
+                .ends_with("upgrade this agent to 0.3.0 or later"),
+            "{status}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn agents_that_ignore_a_key_are_named_but_do_not_block_the_file() {
     let replica = Replica::alone(&format!("{PLATFORM}{}", service("a", ""))).await;
     let mut agents = Vec::new();
     for (name, version) in [
-        ("four", "0.1.0+features.4".to_owned()),
-        ("six", "0.1.0+features.6".to_owned()),
+        ("old", "0.3.0+features.8".to_owned()),
         ("new", features::version_with_level("1")),
     ] {
         let hello = v1::Hello {
@@ -54,14 +71,8 @@ async fn agents_that_ignore_a_key_are_named_but_do_not_block_the_file() {
         let connect = async || replica.try_agent(hello.clone()).await.ok();
         agents.push(soon("the agent connects", connect).await);
     }
-    let file = format!(
-        "{PLATFORM}{}",
-        service("a", "limits: {endpoint_concurrency: 1}")
-    );
-    let expected = [
-        "some agents may ignore limits.endpoint_concurrency of a until they are upgraded: six",
-        "some agents ignore limits.endpoint_concurrency of a until they are upgraded: four",
-    ];
+    let file = format!("{PLATFORM}{}", service("a", "health_check: {port: 81}"));
+    let expected = ["some agents ignore health_check.port of a until they are upgraded: old"];
     assert_eq!(apply(&replica, &file, 0).await.unwrap(), expected);
     let problems = replica.summary().await.problems;
     for sentence in expected {

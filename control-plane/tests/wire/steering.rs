@@ -505,10 +505,10 @@ services:
 
 #[tokio::test]
 async fn an_autoscaled_region_gets_the_demand_above_its_capacity() {
-    outgrow_one_endpoint("0.1.0+features.6", 0.0..1.0).await;
+    outgrow_one_endpoint("0.3.0+features.8", 0.0..1.0).await;
 }
 
 #[tokio::test]
 async fn the_capacity_stays_strict_for_agents_without_a_learned_limit() {
-    outgrow_one_endpoint("0.1.0+features.4", 800.0..1800.0).await;
+    outgrow_one_endpoint("envoy", 800.0..1800.0).await;
 }

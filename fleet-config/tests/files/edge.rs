@@ -2,7 +2,6 @@
 //! secrets, and the file that older agents get.
 
 use fleet_config::{
-    features,
     model::Fleet,
     secrets::{self, Sight},
 };
@@ -57,15 +56,6 @@ fn each_mistake_is_named_with_its_cause() {
 }
 
 #[test]
-fn a_service_without_routes_is_closed_to_agents_that_know_no_gateway() {
-    let text = file("gzip: true");
-    Fleet::parse(&text, "f").unwrap();
-    assert_eq!(fleet_config::features::file_for(8, &text), None);
-    let older = fleet_config::features::file_for(7, &text).unwrap();
-    assert!(older.contains("needs-newer-agent"), "{older}");
-}
-
-#[test]
 fn redirects_that_end_are_no_loop() {
     for routes in [
         "{path_prefix: /, redirect: {host: a.test}}",
@@ -97,41 +87,4 @@ fn viewers_and_diffs_get_no_value_of_request_headers() {
         changes.contains("x-a") && !changes.contains("hush"),
         "{changes}"
     );
-}
-
-#[test]
-fn an_older_agent_serves_nothing_that_it_cannot_guard_and_goes_without_what_is_optional() {
-    let regions_for_older_agents = |keys: &str| {
-        let text = file(keys);
-        let older = features::file_for(3, &text).unwrap_or(text);
-        let config = Fleet::parse_lenient(&older, "f").expect(&older);
-        let pop = config.pops.keys().find(|pop| pop.as_str() == "p").unwrap();
-        let name = config
-            .services
-            .keys()
-            .find(|name| name.as_str().starts_with('a'))
-            .unwrap();
-        config.region_order(pop.as_str(), name.as_str()).count()
-    };
-    for (keys, regions) in [
-        (
-            "routes: [{path: /}, {path: /admin, access: {allow: [10.0.0.0/8]}}]",
-            0,
-        ),
-        ("routes: [{path: /}], https_redirect: true", 0),
-        (
-            "routes: [{path: /}], request_headers: {remove: [x-debug]}",
-            0,
-        ),
-        (
-            "routes: [{path: /}, {path: /metrics, respond: {status: 404}}]",
-            0,
-        ),
-        (
-            "routes: [{path: /, split: {b: 5%}, timeouts: {total: 1s}}], gzip: true",
-            1,
-        ),
-    ] {
-        assert_eq!(regions_for_older_agents(keys), regions, "{keys}");
-    }
 }

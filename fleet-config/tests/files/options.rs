@@ -118,16 +118,8 @@ fn a_quota_is_read_under_both_names_and_sent_to_agents_under_the_older_one() {
 }
 
 #[test]
-fn older_agents_do_not_serve_a_service_with_a_quota_by_address() {
-    use fleet_config::features::{LEVEL, file_for};
+fn a_quota_by_address_cannot_be_a_default() {
     let quota = "quota: {rate: 1, key: client_address}";
-    assert_eq!(file("", quota).service("a").requires, ["quota_by_address"]);
-    let older = file_for(0, &text("", quota)).unwrap();
-    assert!(
-        older.contains("a-needs-newer-agent") && !older.contains("client_address"),
-        "{older}"
-    );
-    assert_eq!(file_for(LEVEL, &text("", quota)), None);
     assert!(refused(quota, "").contains("must be set on a service"));
 }
 
@@ -163,20 +155,13 @@ fn a_load_report_needs_a_known_metric_and_the_depth_of_a_full_queue() {
 }
 
 #[test]
-fn older_agents_do_not_serve_a_service_whose_credentials_they_would_ignore() {
-    use fleet_config::features::{LEVEL, file_for};
+fn credential_headers_are_inherited_in_lower_case() {
     let named = "fallback: {credential_headers: [X-Customer]}";
     for (defaults, own) in [(named, ""), ("", named)] {
         assert_eq!(
             file(defaults, own).service("a").credential_headers,
             ["x-customer"]
         );
-        assert!(
-            file_for(4, &text(defaults, own))
-                .unwrap()
-                .contains("a-needs-newer-agent")
-        );
-        assert_eq!(file_for(LEVEL, &text(defaults, own)), None);
     }
 }
 

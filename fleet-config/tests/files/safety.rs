@@ -64,7 +64,7 @@ fn routes_that_exclude_or_outrank_each_other_do_not_tie() {
 
 #[test]
 fn an_agent_that_lacks_a_feature_gets_the_services_routes_and_no_region_for_them() {
-    let needy = (A.0, A.1, "requires: [route_order]");
+    let needy = (A.0, A.1, "requires: [route_order, write_region]");
     let other = (
         Z.0,
         Z.1,
@@ -72,14 +72,19 @@ fn an_agent_that_lacks_a_feature_gets_the_services_routes_and_no_region_for_them
     );
     let text = file(&[needy, other]);
     assert_eq!(features::file_for(features::LEVEL, &text), None);
+    let known_to_all = file(&[(A.0, A.1, "requires: [route_order]")]);
+    assert_eq!(
+        features::file_for(features::OLDEST_LEVEL, &known_to_all),
+        None
+    );
     let whole = parse(&text);
-    let old = parse(&features::file_for(0, &text).unwrap());
+    let old = parse(&features::file_for(features::OLDEST_LEVEL, &text).unwrap());
     assert_eq!(old.services["z"], whole.services["z"]);
     assert!(!old.services.contains_key("a"));
     let closed = &old.services["a-needs-newer-agent-1"];
     assert_eq!(closed.routes, whole.services["a"].routes);
     assert!(!closed.backends.contains_key("r"));
-    parse(&features::file_for(0, &file(&[needy])).unwrap());
+    parse(&features::file_for(features::OLDEST_LEVEL, &file(&[needy])).unwrap());
 }
 
 #[test]

@@ -212,25 +212,9 @@ fn habits_of_other_proxies_draw_a_warning() {
 }
 
 #[test]
-fn a_region_s_headers_are_secrets_and_older_agents_do_not_serve_without_new_keys() {
-    let jwt = "access: {jwt: {issuer: [a, b], audience: c, jwks_file: /k}}";
-    for (defaults, backend) in [
-        (jwt, "path: /a"),
-        ("", "request_headers: {set: {x-a: hush}}"),
-        ("", "srv: a, scheme: https"),
-    ] {
-        let text = format!(
-            "pops: {{p: {{region_order: [r]}}}}\ndefaults: {{{defaults}}}\nservices: {{s: {{routes: [{{path: /}}], backends: {{r: {{endpoints: ['https://a'], {backend}}}}}}}}}"
-        );
-        let older = Fleet::parse_lenient(&fleet_config::features::file_for(5, &text).unwrap(), "f")
-            .unwrap();
-        assert!(
-            !older.services.contains_key("s")
-                && older
-                    .filters()
-                    .flat_map(|all| &all.access)
-                    .all(|access| access.jwt.is_none())
-        );
-        assert!(!fleet_config::secrets::hide_in_file(&text, &Sight::All).contains("hush"));
-    }
+fn a_region_s_headers_are_secrets() {
+    let text = "pops: {p: {region_order: [r]}}
+services: {s: {routes: [{path: /}], backends: {r: {endpoints: ['https://a'], request_headers: {set: {x-a: hush}}}}}}";
+    let shown = fleet_config::secrets::hide_in_file(text, &Sight::All);
+    assert!(shown.contains("x-a") && !shown.contains("hush"), "{shown}");
 }

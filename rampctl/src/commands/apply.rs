@@ -8,16 +8,14 @@ use std::{
 
 use breaker_core::text::escape;
 use fleet_config::files::File;
-use rampmeter_api::v1::{
-    ApplyConfigRequest, ChangeConfigRequest, ChangeConfigResponse, ConfigFile, RolloutState,
-};
+use rampmeter_api::v1::{ChangeConfigRequest, ChangeConfigResponse, ConfigFile, RolloutState};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::{
     Io,
-    config::{as_one, file_warnings, lines, read_config, refusal},
+    config::{lines, read_config, refusal},
     rollout,
     validate::check_warnings,
 };
@@ -190,9 +188,6 @@ impl Job<'_> {
             let next_call = Instant::now() + ASK_EVERY;
             let status = match self.call(is_dry_run, queued_at.is_some()).await {
                 Ok(answer) => return Ok(answer),
-                Err(status) if status.code() == Code::Unimplemented => {
-                    return self.ask_older(is_dry_run).await;
-                }
                 Err(status) => status,
             };
             let is_busy = status
@@ -208,7 +203,7 @@ impl Job<'_> {
                     return Err(self.client.failure(&status));
                 }
             } else if is_busy && !self.flags.no_wait {
-                // Older control planes have no queue.
+                // The control plane has not queued this change.
                 let other = rollout::wait_for_other(&self.client, io, status.message());
                 let waited = tokio::time::timeout_at(until, other).await;
                 waited.map_err(|_| self.client.failure(&status))??;
@@ -248,45 +243,6 @@ impl Job<'_> {
         Ok(answer.into_inner())
     }
 
-    /// Sends the configuration change through the API of older control planes, which accept only a
-    /// single file and do not support staged rollouts.
-    async fn ask_older(&self, validate_only: bool) -> Result<ChangeConfigResponse, Failure> {
-        let client = &self.client;
-        let asked = self.request.clone();
-        let yaml = match (asked.revision, asked.staged) {
-            (0, None | Some(false)) if !self.files.is_empty() => as_one(&self.files)?,
-            (revision @ 1.., None | Some(false)) => read_config(client, revision).await?.yaml,
-            _ => return client.newer(Err(Status::unimplemented(""))),
-        };
-        let mut answer = ChangeConfigResponse {
-            file_warnings: file_warnings(&yaml),
-            ..Default::default()
-        };
-        let request = ApplyConfigRequest {
-            yaml,
-            validate_only,
-            expected_revision: asked.expected_revision,
-            candidate: false,
-            reason: asked.reason,
-            actor: asked.actor,
-            break_glass: asked.break_glass,
-        };
-        let older = client
-            .operator()
-            .apply_config(client.request(request))
-            .await;
-        let older = older
-            .map_err(|status| self.failure(&status, validate_only))?
-            .into_inner();
-        (
-            answer.revision,
-            answer.changes,
-            answer.applied,
-            answer.warnings,
-        ) = (older.revision, older.changes, older.applied, older.warnings);
-        Ok(answer)
-    }
-
     fn failure(&self, status: &Status, is_dry_run: bool) -> Failure {
         let mut failure = refusal(&self.client, &self.files, status);
         if !is_dry_run
@@ -306,11 +262,6 @@ impl Job<'_> {
     fn print_changes(&self, io: &mut Io<'_>, answer: &ChangeConfigResponse) -> Result<(), Failure> {
         if self.output == Output::Table {
             io.print(&lines(&answer.changes))?;
-        }
-        // A control plane that knows confirmations either predicts an effect or warns.
-        let is_ignored = answer.predictions.is_empty() && answer.warnings.is_empty();
-        if is_ignored && !self.flags.confirm.is_empty() && !answer.changes.is_empty() {
-            io.warn("the control plane is too old for --confirm: use --allow-rejections")?;
         }
         answer
             .file_warnings

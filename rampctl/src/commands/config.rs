@@ -56,7 +56,7 @@ fn wrong(errors: impl std::fmt::Display) -> Failure {
 }
 
 /// Merges `files` into the text of a single fleet file, for API calls that accept only one.
-pub(super) fn as_one(files: &[File]) -> Result<String, Failure> {
+fn as_one(files: &[File]) -> Result<String, Failure> {
     match files {
         [one] => Ok(one.text.clone()),
         _ => Ok(Files::parse(files)
@@ -81,7 +81,7 @@ pub(super) fn refusal(client: &Client, files: &[File], status: &tonic::Status) -
 }
 
 /// Computes a fleet file's warnings locally, for use when the control plane does not send them.
-pub(super) fn file_warnings(yaml: &str) -> Vec<String> {
+fn file_warnings(yaml: &str) -> Vec<String> {
     Fleet::parse_lenient(yaml, "")
         .map(|fleet| fleet.warnings)
         .unwrap_or_default()
@@ -93,13 +93,7 @@ pub(super) async fn read_config(
     revision: u64,
 ) -> Result<GetConfigResponse, Failure> {
     let request = client.request(GetConfigRequest { revision });
-    let found = client.answer(client.operator().get_config(request).await)?;
-    // Older control planes ignore the requested revision and return the active one.
-    if revision != 0 && found.revision != revision {
-        let message = "this control plane is too old to store earlier revisions";
-        return Err(Failure::Refused(message.to_owned()));
-    }
-    Ok(found)
+    client.answer(client.operator().get_config(request).await)
 }
 
 pub(super) async fn set_candidate(

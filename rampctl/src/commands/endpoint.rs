@@ -40,7 +40,7 @@ pub(super) async fn run(
                 request.actor,
             ) = fields(target);
             request.expires_in = expires_in.try_into().ok();
-            let answer = client.newer(
+            let answer = client.answer(
                 client
                     .endpoints()
                     .drain_endpoint(client.request(request))
@@ -59,7 +59,7 @@ pub(super) async fn run(
                 request.reason,
                 request.actor,
             ) = fields(target);
-            let answer = client.newer(
+            let answer = client.answer(
                 client
                     .endpoints()
                     .clear_endpoint_drain(client.request(request))
@@ -72,7 +72,7 @@ pub(super) async fn run(
         }
         Endpoint::List => {
             let request = client.request(ListEndpointDrainsRequest::default());
-            let answer = client.newer(client.endpoints().list_endpoint_drains(request).await)?;
+            let answer = client.answer(client.endpoints().list_endpoint_drains(request).await)?;
             return io.answer(output, &answer, |answer, eye| {
                 endpoints::list(&answer.drains, eye)
             });

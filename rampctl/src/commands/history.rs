@@ -28,7 +28,7 @@ pub(super) async fn list(
         page_size: limit,
         ..Default::default()
     };
-    let answer = client.newer(client.history().list_outages(client.request(request)).await)?;
+    let answer = client.answer(client.history().list_outages(client.request(request)).await)?;
     io.answer(output, &answer, |answer, eye| {
         outages::list(&answer.outages, eye)
     })?;
@@ -45,7 +45,7 @@ pub(super) async fn show(
     id: String,
 ) -> Result<(), Failure> {
     let request = GetOutageRequest { id };
-    let answer = client.newer(client.history().get_outage(client.request(request)).await)?;
+    let answer = client.answer(client.history().get_outage(client.request(request)).await)?;
     io.answer(output, &answer, |answer, _| {
         breaker_core::text::escape_lines(&answer.markdown).into_owned()
     })

@@ -93,7 +93,7 @@ pub(super) async fn token(
     } = command
     else {
         let request = client.request(ListTokensRequest::default());
-        let answer = client.newer(client.tokens().list_tokens(request).await)?;
+        let answer = client.answer(client.tokens().list_tokens(request).await)?;
         return io.answer(output, &answer, access::tokens);
     };
     let request = client.request(CreateTokenRequest {
@@ -110,7 +110,7 @@ pub(super) async fn token(
             token: Some(token),
             owners,
         });
-        client.newer(client.owner_tokens().create_owner_token(request).await)?
+        client.answer(client.owner_tokens().create_owner_token(request).await)?
     };
     io.answer(output, &answer, |answer, _| format!("{}\n", answer.token))?;
     match output {

@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(super) async fn list(client: &Client, output: Output, io: &mut Io<'_>) -> Result<(), Failure> {
-    let answer = client.newer(
+    let answer = client.answer(
         client
             .regions()
             .list_regions(client.request(ListRegionsRequest::default()))
@@ -40,7 +40,7 @@ pub(super) async fn predict(
         drain: drain.is_some(),
         only_movable: drain.is_some_and(|drain| drain.only_movable),
     };
-    client.newer(client.regions().predict_loss(client.request(request)).await)
+    client.answer(client.regions().predict_loss(client.request(request)).await)
 }
 
 pub(super) async fn survive(
@@ -108,7 +108,7 @@ pub(super) async fn shadow(
     let request = GetShadowReportRequest {
         span: last.try_into().ok(),
     };
-    let answer = client.newer(
+    let answer = client.answer(
         client
             .shadow()
             .get_shadow_report(client.request(request))

@@ -58,16 +58,16 @@ pub(super) async fn run(
             return outcome(io, &ended);
         }
         Some(cli::Rollout::Pause(why)) => {
-            client.newer(client.rollouts().pause_rollout(asked(why)).await)?
+            client.answer(client.rollouts().pause_rollout(asked(why)).await)?
         }
         Some(cli::Rollout::Resume(why)) => {
-            client.newer(client.rollouts().resume_rollout(asked(why)).await)?
+            client.answer(client.rollouts().resume_rollout(asked(why)).await)?
         }
         Some(cli::Rollout::Promote(why)) => {
-            client.newer(client.rollouts().promote_rollout(asked(why)).await)?
+            client.answer(client.rollouts().promote_rollout(asked(why)).await)?
         }
         Some(cli::Rollout::Abort(why)) => {
-            client.newer(client.rollouts().abort_rollout(asked(why)).await)?
+            client.answer(client.rollouts().abort_rollout(asked(why)).await)?
         }
     };
     io.answer(output, &rollout, rollouts::one)
@@ -92,7 +92,7 @@ async fn select(client: &Client, id: Option<&str>) -> Result<(Rollout, Vec<Rollo
 }
 
 async fn list(client: &Client) -> Result<ListRolloutsResponse, Failure> {
-    client.newer(
+    client.answer(
         client
             .rollouts()
             .list_rollouts(client.request(ListRolloutsRequest::default()))

@@ -19,7 +19,7 @@ pub(super) async fn run(
     match command {
         Split::List => {
             let request = client.request(ListSplitsRequest::default());
-            let answer = client.newer(client.splits().list_splits(request).await)?;
+            let answer = client.answer(client.splits().list_splits(request).await)?;
             io.answer(output, &answer, |answer, eye| {
                 splits::list(&answer.splits, eye)
             })
@@ -30,7 +30,7 @@ pub(super) async fn run(
                 reason: why.reason,
                 actor: client.actor(why.actor),
             };
-            let answer = client.newer(
+            let answer = client.answer(
                 client
                     .splits()
                     .roll_back_split(client.request(request))
@@ -47,7 +47,7 @@ pub(super) async fn run(
                 actor: client.actor(why.actor),
             };
             let answer =
-                client.newer(client.splits().resume_split(client.request(request)).await)?;
+                client.answer(client.splits().resume_split(client.request(request)).await)?;
             io.answer(output, &answer, |answer, eye| {
                 splits::changed(&answer.splits, eye)
             })

@@ -93,7 +93,7 @@ pub(crate) async fn drain(
         break_glass: drain.break_glass,
     });
     let answer = if drain.only_movable {
-        client.newer(client.regions().drain_movable_services(request).await)?
+        client.answer(client.regions().drain_movable_services(request).await)?
     } else {
         client.answer(client.operator().drain_region(request).await)?
     };

@@ -59,7 +59,7 @@ pub(crate) async fn endpoints(
     for _ in 0..MAX_PAGES {
         let call = client.request(request.clone());
         let mut earlier = list.endpoints;
-        list = client.newer(client.traffic().list_endpoints(call).await)?;
+        list = client.answer(client.traffic().list_endpoints(call).await)?;
         earlier.append(&mut list.endpoints);
         list.endpoints = earlier;
         if !rows.all || list.next_page_token.is_empty() {
@@ -86,7 +86,7 @@ pub(crate) async fn routes(
     for _ in 0..MAX_PAGES {
         let call = client.request(request.clone());
         let mut earlier = list.routes;
-        list = client.newer(client.traffic().list_routes(call).await)?;
+        list = client.answer(client.traffic().list_routes(call).await)?;
         earlier.append(&mut list.routes);
         list.routes = earlier;
         if !rows.all || list.next_page_token.is_empty() {

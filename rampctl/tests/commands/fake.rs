@@ -4,6 +4,7 @@ use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
 use parking_lot::Mutex;
 use rampmeter_api::v1::{
+    config_service_server::{ConfigService, ConfigServiceServer},
     fleet_service_server::{FleetService, FleetServiceServer},
     operator_service_server::{OperatorService, OperatorServiceServer},
     write_region_service_server::WriteRegionServiceServer,
@@ -20,6 +21,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 pub(crate) struct Asked {
     pub(crate) backends: Vec<ListBackendsRequest>,
     pub(crate) applied: Vec<ApplyConfigRequest>,
+    /// The changes, each with whether it was a dry run.
+    pub(crate) changed: Vec<(ChangeConfigRequest, bool)>,
     pub(crate) overrides: Vec<OverrideBackendRequest>,
     pub(crate) cleared: Vec<ClearOverrideRequest>,
     pub(crate) drains: Vec<DrainRegionRequest>,
@@ -57,6 +60,7 @@ impl Fake {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("it is bound");
         let router = tonic::transport::Server::builder()
+            .add_service(ConfigServiceServer::new(fake.clone()))
             .add_service(FleetServiceServer::new(fake.clone()))
             .add_service(OperatorServiceServer::new(fake.clone()))
             .add_service(WriteRegionServiceServer::new(fake.clone()));
@@ -312,15 +316,6 @@ impl OperatorService for Fake {
         request: Request<ApplyConfigRequest>,
     ) -> Answer<ApplyConfigResponse> {
         let request = request.into_inner();
-        if request.yaml.contains("teleport") {
-            let mut details = ErrorDetails::new();
-            details.add_bad_request_violation("yaml", "line 1: there are no teleporters");
-            return Err(Status::with_error_details(
-                tonic::Code::InvalidArgument,
-                "the fleet file is wrong",
-                details,
-            ));
-        }
         let response = ApplyConfigResponse {
             revision: 7,
             changes: vec!["~ services.pay.breaker.open_duration: 30s → 2s".into()],
@@ -331,8 +326,7 @@ impl OperatorService for Fake {
         Ok(Response::new(response))
     }
 
-    /// Returns revision 6 if requested. Any other request gets the active revision, as it would
-    /// from an older control plane.
+    /// Returns revision 6 if requested. Any other request gets the active revision.
     async fn get_config(&self, request: Request<GetConfigRequest>) -> Answer<GetConfigResponse> {
         if request.into_inner().revision == 6 {
             return Ok(Response::new(GetConfigResponse {
@@ -458,5 +452,76 @@ impl OperatorService for Fake {
     ) -> Answer<DropCandidateResponse> {
         self.asked.lock().dropped.push(request.into_inner());
         Ok(Response::new(DropCandidateResponse {}))
+    }
+}
+
+impl Fake {
+    fn change(
+        &self,
+        request: Request<ChangeConfigRequest>,
+        is_dry_run: bool,
+    ) -> Answer<ChangeConfigResponse> {
+        let request = request.into_inner();
+        if request
+            .files
+            .iter()
+            .any(|file| file.text.contains("teleport"))
+        {
+            let mut details = ErrorDetails::new();
+            details.add_bad_request_violation("yaml", "line 1: there are no teleporters");
+            return Err(Status::with_error_details(
+                tonic::Code::InvalidArgument,
+                "the fleet file is wrong",
+                details,
+            ));
+        }
+        self.asked.lock().changed.push((request, is_dry_run));
+        Ok(Response::new(ChangeConfigResponse {
+            revision: 7,
+            changes: vec!["~ services.pay.breaker.open_duration: 30s → 2s".into()],
+            applied: !is_dry_run,
+            file_warnings: vec!["services.pay.gzip has no effect".into()],
+            warnings: vec!["1 connected agent is of POP fra1".into()],
+            ..Default::default()
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl ConfigService for Fake {
+    async fn change_config(
+        &self,
+        request: Request<ChangeConfigRequest>,
+    ) -> Answer<ChangeConfigResponse> {
+        self.change(request, false)
+    }
+
+    async fn check_config(
+        &self,
+        request: Request<ChangeConfigRequest>,
+    ) -> Answer<ChangeConfigResponse> {
+        self.change(request, true)
+    }
+
+    async fn revert_config(
+        &self,
+        request: Request<ChangeConfigRequest>,
+    ) -> Answer<ChangeConfigResponse> {
+        self.change(request, false)
+    }
+
+    async fn list_owners(&self, _: Request<ListOwnersRequest>) -> Answer<ListOwnersResponse> {
+        Ok(Response::new(Default::default()))
+    }
+
+    async fn get_unrouted(&self, _: Request<GetUnroutedRequest>) -> Answer<Unrouted> {
+        Ok(Response::new(Default::default()))
+    }
+
+    async fn get_service_settings(
+        &self,
+        _: Request<GetServiceSettingsRequest>,
+    ) -> Answer<ServiceSettings> {
+        Ok(Response::new(Default::default()))
     }
 }

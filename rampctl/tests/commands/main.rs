@@ -271,16 +271,10 @@ async fn a_file_is_applied_or_only_checked() {
     ~ services.pay.breaker.open_duration: 30s → 2s
     applied: revision 7 is active
     ");
-    let asked = &fake.asked.lock().applied;
-    assert_eq!(asked[0].yaml, "pops: {}\n");
-    assert_eq!(
-        (asked[0].validate_only, asked[0].expected_revision),
-        (true, 0)
-    );
-    assert_eq!(
-        (asked[1].validate_only, asked[1].expected_revision),
-        (false, 6)
-    );
+    let asked = &fake.asked.lock().changed;
+    assert_eq!(asked[0].0.files[0].text, "pops: {}\n");
+    assert_eq!((asked[0].1, asked[0].0.expected_revision), (true, 0));
+    assert_eq!((asked[1].1, asked[1].0.expected_revision), (false, 6));
 }
 
 const RIGHT: &str = r#"{"pops":{"p":{"region_order":["r"]}},"services":{"pay":{
@@ -301,7 +295,7 @@ async fn what_a_command_is_about_needs_no_flag() {
         assert_eq!(outcome.exit_code(), 0, "{args:?}: {}", outcome.message());
     }
     let asked = fake.asked.lock();
-    assert_eq!(asked.applied[0].yaml, "pops: {}\n");
+    assert_eq!(asked.changed[0].0.files[0].text, "pops: {}\n");
     let about = |events: &ListEventsRequest| (events.backend.clone(), events.service.clone());
     assert_eq!(
         [about(&asked.events[0]), about(&asked.events[1])],
@@ -341,14 +335,11 @@ async fn errors_name_the_file_where_rampctl_sees_them_too() {
 #[tokio::test]
 async fn warnings_are_printed_beside_the_answer() {
     let (_, address) = Fake::start().await;
-    let idle =
-        "\"breaker\":{\"slow_call_rate_threshold\":\"50%\",\"slow_call_factor\":0},\"routes\"";
-    let with_it = RIGHT.replace("/teleport", "/").replace("\"routes\"", idle);
-    let file = file_with(&with_it);
+    let file = file_with("pops: {}\n");
     let outcome = rampctl(address, &["apply", "-f", path(&file)]).await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     insta::assert_snapshot!(outcome.notes, @r"
-    warning: services.pay.breaker.slow_call_rate_threshold has no effect without slow_call_duration or slow_call_factor
+    warning: services.pay.gzip has no effect
     warning: 1 connected agent is of POP fra1
     ");
 }
@@ -370,7 +361,7 @@ async fn a_file_that_cannot_be_read_never_reaches_the_server() {
             .message()
             .ends_with("the configuration is larger than the limit of 4 MiB")
     );
-    assert!(fake.asked.lock().applied.is_empty());
+    assert!(fake.asked.lock().changed.is_empty());
 }
 
 #[tokio::test]
@@ -426,15 +417,13 @@ async fn an_earlier_revision_is_read_and_applied_again_with_a_reason() {
     ];
     let outcome = rampctl(address, &back).await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
-    {
-        let asked = &fake.asked.lock().applied;
-        assert_eq!(asked.len(), 1);
-        let by = (asked[0].actor.as_str(), asked[0].reason.as_str());
-        assert_eq!((asked[0].yaml.as_str(), by), (earlier, ("ana", "INC-42")));
-    }
-    let outcome = rampctl(address, &["apply", "--revision", "3"]).await;
-    assert_eq!(outcome.exit_code(), 5);
-    insta::assert_snapshot!(outcome.message(), @"rejected: this control plane is too old to store earlier revisions");
+    let [(asked, false)] = &fake.asked.lock().changed[..] else {
+        panic!("one change was expected");
+    };
+    assert_eq!(
+        (asked.revision, &*asked.actor, &*asked.reason),
+        (6, "ana", "INC-42")
+    );
 }
 
 #[tokio::test]

@@ -92,7 +92,7 @@ async fn absurd_reports_are_cut_and_counted_and_convict_nobody() {
         agent: "liar".into(),
         instance: "1".into(),
         pop: "pop1".into(),
-        version: "0".into(),
+        version: "0.3.0+features.8".into(),
         ..Hello::default()
     };
     let say = async |message| {

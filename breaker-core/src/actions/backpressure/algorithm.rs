@@ -222,7 +222,6 @@ impl LimitAlgorithm {
         }
         self.start_test(passed, &all, terms);
         self.overload.follow(&all, backend, passed);
-        let reserve = self.rate(&all) * self.allowed(terms) / self.concurrency.max(1.0);
         let probes = self.probes(backend, silent, &all);
         Some(Limit {
             memory: self.learned(1.0),
@@ -231,11 +230,6 @@ impl LimitAlgorithm {
             share: 1.0 - self.overload.unserved,
             probes: if probes > 0.0 && Exception::Probes.decides() {
                 probes
-            } else {
-                0.0
-            },
-            reserve: if self.phase.has_seen_queue() {
-                reserve.min(NEAR)
             } else {
                 0.0
             },

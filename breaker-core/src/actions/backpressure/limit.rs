@@ -12,11 +12,6 @@ const BRIDGE: [f64; 2] = [0.05, 0.85];
 /// served. The surplus keeps the backend busy, and must be larger if each agent has few requests.
 const QUEUED: f64 = 1.2;
 
-/// A backend falls behind if the demand exceeds its throughput by this factor, and the backlog is worth
-/// `BEHIND_BY` seconds of work. A fixed number of clients that each wait for a response cannot do that.
-const OUTRUNS: f64 = 1.15;
-const BEHIND_BY: f64 = 0.5;
-
 /// An active concurrency limit for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Limit {
@@ -33,8 +28,6 @@ pub struct Limit {
     /// The requests per second allowed beyond the concurrency limit, to detect when an unresponsive
     /// backend recovers.
     pub(super) probes: f64,
-    /// The share of the concurrency slots reserved for fast requests.
-    pub(super) reserve: f64,
     /// The requests per second that the backend serves during a sustained overload. Infinite at
     /// other times.
     pub(super) capacity: f64,
@@ -50,8 +43,6 @@ pub struct Limit {
 pub struct Grant {
     /// The mean number of requests that the agent may have in flight.
     pub places: f64,
-    /// The share of their concurrency slots that older agents reserve for fast requests.
-    pub reserve: f64,
     /// For each priority, the probability that a request may be sent. It applies only if the
     /// agent's share of the concurrency limit is less than one slot. Such an agent sends only one
     /// request at a time.
@@ -75,9 +66,6 @@ pub struct Grant {
     pub base: f64,
     /// The time after which most clients give up, in seconds, if that has been observed.
     pub client_timeout: Option<f64>,
-    /// Whether the backend responds, but the fleet's backlog for it is growing. Only agents of version
-    /// 0.2.0 use this.
-    pub falls_behind: bool,
 }
 
 impl Grant {
@@ -142,7 +130,6 @@ impl Limit {
             |shares: [f64; RANKS]| std::array::from_fn(|priority| shares[meter.rank(priority)]);
         Grant {
             places: needed.sum::<f64>() + spare,
-            reserve: self.reserve,
             chance: by_priority(fill(rate, &all.wanted)),
             served: by_priority(fill(self.capacity, &all.wanted)),
             rejected: by_priority(fill(queued, &all.wanted)).map(|share| 1.0 - share),
@@ -151,16 +138,7 @@ impl Limit {
             latency: self.latency,
             base: self.memory.base,
             client_timeout: self.client_timeout,
-            falls_behind: self.falls_behind(),
         }
-    }
-
-    fn falls_behind(&self) -> bool {
-        // Slots are reserved only once the backend has shown a queue, and probes are sent only while
-        // it may have stalled.
-        let is_working = self.reserve > 0.0 && self.probes <= 0.0;
-        let all = &self.demand;
-        is_working && all.rate() > OUTRUNS * all.answered && all.waiting > BEHIND_BY * all.answered
     }
 
     /// Returns the share of requests that are rejected, for each priority.

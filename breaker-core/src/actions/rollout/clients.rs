@@ -85,7 +85,7 @@ pub struct ClientGroups {
     pub client_errors: [f64; CLIENT_GROUPS],
     /// The requests in the stage that were served well.
     pub served: [f64; CLIENT_GROUPS],
-    /// The outcomes at the same agents before the stage. Older agents do not report them.
+    /// The outcomes at the same agents before the stage.
     pub earlier: GroupOutcomes,
     /// The outcomes in the stage at the agents without the new fleet file.
     pub others: GroupOutcomes,

@@ -448,7 +448,7 @@ impl Comparison<'_> {
         {
             return false;
         }
-        // A control group of older agents does not show whether its requests fail over too.
+        // A control group without requests shows nothing.
         let has_comparison = symptom.share(self.service.others).all > 0.0;
         if criteria.reference == Reference::ControlGroup && has_comparison {
             return true;

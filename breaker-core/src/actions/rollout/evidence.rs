@@ -35,7 +35,7 @@ pub struct AgentReport {
     pub refusal: String,
     /// The agent's request counts for each service, by service name.
     pub services: Vec<(String, Windows)>,
-    /// The outcomes by route for each affected service. Older agents do not report them.
+    /// The outcomes by route for each affected service.
     pub routes: BTreeMap<String, RouteEvidence>,
 }
 
@@ -123,9 +123,7 @@ impl ServiceEvidence {
         }
         self.before.requests = ASSUMED_REQUESTS;
         // The usual clients are unknown too, so a client with nearly all requests stands for them.
-        // Older agents do not tell clients apart, so their requests are left out.
-        let with_known_client = self.staged.requests - self.staged.failover_unknown;
-        if self.clients.worst(false) >= DOMINANT_SHARE * with_known_client {
+        if self.clients.worst(false) >= DOMINANT_SHARE * self.staged.requests {
             self.clients.before = self.clients.problems;
         }
     }
@@ -256,21 +254,5 @@ impl Evidence {
             .filter(|(name, service)| is_meant(name, service));
         meant.for_each(|(_, service)| sum.merge(service));
         sum
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_quiet_services_only_client_counts_although_older_agents_get_half_of_the_requests() {
-        let mut service = ServiceEvidence::default();
-        service.staged.requests = 40.0;
-        service.staged = service.staged.with_failover_unknown(20.0);
-        service.clients.problems[3] = 20.0;
-        assert!(service.clients.worst(false) > 19.0);
-        service.assume_healthy_baseline();
-        assert!(service.clients.worst(false) < 1.0);
     }
 }

@@ -149,8 +149,6 @@ pub struct Counts {
     pub retried: f64,
     /// The number of requests that failover sent straight to another region, which served them.
     pub moved: f64,
-    /// The number of requests at older agents, which do not count retried and moved requests.
-    pub failover_unknown: f64,
 }
 
 impl Counts {
@@ -190,24 +188,13 @@ impl Counts {
         }
     }
 
-    /// Returns these counts with the given number of requests whose failover is unknown.
-    #[must_use]
-    pub fn with_failover_unknown(self, requests: f64) -> Self {
-        Self {
-            failover_unknown: sane(requests).min(self.requests),
-            ..self
-        }
-    }
-
     /// Returns these counts plus `weight` times the `other` counts. No count falls below zero.
     pub(super) fn plus(self, weight: f64, other: Self) -> Self {
         let (own, added) = (self.figures(), other.figures());
-        Self::of(array::from_fn(|at| own[at] + weight * added[at]))
-            .with_failover(
-                self.retried + weight * other.retried,
-                self.moved + weight * other.moved,
-            )
-            .with_failover_unknown(self.failover_unknown + weight * other.failover_unknown)
+        Self::of(array::from_fn(|at| own[at] + weight * added[at])).with_failover(
+            self.retried + weight * other.retried,
+            self.moved + weight * other.moved,
+        )
     }
 
     fn fade(&mut self, kept: f64, new: Self) {

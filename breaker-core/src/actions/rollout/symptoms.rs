@@ -34,18 +34,13 @@ impl Symptom {
 
     pub(super) fn share(self, counts: Counts) -> Share {
         let not_served = counts.failed + counts.refused;
-        // Failover is compared only among the agents that count it.
-        let unknown = f64::from(self == Self::Failover) * counts.failover_unknown;
-        let all = (counts.requests - unknown).max(0.0);
+        let all = counts.requests;
         let bad = match self {
             Self::Unrouted => counts.unrouted,
             Self::NotServed => not_served,
             Self::Errors => not_served + counts.client_errors,
             Self::Slow => counts.slow,
-            Self::Failover => {
-                let known = all / counts.requests.max(f64::MIN_POSITIVE);
-                known * not_served + counts.retried + counts.moved
-            }
+            Self::Failover => not_served + counts.retried + counts.moved,
         };
         Share {
             bad: bad.min(all),

@@ -28,7 +28,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     let fleet = fleet.as_deref();
     let reader = fleet.map(|fleet| Reader::new(plane, fleet));
     let help = "Connected agents of the whole fleet whose requests the endpoint and route metrics \
-         lack: Envoy, HAProxy and older versions.";
+         lack: Envoy and HAProxy.";
     all.gauge("rampmeter_control_agents_unreporting", help)
         .set(reader.as_ref().map_or(0, Reader::unreporting_agents));
     let (mut endpoints, mut routes) = (Vec::new(), Vec::new());

@@ -3,10 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use fleet_config::{
-    Kind,
-    features::{self, ENDPOINT_DRAIN},
-};
+use fleet_config::Kind;
 use rampmeter_api::{
     convert::timestamp,
     v1::{self, endpoint_service_server::EndpointService},
@@ -252,34 +249,10 @@ fn unreached(plane: &Plane) -> Option<String> {
         .then(|| format!("these agents are missing, and may keep using the endpoint: {names}"))
 }
 
-/// Returns a warning about agents that will keep using a drained endpoint, because they or their
-/// replicas do not support endpoint drains.
+/// Returns a warning about the Envoys and HAProxys, which will keep using a drained endpoint.
 fn unable(plane: &Plane) -> Option<String> {
-    let lacks = |version: &str| features::lacks(features::level_of(version), ENDPOINT_DRAIN);
-    let replicas = plane.peers().replicas().into_iter();
-    let old: BTreeSet<_> = replicas
-        .filter(|(_, r)| lacks(&r.version))
-        .map(|(name, _)| name)
-        .collect();
-    let agents = plane.peers().agents().into_iter();
-    let agents = agents.filter(|(replica, agent)| old.contains(replica) || lacks(&agent.version));
-    let (ours, proxies): (Vec<_>, Vec<_>) =
-        agents.partition(|(_, agent)| Kind::of(&agent.version).can().reads_fleet_file);
-    let sentences = [
-        (
-            "these agents, or their control planes, are too old to drain an endpoint",
-            ours,
-        ),
-        ("Envoys and HAProxys cannot drain an endpoint", proxies),
-    ];
-    let sentences = sentences
-        .iter()
-        .filter(|(_, agents)| !agents.is_empty())
-        .map(|(why, agents)| {
-            format!(
-                "{why}: {}",
-                grpc_errors::few("", agents.iter().map(|(_, agent)| agent.agent.as_str()))
-            )
-        });
-    Some(Vec::from_iter(sentences).join("; ")).filter(|all| !all.is_empty())
+    let mut agents = plane.peers().agents();
+    agents.retain(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file);
+    let names = grpc_errors::few("", agents.iter().map(|(_, agent)| agent.agent.as_str()));
+    (!agents.is_empty()).then(|| format!("Envoys and HAProxys cannot drain an endpoint: {names}"))
 }

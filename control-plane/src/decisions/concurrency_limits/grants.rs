@@ -93,7 +93,6 @@ fn is_alike(a: &Grant, b: &Grant) -> bool {
     let figures = |grant: &Grant| {
         [
             grant.places,
-            grant.reserve,
             grant.probes,
             grant.latency,
             grant.client_timeout.unwrap_or(0.0),

@@ -93,14 +93,8 @@ pub(crate) fn ignored_keys(
         }
     }
     let sentences = found.iter().map(|(key, (users, ignoring))| {
-        let verb = if key.is_certain {
-            "ignore"
-        } else {
-            "may ignore"
-        };
         format!(
-            "some agents {verb} {} of {} until they are upgraded: {}",
-            key.name,
+            "some agents ignore {key} of {} until they are upgraded: {}",
             some(users),
             some(ignoring)
         )
@@ -123,22 +117,15 @@ fn agent_versions(ctx: &dyn StateContext) -> BTreeMap<AgentId, String> {
         .collect()
 }
 
-/// Returns the features that every control plane must support, each paired with the part of the
-/// fleet file that uses the feature. Traffic splits are included. Agents need not support splits,
-/// because an older agent simply sends no traffic to a split's target.
+/// Returns the features that every control plane must support, each paired with a service that requires it.
 fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
-    let splits = fleet.splits().into_keys();
-    let mut needs = BTreeSet::from_iter(
-        splits.map(|(service, target)| (features::SPLIT.to_owned(), format!("{service} {target}"))),
-    );
-    for (feature, services) in users(fleet) {
-        needs.extend(
-            services
-                .into_iter()
-                .map(|service| (feature.clone(), service.to_owned())),
-        );
-    }
-    needs
+    let users = users(fleet).into_iter();
+    let pairs = users.flat_map(|(feature, services)| {
+        services
+            .into_iter()
+            .map(move |service| (feature.clone(), service.to_owned()))
+    });
+    pairs.collect()
 }
 
 /// Returns the services that require each feature.
@@ -161,13 +148,9 @@ fn old_replicas(peers: &Peers, feature: &str) -> Option<String> {
         .iter()
         .filter(|(_, replica)| features::lacks(features::level_of(&replica.version), feature));
     let old = BTreeSet::from_iter(old.map(|(name, _)| name.as_str()));
-    let ignored = match feature {
-        features::SPLIT => "the rollback of a `split`",
-        _ => "`requires`",
-    };
     (!old.is_empty()).then(|| {
         format!(
-            "some control planes are too old to support {ignored}, so their agents may ignore \
+            "some control planes are too old to support {feature}, so their agents may ignore \
              it: upgrade {}",
             some(&old)
         )
@@ -195,24 +178,33 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn an_older_control_plane_stops_a_new_split_and_is_named_beside_one_in_force() {
+    async fn an_older_control_plane_stops_a_new_requirement_and_is_named_beside_an_active_one() {
         let name = ReplicaId::new("new");
         let store = MemoryStore::new(ReplicaId::new("old"));
         let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
-        let split = async |target: &str, share: u8| {
-            let backends = "backends: {r: {endpoints: ['http://a']}}";
+        let require = async |service: &str, path: &str| {
             let yaml = format!(
-                "pops: {{p: {{region_order: [r]}}}}\nservices:\n  {target}: {{{backends}}}\n  \
-                 s: {{routes: [{{path_prefix: /, split: {{{target}: {share}%}}}}], {backends}}}"
+                "pops: {{p: {{region_order: [r]}}}}\nservices:\n  {service}: {{requires: [write_region], \
+                 routes: [{{path: {path}}}], backends: {{r: {{endpoints: ['http://a']}}}}}}"
             );
             apply(&plane, &yaml, "test", "", 0, false).await
         };
-        split("v2", 5).await.unwrap();
-        store.heartbeat(Presence::default()).await.unwrap();
+        require("a", "/").await.unwrap();
+        let old = Presence {
+            version: "0.3.0+features.8".to_owned(),
+            ..Presence::default()
+        };
+        store.heartbeat(old).await.unwrap();
         housekeeping::heartbeat(&plane).await;
-        split("v2", 1).await.unwrap();
-        let why = "`split`, so their agents may ignore it: upgrade old";
-        assert!(split("v3", 5).await.unwrap_err().to_string().contains(why));
+        require("a", "/a").await.unwrap();
+        let why = "write_region, so their agents may ignore it: upgrade old";
+        assert!(
+            require("b", "/a")
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains(why)
+        );
         let live = plane.config().unwrap();
         assert!(unmet(&plane, &live.file)[0].contains(why));
     }

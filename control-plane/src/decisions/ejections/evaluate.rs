@@ -16,7 +16,7 @@ use breaker_core::{
     traffic::{Subject, Table},
     trial::TrialCandidate,
 };
-use fleet_config::{features, model::Service};
+use fleet_config::{Kind, model::Service};
 use rampmeter_api::v1::EventKind;
 
 use super::{Decided, log::Log, words};
@@ -24,9 +24,6 @@ use crate::{
     decisions::DecisionContext,
     state::{events, peers::is_connected, shutdown::pause},
 };
-
-/// The feature level from which agents report by endpoint and apply the fleet's ejections.
-const EJECTION_LEVEL: usize = 7;
 
 /// The least time between two evaluations of a backend. It grows with the number of remembered
 /// faults, like the cost of an evaluation, up to `IDLE`.
@@ -226,7 +223,7 @@ fn candidates(ctx: &dyn DecisionContext, name: &BackendName) -> Vec<TrialCandida
         all.extend(seen.figures.candidates.iter().cloned());
     }
     let known = ctx.peers().agents().into_iter().map(|(_, agent)| agent);
-    let unable = known.filter(|agent| features::level_of(&agent.version) < EJECTION_LEVEL);
+    let unable = known.filter(|agent| !Kind::of(&agent.version).can().reads_fleet_file);
     let unable = BTreeSet::from_iter(unable.map(|agent| agent.agent));
     all.retain(|one| !unable.contains(&one.agent));
     all

@@ -138,7 +138,6 @@ pub(super) fn sum<'a>(views: impl Iterator<Item = &'a QuotaView>) -> QuotaView {
         wanted: sum.wanted + view.wanted,
         admitted: sum.admitted + view.admitted,
         agents: sum.agents + view.agents,
-        fair: sum.fair || view.fair,
     })
 }
 

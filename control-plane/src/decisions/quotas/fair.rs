@@ -6,7 +6,7 @@
 //! equal share, and a busy agent gets everything that the others leave unused.
 
 use breaker_core::{
-    quota::{self, Claim, FLOOR},
+    quota::{Claim, FLOOR},
     slots::fair_level,
 };
 
@@ -43,23 +43,13 @@ pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
 
 /// Returns this replica's share of a quota's `rate`, given its own demand (`own`) and that of the
 /// other replicas.
-///
-/// Older versions divide the rate by demand alone instead of fairly. If any other replica still
-/// uses that older rule, this replica takes no more than the older rule would give it, so that the
-/// shares never add up to more than the rate.
 pub(super) fn of_replica<'a>(
     rate: f64,
     own: Claim,
-    others: impl Iterator<Item = &'a QuotaView> + Clone,
+    others: impl Iterator<Item = &'a QuotaView>,
 ) -> f64 {
-    let all_fair = others.clone().all(|view| view.fair);
     let claims: Vec<_> = [own].into_iter().chain(others.map(claim)).collect();
-    let fair = split(rate, 0.0, &claims)[0];
-    if all_fair {
-        fair
-    } else {
-        fair.min(quota::split(rate, 0.0, &claims)[0])
-    }
+    split(rate, 0.0, &claims)[0]
 }
 
 #[cfg(test)]
@@ -116,31 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn parts_never_exceed_the_rate_while_one_replica_follows_demand_alone() {
-        let view = |wanted, fair| QuotaView {
+    fn two_busy_replicas_get_half_each() {
+        let view = |wanted| QuotaView {
             wanted,
             agents: 4,
-            fair,
             ..QuotaView::default()
         };
-        let old = view(900.0, false);
-        let new = view(300.0, true);
-        let part = |own: &QuotaView, others: &[QuotaView]| {
-            let fair = of_replica(500.0, claim(own), others.iter());
-            let by_demand = [own].into_iter().chain(others).map(claim);
-            let by_demand = quota::split(500.0, 0.0, &by_demand.collect::<Vec<_>>())[0];
-            if own.fair { fair } else { by_demand }
-        };
-        for (a, b, least) in [(old, new, 490.0), (view(9.0, false), new, 250.0)] {
-            let sum = part(&a, &[b]) + part(&b, &[a]);
-            assert!((least..=500.001).contains(&sum), "{sum}");
-        }
-        let busy = view(900.0, true);
-        assert!((part(&new, &[busy]) - 250.0).abs() < 1e-6);
-        let three = [old, new, busy];
-        let parts = [[0, 1, 2], [1, 0, 2], [2, 0, 1]];
-        let parts = parts.map(|[own, a, b]| part(&three[own], &[three[a], three[b]]));
-        assert!(parts.iter().sum::<f64>() <= 500.001, "{parts:?}");
+        let part = of_replica(500.0, claim(&view(300.0)), [view(900.0)].iter());
+        assert!((part - 250.0).abs() < 1e-6, "{part}");
     }
 
     #[test]

@@ -442,7 +442,6 @@ impl QuotaState {
         let now = pass.crew.now;
         self.given.retain(|_, given| given.lease.expires > now);
         let mut found = QuotaPass::default();
-        found.view.fair = true;
         let mut live = Vec::new();
         for (agent, rates) in demand {
             found.view.wanted += rates.wanted;

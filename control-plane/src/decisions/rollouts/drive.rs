@@ -147,7 +147,6 @@ fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> O
     let mut candidates = Vec::new();
     let registers = others.into_iter().map(|(_, theirs)| theirs).chain([own]);
     for mut register in registers.filter(|of| of.stage == describe::stage_of(rollout)) {
-        register.mark_unknown_failover();
         candidates.extend(register.candidates.drain(..).map(Candidate::from));
         evidence.merge(register.into());
     }

@@ -29,7 +29,6 @@ pub(super) struct Reports {
     /// The reporting agents, by session number.
     agents: BTreeMap<u64, Agent>,
     evidence: Evidence,
-    has_older_agents: bool,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +73,6 @@ impl Reports {
         };
         let mut latest = BTreeMap::<_, Windows>::new();
         for answers in &report.services {
-            self.has_older_agents |= answers.clients.is_none();
             if let Some(name) = counts_as(&answers.service) {
                 *latest.entry(name).or_default() += answers.windows();
             }
@@ -147,7 +145,7 @@ impl Reports {
         register.rollout = rollout.id.clone();
         register.stage = super::describe::stage_of(rollout);
         register.candidates = candidates;
-        register.counts_failover = !self.has_older_agents;
+        register.counts_failover = true;
         register
     }
 }

@@ -8,7 +8,7 @@ use breaker_core::{
     AgentId, PopId,
     rollout::{Counts, UNAFFECTED},
 };
-use fleet_config::{Kind, features, three_way::Document};
+use fleet_config::{Kind, three_way::Document};
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{
@@ -90,7 +90,6 @@ struct Stage {
 /// Returns whether an agent of this version can take part in a staged rollout.
 pub(super) fn takes_part(version: &str) -> bool {
     Kind::of(version) == Kind::Gateway
-        && !features::lacks(features::level_of(version), features::ROLLOUT)
 }
 
 /// Returns whether an agent belongs to a rollout's stages before the commit.

@@ -9,7 +9,7 @@ use breaker_core::{
     rollout::{Effect, Evidence, ServiceEvidence, StageEvaluator},
     traffic::Method,
 };
-use fleet_config::{Kind, features};
+use fleet_config::Kind;
 use rampmeter_api::v1::{self, UncheckedPart};
 
 use super::{plan::Plan, scope::Scope, stage::takes_part};
@@ -23,12 +23,8 @@ const PREFIX: &str = "not verified (";
 /// The maximum length of a part's name and of a note's list of parts, in bytes.
 const LONGEST_LIST: usize = 300;
 
-/// The feature level from which agents report by route, and replicas know about confirmations.
-pub(super) const ROUTES_LEVEL: usize = 7;
-
 const TOO_FEW_OF_SOME: &str = "too few requests of some kinds";
 const WITHOUT_REPORTS: &str = "agents whose requests are not evaluated";
-const WITHOUT_ROUTES: &str = "older agents, which do not report single routes and clients";
 
 /// Returns the note that says why the change is not verified for `what`.
 fn note(reason: &str, what: &str) -> String {
@@ -77,24 +73,19 @@ fn of_routes(service: &str, reason: &str, routes: &[String]) -> Option<Unchecked
 
 /// Replaces a rollout's notes about the connected agents whose results it cannot fully check.
 pub(super) fn note_agents(rollout: &mut v1::Rollout, peers: &Peers) {
-    let mut counts = BTreeMap::<(&str, Kind), usize>::new();
-    for (_, agent) in peers.agents() {
-        let reason = if !takes_part(&agent.version) {
-            WITHOUT_REPORTS
-        } else if features::level_of(&agent.version) < ROUTES_LEVEL {
-            WITHOUT_ROUTES
-        } else {
-            continue;
-        };
-        *counts
-            .entry((reason, Kind::of(&agent.version)))
-            .or_default() += 1;
+    let mut counts = BTreeMap::<Kind, usize>::new();
+    for (_, agent) in peers
+        .agents()
+        .iter()
+        .filter(|(_, agent)| !takes_part(&agent.version))
+    {
+        *counts.entry(Kind::of(&agent.version)).or_default() += 1;
     }
-    let parts = Vec::from_iter(counts.into_iter().map(|((reason, kind), count)| {
+    let parts = Vec::from_iter(counts.into_iter().map(|(kind, count)| {
         let plural = if count == 1 { "" } else { "s" };
         part(
             "",
-            reason,
+            WITHOUT_REPORTS,
             &format!("{count} {} agent{plural}", kind.as_str()),
         )
     }));

@@ -18,7 +18,6 @@ mod numbers;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, shed::ShedKey, slots};
-use fleet_config::features;
 use rampmeter_api::{store::SlotsRegister, v1};
 
 use super::Others;
@@ -91,9 +90,8 @@ impl Round<'_> {
     }
 
     fn obeying(&self) -> impl Iterator<Item = &Arc<Session>> {
-        let level = |session: &Session| features::level_of(&session.who.version);
         let all = self.sessions.iter();
-        all.filter(move |session| !features::lacks(level(session), "fleet_concurrency"))
+        all.filter(|session| session.kind.can().reads_fleet_file)
     }
 
     /// Returns a pseudo-random rank for a replica or agent, which decides who gets the remainder

@@ -13,7 +13,7 @@ use breaker_core::{
     standby::{self, Caller, Quorum, Results},
     text::escape,
 };
-use fleet_config::{Kind, features, model::Fleet};
+use fleet_config::{Kind, model::Fleet};
 use rampmeter_api::v1;
 
 use super::{Verdict, checks::Check};
@@ -25,9 +25,6 @@ use crate::{
         sessions::{SILENCE, Session, Sessions},
     },
 };
-
-/// The feature level from which gateways run connection checks.
-const LEVEL: usize = 7;
 
 /// The maximum number of checks in the fleet, which bounds the messages to agents and between
 /// replicas. The reachability of further endpoints is unknown.
@@ -53,9 +50,7 @@ impl Assignment {
         if wanted.iter().all(|(_, checks)| checks.is_empty()) {
             return assignment;
         }
-        let able = health_checks::live(ctx, |version| {
-            Kind::of(version).can().probes && features::level_of(version) >= LEVEL
-        });
+        let able = health_checks::live(ctx, |version| Kind::of(version).can().probes);
         let population = ctx.peers().population();
         for (fleet, checks) in wanted {
             let choose = |region: &str| {

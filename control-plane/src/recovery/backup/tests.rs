@@ -306,11 +306,7 @@ async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
     assert!(durability::problem(plane.as_ref()).is_some());
 
     let current = fleet_config::features::version_with_level("0.1.0");
-    for (version, keeps_backup) in [
-        ("haproxy", false),
-        ("0.1.0+features.4", false),
-        (&current, true),
-    ] {
+    for (version, keeps_backup) in [("haproxy", false), (&current, true)] {
         let who = sessions::AgentIdentity {
             agent: agent(),
             instance: "1".to_owned(),

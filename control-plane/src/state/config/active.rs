@@ -44,7 +44,7 @@ pub(crate) struct ActiveConfig {
     pub(crate) route_keys: Arc<HashSet<u64>>,
     /// The title of each route by its key, built when they are first needed.
     route_names: Arc<OnceLock<HashMap<u64, String>>>,
-    /// Reduced fleet files for older agents, indexed by the agent's feature level. Each file omits
+    /// Reduced fleet files for older agents, one for each supported feature level. Each file omits
     /// the services that agents of that level cannot serve.
     for_older_agents: Arc<[Option<String>]>,
     /// The index of Envoy cluster names, built when the first Envoy needs it.
@@ -71,7 +71,9 @@ impl ActiveConfig {
         Self {
             revision: record.revision,
             yaml_hash: ShedKey::of(record.yaml.as_bytes()).bits(),
-            for_older_agents: features::files_by_level(&record.yaml).into(),
+            for_older_agents: (features::OLDEST_LEVEL..=features::LEVEL)
+                .map(|level| features::file_for(level, &record.yaml))
+                .collect(),
             yaml: record.yaml,
             route_keys: Arc::new(file.routes().map(|entry| entry.route.key()).collect()),
             file,
@@ -146,7 +148,7 @@ impl ActiveConfig {
     /// `None` if the agent can use the full file.
     pub(crate) fn file_for(&self, version: &str) -> Option<&str> {
         self.for_older_agents
-            .get(features::level_of(version))?
+            .get(features::level_of(version).checked_sub(features::OLDEST_LEVEL)?)?
             .as_deref()
     }
 

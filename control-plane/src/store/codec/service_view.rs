@@ -22,7 +22,7 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
         wanted_rps: quota.wanted,
         admitted_rps: quota.admitted,
         agents: quota.agents,
-        fair: quota.fair,
+        fair: true,
     };
     let (drill_id, drill) = view.drill.clone().unwrap_or_default();
     let rates = view.rates;
@@ -67,7 +67,6 @@ pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView
             wanted: finite("a quota's demand", quota.wanted_rps)?,
             admitted: finite("a quota's admitted rate", quota.admitted_rps)?,
             agents: quota.agents,
-            fair: quota.fair,
         };
         Ok((quota.key_hash, read))
     };

@@ -168,8 +168,10 @@ fn shadow_mode_moves_nothing() {
 fn a_write_waits_at_the_limit_however_long_the_overload_lasts() {
     for rig in rigs(FOR_REPEATABLE) {
         limit(&rig, 0.5);
-        let mut grant = Grant::default();
-        (grant.served, grant.falls_behind) = ([0.5; 4], true);
+        let grant = Grant {
+            served: [0.5; 4],
+            ..Grant::default()
+        };
         for second in 1..60 {
             let now = rig.now() + secs(second);
             home(&rig).queue.follow(Some(grant), now);

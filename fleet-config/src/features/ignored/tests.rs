@@ -7,53 +7,20 @@ use serde_json::Value;
 
 use super::*;
 use crate::{
-    features::{FEATURES, version_with_level},
+    features::{FEATURES, LEVEL, version_with_level},
     model::Fleet,
 };
 
 /// The keys and values that no agent silently ignores: a service that uses one requires a feature,
 /// or the control plane rewrites it.
-#[rustfmt::skip]
-const ENFORCED: &[(&str, Since)] = &[
-    ("access", Level(4)),
-    ("access.jwt.audience array", Level(6)),
-    ("access.jwt.audience_claim", Level(6)),
-    ("access.jwt.issuer array", Level(6)),
-    ("backends.NAME.request_headers", Level(6)),
-    ("backends.NAME.role_check_endpoints", Level(9)),
-    ("backends.NAME.scheme", Level(6)),
-    ("cors", Level(4)),
-    ("failover.primary", Level(9)),
-    ("failover.role_check", Level(9)),
-    ("fallback.credential_headers", Level(5)),
-    ("https_redirect", Level(4)),
-    ("quota", Level(1)),
-    ("request_headers", Level(4)),
-    ("requires", Level(1)),
-    ("routes[].path_regex", Level(4)),
-    ("routes[].path_rewrite", Level(4)),
-    ("routes[].query", Level(4)),
-    ("routes[].redirect", Level(4)),
-    ("routes[].respond", Level(4)),
+const ENFORCED: &[(&str, usize)] = &[
+    ("backends.NAME.role_check_endpoints", 9),
+    ("failover.primary", 9),
+    ("failover.role_check", 9),
 ];
 
 /// The keys that only the control plane applies.
-#[rustfmt::skip]
-const OF_CONTROL_PLANE: &[(&str, Since)] = &[
-    ("backends.NAME.capacity_rps_per_endpoint", Level(4)),
-    ("backends.NAME.envoy_clusters", Level(4)),
-    ("backends.NAME.envoy_weights", Level(6)),
-    ("check_connections", Level(7)),
-    ("gateway_bypass", Level(9)),
-    ("owner", Level(6)),
-    ("owners", Level(6)),
-    ("owners.NAME.envoy_clusters", During(6)),
-    ("owners.NAME.identity_headers", During(6)),
-    ("rollout", Level(6)),
-    ("rollout.required", During(6)),
-    ("rollout.watch_time", During(6)),
-    ("routes[].name", Level(8)),
-];
+const OF_CONTROL_PLANE: &[(&str, usize)] = &[("gateway_bypass", 9)];
 
 /// A release in `.ci/released/`.
 struct Release {
@@ -107,13 +74,13 @@ fn add_facts(facts: &mut BTreeSet<String>, key: &str, schema: &Value, root: &Val
 }
 
 /// Returns the level that is listed for a fact, or else for the nearest section above it.
-fn listed_level(fact: &str) -> Option<Since> {
+fn listed_level(fact: &str) -> Option<usize> {
     let starts = ["fleet.defaults.", "fleet.services.NAME.", "fleet."];
     let fact = starts.iter().find_map(|start| fact.strip_prefix(start))?;
     if let Some(value) = fact.strip_prefix("requires[] \"") {
         let mut features = FEATURES.iter();
         let feature = features.find(|(name, _)| value.strip_suffix('"') == Some(*name));
-        return feature.map(|(_, level)| Level(*level));
+        return feature.map(|(_, level)| *level);
     }
     let is_below = |fact: &str, key: &str| {
         let rest = fact.strip_prefix(key);
@@ -121,7 +88,7 @@ fn listed_level(fact: &str) -> Option<Since> {
     };
     // Filters such as `access` can also be set on a route.
     let of_route = fact.strip_prefix("routes[].").unwrap_or(fact);
-    let ignored = OF_ALL.iter().chain(OF_GATEWAYS).map(|key| (key.0, key.1));
+    let ignored = OF_GATEWAYS.iter().map(|key| (key.0, key.1));
     let all = ignored.chain(ENFORCED.iter().chain(OF_CONTROL_PLANE).copied());
     all.filter(|(key, _)| is_below(fact, key) || is_below(of_route, key))
         .max_by_key(|(key, _)| key.len())
@@ -138,8 +105,7 @@ fn without_level(schema: &Value) -> Vec<String> {
         let first = releases.iter().position(|one| one.facts.contains(fact));
         match (first.unwrap_or(releases.len()), listed_level(fact)) {
             (0, _) => true,
-            (nth, Some(Level(since))) => level(nth - 1) < since && since <= level(nth),
-            (nth, Some(During(shared))) => level(nth - 1) == shared && shared == level(nth),
+            (nth, Some(since)) => level(nth - 1) < since && since <= level(nth),
             (_, None) => false,
         }
     };
@@ -188,24 +154,22 @@ fn an_agent_ignores_the_keys_that_are_newer_than_its_level() {
     let of = |version: &str, more: &str| {
         let text = format!(
             "pops: {{p: {{region_order: [r]}}}}
-defaults: {{limits: {{endpoint_concurrency: 4}}, gzip: false}}
 services:
   s:
-    routes: [{{path: /, repeatable: false}}]
+    routes: [{{path: /}}]
     backends: {{r: {{endpoints: ['http://a']}}}}
+    health_check: {{port: 81}}
     {more}"
         );
-        let fleet = Fleet::parse_lenient(&text, "").unwrap();
-        let keys = ignored_keys(version, fleet.service("s"));
-        Vec::from_iter(keys.iter().map(|key| (key.name, key.is_certain)))
+        ignored_keys(version, Fleet::parse(&text, "").unwrap().service("s"))
     };
-    let limit = "limits.endpoint_concurrency";
-    assert_eq!(of("0.1.0+features.6", ""), [(limit, false)]);
-    for old in ["0.1.0", "0.1.0+features.4"] {
-        assert_eq!(of(old, ""), [(limit, true), ("routes[].repeatable", true)]);
+    assert_eq!(of("0.3.0+features.8", ""), ["health_check.port"]);
+    assert!(of("0.3.0+features.8", "requires: [write_region]").is_empty());
+    for version in [
+        &version_with_level("1"),
+        "tower/0.3.0+features.8",
+        "envoy/1.40.0",
+    ] {
+        assert!(of(version, "").is_empty(), "{version}");
     }
-    assert_eq!(of("tower/0.1.0+features.4", ""), [(limit, true)]);
-    assert_eq!(of(&version_with_level("1"), ""), []);
-    assert_eq!(of("envoy/1.40.0", ""), []);
-    assert_eq!(of("0.1.0+features.4", "requires: [repeatable]"), []);
 }

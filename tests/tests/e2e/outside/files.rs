@@ -64,7 +64,7 @@ async fn the_first_of_two_tied_routes_wins_and_the_log_has_the_client_and_no_raw
 async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it_cannot_serve() {
     let site = Site::new();
     let (_backend, file) = tied(&site).await;
-    site.write("next.yaml", file + "    requires: [route_order]");
+    site.write("next.yaml", file + "    requires: [write_region]");
     let plane = site.control_plane("").await;
     let url = format!("http://127.0.0.1:{}", plane.port);
     let new = site
@@ -74,7 +74,7 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
         agent: "old".into(),
         instance: "1".into(),
         pop: "p".into(),
-        version: "0.1.0".into(),
+        version: "0.3.0+features.8".into(),
         ..Hello::default()
     };
     let beats = tokio_stream::wrappers::IntervalStream::new(tokio::time::interval(
@@ -95,7 +95,7 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
     );
     says(
         site.rampctl("http", plane.port, "status"),
-        "do not support route_order",
+        "do not support write_region",
     );
     let sent = soon("it gets the file", async || {
         match within("a message", down.message())
@@ -171,7 +171,7 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
 async fn requires_is_refused_while_an_older_control_plane_runs() {
     let site = Site::new();
     let redis = RedisServer::start(&[]);
-    site.write("next.yaml", format!("{FLEET}    requires: [route_order]"));
+    site.write("next.yaml", format!("{FLEET}    requires: [write_region]"));
     let plane = site
         .control_plane(&format!("--store {}", redis.url()))
         .await;
@@ -180,7 +180,7 @@ async fn requires_is_refused_while_an_older_control_plane_runs() {
         .unwrap();
     let why = soon("it is refused", async || {
         old.heartbeat(Presence {
-            version: "0.1.0".to_owned(),
+            version: "0.3.0+features.8".to_owned(),
             ..Presence::default()
         })
         .await

@@ -1,9 +1,6 @@
 use crate::{
     Timestamp,
-    rollout::{
-        AgentReport, Counts, Evidence, Reference, ResponseClass, ResponseTracker, StageEvaluator,
-        Totals,
-    },
+    rollout::{AgentReport, Evidence, ResponseClass, ResponseTracker, StageEvaluator, Totals},
 };
 
 /// The requests that group 0 sends to one agent in each second: first the served ones, then those
@@ -83,21 +80,5 @@ fn a_client_that_is_new_or_fails_with_the_old_file_causes_no_rollback() {
         assert_eq!(verdict(&evidence), None, "{case}");
         let clients = evidence.services["pay"].clients;
         assert_eq!(clients.has_unexplained_failures(), is_unexplained, "{case}");
-    }
-}
-
-#[test]
-fn failover_is_judged_by_the_agents_that_count_it() {
-    let requests = |count| Counts::of([count, 0.0, 0.0, 0.0, 0.0, 0.0]);
-    for (moved, is_rolled_back) in [(30.0, true), (0.0, false)] {
-        let mut evidence = Evidence::default();
-        let service = evidence.services.entry("pay".to_owned()).or_default();
-        // Older agents get 97% of the requests.
-        service.before = requests(2000.0).with_failover_unknown(1940.0);
-        service.staged = requests(1000.0)
-            .with_failover(0.0, moved)
-            .with_failover_unknown(970.0);
-        service.criteria.reference = Reference::Past;
-        assert_eq!(verdict(&evidence).is_some(), is_rolled_back);
     }
 }

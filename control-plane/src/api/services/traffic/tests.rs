@@ -195,7 +195,6 @@ async fn no_endpoint_is_called_idle_while_some_agents_do_not_report() {
     let plane = plane("'http://10.0.0.1'").await;
     let now = plane.clock().now();
     let current = features::version_with_level("0.2.0");
-    let old = "0.1.0+features.6";
     let replica = |name: &str, version: &str, agents: &[(&str, &str)]| {
         let agents = agents.iter().map(|(name, version)| AgentPresence {
             agent: AgentId::new(name).expect("a name"),
@@ -217,17 +216,17 @@ async fn no_endpoint_is_called_idle_while_some_agents_do_not_report() {
         };
         (ReplicaId::new(name), presence)
     };
-    let agents = [("a", &*current), ("b", old), ("c", "envoy/1.40.0")];
+    let agents = [("a", &*current), ("b", "haproxy"), ("c", "envoy/1.40.0")];
     let replicas = vec![
         replica("one", &current, &agents),
-        replica("two", old, &[("d", &*current)]),
+        replica("two", &current, &[("d", &*current)]),
     ];
     plane.peers().learn(replicas, now);
     let list = list(&plane, |_| ()).await.expect("a list");
     let coverage = list.coverage.expect("it is always set");
     assert_eq!(list.endpoints[0].state(), State::Unknown);
-    assert!(coverage.warning.ends_with(": b, c, d."), "{coverage:?}");
-    assert_eq!(series(&plane, "agents_unreporting"), [" 3"]);
+    assert!(coverage.warning.ends_with(": b, c."), "{coverage:?}");
+    assert_eq!(series(&plane, "agents_unreporting"), [" 2"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,7 +17,6 @@ fn view(wanted: f64) -> QuotaView {
     QuotaView {
         wanted,
         agents: 4,
-        fair: true,
         ..QuotaView::default()
     }
 }

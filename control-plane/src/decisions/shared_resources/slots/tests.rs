@@ -31,7 +31,7 @@ fn replica(name: &str, count: usize) -> Replica {
             agent: AgentId::new(&format!("{name}{n}")).unwrap(),
             instance: "1".to_owned(),
             pop: PopId::new("p").unwrap(),
-            version: features::version_with_level("1"),
+            version: fleet_config::features::version_with_level("1"),
             address: String::new(),
         };
         Agent {

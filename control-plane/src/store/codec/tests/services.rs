@@ -204,12 +204,11 @@ fn callers(per: f64) -> impl Strategy<Value = CallerView> {
 }
 
 fn service_view() -> impl Strategy<Value = ServiceView> {
-    let quota = (rate(), rate(), any::<u32>(), any::<bool>());
-    let quota = quota.prop_map(|(wanted, admitted, agents, fair)| QuotaView {
+    let quota = (rate(), rate(), any::<u32>());
+    let quota = quota.prop_map(|(wanted, admitted, agents)| QuotaView {
         wanted,
         admitted,
         agents,
-        fair,
     });
     let parts = (
         btree_map(order(), demand(), 0..4),
