@@ -165,8 +165,13 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
         overloaded.store(true, SeqCst);
         // Requests are counted by the second, and this one is full of successes.
         rig.advance(Duration::from_secs(1)).await;
-        ask(&rig, 12).await;
-        assert_eq!(ejected(&rig).len(), usize::from(stays), "{settings}");
+        // Check after each request, because the returned endpoint can earn a new ejection.
+        let mut has_ended = false;
+        for _ in 0..12 {
+            ask(&rig, 1).await;
+            has_ended |= ejected(&rig).is_empty();
+        }
+        assert_eq!(has_ended, !stays, "{settings}");
     }
 }
 
