@@ -3,9 +3,9 @@
 //! plane that issues certificates also has `ca.key`.
 
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::{MetadataExt, OpenOptionsExt, fchown},
+    fs::{self, File},
+    io,
+    os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
 };
 
@@ -140,26 +140,13 @@ impl Folder {
     /// Fails if the file cannot be written.
     pub fn write(&self, name: &str, text: impl AsRef<[u8]>) -> Result<(), FolderError> {
         let path = self.path(name);
-        let new = self.path(&format!("{name}.new"));
         let write = || {
-            // Remove any temporary file left by an interrupted write, because that file may have
-            // the wrong permissions.
-            match fs::remove_file(&new) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-            let mut file = OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&new)?;
             // Give the file to the directory's owner, because the program that reads it may run as
             // a different user.
             let owner = fs::metadata(&self.0)?;
-            let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
-            file.write_all(text.as_ref())?;
-            file.sync_all()?;
-            fs::rename(&new, &path)
+            small_file::replace(&self.0, name, text.as_ref(), |file| {
+                let _ = fchown(file, Some(owner.uid()), Some(owner.gid()));
+            })
         };
         write().map_err(|error| FolderError { path, error })
     }

@@ -3,9 +3,8 @@
 
 use std::{
     env,
-    fs::{self, File, OpenOptions},
-    io::{self, BufRead, IsTerminal, Write},
-    os::unix::fs::OpenOptionsExt,
+    fs::{self, File},
+    io::{self, BufRead, IsTerminal},
     path::PathBuf,
 };
 
@@ -13,6 +12,8 @@ use rustix::termios::{self, LocalModes, OptionalActions};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
+
+const FILE: &str = "login.json";
 
 /// The settings saved by `rampctl login`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +29,7 @@ fn path() -> Option<PathBuf> {
     let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
     let config = set("XDG_CONFIG_HOME").map(PathBuf::from);
     let config = config.or_else(|| Some(PathBuf::from(set("HOME")?).join(".config")));
-    Some(config?.join("rampmeter/login.json"))
+    Some(config?.join("rampmeter").join(FILE))
 }
 
 fn failed(path: &std::path::Path, error: &io::Error) -> Failure {
@@ -68,21 +69,10 @@ impl Login {
             "token": self.token,
             "ca": self.ca,
         });
-        let new = path.with_extension("new");
         let write = || {
-            if let Some(folder) = path.parent() {
-                fs::create_dir_all(folder)?;
-            }
-            // Remove any temporary file left over from an earlier login, because its permissions
-            // might let other users read the token.
-            let _ = fs::remove_file(&new);
-            let options = OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&new);
-            writeln!(options?, "{text}")?;
-            fs::rename(&new, &path)
+            let folder = path.parent().unwrap_or(&path);
+            fs::create_dir_all(folder)?;
+            small_file::replace(folder, FILE, format!("{text}\n").as_bytes(), |_| {})
         };
         write().map_err(|error: io::Error| failed(&path, &error))?;
         Ok(path)

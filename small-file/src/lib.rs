@@ -1,4 +1,4 @@
-//! Reads the files that a configuration names, such as certificates, keys and tokens.
+//! Reads the files that a configuration names, such as certificates, keys and tokens, and replaces private files.
 //!
 //! A path in the fleet file is opened on every agent, so one wrong path must not stop them or exhaust their memory.
 //! The file must be a regular file or a link to one, and its size is limited. Even a regular file can block, for
@@ -8,6 +8,7 @@
 //! `rampmeter-tower` or `rampmeter-api`.
 
 mod argument;
+mod replace;
 mod worker;
 
 use std::{
@@ -17,7 +18,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-pub use self::argument::{read_argument, read_argument_to_string};
+pub use self::{
+    argument::{read_argument, read_argument_to_string},
+    replace::replace,
+};
 
 /// The size limit for certificates and private keys. A bundle of all public CAs has less than 1 MiB.
 pub const MAX_PEM_BYTES: u64 = 4 << 20;

@@ -10,8 +10,8 @@
 
 use std::{
     fs::{self, File, Permissions},
-    io::{self, Write},
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    io,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
@@ -153,32 +153,9 @@ impl StateDir {
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         // The directory may be missing if the disk was full when the agent started.
         fs::create_dir_all(&self.path)?;
-        let beside = self.path.join(format!("{name}.new"));
-        let written = write_whole(&beside, bytes);
-        if written.is_err() {
-            // Remove the incomplete file, so that it does not take up space.
-            let _ = fs::remove_file(&beside);
-        }
-        written?;
-        fs::rename(&beside, self.path.join(name))?;
+        small_file::replace(&self.path, name, bytes, |_| {})?;
         File::open(&self.path)?.sync_all()
     }
-}
-
-fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Do not reuse a temporary file left by an interrupted write. It may have looser permissions,
-    // or another user's process may still have it open.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(PRIVATE)
-        .open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 /// Makes the state files that contain secrets readable only by their owner, because older releases
