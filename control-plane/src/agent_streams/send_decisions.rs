@@ -380,7 +380,6 @@ impl Writer {
 
     fn send_replica_status(&mut self) {
         let status = self.ctx.replica_status().borrow().clone();
-        // Every agent that reads this message also supports rollouts.
         if status.store.is_none() {
             return;
         }
