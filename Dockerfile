@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # Builds one small image with all Rampmeter binaries. Each service in docker-compose.yml runs one of them.
 # `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes longer, but builds the
-# agent with profile-guided optimisation, so that it uses less CPU. See bench/pgo.sh.
+# agent with profile-guided optimisation, so that it uses less CPU. See tools/bench/pgo.sh.
 
 FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
@@ -14,7 +14,7 @@ RUN if [ -n "$PROFILED" ]; then \
         && apt-get install --yes --no-install-recommends wrk nghttp2-client bolt-19 \
             nginx-light haproxy python3 openssl \
         && rustup component add llvm-tools \
-        && bench/pgo.sh --check; \
+        && tools/bench/pgo.sh --check; \
     fi
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
@@ -23,7 +23,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && mkdir /out \
     && cp target/dist/control-plane target/dist/gateway-agent \
           target/dist/rampctl target/dist/rampmeter-demo /out/ \
-    && if [ -n "$PROFILED" ]; then bench/pgo.sh && cp target/pgo/gateway-agent /out/; fi
+    && if [ -n "$PROFILED" ]; then tools/bench/pgo.sh && cp target/pgo/gateway-agent /out/; fi
 
 FROM debian:bookworm-slim
 # Install the public CA certificates, which are needed for HTTPS backends.

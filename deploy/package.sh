@@ -5,7 +5,7 @@
 #   deploy/package.sh                    # of target/dist, into target/packages
 #   deploy/package.sh PROGRAMS RESULT    # folders
 #
-# With AGENT=target/pgo/gateway-agent, the one that bench/pgo.sh built is packed.
+# With AGENT=target/pgo/gateway-agent, the one that tools/bench/pgo.sh built is packed.
 # Needs Debian's dpkg-dev.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)

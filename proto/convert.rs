@@ -18,7 +18,7 @@ pub mod words;
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, ids::NameError};
+use fleet_rules::{Timestamp, ids::NameError};
 
 /// The reason why a protobuf message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

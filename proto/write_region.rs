@@ -89,7 +89,7 @@ impl v1::RoleClaims {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::Timestamp;
+    use fleet_rules::Timestamp;
 
     use super::*;
     use crate::convert::timestamp;

@@ -88,10 +88,10 @@ tests_any() {
 }
 
 install_nextest
-if tests_any control-plane bench e2e worlds; then
+if tests_any control-plane bench e2e simulator; then
   install_server redis-server redis-server
 fi
-if tests_any bench e2e worlds; then
+if tests_any bench e2e simulator; then
   install_server nginx nginx-light
   install_server haproxy haproxy
   install_server curl curl
@@ -108,7 +108,7 @@ programs=(--workspace --examples --bin={control-plane,gateway-agent,rampctl,ramp
 case "$*" in
   # Building all tests in the same command keeps every core busy.
   '' | --no-run) cargo build --profile test --locked "${programs[@]}" --tests ;;
-  *) if tests_any e2e worlds; then cargo build --profile test --locked "${programs[@]}"; fi ;;
+  *) if tests_any e2e simulator; then cargo build --profile test --locked "${programs[@]}"; fi ;;
 esac
 
 # nextest cannot run the examples in the documentation.

@@ -6,9 +6,9 @@ mod providers;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use breaker_core::ids::RegionName;
 use clap::Parser;
-use program::collector::Collector;
+use fleet_rules::ids::RegionName;
+use metrics_export::collector::Collector;
 
 use self::{adapters::AdapterFlags, providers::Providers};
 use crate::{
@@ -175,7 +175,7 @@ pub struct Args {
     pub log: String,
 
     #[command(flatten)]
-    pub log_format: program::log::LogFormat,
+    pub log_format: process_setup::log::LogFormat,
 
     /// Refuse to start unless every client needs TLS, which means with --pki and without --insecure
     #[arg(long, env = "RAMPMETER_REQUIRE_TLS", requires = "pki")]
@@ -247,7 +247,7 @@ impl Args {
             ));
         }
         if let Some(name) = &self.name {
-            breaker_core::AgentId::new(name).map_err(|error| {
+            fleet_rules::AgentId::new(name).map_err(|error| {
                 let error = error.to_string();
                 format!("--name: {}", error.replacen("agent", "replica", 1))
             })?;

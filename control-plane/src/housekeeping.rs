@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use tokio::time::Instant;
 
 use crate::{

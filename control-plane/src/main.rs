@@ -28,7 +28,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let matches = program::arguments(Args::command());
+    let matches = process_setup::arguments(Args::command());
     let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match run(args).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -50,8 +50,8 @@ fn start_log(filter: &str, as_json: bool) -> Result<(), String> {
     if as_json {
         log.json().init();
     } else {
-        log.with_ansi(program::has_colours(&std::io::stderr()))
-            .fmt_fields(program::log::EscapedFields::default())
+        log.with_ansi(process_setup::has_colours(&std::io::stderr()))
+            .fmt_fields(process_setup::log::EscapedFields::default())
             .init();
     }
     Ok(())
@@ -94,7 +94,7 @@ async fn run(args: Args) -> Result<(), (u8, String)> {
         std::io::stdout(),
         "control-plane {name} listening on {grpc}, http on {http}"
     );
-    program::report_ready();
+    process_setup::report_ready();
     let options = Options {
         name,
         config,

@@ -4,9 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
-use breaker_core::ids::RegionName;
+use fleet_rules::ids::RegionName;
 use futures_util::{FutureExt, future::BoxFuture};
-use program::collector::{Collector, Sender};
+use metrics_export::collector::{Collector, Sender};
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::transport::Server;
 use tonic_health::{pb::health_server::HealthServer, server::HealthReporter};

@@ -6,8 +6,8 @@ mod whole;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use breaker_core::Timestamp;
 use bytes::Bytes;
+use fleet_rules::Timestamp;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
 use prost::Message;
 use rampmeter_api::v1;

@@ -36,8 +36,8 @@ mod views;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Breaker, Steering, Timestamp, Version, ids::ServiceName};
 use bytes::Bytes;
+use fleet_rules::{BackendName, Breaker, Steering, Timestamp, Version, ids::ServiceName};
 use futures_util::future::BoxFuture;
 use rampmeter_api::store::UsageRegister;
 

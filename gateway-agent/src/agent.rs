@@ -9,8 +9,7 @@ use std::{
     thread,
 };
 
-use breaker_core::{AgentId, PopId};
-use fleet_client::{
+use agent_core::{
     config::{persist, state_dir::StateDir},
     fleet::{
         control::Control,
@@ -21,7 +20,8 @@ use fleet_client::{
     },
 };
 use fleet_config::HostLimits;
-use program::collector::{Collector, Sender};
+use fleet_rules::{AgentId, PopId};
+use metrics_export::collector::{Collector, Sender};
 use tokio::{
     runtime::{Builder, LocalOptions},
     sync::{Notify, oneshot, watch},
@@ -157,7 +157,7 @@ impl Agent {
         let id = identity.agent.clone();
         let mut control = Control::new(identity, settings.cores);
         control.extend(&Proxy);
-        control.commit = program::COMMIT;
+        control.commit = process_setup::COMMIT;
         control.unsaved.name = fresh;
         control.keep_answers(settings.host.host().load().config.cache_bytes);
         let link = prepare(&mut control, settings.source, state_dir.as_ref())?;
@@ -266,7 +266,7 @@ impl Agent {
 /// Returns how many client connections the file descriptor limit allows, and logs the agent's
 /// connection and memory limits.
 fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
-    let descriptors = program::raise_open_files();
+    let descriptors = process_setup::raise_open_files();
     let connections = capacity::connections(descriptors, cores, listeners);
     let host = host.host().load();
     let allowed = host.limits.max_connections as usize;

@@ -1,17 +1,17 @@
 //! Proxy-specific state that is attached to the backends, configuration snapshots and control state
-//! of `fleet-client`, which itself knows nothing about proxying.
+//! of `agent-core`, which itself knows nothing about proxying.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
 };
 
-use arc_swap::ArcSwapOption;
-use fleet_client::{
+use agent_core::{
     admit::{backend::SharedState, snapshot::Snapshot},
     extension::Extension,
     fleet::control::Control,
 };
+use arc_swap::ArcSwapOption;
 use fleet_config::{
     Scheme,
     model::{Backend, Service},
@@ -70,7 +70,7 @@ impl External {
     }
 }
 
-/// The proxy's hooks into `fleet-client`, which run when a configuration is applied. They read the
+/// The proxy's hooks into `agent-core`, which run when a configuration is applied. They read the
 /// files that the configuration refers to, such as TLS certificates, so that no file has to be read
 /// while serving a request.
 #[derive(Debug)]

@@ -7,11 +7,11 @@ use std::{
     thread,
 };
 
-use breaker_core::{AgentId, PopId};
+use agent_core::fleet::{credentials::Credentials, stream::ControlPlane};
 use clap::{ArgGroup, CommandFactory, FromArgMatches, Parser, parser::ValueSource};
-use fleet_client::fleet::{credentials::Credentials, stream::ControlPlane};
+use fleet_rules::{AgentId, PopId};
 use identity::{Claims, JoinToken};
-use program::collector::Collector;
+use metrics_export::collector::Collector;
 
 use crate::{
     admin::access::AdminAccess,
@@ -149,7 +149,7 @@ pub struct Cli {
     pub log: String,
 
     #[command(flatten)]
-    pub log_format: program::log::LogFormat,
+    pub log_format: process_setup::log::LogFormat,
 
     /// Fleet file to serve with if this agent has no saved configuration, and no control plane sends
     /// one within 3 s. The control plane's configuration replaces it.
@@ -172,7 +172,7 @@ impl Cli {
     /// If only one of `--control-plane` and `--config` is given on the command line, the other's
     /// environment variable is ignored, because it may be meant for another program on this host.
     pub fn read() -> Self {
-        let matches = program::arguments(Self::command());
+        let matches = process_setup::arguments(Self::command());
         let mut cli = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         match (typed("control_plane") || typed("join"), typed("config")) {
@@ -287,7 +287,10 @@ fn read_join(
         given.to_owned()
     } else {
         match (
-            small_file::read_argument_to_string(Path::new(given), small_file::MAX_TOKEN_BYTES),
+            bounded_files::read_argument_to_string(
+                Path::new(given),
+                bounded_files::MAX_TOKEN_BYTES,
+            ),
             dir.and_then(Credentials::last_host),
         ) {
             (Ok(text), _) => text,

@@ -9,12 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use breaker_core::{
-    AgentId,
-    endpoints::resets::Resets,
-    ids::{BackendName, ServiceName},
-};
-use fleet_client::{
+use agent_core::{
     admit::{
         backend::{Backend, BackendIndex},
         counts::{diversion::DiversionReason, recorder::Tally},
@@ -25,6 +20,11 @@ use fleet_client::{
     dice::Dice,
 };
 use fleet_config::{HostLimits, Retry, Router, UpstreamProtocol, model::Service};
+use fleet_rules::{
+    AgentId,
+    endpoints::resets::Resets,
+    ids::{BackendName, ServiceName},
+};
 use parking_lot::Mutex;
 use response_cache::flight::Flights;
 use tokio::{sync::Notify, time::Instant};
@@ -376,7 +376,7 @@ fn retries(
 
 impl Upstream {
     /// Returns the backend's state that all cores share.
-    pub(crate) fn state(&self) -> &fleet_client::admit::backend::SharedState {
+    pub(crate) fn state(&self) -> &agent_core::admit::backend::SharedState {
         &self.shared.shared
     }
 

@@ -1,7 +1,7 @@
 //! The gateway agent: a reverse proxy that applies the fleet's breaker, failover and backpressure
 //! decisions.
 //!
-//! Request admission and the connection to the control plane are in the `fleet-client` crate. The
+//! Request admission and the connection to the control plane are in the `agent-core` crate. The
 //! response cache is in `response-cache`.
 //!
 //! | module | purpose |
@@ -10,7 +10,7 @@
 //! | `core` | per-core state: configuration, routes and connections |
 //! | `request` | handles one request, and generates the agent's own responses |
 //! | `backend` | upstream connections, forwarding, and recording outcomes |
-//! | `attached` | proxy state that is attached to the state of `fleet-client` |
+//! | `attached` | proxy state that is attached to the state of `agent-core` |
 //! | `probe` | active health checks |
 //! | `config` | loads and saves configuration |
 //! | `telemetry` | per-request traces, spans and the access log |

@@ -3,8 +3,8 @@
 
 use std::{fmt, time::Duration};
 
-pub use breaker_core::step::MAX_RETRY_AFTER;
 use fleet_config::{HostLimits, UpstreamLimits};
+pub use fleet_rules::step::MAX_RETRY_AFTER;
 use http::HeaderMap;
 
 /// The number of concurrent requests allowed per permitted client connection. The agent's limit on

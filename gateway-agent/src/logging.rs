@@ -37,8 +37,8 @@ const MOST_KINDS: usize = 1000;
 pub fn start(filter: EnvFilter) {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_ansi(program::has_colours(&io::stderr()))
-        .fmt_fields(program::log::EscapedFields::default())
+        .with_ansi(process_setup::has_colours(&io::stderr()))
+        .fmt_fields(process_setup::log::EscapedFields::default())
         .event_format(Limited::new(format::format()))
         .with_writer(io::stderr)
         .init();

@@ -44,8 +44,8 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         anyhow::anyhow!("--log {log:?}: {why}; for example: info, or warn,gateway_agent=debug")
     };
     let filter = log_filter(&cli.log).map_err(invalid)?;
-    let filter = EnvFilter::try_new(with_fleet_client(&filter))
-        .map_err(|error| invalid(error.to_string()))?;
+    let filter =
+        EnvFilter::try_new(with_agent_core(&filter)).map_err(|error| invalid(error.to_string()))?;
     if cli.log_format.is_json() {
         logging::start_json(filter);
     } else {
@@ -76,7 +76,7 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         listeners.join(", "),
         agent.admin
     );
-    program::report_ready();
+    process_setup::report_ready();
     loop {
         tokio::select! {
             _ = hang_up.recv() => agent.reload(),
@@ -109,15 +109,15 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
 }
 
 /// Extends a log filter so that each level set for `gateway_agent` also applies to the
-/// `fleet-client` crate, which holds much of the agent's code.
-fn with_fleet_client(filter: &str) -> String {
+/// `agent-core` crate, which holds much of the agent's code.
+fn with_agent_core(filter: &str) -> String {
     let twins = filter
         .split(',')
         .filter_map(|part| part.trim().strip_prefix("gateway_agent"));
-    // Put the log levels copied from `gateway_agent` first, so that an explicit `fleet_client`
+    // Put the log levels copied from `gateway_agent` first, so that an explicit `agent_core`
     // level in the filter overrides them.
     twins
-        .map(|rest| format!("fleet_client{rest},"))
+        .map(|rest| format!("agent_core{rest},"))
         .collect::<String>()
         + filter
 }

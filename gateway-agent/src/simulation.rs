@@ -4,8 +4,8 @@
 
 use std::{io, net::IpAddr, num::NonZeroUsize, rc::Rc};
 
-pub use fleet_client::simulation::{Disk, Network};
-use fleet_client::{
+pub use agent_core::simulation::{Disk, Network};
+use agent_core::{
     config::configuration::{ConfigSource, FleetText},
     fleet::{
         control::Control,

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_rules::{
     FailureKind, Timestamp,
     endpoints::key_of,
     traffic::{End, FAULTS_PER_ROW, Fault, Method, Row, Subject, Tally},
@@ -49,7 +49,7 @@ pub fn report(
 
 /// Returns the hash that stands for a service in `baggage` and in `CallsRow`. It is never 0.
 pub fn service_tag(service: &str) -> u32 {
-    let hash = breaker_core::shed::ShedKey::of(service.as_bytes()).bits();
+    let hash = fleet_rules::shed::ShedKey::of(service.as_bytes()).bits();
     ((hash ^ (hash >> 32)) as u32).max(1)
 }
 
@@ -200,7 +200,7 @@ fn from_address(bytes: &[u8]) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::traffic::Attempt;
+    use fleet_rules::traffic::Attempt;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Builds the `Backend` message that the read-only API returns.
 
-use breaker_core::{BackendName, Breaker, BreakerPolicy, Circuit, Timestamp, TrialLease, explain};
+use fleet_rules::{BackendName, Breaker, BreakerPolicy, Circuit, Timestamp, TrialLease, explain};
 
 use super::{duration, timestamp};
 use crate::v1;

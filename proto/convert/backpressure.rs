@@ -1,7 +1,7 @@
 //! Converts to and from protobuf the messages through which the fleet learns and shares each
 //! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
-use breaker_core::backpressure::{
+use fleet_rules::backpressure::{
     Cap, Capacity, Demand, Estimates, Grant, Held, Holders, LearnedState, Normal, Sample, Step,
     speed,
 };
@@ -173,7 +173,7 @@ impl From<v1::MeasuredCapacity> for Capacity {
         let mut capacity = Self::default();
         [capacity.workers, capacity.rate] = [wire.workers, wire.requests_per_second].map(number);
         (capacity.endpoints, capacity.is_shared) = (wire.endpoints, wire.is_shared);
-        capacity.time = breaker_core::Timestamp::from_millis(wire.time_ms);
+        capacity.time = fleet_rules::Timestamp::from_millis(wire.time_ms);
         capacity.in_drill = wire.in_drill;
         capacity
     }

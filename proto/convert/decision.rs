@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Circuit, Mix, Mode, PopId, Ramp, Timestamp, Version,
     admission::PopDecision,
     breaker::{Override, StateName},

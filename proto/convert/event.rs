@@ -2,7 +2,7 @@
 
 pub mod steering;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, PopId, Timestamp, Version,
     breaker::{BreakerEvent, TrialOutcome},
     evidence::Suspect,

@@ -1,7 +1,7 @@
 //! Converts the evidence that a backend is failing, its breaker settings and its overrides to the
 //! API messages that explain the backend's state to operators.
 
-use breaker_core::{
+use fleet_rules::{
     BreakerPolicy, Evidence,
     breaker::Override,
     evidence::{PopEvidence, Suspect},
@@ -105,9 +105,9 @@ fn round(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }
 
-impl From<breaker_core::FailureCounts> for v1::FailureCounts {
-    fn from(counts: breaker_core::FailureCounts) -> Self {
-        let breaker_core::FailureCounts {
+impl From<fleet_rules::FailureCounts> for v1::FailureCounts {
+    fn from(counts: fleet_rules::FailureCounts) -> Self {
+        let fleet_rules::FailureCounts {
             connect,
             timeout,
             reset,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::histogram::BUCKETS;
+use fleet_rules::histogram::BUCKETS;
 
 use super::WireError;
 use crate::v1;
@@ -66,5 +66,5 @@ pub fn quantile(buckets: &Buckets, share: f64) -> Option<u64> {
     let counts = buckets
         .iter()
         .map(|(index, count)| (*index as usize, *count));
-    breaker_core::histogram::quantile(counts, share)
+    fleet_rules::histogram::quantile(counts, share)
 }

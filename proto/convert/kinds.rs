@@ -1,6 +1,6 @@
 //! Converts the sampled outcomes from which the fleet finds failing kinds of request.
 
-use breaker_core::kinds::{End, Outcome};
+use fleet_rules::kinds::{End, Outcome};
 
 use crate::v1::{self, TracedEnd};
 

@@ -1,7 +1,7 @@
 //! Converts baselines, and the responses from which they are learned. Every bit pattern is valid,
 //! and entries beyond the limits are ignored.
 
-use breaker_core::latency::{Key, Learner, NormalLatency, Response};
+use fleet_rules::latency::{Key, Learner, NormalLatency, Response};
 
 use crate::v1;
 

@@ -1,7 +1,7 @@
 //! Converts to and from protobuf the request statistics by which each stage of a configuration
 //! rollout is judged.
 
-use breaker_core::rollout::{CLIENT_GROUPS, Candidate, ClientGroups, Counts, Evidence, Windows};
+use fleet_rules::rollout::{CLIENT_GROUPS, Candidate, ClientGroups, Counts, Evidence, Windows};
 
 use crate::v1;
 

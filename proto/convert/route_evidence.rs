@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 
-use breaker_core::{
+use fleet_rules::{
     rollout::{GroupEvidence, Outcomes, RequestGroup, RouteEvidence},
     traffic::Method,
 };

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, ByPriority, Mix, Plan, PopId, Steering, Timestamp, Version,
     ids::{RegionName, ServiceName},
     plan::{OriginPlan, RegionOrder, RegionStatistics},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, ByPriority, Circuit, Mix, Mode, Plan, PopId, Ramp,
     Steering, Timestamp, Version,
     breaker::{BreakerEvent, Override},
@@ -31,7 +31,7 @@ fn breaker(fleet: Circuit) -> Breaker {
         pops: BTreeMap::new(),
         over: None,
         throttle: None,
-        mix: breaker_core::Mix::default(),
+        mix: fleet_rules::Mix::default(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Converts enums and decision versions to and from protobuf, and provides the enum names that
 //! operators see.
 
-use breaker_core::{
+use fleet_rules::{
     Mode, TripReason, Version,
     breaker::{StateName, TrialOutcome},
 };

@@ -34,7 +34,7 @@ pub struct Process {
 }
 
 /// Returns the path of one of the workspace's executables. The `AGENT` environment variable
-/// overrides the path of gateway-agent, for example with the one that `bench/pgo.sh` builds.
+/// overrides the path of gateway-agent, for example with the one that `tools/bench/pgo.sh` builds.
 ///
 /// # Errors
 /// Fails if the executable has not been built.

@@ -1,6 +1,6 @@
 //! Lets Envoy and HAProxy instances act as agents. An adapter only translates: it turns a proxy's
 //! request counts into agent reports, and the fleet's decisions into
-//! [weights](breaker_core::weights).
+//! [weights](fleet_rules::weights).
 //!
 //! | File | Purpose |
 //! |---|---|
@@ -18,10 +18,10 @@ pub(crate) mod weights;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::ids::ServiceName;
 use fleet_config::Kind;
+use fleet_rules::ids::ServiceName;
+use metrics_export::{Families, Labels};
 use parking_lot::Mutex;
-use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
 use super::StreamContext;

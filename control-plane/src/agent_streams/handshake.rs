@@ -9,9 +9,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::{AgentId, PopId, Version};
 use bytes::Bytes;
 use fleet_config::{Kind, features};
+use fleet_rules::{AgentId, PopId, Version};
 use futures_util::{Stream, TryStreamExt};
 use identity::Holder;
 use rampmeter_api::{
@@ -191,7 +191,7 @@ pub(super) fn shown(name: &str) -> String {
 
 fn read_identity(hello: &v1::Hello, fleet: Option<&ActiveConfig>) -> Result<AgentIdentity, Status> {
     let name_error = |field: &'static str| {
-        move |error: breaker_core::ids::NameError| grpc_errors::invalid(field, error.to_string())
+        move |error: fleet_rules::ids::NameError| grpc_errors::invalid(field, error.to_string())
     };
     let agent = AgentId::new(&hello.agent).map_err(name_error("hello.agent"))?;
     let mut pop = PopId::new(&hello.pop).map_err(name_error("hello.pop"))?;
@@ -243,7 +243,7 @@ fn known_pop(pop: &PopId, fleet: &ActiveConfig) -> Result<PopId, Status> {
 }
 
 fn text(field: &'static str, value: &str) -> Result<String, Status> {
-    if value.len() > TEXT_LIMIT || value.contains(breaker_core::text::is_unprintable) {
+    if value.len() > TEXT_LIMIT || value.contains(fleet_rules::text::is_unprintable) {
         let allowed = format!("must have at most {TEXT_LIMIT} bytes and no control characters");
         return Err(grpc_errors::invalid(field, allowed));
     }

@@ -5,7 +5,7 @@ pub(super) mod ingest;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 use futures_util::{Stream, TryStreamExt};
 use rampmeter_api::{
     convert::{duration_up_to, words},

@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::report_requests::pace;
 use bytes::Bytes;
+use fleet_rules::report_requests::pace;
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
 use rampmeter_api::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{BackendName, breaker::TrialOutcome, ids::ServiceName};
+use fleet_rules::{BackendName, breaker::TrialOutcome, ids::ServiceName};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

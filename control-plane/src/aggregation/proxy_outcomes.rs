@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{BackendName, Timestamp, weights::Recent};
+use fleet_rules::{BackendName, Timestamp, weights::Recent};
 use parking_lot::Mutex;
 
 /// The recent request outcomes of each backend, summed over all Envoys and HAProxys connected to

@@ -1,10 +1,10 @@
 //! Asks agents to report a backend's request outcomes immediately, instead of waiting for their
-//! next regular report. [`breaker_core::report_requests`] decides when to ask, and which agents.
+//! next regular report. [`fleet_rules::report_requests`] decides when to ask, and which agents.
 
 use crate::state::tasks;
 use std::{collections::BTreeMap, slice, sync::Arc};
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, Timestamp,
     breaker::StateName,
     report_requests::{OTHERS_AFTER, ReportRequests, ReportRounds},

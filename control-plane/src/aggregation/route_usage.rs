@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{Timestamp, rollout::LATENCY_BUCKETS, text::escape};
+use fleet_rules::{Timestamp, rollout::LATENCY_BUCKETS, text::escape};
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;

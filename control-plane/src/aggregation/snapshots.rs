@@ -6,14 +6,14 @@ pub(crate) mod services;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     AgentId, BackendName, Breaker, Evidence, Timestamp, blast_radius,
     breaker::StateName,
     queue::QueueState,
     region::{self, Sign},
     rules::Exception,
 };
-use bytes::Bytes;
 use parking_lot::RwLock;
 use rampmeter_api::{
     convert::{

@@ -17,7 +17,7 @@ mod waits;
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, BreakerPolicy, PopId, Timestamp, breaker::TrialCandidate, controller,
     evidence::Baseline, ids::ServiceName,
 };

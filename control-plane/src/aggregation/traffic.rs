@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, PopId, Timestamp,
     shed::ShedKey,
     traffic::{MAX_SUBJECTS, Subject, Table},

@@ -8,7 +8,7 @@ mod services;
 mod traffic;
 mod writes;
 
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 
 use crate::state::{isolation, peers::roster, stores};
 use crate::{
@@ -44,7 +44,7 @@ pub fn all(plane: &Plane) -> Families {
     adapters::add_metrics(plane, &mut all);
     plane.metrics().add_to(&mut all);
     plane.access().add_metrics(&mut all);
-    program::usage::add_metrics(&mut all);
+    metrics_export::usage::add_metrics(&mut all);
     all
 }
 

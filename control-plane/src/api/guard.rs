@@ -127,7 +127,7 @@ fn command_of(request: &Request<Body>, aliases: &[Known]) -> Option<Command> {
     };
     let command = Command {
         method: request.uri().path().rsplit('/').next()?.to_owned(),
-        author: breaker_core::text::escape(name).into_owned(),
+        author: fleet_rules::text::escape(name).into_owned(),
         credentials: credentials::describe(aliases, bearer(request.headers())),
         ..Default::default()
     };

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::breaker::StateName;
 use bytes::Bytes;
+use fleet_rules::breaker::StateName;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::{body::Incoming, service::service_fn};

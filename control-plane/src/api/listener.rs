@@ -103,7 +103,7 @@ pub(crate) fn accept(
 /// Returns the maximum number of gRPC connections, given the process's open file limit. Logs a
 /// warning if the file limit reduces that maximum.
 fn room() -> usize {
-    let files = program::raise_open_files().unwrap_or(u64::MAX);
+    let files = process_setup::raise_open_files().unwrap_or(u64::MAX);
     let room = files.saturating_sub(RESERVE).clamp(1, CONNECTIONS);
     if room < CONNECTIONS {
         tracing::warn!(

@@ -1,7 +1,7 @@
 //! Finds the service or backend that an API request names, or builds the error that says why it
 //! cannot be found.
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 use tonic::Status;
 
 use crate::{

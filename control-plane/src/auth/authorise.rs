@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use breaker_core::AgentId;
+use fleet_rules::AgentId;
 use http::HeaderMap;
 use identity::{Certificate, Claims, Holder, JoinToken, OwnerToken, PersonToken, Role};
 use tonic::Status;

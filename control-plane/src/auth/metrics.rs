@@ -1,6 +1,6 @@
 //! Exports metrics about certificates, identity providers and rejected calls.
 
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 
 use super::{Access, Oidc};
 

@@ -72,7 +72,7 @@ impl Oidc {
     /// Returns the expiry of the certificates in the provider's CA file, if one is configured.
     pub(super) fn expiry(&self) -> Option<Expiry> {
         let file = self.keys.ca_file.as_ref()?;
-        let pem = small_file::read(file, small_file::MAX_PEM_BYTES).ok()?;
+        let pem = bounded_files::read(file, bounded_files::MAX_PEM_BYTES).ok()?;
         Expiry::of_authorities(file, &pem)
     }
 

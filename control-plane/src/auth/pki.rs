@@ -394,7 +394,7 @@ fn check(file: &str, own: &Own, roots: &Roots, now: SystemTime) -> Result<Certif
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{AgentId, PopId};
+    use fleet_rules::{AgentId, PopId};
     use identity::CERTIFICATE;
 
     use super::*;

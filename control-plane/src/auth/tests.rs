@@ -1,7 +1,7 @@
 use std::assert_matches;
 use std::time::Duration;
 
-use breaker_core::{AgentId, PopId};
+use fleet_rules::{AgentId, PopId};
 use identity::{Authority, Certificate, Claims, PersonToken, Role, SigningRequest, Validity};
 use prost::Message;
 use prost_types::FileDescriptorSet;

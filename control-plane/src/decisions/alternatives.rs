@@ -1,16 +1,16 @@
-//! Gives [`breaker_core::alternatives`] this replica's view of a service's regions, as of their last
+//! Gives [`fleet_rules::alternatives`] this replica's view of a service's regions, as of their last
 //! evaluations.
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use fleet_config::model::{Backend, Service};
+use fleet_rules::{
     BackendName, Breaker, TripReason,
     alternatives::{Alternatives, ServiceRegions, alternatives},
     health::{Availability, Leaving, Standby},
     plan::RegionOrder,
     steering::{FailoverMode, Steering},
 };
-use fleet_config::model::{Backend, Service};
 
 use super::{DecisionContext, health_checks, write_regions};
 use crate::state::config::{self, ActiveConfig};

@@ -10,7 +10,7 @@ pub(crate) mod needed;
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use fleet_rules::{
     ByPriority, Steering, Timestamp,
     ids::RegionName,
     plan::{self, Plan, PlanInput, RegionOrder},
@@ -101,7 +101,7 @@ fn demand_for(
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::plan::{OriginPlan, RegionInput};
+    use fleet_rules::plan::{OriginPlan, RegionInput};
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
 };
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Mode, PopId, Timestamp, TripReason, breaker::StateName,
     controller::Controller, queue::QueueState,
 };

@@ -1,13 +1,13 @@
 //! Commits a decision to the store, and only then publishes it. A state change that the store did
 //! not accept has no effect, so all replicas share one history.
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Steering, Timestamp, Version,
     breaker::{Input, Step},
     ids::ServiceName,
     steering::{SteeringInput, SteeringSettings, SteeringStep},
 };
-use bytes::Bytes;
 
 use super::DecisionContext;
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 
 /// The maximum number of attempts to commit one decision to the store. An attempt is repeated only
 /// because another replica committed a change first.
-pub(crate) const ATTEMPTS: usize = breaker_core::controller::ATTEMPTS;
+pub(crate) const ATTEMPTS: usize = fleet_rules::controller::ATTEMPTS;
 
 /// A backend's breaker state and its version, as last read from the store.
 #[derive(Debug, Clone)]

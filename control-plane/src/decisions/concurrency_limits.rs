@@ -1,5 +1,5 @@
 //! The fleet's adaptive concurrency limiter. It runs the [limit
-//! algorithm](breaker_core::backpressure) for each backend and grants every agent its share of the
+//! algorithm](fleet_rules::backpressure) for each backend and grants every agent its share of the
 //! limit.
 //!
 //! Each replica forwards the sum of its agents' reports to the others, so that all of them measure the whole
@@ -16,7 +16,7 @@ mod users;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     backpressure::{Capacity, Estimates, Limit, Phase},
 };
@@ -51,7 +51,7 @@ struct State {
     is_hot: bool,
     /// The agents that have not yet been told that this replica manages concurrency limits and
     /// sends each agent its share.
-    new: BTreeSet<breaker_core::AgentId>,
+    new: BTreeSet<fleet_rules::AgentId>,
 }
 
 impl State {

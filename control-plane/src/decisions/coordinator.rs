@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, BreakerPolicy, Timestamp,
     controller::{self, TrialResult},
     ids::ServiceName,

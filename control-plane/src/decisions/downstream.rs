@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{BackendName, Mode};
+use fleet_rules::{BackendName, Mode};
 
 use crate::{aggregation::traffic::calls, decisions::DecisionContext, state::config::ActiveConfig};
 

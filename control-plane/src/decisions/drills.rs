@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     Breaker, Circuit, PopId, Timestamp,
     explain::steering::drill as in_words,
     ids::RegionName,
@@ -163,7 +163,7 @@ fn rates(
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{
+    use fleet_rules::{
         BackendName, BreakerPolicy,
         breaker::Input,
         steering::{AbortConditions, DrillReport, Fault},

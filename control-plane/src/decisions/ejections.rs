@@ -1,4 +1,4 @@
-//! Holds the endpoints that the fleet has ejected, as [`breaker_core::endpoints::fleet`] decides.
+//! Holds the endpoints that the fleet has ejected, as [`fleet_rules::endpoints::fleet`] decides.
 //!
 //! Every replica has all agents' statistics, but only one decides: the first by name among those
 //! that have agents. Each replica shares its copy of the decisions and adopts any newer copy, so
@@ -13,7 +13,7 @@ mod words;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     endpoints::fleet::{Ejected, Ejections},
     traffic::HISTORY,

@@ -13,11 +13,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_config::{Kind, model};
+use fleet_rules::{
     AgentId, BackendName, PopId,
     probing::{Finding, Probed, Unhealthy, assign, merge},
 };
-use fleet_config::{Kind, model};
 use rampmeter_api::v1;
 
 use crate::{
@@ -165,7 +165,7 @@ pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
     let views = figures.endpoints.iter();
     let views = views.filter(|view| {
         view.error
-            .starts_with(breaker_core::probing::SOME_ADDRESSES_FAIL)
+            .starts_with(fleet_rules::probing::SOME_ADDRESSES_FAIL)
     });
     views.map(|view| (&*view.endpoint, &*view.error)).collect()
 }

@@ -1,6 +1,6 @@
 //! Moves failing kinds of request to other regions for the whole fleet.
 //!
-//! Every replica receives all agents' samples, so each applies [the rule](breaker_core::kinds) and
+//! Every replica receives all agents' samples, so each applies [the rule](fleet_rules::kinds) and
 //! tells its own agents. A replica that has missed a change adopts it from the [journal](super::learned).
 
 mod moved;
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     kinds::fleet::{Change, Context, Kinds, Move},
     policy::Mode,

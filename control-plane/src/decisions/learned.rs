@@ -7,7 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::store::Learned;
 
 use super::DecisionContext;

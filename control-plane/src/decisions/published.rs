@@ -12,10 +12,10 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Steering, Timestamp, Version, ids::ServiceName,
 };
-use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;

@@ -39,8 +39,8 @@ mod watch;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use breaker_core::shed::ShedKey;
 use fleet_config::reach::Reach;
+use fleet_rules::shed::ShedKey;
 use prost::Message;
 use rampmeter_api::{
     convert::{duration, timestamp},
@@ -430,7 +430,7 @@ async fn publish(
 #[cfg(test)]
 mod tests {
     use RolloutState::{Aborted, Done, Paused, Running, TakenBack};
-    use breaker_core::Timestamp;
+    use fleet_rules::Timestamp;
 
     use super::*;
 

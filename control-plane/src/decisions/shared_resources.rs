@@ -29,7 +29,7 @@ mod splits;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName, rules::Mechanism, split::Outcomes};
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName, rules::Mechanism, split::Outcomes};
 use parking_lot::Mutex;
 use rampmeter_api::{store::UsageRegister, v1};
 use tokio::sync::{Notify, watch};

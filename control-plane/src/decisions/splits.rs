@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use breaker_core::ids::ServiceName;
+use fleet_rules::ids::ServiceName;
 use prost::Message;
 use rampmeter_api::{convert::timestamp, v1};
 

@@ -1,5 +1,5 @@
 //! Finds out whether idle backends, and the new endpoints of rollouts, accept connections. The rules
-//! are in [`breaker_core::standby`].
+//! are in [`fleet_rules::standby`].
 //!
 //! As with health checks, every replica computes the same assignment for the whole fleet, and sends
 //! it to its own agents. The results are kept apart from those of health checks, which can close
@@ -17,13 +17,13 @@ mod idle;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Timestamp,
     ids::ServiceName,
     standby::{Reachability, leave_out},
     steering::{Observed, Steering},
 };
-use fleet_config::model::Service;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;
@@ -116,7 +116,7 @@ impl Standbys {
         steering: &Steering,
         now: Timestamp,
     ) {
-        if service.breaker.mode != breaker_core::Mode::Enforce {
+        if service.breaker.mode != fleet_rules::Mode::Enforce {
             return;
         }
         let findings = self.findings.lock();

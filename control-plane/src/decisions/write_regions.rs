@@ -27,12 +27,12 @@ use std::{
     sync::Arc,
 };
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_config::model::Service;
+use fleet_rules::{
     AgentId, BackendName, Timestamp,
     ids::{RegionName, ServiceName},
 };
-use bytes::Bytes;
-use fleet_config::model::Service;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{store::UsageRegister, v1};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use breaker_core::{BackendName, ids::ServiceName};
+use fleet_rules::{BackendName, ids::ServiceName};
 use rampmeter_api::v1;
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{AgentId, Version};
+use fleet_rules::{AgentId, Version};
 
 use crate::{
     aggregation::AggregationContext,

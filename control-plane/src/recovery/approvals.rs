@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Plan, ids::RegionName, steering::SteeringInput};
+use fleet_rules::{Plan, ids::RegionName, steering::SteeringInput};
 use rampmeter_api::store::Approval;
 use tokio::time::Instant;
 

@@ -14,7 +14,7 @@ pub(crate) mod stream;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use breaker_core::AgentId;
+use fleet_rules::AgentId;
 use futures_util::{
     StreamExt,
     stream::{BoxStream, select_all},

@@ -16,7 +16,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Breaker, Steering, Timestamp, Version,
     breaker::Input,
     ids::{RegionName, ServiceName},

@@ -1,7 +1,7 @@
 //! Builds the presence record with which a replica joins the others, and rejoins them after an
 //! outage.
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 use super::RecoveryContext;
 use crate::store::Presence;

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::steering::{DrillObservation, DrillState, SteeringInput};
+use fleet_rules::steering::{DrillObservation, DrillState, SteeringInput};
 use rampmeter_api::store::{Approval, Command, CommandState};
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, BreakerPolicy, Timestamp};
+use fleet_rules::{BackendName, BreakerPolicy, Timestamp};
 use parking_lot::Mutex;
 use rampmeter_api::{convert::timestamp, v1};
 

@@ -16,7 +16,7 @@ mod writes;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::v1::Incident;
 

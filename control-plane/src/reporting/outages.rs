@@ -15,7 +15,7 @@ mod situation;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 use rampmeter_api::{
     convert::{duration, timestamp},
     store::OutageRecord,

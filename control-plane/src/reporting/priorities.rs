@@ -1,7 +1,7 @@
 //! Tells operators which priorities of a service are served.
 
-use breaker_core::Timestamp;
 use fleet_config::Kind;
+use fleet_rules::Timestamp;
 
 use crate::{
     aggregation::traffic::priorities::Outcomes, decisions::DecisionContext,
@@ -38,7 +38,7 @@ pub(super) fn served_shares(outcomes: &Outcomes) -> String {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::ByPriority;
+    use fleet_rules::ByPriority;
 
     use super::*;
 

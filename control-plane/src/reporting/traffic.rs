@@ -7,12 +7,12 @@ mod routes;
 
 use std::{cmp::Reverse, time::Duration};
 
-use breaker_core::{
+use fleet_config::Kind;
+use fleet_rules::{
     Timestamp,
     text::some_of,
     traffic::{HISTORY, Period, Summary, Table},
 };
-use fleet_config::Kind;
 use rampmeter_api::{convert::duration, v1};
 
 use self::labels::Labeller;

@@ -18,7 +18,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Mode,
     health::Availability,
     ids::{RegionName, ServiceName},
@@ -26,7 +27,6 @@ use breaker_core::{
     region::Sign,
     steering::FailoverMode,
 };
-use fleet_config::model::Service;
 use parking_lot::Mutex;
 use rampmeter_api::v1::{self, Fate};
 

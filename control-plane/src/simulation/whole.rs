@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use rampmeter_api::v1::{
     self, operator_service_server::OperatorService, replica_service_server::ReplicaService,

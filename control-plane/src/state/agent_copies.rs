@@ -6,11 +6,11 @@ mod known_bytes;
 
 use std::{collections::BTreeMap, fmt};
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Circuit, Steering, Throttle, Timestamp, Version,
     breaker::Override, ids::ServiceName,
 };
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rampmeter_api::convert::{self, decision::Decision};
 
@@ -290,7 +290,7 @@ mod tests {
             pops: BTreeMap::new(),
             over: None,
             throttle: None,
-            mix: breaker_core::Mix::default(),
+            mix: fleet_rules::Mix::default(),
             failed_trials: Vec::new(),
             slow: false,
         };
@@ -310,7 +310,7 @@ mod tests {
     fn an_adopted_override_keeps_its_end_and_its_actor() {
         let at = Timestamp::from_millis;
         let over = |actor: &str, reason: &str| Override {
-            mode: breaker_core::Mode::ForcedOpen,
+            mode: fleet_rules::Mode::ForcedOpen,
             actor: actor.to_owned(),
             reason: reason.to_owned(),
             created: at(1000),

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::{
     convert::timestamp,
     store::{Approval, Command, CommandState, Order},

@@ -13,7 +13,7 @@ pub(crate) mod sync;
 
 use std::collections::BTreeMap;
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 
 use super::StateContext;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 use prost::Message;
 use rampmeter_api::{
     convert::{duration, timestamp},

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_config::secrets;
+use fleet_rules::{
     BackendName, Breaker, Steering, Version,
     breaker::{BreakerEvent, Override, TrialOutcome},
     evidence::Suspect,
     ids::ServiceName,
     steering::SteeringEvent,
 };
-use bytes::Bytes;
-use fleet_config::secrets;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{

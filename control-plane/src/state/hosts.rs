@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, PopId, Timestamp, text::escape};
+use fleet_rules::{AgentId, PopId, Timestamp, text::escape};
 use rampmeter_api::{convert::timestamp, v1};
 
 use super::{

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{ByPriority, PopId, ids::ServiceName, plan::RegionOrder};
+use fleet_rules::{ByPriority, PopId, ids::ServiceName, plan::RegionOrder};
 use tokio::sync::RwLock;
 
 use super::StateContext;

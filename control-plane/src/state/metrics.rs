@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, breaker::StateName};
+use fleet_rules::{BackendName, breaker::StateName};
+use metrics_export::{Families, Histogram, Labels};
 use parking_lot::Mutex;
-use program::metrics::{Families, Histogram, Labels};
 use rampmeter_api::v1::Scope;
 
 /// The upper bounds of the buckets of every duration histogram, in microseconds. The smallest suits

@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, PopId, Timestamp};
 use fleet_config::Kind;
+use fleet_rules::{AgentId, PopId, Timestamp};
 use parking_lot::Mutex;
 
 use super::{

@@ -16,8 +16,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, PopId, Timestamp};
 use fleet_config::Kind;
+use fleet_rules::{AgentId, BackendName, PopId, Timestamp};
 use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 use tokio::{

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;

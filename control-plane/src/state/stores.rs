@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use breaker_core::text::escape;
+use fleet_rules::text::escape;
 use rampmeter_api::{store::OtherStore, v1};
 
 use super::{StateContext, journal::Record};

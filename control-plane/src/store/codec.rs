@@ -16,7 +16,7 @@ mod view;
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, ByPriority, Mix, PopId, Timestamp,
     ids::{NameError, RegionName},
     plan::RegionOrder,

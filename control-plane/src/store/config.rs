@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 /// The result of trying to write a new configuration to the store.
 #[derive(Debug, Clone, PartialEq, Eq)]

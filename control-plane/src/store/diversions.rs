@@ -1,7 +1,7 @@
 //! The counts that replicas share about diversions: requests that their agents reroute or reject on
 //! their own, outside the failover plan.
 
-use breaker_core::{BackendName, PopId};
+use fleet_rules::{BackendName, PopId};
 use rampmeter_api::v1::DiversionReason;
 
 /// The rates at which agents rerouted or rejected requests outside the failover plan, averaged over

@@ -3,8 +3,8 @@
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use bytes::Bytes;
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use prost::Message;
 use rampmeter_api::v1;
 

@@ -59,7 +59,7 @@ impl StoreFiles {
 
     fn read(&self) -> Result<StoreTls, String> {
         let read = |flag: &str, file: &Path| {
-            small_file::read_argument(file, small_file::MAX_PEM_BYTES)
+            bounded_files::read_argument(file, bounded_files::MAX_PEM_BYTES)
                 .map_err(|error| format!("{flag} {}: {error}", file.display()))
         };
         let mut tls = StoreTls::default();

@@ -2,7 +2,7 @@
 //! waiting for its next poll. Hints may be lost, so a hint carries no data and only names what to
 //! read again.
 
-use breaker_core::{BackendName, ids::ServiceName};
+use fleet_rules::{BackendName, ids::ServiceName};
 use tokio::sync::broadcast;
 
 use super::About;

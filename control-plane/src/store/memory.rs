@@ -13,8 +13,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use breaker_core::{BackendName, Steering, Timestamp, Version, ids::ServiceName};
 use bytes::Bytes;
+use fleet_rules::{BackendName, Steering, Timestamp, Version, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::store::UsageRegister;
 use tokio::{sync::broadcast, time::Instant};

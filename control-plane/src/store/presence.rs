@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{AgentId, PopId, Timestamp};
+use fleet_rules::{AgentId, PopId, Timestamp};
 
 /// A replica's description of itself and its agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

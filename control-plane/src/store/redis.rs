@@ -42,8 +42,8 @@ mod url;
 
 use std::{fmt, sync::Arc};
 
-use breaker_core::{BackendName, Steering, Version, ids::ServiceName};
 use bytes::Bytes;
+use fleet_rules::{BackendName, Steering, Version, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::store::UsageRegister;
 use redis::ScriptInvocation;

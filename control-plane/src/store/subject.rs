@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Steering, Version,
     ids::{NameError, ServiceName},
 };

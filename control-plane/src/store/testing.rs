@@ -3,7 +3,7 @@
 pub(super) mod contract;
 mod sample;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, Breaker, Circuit, Counts, FleetView, Mix, PopId, PopView, Timestamp,
     Version, Window,
 };
@@ -68,7 +68,7 @@ pub(super) fn view(requests: u64) -> ReplicaView {
         heard: Timestamp::from_millis(1_500),
         partly_heard: Timestamp::from_millis(1_600),
         connected: 0,
-        failures: breaker_core::FailureCounts::default(),
+        failures: fleet_rules::FailureCounts::default(),
         accused: Vec::new(),
     };
     ReplicaView {

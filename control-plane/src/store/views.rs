@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, iter::Sum, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, ByPriority, FailureCounts, FleetView, Load, PopId, Seen, Timestamp, Window,
     breaker::TrialCandidate, controller::Observations, evidence::Suspect, plan::RegionOrder,
 };
@@ -26,7 +26,7 @@ pub struct ReplicaView {
     pub rejected_milli: u64,
     /// The number of requests currently in flight to the backend.
     pub in_flight: u64,
-    /// The latency histogram, as pairs of a `breaker_core::histogram` bucket and a count, sorted by
+    /// The latency histogram, as pairs of a `fleet_rules::histogram` bucket and a count, sorted by
     /// bucket.
     pub latency: Vec<(u32, u32)>,
     /// A few agents that could send a trial request, which tests whether the backend has recovered.
@@ -39,7 +39,7 @@ pub struct ReplicaView {
     pub accepted: f64,
     /// The requests that were rejected to protect the backend: by the fleet-wide throttle, by the
     /// gradual ramp-up after an outage, or by an agent's own limit. Rejections by an agent's limit
-    /// are stored in the `overloads` count. `breaker_core::Load` is computed from these counts.
+    /// are stored in the `overloads` count. `fleet_rules::Load` is computed from these counts.
     pub metered: Window,
     /// The health check results, per endpoint and POP.
     pub endpoints: Vec<EndpointView>,
@@ -282,7 +282,7 @@ pub struct QuotaView {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{AgentId, PopId};
+    use fleet_rules::{AgentId, PopId};
 
     use super::*;
 

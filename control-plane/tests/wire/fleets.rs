@@ -3,9 +3,9 @@
 
 use std::sync::atomic::Ordering;
 
-use breaker_core::{BackendName, Breaker, Timestamp};
 use bytes::Bytes;
 use control_plane::store::{Commit, Record, ReplicaId, Store, SyncRequest, memory::MemoryStore};
+use fleet_rules::{BackendName, Breaker, Timestamp};
 use rampmeter_api::{
     convert::duration,
     v1::{self, BreakerState, connect_response::Message as Down},

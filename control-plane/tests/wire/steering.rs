@@ -150,7 +150,7 @@ fn away(decision: &v1::ServiceDecision) -> bool {
     shares(decision, "us-east").first() == Some(&0.0)
 }
 
-fn version_of(wire: Option<v1::Version>) -> breaker_core::Version {
+fn version_of(wire: Option<v1::Version>) -> fleet_rules::Version {
     wire.expect("set").into()
 }
 

@@ -1,11 +1,11 @@
 //! Builds the parts of `/state` that explain why the agent diverts requests from a backend to other
 //! regions.
 
-use breaker_core::Timestamp;
-use fleet_client::admit::{
+use agent_core::admit::{
     backend::Backend,
     counts::diversion::{DiversionCounts, DiversionReason},
 };
+use fleet_rules::Timestamp;
 use serde_json::{Value, json};
 
 /// Lists the reasons why the agent currently avoids this backend and tries other regions first. For

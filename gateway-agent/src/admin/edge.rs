@@ -1,9 +1,9 @@
 //! Builds the `/state` and `/metrics` entries for traffic splits, endpoint discovery, and resources
 //! that the fleet file refers to but this agent cannot read.
 
-use breaker_core::{BackendName, Timestamp};
-use fleet_client::fleet::{control::Control, discovery::Discovery};
-use program::metrics::{Families, Labels};
+use agent_core::fleet::{control::Control, discovery::Discovery};
+use fleet_rules::{BackendName, Timestamp};
+use metrics_export::{Families, Labels};
 use serde_json::{Value, json};
 
 use super::metrics::{BACKEND, of_backend};

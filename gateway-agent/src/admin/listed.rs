@@ -3,7 +3,7 @@
 //! For a fleet of ordinary size, all are listed. For a very large fleet, only those with activity
 //! at this agent are listed, because the page would otherwise be tens of MiB long.
 
-use fleet_client::{
+use agent_core::{
     admit::counts::{diversion::DiversionCounts, recorder::Counters},
     fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };

@@ -4,13 +4,13 @@
 mod backends;
 mod services;
 
-use breaker_core::BackendName;
-use fleet_client::{
+use agent_core::{
     admit::counts::errors::ErrorLabels,
     fleet::{control::Control, drive::Shared},
 };
+use fleet_rules::BackendName;
 use identity::Certificate;
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 
 use crate::attached::Serving;
 

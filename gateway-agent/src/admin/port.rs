@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use fleet_client::fleet::{
+use agent_core::fleet::{
     credentials::Credentials,
     drive::{Shared, stopped},
 };
+use bytes::Bytes;
 use fleet_config::Listener;
 use http::{
     HeaderValue, Method, Request, Response, StatusCode,
@@ -21,7 +21,7 @@ use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use identity::Stream;
-use program::metrics::Families;
+use metrics_export::Families;
 use serde_json::Value;
 use tokio::{
     sync::{Semaphore, watch},
@@ -225,7 +225,7 @@ pub(crate) fn families(
         files.extend(tls.iter().flat_map(|tls| tls.expiries.clone()));
     }
     all.certificate_files("rampmeter_agent", &identity::expiry::by_file(files));
-    program::usage::add_metrics(&mut all);
+    metrics_export::usage::add_metrics(&mut all);
     all
 }
 

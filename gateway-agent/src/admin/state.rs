@@ -7,10 +7,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use breaker_core::{
-    Circuit, Mode, Timestamp, admission::Shares, breaker::StateName, steering::Fault,
-};
-use fleet_client::{
+use agent_core::{
     addresses::TargetAddress,
     admit::{
         counts::{
@@ -31,6 +28,9 @@ use fleet_client::{
     },
 };
 use fleet_config::RequestKey;
+use fleet_rules::{
+    Circuit, Mode, Timestamp, admission::Shares, breaker::StateName, steering::Fault,
+};
 use rampmeter_api::convert::decision::Decision;
 use response_cache::kept::COUNTED;
 use serde_json::{Value, json};

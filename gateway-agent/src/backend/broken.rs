@@ -6,7 +6,7 @@
 
 use std::{rc::Rc, slice};
 
-use breaker_core::rules::Exception;
+use fleet_rules::rules::Exception;
 
 use crate::backend::{
     exchange::SendingPermit, failure::Failure, forward::Call, pool::Pool, retry_copy::RetryCopy,

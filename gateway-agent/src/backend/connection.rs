@@ -8,7 +8,7 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use fleet_client::admit::latency::overdue::NOTICED;
+use agent_core::admit::latency::overdue::NOTICED;
 use fleet_config::UpstreamLimits;
 use futures_util::{FutureExt, future::Either};
 use http::{Request, Response};

@@ -3,8 +3,8 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use breaker_core::OutcomeClass;
-use fleet_client::classify;
+use agent_core::classify;
+use fleet_rules::OutcomeClass;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body as _;
 use hyper::body::Incoming;

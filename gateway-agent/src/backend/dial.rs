@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
-use fleet_client::admit::latency::round_trip::RoundTrip;
+use agent_core::admit::latency::round_trip::RoundTrip;
 use fleet_config::{Endpoint, Scheme};
 use rustix::io::Errno;
 use socket2::{SockRef, TcpKeepalive};
@@ -58,7 +58,7 @@ pub(crate) async fn dial(
 ) -> Result<Stream, DialError> {
     let started = Instant::now();
     let refused = |error| DialError::Refused(Rc::new(error));
-    if let Some(network) = fleet_client::simulation::network() {
+    if let Some(network) = agent_core::simulation::network() {
         let stream = network.connect(endpoint).await.map_err(refused)?;
         round_trip.record(started.elapsed());
         return Ok(Stream::Simulated(stream));

@@ -1,6 +1,6 @@
 //! Runs endpoint discovery from Kubernetes and DNS SRV records.
 //!
-//! Each source yields complete endpoint lists, and [`fleet_client::fleet::discovery`] decides which
+//! Each source yields complete endpoint lists, and [`agent_core::fleet::discovery`] decides which
 //! list is used. Host names are resolved to addresses in the same way whichever list they come
 //! from.
 
@@ -10,8 +10,7 @@ mod srv;
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use breaker_core::BackendName;
-use fleet_client::{
+use agent_core::{
     admit::snapshot::Snapshot,
     fleet::{
         discovery::{Discovery, Finding},
@@ -19,6 +18,7 @@ use fleet_client::{
     },
 };
 use fleet_config::{Cluster, HostConfig, KubernetesService, Scheme};
+use fleet_rules::BackendName;
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},

@@ -9,15 +9,15 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use breaker_core::{
-    endpoints::{choice, resets},
-    rules::{Exception, Mechanism},
-    shed::ShedKey,
-};
-use fleet_client::{
+use agent_core::{
     addresses::{REMEMBERED, Work},
     admit::backend::SharedState,
     clock,
+};
+use fleet_rules::{
+    endpoints::{choice, resets},
+    rules::{Exception, Mechanism},
+    shed::ShedKey,
 };
 
 use self::view::View;

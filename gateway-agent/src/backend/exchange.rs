@@ -8,8 +8,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::FailureKind;
-use fleet_client::{
+use agent_core::{
     admit::{
         backend::SharedState,
         latency::overdue::NOTICED,
@@ -18,6 +17,7 @@ use fleet_client::{
     },
     classify::Verdict,
 };
+use fleet_rules::FailureKind;
 use tokio::time::Instant;
 
 use crate::backend::{

@@ -1,7 +1,7 @@
 //! Classifies why an endpoint gave no usable response: whether that counts against the backend,
 //! which error the client gets, and whether to retry.
 
-use breaker_core::outcome::FailureKind;
+use fleet_rules::outcome::FailureKind;
 use http::{HeaderMap, Response, header};
 
 use crate::{

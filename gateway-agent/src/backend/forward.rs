@@ -8,8 +8,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::outcome::{FailureKind, OutcomeClass};
-use fleet_client::{
+use agent_core::{
     admit::{
         backend::BackendIndex,
         permit::{PendingOutcome, Permit},
@@ -18,6 +17,7 @@ use fleet_client::{
     classify,
 };
 use fleet_config::{Retry, Timeouts};
+use fleet_rules::outcome::{FailureKind, OutcomeClass};
 use futures_util::FutureExt;
 use http::{Request, Response};
 

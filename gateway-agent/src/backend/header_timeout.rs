@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::admit::latency::overdue::NOTICED;
+use agent_core::admit::latency::overdue::NOTICED;
 use fleet_config::Timeouts;
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};

@@ -3,8 +3,8 @@
 
 use std::{ops::ControlFlow, rc::Rc, time::Duration};
 
-use breaker_core::outcome::{FailureKind, OutcomeClass};
-use fleet_client::admit::latency::overdue::NOTICED;
+use agent_core::admit::latency::overdue::NOTICED;
+use fleet_rules::outcome::{FailureKind, OutcomeClass};
 use tokio::time::Instant;
 
 use crate::{

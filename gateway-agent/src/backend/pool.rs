@@ -10,9 +10,9 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::shed::ShedKey;
-use fleet_client::{addresses::TargetAddress, admit::backend::SharedState};
+use agent_core::{addresses::TargetAddress, admit::backend::SharedState};
 use fleet_config::Endpoint;
+use fleet_rules::shed::ShedKey;
 use http::HeaderValue;
 use tokio::time::{Instant, timeout};
 

@@ -14,12 +14,12 @@ use std::{
     task::{Context, Poll},
 };
 
-use breaker_core::{OutcomeClass, outcome::FailureKind, rollout::ResponseClass};
-use bytes::Bytes;
-use fleet_client::{
+use agent_core::{
     admit::{counts::responses::ServedResponse, departure},
     classify,
 };
+use bytes::Bytes;
+use fleet_rules::{OutcomeClass, outcome::FailureKind, rollout::ResponseClass};
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};

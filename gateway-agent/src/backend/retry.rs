@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use breaker_core::rules::Exception;
 use fleet_config::{Repeatable, Retry};
+use fleet_rules::rules::Exception;
 use http::{HeaderMap, HeaderName, StatusCode, header, request::Parts};
 
 use crate::request::field_lists::connection_options;

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::rules::Mechanism;
+use fleet_rules::rules::Mechanism;
 use tokio::time::Instant;
 
 use crate::backend::pool::Pool;

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use fleet_client::clock;
+use agent_core::clock;
 use fleet_config::{Endpoint, KeyPair, UpstreamTls};
 use identity::expiry::{Expiry, check_replacement};
 use parking_lot::Mutex;
@@ -239,7 +239,7 @@ fn files(settings: &UpstreamTls) -> impl Iterator<Item = &PathBuf> {
 }
 
 fn stamps(settings: &UpstreamTls) -> Vec<Option<SystemTime>> {
-    let stamp = |path: &PathBuf| small_file::modified(path).ok();
+    let stamp = |path: &PathBuf| bounded_files::modified(path).ok();
     files(settings).map(stamp).collect()
 }
 
@@ -284,7 +284,7 @@ fn load(settings: &UpstreamTls) -> Result<Loaded, String> {
 }
 
 fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
-    small_file::read(path, small_file::MAX_PEM_BYTES)
+    bounded_files::read(path, bounded_files::MAX_PEM_BYTES)
         .map_err(|error| format!("{}: {error}", path.display()))
 }
 
@@ -350,7 +350,7 @@ mod tests {
         assert!(mkfifo.expect("mkfifo runs").success());
         let large = std::fs::File::create(authority.path("large")).expect("created");
         large
-            .set_len(small_file::MAX_PEM_BYTES + 1)
+            .set_len(bounded_files::MAX_PEM_BYTES + 1)
             .expect("extended");
         for (bad, expected) in [("pipe", "not a regular file"), ("large", "larger than")] {
             for names in [

@@ -8,9 +8,9 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::rules::Mechanism;
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use fleet_config::Timeouts;
+use fleet_rules::rules::Mechanism;
 use tokio::time::Instant;
 
 use crate::backend::{

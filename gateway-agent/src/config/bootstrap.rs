@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::{
+use agent_core::{
     config::bootstrap,
     fleet::drive::{Shared, stopped},
 };
@@ -26,7 +26,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Fails if `path` names nothing, which is a mistake in the command line. Any other problem with
 /// the file is only reported, because the agent can get its configuration from a control plane.
 pub(crate) fn check_exists(path: &Path) -> Result<(), String> {
-    match small_file::modified(path) {
+    match bounded_files::modified(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
             "--bootstrap-config {} cannot be read: {error}",
             path.display()
@@ -74,8 +74,8 @@ async fn follow(control: &Shared, path: &Path) -> Result<(), JoinError> {
 mod tests {
     use std::fs::{self, File};
 
-    use breaker_core::{AgentId, PopId};
-    use fleet_client::fleet::{control::Control, local::Identity};
+    use agent_core::fleet::{control::Control, local::Identity};
+    use fleet_rules::{AgentId, PopId};
 
     use super::*;
     use crate::admin::{metrics, state};

@@ -15,11 +15,11 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
-use fleet_client::{
+use agent_core::{
     config::configuration::cut,
     fleet::drive::{Shared, stopped},
 };
+use arc_swap::ArcSwap;
 use fleet_config::{HostConfig, HostLimits, Scheme};
 use identity::expiry::{Expiry, check_replacement};
 use tokio::{
@@ -285,8 +285,8 @@ pub(crate) async fn watch(
 mod tests {
     use std::fs;
 
-    use breaker_core::{AgentId, PopId};
-    use fleet_client::fleet::{control::Control, local::Identity};
+    use agent_core::fleet::{control::Control, local::Identity};
+    use fleet_rules::{AgentId, PopId};
     use test_support::until;
 
     use super::*;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::{
+use agent_core::{
     config::configuration::cut,
     fleet::drive::{Shared, stopped},
 };
@@ -42,7 +42,7 @@ pub(crate) fn read(path: &Path) -> Result<(String, Fleet), String> {
 }
 
 pub(crate) fn read_text(path: &Path) -> Result<String, String> {
-    let bytes = small_file::read_argument(path, MAX_BYTES).map_err(|error| error.to_string())?;
+    let bytes = bounded_files::read_argument(path, MAX_BYTES).map_err(|error| error.to_string())?;
     fleet_config::decode(bytes)
 }
 

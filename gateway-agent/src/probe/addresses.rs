@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use breaker_core::probing::{Health, RiseFall, SOME_ADDRESSES_FAIL};
-use fleet_client::{addresses::TargetAddress, admit::backend::SharedState, clock};
+use agent_core::{addresses::TargetAddress, admit::backend::SharedState, clock};
+use fleet_rules::probing::{Health, RiseFall, SOME_ADDRESSES_FAIL};
 
 use super::ask::CANNOT_CONNECT;
 

@@ -3,10 +3,8 @@
 
 use std::net::SocketAddr;
 
+use agent_core::{admit::latency::round_trip::RoundTrip, classify::is_grpc, health::findings::Job};
 use bytes::Bytes;
-use fleet_client::{
-    admit::latency::round_trip::RoundTrip, classify::is_grpc, health::findings::Job,
-};
 use fleet_config::{HealthCheck, Probe, UpstreamLimits};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,
@@ -122,7 +120,7 @@ pub(crate) async fn ask_role(
 pub(super) fn printable(why: &str) -> String {
     let printable = why
         .chars()
-        .filter(|c| !breaker_core::text::is_unprintable(*c));
+        .filter(|c| !fleet_rules::text::is_unprintable(*c));
     printable.take(MAX_REASON).collect()
 }
 

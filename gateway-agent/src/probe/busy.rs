@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fleet_client::{
+use agent_core::{
     addresses::{Addresses, TargetAddress},
     clock,
 };

@@ -5,7 +5,7 @@ mod attempt;
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use fleet_client::fleet::drive::Shared;
+use agent_core::fleet::drive::Shared;
 use tokio::{
     sync::Semaphore,
     task::{AbortHandle, JoinSet},

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::{
+use agent_core::{
     clock,
     dice::uniform,
     fleet::drive::{Shared, stopped},

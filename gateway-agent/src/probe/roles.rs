@@ -9,8 +9,8 @@ mod servers;
 
 use std::collections::BTreeMap;
 
-use breaker_core::ids::{RegionName, ServiceName};
-use fleet_client::fleet::drive::Shared;
+use agent_core::fleet::drive::Shared;
+use fleet_rules::ids::{RegionName, ServiceName};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rampmeter_api::v1;
 use tokio::{

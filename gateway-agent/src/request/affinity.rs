@@ -6,12 +6,12 @@ pub(crate) mod pins;
 
 use std::rc::Rc;
 
-use breaker_core::shed::ShedKey;
-use fleet_client::admit::ranking::{field, hashed};
+use agent_core::admit::ranking::{field, hashed};
 use fleet_config::{
     Scheme,
     model::{self, SameSite, Service},
 };
+use fleet_rules::shed::ShedKey;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use self::pins::{NewPins, Pins};

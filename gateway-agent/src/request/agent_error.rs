@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use breaker_core::FailureKind;
 use fleet_config::RejectionStatus;
+use fleet_rules::FailureKind;
 use http::{HeaderName, StatusCode};
 
 use crate::{

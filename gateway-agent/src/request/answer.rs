@@ -8,10 +8,10 @@ mod words;
 
 use std::time::Duration;
 
-use breaker_core::breaker::Version;
+use agent_core::admit::rejection::{OverQuota, Rejected, Shed};
 use bytes::Bytes;
-use fleet_client::admit::rejection::{OverQuota, Rejected, Shed};
 use fleet_config::RejectionStatus;
+use fleet_rules::breaker::Version;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use self::words::{Subject, words};

@@ -3,12 +3,12 @@
 
 use std::rc::Rc;
 
-use breaker_core::Version;
-use fleet_client::{
+use agent_core::{
     admit::{counts::responses::Delivery, permit::Permit, rejection::RejectionReason},
     clock, load_report,
 };
 use fleet_config::{Scheme, Timeouts};
+use fleet_rules::Version;
 use futures_util::future::LocalBoxFuture;
 use http::{HeaderValue, Request, StatusCode, Uri, header, request::Parts};
 use hyper::{ext::Protocol, upgrade::OnUpgrade};

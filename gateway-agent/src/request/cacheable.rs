@@ -7,7 +7,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use fleet_client::admit::ranking::field;
+use agent_core::admit::ranking::field;
 use fleet_config::{
     RequestKey, Scheme,
     model::{Affinity, RouteEntry, Service},

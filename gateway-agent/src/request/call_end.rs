@@ -6,9 +6,9 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use breaker_core::OutcomeClass;
+use agent_core::classify;
 use bytes::Bytes;
-use fleet_client::classify;
+use fleet_rules::OutcomeClass;
 use http::{HeaderMap, StatusCode};
 use http_body::{Body as _, Frame};
 

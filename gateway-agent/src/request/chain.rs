@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use fleet_client::chain::{Hop, baggage};
+use agent_core::chain::{Hop, baggage};
 use fleet_config::{
     AddressRange,
     model::{Fleet, RouteEntry, Service},

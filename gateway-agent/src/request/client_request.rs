@@ -2,9 +2,9 @@
 
 use std::{rc::Rc, sync::Arc};
 
-use breaker_core::shed::ShedKey;
-use fleet_client::{admit::latency::request_class::RequestClass, classify};
+use agent_core::{admit::latency::request_class::RequestClass, classify};
 use fleet_config::Scheme;
+use fleet_rules::shed::ShedKey;
 use http::{HeaderMap, HeaderValue, Request, request::Parts};
 use hyper::body::Incoming;
 

@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, pin::Pin, rc::Rc};
 
-use fleet_client::admit::{counts::responses::Delivery, service::Service};
+use agent_core::admit::{counts::responses::Delivery, service::Service};
 use fleet_config::HostLimits;
 
 use crate::{
@@ -26,7 +26,7 @@ pub(crate) struct Context {
     /// Whether the request needed a retry or another region, which rollouts count.
     pub(crate) delivery: Cell<Delivery>,
     /// The request's place in a chain of services, if its service has trusted callers.
-    pub(crate) hop: Option<std::sync::Arc<fleet_client::chain::Hop>>,
+    pub(crate) hop: Option<std::sync::Arc<agent_core::chain::Hop>>,
     /// Whether a trusted caller has signed the request's `baggage`, which must then stay unchanged.
     pub(crate) has_signed_baggage: bool,
 }

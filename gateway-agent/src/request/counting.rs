@@ -7,12 +7,7 @@
 
 use std::sync::Arc;
 
-use breaker_core::{
-    OutcomeClass,
-    rollout::{Effect, ResponseClass},
-    traffic::Method,
-};
-use fleet_client::{
+use agent_core::{
     admit::{
         counts::responses::{Asked, Counted, Delivery, ResponseCounters},
         latency::request_class::RequestClass,
@@ -22,6 +17,11 @@ use fleet_client::{
     classify,
 };
 use fleet_config::{RouteRequest, Router, paths};
+use fleet_rules::{
+    OutcomeClass,
+    rollout::{Effect, ResponseClass},
+    traffic::Method,
+};
 use http::request::Parts;
 
 use super::{

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use fleet_client::classify::grpc_timeout as parse;
+use agent_core::classify::grpc_timeout as parse;
 use fleet_config::Timeouts;
 use http::{HeaderMap, HeaderName, HeaderValue, Version, request::Parts};
 use tokio::time::Instant;

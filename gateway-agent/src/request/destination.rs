@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
-use breaker_core::ids::ServiceName;
-use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
+use agent_core::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
 use fleet_config::{
     AddressRange, HostHeader, Repeatable, Router, Timeouts,
     model::{PathMatch, Route, RouteEntry},
 };
+use fleet_rules::ids::ServiceName;
 
 use crate::{
     backend::connections::Connections,

@@ -4,12 +4,12 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::{
+use agent_core::admit::permit::Permit;
+use fleet_config::{Retry, Timeouts};
+use fleet_rules::{
     outcome::{FailureKind, OutcomeClass},
     steering,
 };
-use fleet_client::admit::permit::Permit;
-use fleet_config::{Retry, Timeouts};
 use http::Request;
 use tokio::time::sleep;
 

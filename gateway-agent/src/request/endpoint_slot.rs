@@ -2,7 +2,7 @@
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use fleet_client::admit::{permit::Permit, rejection::RejectionReason};
+use agent_core::admit::{permit::Permit, rejection::RejectionReason};
 use tokio::time::timeout;
 
 use crate::{

@@ -4,11 +4,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::{
-    Timestamp,
-    rules::{Exception, Mechanism},
-};
-use fleet_client::{
+use agent_core::{
     addresses::Work,
     admit::{
         backend::BackendIndex,
@@ -17,6 +13,10 @@ use fleet_client::{
         permit::Permit,
     },
     clock,
+};
+use fleet_rules::{
+    Timestamp,
+    rules::{Exception, Mechanism},
 };
 
 use crate::{

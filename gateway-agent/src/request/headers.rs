@@ -1,8 +1,8 @@
 //! Prepares headers for the next hop: removes hop-by-hop headers, and adds `Via` and the headers
 //! that describe the client.
 
-use breaker_core::AgentId;
 use bytes::Bytes;
+use fleet_rules::AgentId;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Version,
     header::{self, Entry},
@@ -313,7 +313,7 @@ mod tests {
     fn client(trusted: bool) -> Client {
         Client {
             address: HeaderValue::from_static("192.0.2.7"),
-            key: breaker_core::shed::ShedKey::of(b"192.0.2.7"),
+            key: fleet_rules::shed::ShedKey::of(b"192.0.2.7"),
             scheme: HeaderValue::from_static("https"),
             trusted,
             is_gateway: false,

@@ -3,11 +3,11 @@
 
 use std::{panic::AssertUnwindSafe, rc::Rc, sync::Arc};
 
-use breaker_core::rollout::{Effect, ResponseClass};
-use fleet_client::admit::{
+use agent_core::admit::{
     counts::responses::{Counted, Responder},
     service::Service,
 };
+use fleet_rules::rollout::{Effect, ResponseClass};
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header};
 use response_cache::{kept::ServiceCache, sharing};

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::fleet::drive::{Shared, stopped};
+use agent_core::fleet::drive::{Shared, stopped};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::{

@@ -3,7 +3,7 @@
 //! For example, nginx redirects `/docs` to `http://HOST:PORT/docs/`. That URL has the host that the
 //! client requested, but the backend's scheme and port, which the client cannot reach.
 
-use fleet_client::admit::service::Service;
+use agent_core::admit::service::Service;
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Uri, header, uri::Authority};
 

@@ -1,9 +1,9 @@
 //! Defines `Rejection`, which covers every reason why the agent returns its own error instead of a
 //! backend's response, and converts it into that response.
 
-use breaker_core::{ids::BackendName, rollout::Effect};
-use fleet_client::admit::rejection::{Denied, OverQuota, Rejected, Shed};
+use agent_core::admit::rejection::{Denied, OverQuota, Rejected, Shed};
 use fleet_config::RejectionStatus;
+use fleet_rules::{ids::BackendName, rollout::Effect};
 use http::Response;
 
 use crate::request::{agent_error::AgentError, answer, body::Body};
@@ -15,7 +15,7 @@ pub(crate) enum Rejection {
     Error(AgentError),
     /// The request failed at the given backend. The version identifies the control plane decision
     /// that was active when the request was admitted.
-    ErrorAt(AgentError, BackendName, breaker_core::Version),
+    ErrorAt(AgentError, BackendName, fleet_rules::Version),
     /// The request exceeds its quota.
     OverQuota(OverQuota),
     /// No backend admitted the request.

@@ -6,8 +6,7 @@ mod target;
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use breaker_core::{FailureKind, Version};
-use fleet_client::{
+use agent_core::{
     admit::{
         backend::BackendIndex,
         counts::{diversion::DiversionReason, recorder::Tally},
@@ -16,6 +15,7 @@ use fleet_client::{
     classify,
     dice::unit,
 };
+use fleet_rules::{FailureKind, Version};
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
 

@@ -5,8 +5,7 @@
 
 use std::{cell::Cell, fmt, ops::Deref, pin::pin, time::Instant};
 
-use breaker_core::traffic::Method;
-use fleet_client::{
+use agent_core::{
     addresses::Work,
     admit::{
         backend::BackendIndex,
@@ -18,6 +17,7 @@ use fleet_client::{
     },
 };
 use fleet_config::Repeatable;
+use fleet_rules::traffic::Method;
 use http::HeaderMap;
 use http_body::Body as _;
 

@@ -10,13 +10,13 @@
 
 use std::rc::Rc;
 
+use agent_core::{admit::permit::Permit, dice::random};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use breaker_core::OutcomeClass;
-use fleet_client::{admit::permit::Permit, dice::random};
 use fleet_config::{
     Timeouts, UpstreamProtocol,
     model::{Fleet, RouteEntry},
 };
+use fleet_rules::OutcomeClass;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
     request::Parts,

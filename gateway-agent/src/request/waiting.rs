@@ -9,11 +9,11 @@
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use breaker_core::rules::Mechanism;
-use fleet_client::{
+use agent_core::{
     admit::{backend::BackendIndex, permit::Permit},
     dice::unit,
 };
+use fleet_rules::rules::Mechanism;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::dice::unit;
+use agent_core::dice::unit;
 use fleet_config::HostLimits;
 use http::Method;
 use tokio::time::Instant;

@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
+use agent_core::admit::latency::overdue::NOTICED;
 use bytes::{Buf, BytesMut};
-use fleet_client::admit::latency::overdue::NOTICED;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;

@@ -3,9 +3,9 @@
 
 use std::{io, net::IpAddr, rc::Rc, sync::Arc};
 
-use breaker_core::shed::ShedKey;
 use bytes::BytesMut;
 use fleet_config::Scheme;
+use fleet_rules::shed::ShedKey;
 use http::HeaderValue;
 use tokio::{io::AsyncReadExt, net::TcpStream};
 use tokio_rustls::TlsAcceptor;

@@ -3,7 +3,7 @@
 
 use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, thread};
 
-use fleet_client::admit::gate::CoreGate;
+use agent_core::admit::gate::CoreGate;
 use futures_util::FutureExt;
 use socket2::SockRef;
 use tokio::{

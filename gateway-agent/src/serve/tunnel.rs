@@ -16,11 +16,11 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::{Buf, Bytes, BytesMut};
-use fleet_client::{
+use agent_core::{
     admit::{departure, permit::UpgradeSlot},
     dice::{random, uniform},
 };
+use bytes::{Buf, Bytes, BytesMut};
 use fleet_config::HostLimits;
 use hyper::upgrade::OnUpgrade;
 use tokio::{

@@ -4,7 +4,7 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use fleet_client::{admit::snapshot::Snapshot, dice::uniform};
+use agent_core::{admit::snapshot::Snapshot, dice::uniform};
 use identity::jwt::Keys;
 use tokio::{
     task::{AbortHandle, JoinSet},

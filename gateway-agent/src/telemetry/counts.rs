@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use fleet_client::admit::counts::errors::Errors;
+use agent_core::admit::counts::errors::Errors;
 
 /// A counter that only increases.
 #[derive(Debug, Default)]

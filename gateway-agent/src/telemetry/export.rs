@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use fleet_client::dice::uniform;
+use agent_core::dice::uniform;
 use fleet_config::Tracing;
 use http::uri::PathAndQuery;
 use tokio::time::{interval, sleep, timeout};

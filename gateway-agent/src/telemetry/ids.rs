@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 
-use fleet_client::dice;
+use agent_core::dice;
 
 use crate::telemetry::context::{SpanId, TraceId};
 

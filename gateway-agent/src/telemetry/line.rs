@@ -112,7 +112,7 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         // characters that a terminal treats as control codes.
         Ok(()) => {
             let line = into.split_off(whole);
-            into.extend(breaker_core::text::escape_json(&String::from_utf8_lossy(&line)).bytes());
+            into.extend(fleet_rules::text::escape_json(&String::from_utf8_lossy(&line)).bytes());
         }
         // Serialising into memory should never fail. If it does, remove the partial line.
         Err(_) => into.truncate(whole),

@@ -1,9 +1,9 @@
 //! The OTLP messages for exporting spans, reduced to the fields that the agent sets. Field numbers
-//! follow opentelemetry-proto v1. The common OTLP types are in [`program::collector::messages`].
+//! follow opentelemetry-proto v1. The common OTLP types are in [`metrics_export::collector::messages`].
 
 use prost::Message;
 
-pub(crate) use program::collector::messages::{KeyValue, Resource, Scope};
+pub(crate) use metrics_export::collector::messages::{KeyValue, Resource, Scope};
 
 /// The path of the gRPC method that exports spans.
 pub(crate) const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use fleet_client::fleet::drive::stopped;
+use agent_core::fleet::drive::stopped;
 use fleet_config::{AccessLog, HostConfig, Tracing};
 use tokio::{
     runtime::Builder,

@@ -8,12 +8,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::{
+use agent_core::admit::counts::diversion::DiversionReason;
+use fleet_config::Endpoint;
+use fleet_rules::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
-use fleet_client::admit::counts::diversion::DiversionReason;
-use fleet_config::Endpoint;
 use http::{HeaderValue, StatusCode};
 
 use crate::{

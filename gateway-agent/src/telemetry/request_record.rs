@@ -7,12 +7,12 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use breaker_core::{
+use agent_core::admit::counts::diversion::DiversionReason;
+use fleet_config::Endpoint;
+use fleet_rules::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
-use fleet_client::admit::counts::diversion::DiversionReason;
-use fleet_config::Endpoint;
 use http::{HeaderMap, Method, Request, header, request::Parts};
 use http_body::Body as _;
 

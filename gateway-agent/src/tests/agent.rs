@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, PopId};
-use fleet_client::{
+use agent_core::{
     config::{persist, state_dir::StateDir},
     fleet::stream::ControlPlane,
 };
+use fleet_rules::{AgentId, PopId};
 use rampmeter_api::v1;
 use serde_json::Value;
 use tokio::{

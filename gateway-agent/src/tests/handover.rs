@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, PopId};
-use fleet_client::fleet::stream::ControlPlane;
+use agent_core::fleet::stream::ControlPlane;
+use fleet_rules::{AgentId, PopId};
 use tokio::{io::AsyncWriteExt, net::UnixStream, time::timeout};
 
 use crate::{

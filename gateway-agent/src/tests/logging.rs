@@ -3,7 +3,7 @@
 use std::assert_matches;
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
-use breaker_core::{AgentId, PopId};
+use fleet_rules::{AgentId, PopId};
 use futures_util::future::join_all;
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Builds the events that concern a whole service rather than one backend: changes of its failover
 //! plan, load shedding, region drains and failure drills.
 
-use breaker_core::{
+use fleet_rules::{
     explain::steering::{plan as plan_in_words, steered as in_words},
     ids::ServiceName,
     plan::Plan,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use agent_core::config::{persist::DECISIONS, state_dir::StateDir};
 use e2e::{AgentStart, Fleet, FleetFile, eventually, settled};
-use fleet_client::config::{persist::DECISIONS, state_dir::StateDir};
 use rampmeter_api::v1::{self, BreakerState};
 use rampmeter_demo::{
     backend::{Behaviour, ScriptedBackend},

@@ -3,13 +3,13 @@
 
 use std::{fmt::Write, sync::Arc};
 
-use breaker_core::{AgentId, PopId};
+use agent_core::fleet::{control::Control, drive::Shared, local::Identity};
 use control_plane::{
     plane::Plane,
     store::{ReplicaId, memory::MemoryStore},
 };
-use fleet_client::fleet::{control::Control, drive::Shared, local::Identity};
-use program::metrics::Families;
+use fleet_rules::{AgentId, PopId};
+use metrics_export::Families;
 
 const FIRST_TABLE: &str = "## Agent\n";
 

@@ -237,7 +237,7 @@ async fn an_agent_is_listed_with_its_machine_and_its_refused_file_until_it_is_re
     };
     listed(&|text| text.contains("rejected its host file")).await;
     let host = &as_json(plane, &["agents"])["hosts"][0];
-    assert_eq!(host["commit"], program::COMMIT);
+    assert_eq!(host["commit"], process_setup::COMMIT);
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("a name");
     assert_eq!(
         [&host["name"], &host["peerAddress"]],

@@ -14,14 +14,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use breaker_core::{AgentId, PopId};
-use e2e::{ControlPlane, eventually, settled};
-use fleet_client::fleet::{
+use agent_core::fleet::{
     control::Control,
     drive::{self, Shared},
     local::Identity,
     stream::{ControlPlane as Address, Dialer},
 };
+use e2e::{ControlPlane, eventually, settled};
+use fleet_rules::{AgentId, PopId};
 use gateway_agent::{admin::state::state, config::host::SharedHost, probe::prober};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -196,7 +196,7 @@ async fn a_control_plane_has_room_for_more_than_the_usual_limit_of_open_files() 
     let (_, addresses) = line.split_once(" listening on ").expect("addresses");
     let (grpc, http) = addresses.split_once(", http on ").expect("two");
     let [grpc, http] = [grpc, http].map(|address| address.parse::<SocketAddr>().expect("one"));
-    program::raise_open_files();
+    process_setup::raise_open_files();
     let connections = (0..1_500).map(|_| {
         let mut stream = TcpStream::connect(grpc)?;
         // Send the preface and empty settings, like an HTTP/2 client that has not sent a request

@@ -1,5 +1,5 @@
 //! Tests that a low, steady failure rate does not change any breaker. The simulations in
-//! `breaker-core/tests/rules/detection.rs` check the same with many seeds.
+//! `crates/rules/tests/rules/detection.rs` check the same with many seeds.
 
 use std::time::Instant;
 

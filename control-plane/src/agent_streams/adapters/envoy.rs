@@ -23,9 +23,9 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::ids::ServiceName;
 use bytes::Bytes;
 use fleet_config::Kind;
+use fleet_rules::ids::ServiceName;
 use futures_util::{Stream, TryStreamExt, future::BoxFuture};
 use parking_lot::Mutex;
 use rampmeter_api::envoy::{STREAM_LOAD_STATS, STREAM_RUNTIME};

@@ -19,8 +19,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, PopId, ids::ServiceName, weights::Weight};
 use fleet_config::{AddressRange, Kind};
+use fleet_rules::{AgentId, BackendName, PopId, ids::ServiceName, weights::Weight};
 use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, UdpSocket},

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{FailureCounts, shed::ShedKey, weights::ProxyOutcomes, window::SLOT};
+use fleet_rules::{FailureCounts, shed::ShedKey, weights::ProxyOutcomes, window::SLOT};
 use rampmeter_api::v1;
 
 /// The outcomes of a proxy's requests to one backend since its last report.
@@ -26,7 +26,7 @@ pub(super) struct Outcomes {
     pub(super) in_flight: u64,
     /// The total time that all requests spent in flight.
     pub(super) waited: Duration,
-    /// The number of responses in each bucket of a latency [histogram](breaker_core::histogram).
+    /// The number of responses in each bucket of a latency [histogram](fleet_rules::histogram).
     pub(super) latency: BTreeMap<u32, u64>,
     /// The numbers of successful and failed requests at each endpoint of the backend. Only the
     /// first [`ENDPOINTS_KEPT`] endpoints are tracked.

@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, Timestamp, breaker::TrialOutcome, ids::ServiceName};
 use fleet_config::Kind;
+use fleet_rules::{BackendName, Timestamp, breaker::TrialOutcome, ids::ServiceName};
 use tokio::sync::{mpsc, watch};
 
 use super::{

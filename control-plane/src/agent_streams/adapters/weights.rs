@@ -3,14 +3,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_config::{Kind, model::Service};
+use fleet_rules::{
     AgentId, BackendName, PopId, Timestamp,
     ids::{RegionName, ServiceName},
     moves::Usable,
     plan::strategy::Strategy,
     weights::{Region, Weight, Weights},
 };
-use fleet_config::{Kind, model::Service};
 
 use crate::{
     decisions::{DecisionContext, write_regions},

@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use breaker_core::AgentId;
+use fleet_rules::AgentId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;

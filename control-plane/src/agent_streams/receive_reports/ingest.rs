@@ -5,7 +5,7 @@ mod demand;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use breaker_core::{BackendName, breaker::StateName, ids::ServiceName};
+use fleet_rules::{BackendName, breaker::StateName, ids::ServiceName};
 use rampmeter_api::v1;
 
 use crate::{

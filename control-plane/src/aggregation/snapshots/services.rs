@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{Steering, ids::ServiceName};
+use fleet_rules::{Steering, ids::ServiceName};
 use parking_lot::RwLock;
 use rampmeter_api::v1;
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BreakerPolicy, FleetView, OutlierCandidate, PopId, PopView, Timestamp, Window,
     breaker::TrialCandidate, evidence::Baseline, outliers, report_requests::RecentOverloads,
     waits::Waits, window::reach,

@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     FailureCounts, OutlierCandidate, OutlierKind, Timestamp, Window,
     outliers::{self, ACCUSED_KEPT, LEAST_SHARED, group},
 };

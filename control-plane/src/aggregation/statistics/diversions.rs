@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, PopId, Timestamp};
+use fleet_rules::{AgentId, BackendName, PopId, Timestamp};
 use parking_lot::Mutex;
 use rampmeter_api::v1;
 

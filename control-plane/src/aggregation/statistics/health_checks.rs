@@ -6,10 +6,10 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_config::model;
+use fleet_rules::{
     AgentId, BackendName, PopId, Timestamp, probing::SOME_ADDRESSES_FAIL, text::is_unprintable,
 };
-use fleet_config::model;
 use parking_lot::Mutex;
 use rampmeter_api::v1;
 

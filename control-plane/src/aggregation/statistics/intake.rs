@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, Counts, PopId, Seen, Timestamp, Window, step::MAX_RETRY_AFTER,
     window::SLOT,
 };

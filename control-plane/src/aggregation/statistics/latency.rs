@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use breaker_core::{Timestamp, histogram::BUCKETS};
+use fleet_rules::{Timestamp, histogram::BUCKETS};
 use rampmeter_api::convert::histogram::Buckets;
 
 use super::{SPAN, intake::COUNT_LIMIT, seconds};

@@ -1,7 +1,7 @@
 //! Computes a backend's load: its demand per priority, the rate that it accepts, and the requests
 //! that agents reject. The throttle and the priority mix are derived from these values.
 
-use breaker_core::{ByPriority, Counts, Priority, Timestamp, Window, window::slot_start};
+use fleet_rules::{ByPriority, Counts, Priority, Timestamp, Window, window::slot_start};
 use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use super::{

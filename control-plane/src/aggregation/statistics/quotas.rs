@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, Timestamp, ids::ServiceName};
+use fleet_rules::{AgentId, Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::v1;
 

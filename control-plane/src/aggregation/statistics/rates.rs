@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, ops::AddAssign, time::Duration};
 
-use breaker_core::{ByPriority, Timestamp};
+use fleet_rules::{ByPriority, Timestamp};
 
 use super::{SPAN, seconds};
 

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, ByPriority, PopId, Timestamp, ids::ServiceName, plan::RegionOrder};
+use fleet_rules::{AgentId, ByPriority, PopId, Timestamp, ids::ServiceName, plan::RegionOrder};
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 use rampmeter_api::{convert::steering::from_by_priority, v1};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, BreakerPolicy, Counts, PopId, PopView, Timestamp, Window,
     evidence::Baseline,
     window::{LONGEST_REACH, reach},

@@ -1,9 +1,9 @@
 //! Collects how long requests wait for a response from one backend. These wait times are the input
-//! for estimating the backend's [queue](breaker_core::queue).
+//! for estimating the backend's [queue](fleet_rules::queue).
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     waits::{Ages, Waits},
 };

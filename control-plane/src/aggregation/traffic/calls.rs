@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{Timestamp, ids::ServiceName};
+use fleet_rules::{Timestamp, ids::ServiceName};
 use rampmeter_api::{convert::attempts::service_tag, v1};
 
 use crate::{aggregation::snapshots::Snapshots, state::config::ActiveConfig};

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{ByPriority, Priority, Timestamp};
+use fleet_rules::{ByPriority, Priority, Timestamp};
 use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use crate::aggregation::statistics::SPAN;

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
-use breaker_core::traffic::Method;
 use fleet_config::model::Fleet;
+use fleet_rules::traffic::Method;
 
 use super::*;
 use crate::store::ConfigRecord;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::traffic::{Method, Summary};
+use fleet_rules::traffic::{Method, Summary};
 
 use crate::state::config::ActiveConfig;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{BackendName, kinds::Outcome};
+use fleet_rules::{BackendName, kinds::Outcome};
 use rampmeter_api::{convert::kinds, v1};
 
 /// The maximum number of outcomes that wait for one backend. Further ones are dropped, good and bad

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::BackendName;
 use bytes::Bytes;
 use fleet_config::secrets::Sight;
+use fleet_rules::BackendName;
 use prost::Message;
 use rampmeter_api::{json, v1};
 use serde_json::{Map, Value};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fleet_config::secrets::Sight;
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 
 use crate::{decisions::rollouts, plane::Plane, reporting::unrouted, state::StateContext};
 

@@ -1,6 +1,6 @@
 //! Exports the number of endpoints that the fleet has ejected.
 
-use program::metrics::Families;
+use metrics_export::Families;
 
 use super::{BACKEND, of_region};
 use crate::{decisions::DecisionContext, plane::Plane, state::StateContext};

@@ -1,6 +1,6 @@
 //! Exports each backend's learned concurrency limit, and the estimates that the limit rests on.
 
-use program::metrics::Families;
+use metrics_export::Families;
 
 use super::{BACKEND, of_region, with};
 use crate::{decisions::DecisionContext, plane::Plane, state::StateContext};

@@ -1,6 +1,6 @@
 //! Exports metrics about region outages, and the predicted effect of losing each region.
 
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 use rampmeter_api::v1::{Fate, Survival};
 
 use crate::{

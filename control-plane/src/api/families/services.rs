@@ -1,6 +1,6 @@
 //! Exports metrics about each service's failover plan, drains and drills.
 
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 
 use super::{BACKEND, of_region};
 use crate::{

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use fleet_config::secrets::Sight;
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 use rampmeter_api::v1::{self, EndpointState as State};
 
 use super::{of_region, with};

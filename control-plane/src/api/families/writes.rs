@@ -1,6 +1,6 @@
 //! Exports where each service's writes go, and whether they are served.
 
-use program::metrics::{Families, Labels};
+use metrics_export::{Families, Labels};
 use rampmeter_api::v1::WriteState;
 
 use super::{BACKEND, of_region};

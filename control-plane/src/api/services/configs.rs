@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::text::escape;
 use fleet_config::{MAX_FILE_BYTES, files::File, secrets::Sight};
+use fleet_rules::text::escape;
 use rampmeter_api::v1::{self, config_service_server::ConfigService};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::ErrorDetails;

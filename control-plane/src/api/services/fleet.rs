@@ -14,7 +14,7 @@ mod watching;
 
 use std::{pin::Pin, sync::Arc};
 
-use breaker_core::{AgentId, BackendName, ids::ServiceName, steering::Drill};
+use fleet_rules::{AgentId, BackendName, ids::ServiceName, steering::Drill};
 use prost::Message;
 use rampmeter_api::{
     convert::steering,

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use rampmeter_api::{
     convert::{duration_up_to, timestamp},
     store::{MovePeriod, OutageRecord},

@@ -10,8 +10,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::PopId;
 use bytes::Bytes;
+use fleet_rules::PopId;
 use identity::{Authority, AuthorityError, Claims, Holder, JoinToken, Role, Roots};
 use parking_lot::Mutex;
 use prost::Message;

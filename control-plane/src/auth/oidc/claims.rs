@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use breaker_core::text::escape;
+use fleet_rules::text::escape;
 use serde_json::Value;
 
 /// The maximum length of a person's name, in bytes.

@@ -220,6 +220,6 @@ proptest::proptest! {
         let token = format!("ey.{}.x", BASE64.encode(json!({"sub": sub}).to_string()));
         let names = claims::names(&claims::read(&token).unwrap());
         assert!((1..=MAX_NAME).contains(&names[0].len()));
-        assert!(!names[0].contains(breaker_core::text::is_unprintable));
+        assert!(!names[0].contains(fleet_rules::text::is_unprintable));
     }
 }

@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     AgentId, BackendName, ByPriority, PopId, Timestamp,
     ids::{RegionName, ServiceName},
 };
-use fleet_config::model::Service;
 use parking_lot::Mutex;
 use rampmeter_api::store::{LastDemand, RosterEntry, RosterState};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BreakerPolicy, Counts, Mode, PopId, PopView, Timestamp, TripReason, Window,
     breaker::StateName, evidence::Baseline,
 };

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::v1;
 
 use crate::store::ReplicaId;

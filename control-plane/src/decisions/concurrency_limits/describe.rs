@@ -3,7 +3,7 @@
 //! Every viewer can read these words, and a request's path or address can be personal data. Requests
 //! are therefore named only by their method and route, and no text from an agent is shown.
 
-use breaker_core::{backpressure::Capacity, explain};
+use fleet_rules::{backpressure::Capacity, explain};
 use rampmeter_api::convert::timestamp;
 
 use super::pool::Pool;
@@ -92,10 +92,10 @@ fn one_of(what: &str, group: u32, fleet: &ActiveConfig) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use breaker_core::{
+    use fleet_config::model::Fleet;
+    use fleet_rules::{
         AgentId, PopId, Timestamp, backpressure::Cap, kinds::group_of, traffic::Method,
     };
-    use fleet_config::model::Fleet;
     use rampmeter_api::v1;
 
     use super::*;

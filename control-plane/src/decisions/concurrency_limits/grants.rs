@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     backpressure::{Cap, DemandTracker, Grant},
     reporting::CALM,

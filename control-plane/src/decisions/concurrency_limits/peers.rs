@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{Timestamp, backpressure::Demand};
+use fleet_rules::{Timestamp, backpressure::Demand};
 use rampmeter_api::v1;
 
 use super::{

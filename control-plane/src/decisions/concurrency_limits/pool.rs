@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     backpressure::{
         Bulkhead, Cap, Capacity, Estimates, Holders, LearnedState, Limit, LimitAlgorithm,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     Timestamp,
     backpressure::{Demand, Holders},
 };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     Timestamp,
     backpressure::{DemandTracker, Holders, STEP_MS, Step},
     reporting::CALM,
@@ -17,7 +17,7 @@ use super::{reported::Reported, seconds};
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
 /// A wait below this tells nothing. Every reported response time is at least as long, because
-/// [speeds](breaker_core::backpressure::speed) include this offset.
+/// [speeds](fleet_rules::backpressure::speed) include this offset.
 const LEAST_WITNESSED: Duration = Duration::from_millis(199);
 
 /// How long after its last report an agent still counts as using the backend.

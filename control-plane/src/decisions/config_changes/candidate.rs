@@ -4,13 +4,13 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use breaker_core::BackendName;
 use bytes::Bytes;
 use fleet_config::secrets::Sight;
 use fleet_config::{
     files::{File, Files},
     model,
 };
+use fleet_rules::BackendName;
 use prost::Message;
 use rampmeter_api::v1;
 

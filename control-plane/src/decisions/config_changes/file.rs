@@ -20,13 +20,13 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::Timestamp;
 use bytes::Bytes;
 use fleet_config::{
     ConfigErrors,
     files::{self, File, Files},
     model::Fleet,
 };
+use fleet_rules::Timestamp;
 use prost::Message;
 use rampmeter_api::v1;
 

@@ -11,12 +11,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{ids::ServiceName, rollout::Effect, traffic::Method};
 use fleet_config::{
     Router,
     model::{Fleet, HostPattern, Route, RouteEntry},
     secrets::Sight,
 };
+use fleet_rules::{ids::ServiceName, rollout::Effect, traffic::Method};
 use rampmeter_api::v1::{self, RequestSample, RouteTraffic};
 
 use self::effects::{Extent, Outcome};

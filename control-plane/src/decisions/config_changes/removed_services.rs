@@ -3,11 +3,11 @@
 
 use std::{collections::HashSet, fmt, sync::Arc};
 
-use breaker_core::ids::ServiceName;
 use fleet_config::{
     files::{File, Files},
     model::{self, Route, Service},
 };
+use fleet_rules::ids::ServiceName;
 
 use super::Revision;
 use crate::{

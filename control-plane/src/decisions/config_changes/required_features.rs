@@ -5,8 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use breaker_core::AgentId;
 use fleet_config::{ConfigErrors, Kind, features, model::Fleet};
+use fleet_rules::AgentId;
 
 use crate::state::{StateContext, config::ActiveConfig, peers::Peers};
 

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{PopId, ids::ServiceName, rollout::Effect};
 use fleet_config::model::Fleet;
+use fleet_rules::{PopId, ids::ServiceName, rollout::Effect};
 
 use super::required_features;
 use crate::{

@@ -1,11 +1,11 @@
 //! Runs one backend's controller: gathers its statistics, then commits and publishes its decisions.
-//! The rules themselves are all in [`breaker_core::controller`].
+//! The rules themselves are all in [`fleet_rules::controller`].
 
 pub(super) mod surroundings;
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Evidence, Timestamp, TrialLease, breaker::BreakerEvent, queue::QueueState,
 };
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId,
     probing::{Unhealthy, partly_unhealthy},
 };

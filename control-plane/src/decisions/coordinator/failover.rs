@@ -8,7 +8,8 @@ mod unseen_demand;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, ByPriority, PopId, Version,
     capacity::LearnedCapacity,
     ids::{RegionName, ServiceName},
@@ -16,7 +17,6 @@ use breaker_core::{
     rules::{Exception, Mechanism},
     steering::{Drill, DrillState, Observed, SteeringInput, SteeringSettings, SteeringStep},
 };
-use fleet_config::model::Service;
 use tokio::time::Instant;
 
 use self::{bursts::BurstFilter, demand_floor::DemandFloor, regions::Regions};

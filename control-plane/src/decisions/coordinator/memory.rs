@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_config::Endpoint;
+use fleet_rules::{
     AgentId, BackendName, Evidence, Timestamp, controller::Controller, endpoints::are_replaced,
     evidence::Suspect, queue::QueueState,
 };
-use fleet_config::Endpoint;
 
 use super::{endpoint_health::EndpointHealth, moved_reads::MovedReads};
 use crate::{state::config::ActiveConfig, store::ReplicaView};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Timestamp, controller::Avoidance};
+use fleet_rules::{BackendName, Timestamp, controller::Avoidance};
 use rampmeter_api::{convert::duration, v1};
 
 use crate::state::StateContext;

@@ -169,7 +169,7 @@ impl<Name: Ord + Clone> Schedule<Name> {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::BackendName;
+    use fleet_rules::BackendName;
 
     use super::*;
 

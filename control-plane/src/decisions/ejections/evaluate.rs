@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_config::{Kind, model::Service};
+use fleet_rules::{
     BackendName, Timestamp,
     endpoints::{
         fleet::{Change, Inquiry},
@@ -16,7 +17,6 @@ use breaker_core::{
     traffic::{Subject, Table},
     trial::TrialCandidate,
 };
-use fleet_config::{Kind, model::Service};
 use rampmeter_api::v1::EventKind;
 
 use super::{Decided, log::Log, words};

@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Timestamp,
     endpoints::{
         fleet::{Scope, Spared},
@@ -11,7 +12,6 @@ use breaker_core::{
     rules::Exception,
     traffic::{Entry, Subject, Table, WINDOW},
 };
-use fleet_config::model::Service;
 
 use super::{Decided, evaluate::is_one_server};
 use crate::decisions::DecisionContext;

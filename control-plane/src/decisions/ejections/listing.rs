@@ -1,6 +1,6 @@
 //! Lists the ejected and returning endpoints for people.
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 
 use super::{FleetEjections, words};
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, text::some_of};
+use fleet_rules::{BackendName, Timestamp, text::some_of};
 use rampmeter_api::v1::EventKind;
 
 /// The first `SINGLE` changes within `PERIOD` get an event each. The others are summed up at its end.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, PopId, Timestamp,
     endpoints::{
         ejection::EjectionReason,

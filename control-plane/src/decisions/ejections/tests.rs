@@ -1,4 +1,4 @@
-use breaker_core::{
+use fleet_rules::{
     AgentId, PopId,
     endpoints::{
         fleet::{Scope, Trial},

@@ -1,6 +1,6 @@
 //! Describes the fleet's ejections in events and in `rampctl explain`.
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, PopId, Timestamp,
     endpoints::{
         ejection::EjectionReason,

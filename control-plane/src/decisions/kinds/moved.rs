@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{BackendName, Timestamp, kinds::fleet::Move};
+use fleet_rules::{BackendName, Timestamp, kinds::fleet::Move};
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::store::{SavedKinds, SavedMove, SavedMoves};

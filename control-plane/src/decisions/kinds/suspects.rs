@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 use rampmeter_api::v1;
 
 use crate::{

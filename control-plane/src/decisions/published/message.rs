@@ -1,6 +1,6 @@
 //! Builds the message that contains the decisions that a stream has not been sent yet.
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use rampmeter_api::{
     convert::{decision, steering},
     v1,

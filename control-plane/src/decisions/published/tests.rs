@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, ByPriority, Circuit, Mix, Plan, Steering, Timestamp,
     Version,
     ids::{RegionName, ServiceName},
     plan::OriginPlan,
 };
-use bytes::Bytes;
 use prost::Message;
 use rampmeter_api::v1;
 

@@ -1,7 +1,7 @@
 //! Decides whether a change must be sent to agents, and how soon. Waking thousands of streams is
 //! expensive, so minor changes wait.
 
-use breaker_core::{Breaker, BreakerPolicy, Steering, Version};
+use fleet_rules::{Breaker, BreakerPolicy, Steering, Version};
 
 /// How soon a change must reach the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 use crate::aggregation::statistics::quotas::QuotaCounts;
 
@@ -29,7 +29,7 @@ const MOST_OWED: f64 = 10.0;
 /// Unused quota is saved to cover requests that agents report late. This value caps the savings, in
 /// seconds' worth of the quota's rate. More is not needed, because agents discard request counts
 /// older than this.
-const MOST_UNUSED: f64 = breaker_core::reporting::MAX_AGE.as_secs_f64();
+const MOST_UNUSED: f64 = fleet_rules::reporting::MAX_AGE.as_secs_f64();
 
 /// The lower and upper bounds on the total rate that is divided among the agents for a client over
 /// its quota, as multiples of the quota's rate. The upper bound is above 1 because not every agent

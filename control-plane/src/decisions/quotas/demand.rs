@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{ids::ServiceName, quota::Claim};
+use fleet_rules::{ids::ServiceName, quota::Claim};
+use metrics_export::{Families, Labels};
 use parking_lot::Mutex;
-use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
 use super::spent::Spent;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, ids::ServiceName};
+use fleet_rules::{Timestamp, ids::ServiceName};
 use rampmeter_api::v1;
 
 use crate::{decisions::DecisionContext, state::events, store::QuotaView};

@@ -5,7 +5,7 @@
 //! agents that want more. No demand, however large, can therefore push another agent below its
 //! equal share, and a busy agent gets everything that the others leave unused.
 
-use breaker_core::{
+use fleet_rules::{
     quota::{Claim, FLOOR},
     slots::fair_level,
 };

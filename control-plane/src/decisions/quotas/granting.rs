@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     AgentId, Timestamp,
     ids::ServiceName,
     quota::{Claim, alone},
 };
-use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 

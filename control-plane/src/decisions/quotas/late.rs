@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{AgentId, Timestamp};
+use fleet_rules::{AgentId, Timestamp};
 
 use super::granting;
 

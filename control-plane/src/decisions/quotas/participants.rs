@@ -5,8 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use breaker_core::{AgentId, Timestamp};
 use fleet_config::Kind;
+use fleet_rules::{AgentId, Timestamp};
 
 use crate::{decisions::DecisionContext, state::sessions::Session};
 

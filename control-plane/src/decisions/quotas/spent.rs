@@ -5,7 +5,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use breaker_core::{Timestamp, ids::ServiceName};
+use fleet_rules::{Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::store::{SavedBuckets, SavedQuotas};

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_rules::{
     PopId,
     rollout::{Candidate, EVERY, Evidence, Finding, Reference, StageEvaluator, Stages, UNAFFECTED},
 };

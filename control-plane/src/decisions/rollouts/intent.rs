@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use breaker_core::{
+use fleet_rules::{
     rollout::{Effect, Evidence, Finding, Predicted, StageEvaluator},
     text::escape,
     traffic::Method,

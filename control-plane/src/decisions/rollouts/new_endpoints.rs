@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, standby::Reachability};
 use fleet_config::model::{Backend, Fleet, Service};
+use fleet_rules::{BackendName, standby::Reachability};
 use rampmeter_api::v1;
 
 use super::{all, drive::MOST_STAGE_TIMES, scope::Scope, unchecked};

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use breaker_core::rollout::Evidence;
 use fleet_config::{
     model::Fleet,
     reach::Reach,
     three_way::{Document, Edit, NotApplied},
 };
+use fleet_rules::rollout::Evidence;
 use prost::Message;
 use rampmeter_api::v1;
 

@@ -8,8 +8,8 @@ mod order;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use breaker_core::Timestamp;
 use fleet_config::reach::Reach;
+use fleet_rules::Timestamp;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{

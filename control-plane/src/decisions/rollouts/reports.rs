@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     rollout::{AgentReport, Evidence, RouteEvidence, UNAFFECTED, Windows},
     text::escape,
 };

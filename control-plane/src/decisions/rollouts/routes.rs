@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::rollout::{Effect, RouteChange};
 use fleet_config::{
     Timeouts,
     model::{Fleet, RouteEntry},
     reach::{Reach, may_overlap},
 };
+use fleet_rules::rollout::{Effect, RouteChange};
 
 /// The maximum number of added routes that are searched for a shorter timeout.
 const MAX_ADDED: usize = 100;

@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
-    BackendName, PopId,
-    rollout::{AgentReport, Limits, RouteChange},
-};
 use fleet_config::{
     model::{Fleet, Rollout, Route, Service},
     reach::Reach,
+};
+use fleet_rules::{
+    BackendName, PopId,
+    rollout::{AgentReport, Limits, RouteChange},
 };
 use rampmeter_api::v1;
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use breaker_core::rollout::{Evidence, Finding, StageEvaluator};
+use fleet_rules::rollout::{Evidence, Finding, StageEvaluator};
 use rampmeter_api::v1;
 
 use super::{

@@ -4,11 +4,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{
+use fleet_config::{Kind, three_way::Document};
+use fleet_rules::{
     AgentId, PopId,
     rollout::{Counts, UNAFFECTED},
 };
-use fleet_config::{Kind, three_way::Document};
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{

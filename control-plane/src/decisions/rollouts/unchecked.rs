@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{
+use fleet_config::Kind;
+use fleet_rules::{
     rollout::{Effect, Evidence, ServiceEvidence, StageEvaluator},
     traffic::Method,
 };
-use fleet_config::Kind;
 use rampmeter_api::v1::{self, UncheckedPart};
 
 use super::{plan::Plan, scope::Scope, stage::takes_part};

@@ -7,11 +7,11 @@
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
-use breaker_core::{
+use fleet_config::model::{self, Service};
+use fleet_rules::{
     breaker::StateName,
     rollout::{Evidence, Finding, Limits, Reference, StageEvaluator, UNAFFECTED},
 };
-use fleet_config::model::{self, Service};
 use rampmeter_api::{
     convert::timestamp,
     v1::{self, WatchState},

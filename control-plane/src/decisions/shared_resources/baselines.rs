@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
-use breaker_core::{BackendName, PopId, Timestamp, latency::Learner, shed::ShedKey};
 use fleet_config::model::Fleet;
+use fleet_rules::{BackendName, PopId, Timestamp, latency::Learner, shed::ShedKey};
 use prost::Message;
 use rampmeter_api::v1;
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{AgentId, BackendName, Timestamp};
+use fleet_rules::{AgentId, BackendName, Timestamp};
 use rampmeter_api::store::DrainRegister;
 
 use super::Others;

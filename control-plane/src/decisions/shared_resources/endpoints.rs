@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{AgentId, BackendName, Timestamp};
+use fleet_rules::{AgentId, BackendName, Timestamp};
 use rampmeter_api::store::EndpointsRegister;
 
 use super::Others;

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, ids::ServiceName};
+use fleet_rules::{BackendName, ids::ServiceName};
 use futures_util::future::{OptionFuture, join};
 use prost::Message;
 use rampmeter_api::store::UsageRegister;

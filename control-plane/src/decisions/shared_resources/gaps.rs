@@ -3,7 +3,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use breaker_core::{Timestamp, traffic::HISTORY};
+use fleet_rules::{Timestamp, traffic::HISTORY};
 
 /// The recent periods, each with the share of the fleet's agents whose reports are missing.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{Priority, Timestamp, heavy_clients, ids::ServiceName, plan::RegionOrder};
+use fleet_rules::{Priority, Timestamp, heavy_clients, ids::ServiceName, plan::RegionOrder};
 use rampmeter_api::{
     store::{CallerRegister, CallersRegister},
     v1,

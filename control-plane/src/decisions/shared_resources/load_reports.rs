@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{AgentId, BackendName, Timestamp, ids::ServiceName, load::LoadLimiter};
+use fleet_rules::{AgentId, BackendName, Timestamp, ids::ServiceName, load::LoadLimiter};
 use rampmeter_api::{store::LoadRegister, v1};
 
 use super::Others;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use breaker_core::ids::ServiceName;
+use fleet_rules::ids::ServiceName;
 use rampmeter_api::store::QuotaCountsRegister;
 
 use super::Others;

@@ -17,7 +17,7 @@ mod numbers;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, shed::ShedKey, slots};
+use fleet_rules::{BackendName, Timestamp, shed::ShedKey, slots};
 use rampmeter_api::{store::SlotsRegister, v1};
 
 use super::Others;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, Timestamp,
     split::{Comparison, Outcomes, OutcomesByAgent, UserGroups, Verdict},
 };

@@ -8,12 +8,12 @@ use std::{
     sync::Arc,
 };
 
-use breaker_core::{
+use fleet_config::{Kind, model::Fleet};
+use fleet_rules::{
     AgentId, Timestamp,
     standby::{self, Caller, Quorum, Results},
     text::escape,
 };
-use fleet_config::{Kind, model::Fleet};
 use rampmeter_api::v1;
 
 use super::{Verdict, checks::Check};

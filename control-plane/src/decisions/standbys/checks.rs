@@ -2,11 +2,11 @@
 
 use std::{path::Path, time::Duration};
 
-use breaker_core::shed::ShedKey;
 use fleet_config::{
     Scheme, UpstreamProtocol,
     model::{Backend, Service},
 };
+use fleet_rules::shed::ShedKey;
 use prost::Message;
 use rampmeter_api::v1;
 

@@ -1,7 +1,7 @@
 //! Describes idle backends for `rampctl status`, `rampctl survive` and the dashboard.
 
-use breaker_core::{BackendName, Timestamp, standby::Reachability, text::span};
 use fleet_config::model::Service;
+use fleet_rules::{BackendName, Timestamp, standby::Reachability, text::span};
 use rampmeter_api::{convert::timestamp, v1};
 
 use super::{Findings, Standbys, idle::IdleBackend};

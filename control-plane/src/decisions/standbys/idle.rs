@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, Timestamp, breaker::StateName};
 use fleet_config::model::{Backend, Fleet};
+use fleet_rules::{BackendName, Timestamp, breaker::StateName};
 use rampmeter_api::store::LastServed;
 
 use super::checks::{self, Check};

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::AgentId;
 use fleet_config::{Kind, features};
+use fleet_rules::AgentId;
 
 use super::{roles, with_write_region};
 use crate::{decisions::DecisionContext, state::config::ActiveConfig};

@@ -8,7 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::ids::ServiceName;
+use fleet_rules::ids::ServiceName;
 use rampmeter_api::v1::{self, WriteMoveCause};
 
 use super::{

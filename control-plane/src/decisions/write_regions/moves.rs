@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_config::model::{Backend, Service};
+use fleet_rules::{
     Plan, Timestamp,
     health::Availability,
     ids::{RegionName, ServiceName},
 };
-use fleet_config::model::{Backend, Service};
 use rampmeter_api::{
     convert::{duration, timestamp},
     v1::{self, WriteMoveCause, WriteState},

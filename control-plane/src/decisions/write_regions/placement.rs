@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     Steering, Timestamp, ids::RegionName, moves::Interchangeable, plan::RegionOrder,
 };
-use fleet_config::model::Service;
 use rampmeter_api::v1::{MovedWrites, WritePlacement};
 
 /// The orders in which POPs prefer one service's regions. None is empty.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{AgentId, ids::ServiceName};
+use fleet_rules::{AgentId, ids::ServiceName};
 use prost::Message;
 use rampmeter_api::v1::{self, WriteMoveCause};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{AgentId, PopId, shed::ShedKey};
+use fleet_rules::{AgentId, PopId, shed::ShedKey};
 use rampmeter_api::v1::RoleClaims;
 
 /// The number of each replica's agents that check one service. Three outvote a faulty one, and the

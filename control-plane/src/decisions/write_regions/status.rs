@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     ids::ServiceName,
     moves::Interchangeable,
     plan::{RegionOrder, whole::WriteRegions},
 };
-use fleet_config::model::Service;
 use rampmeter_api::v1::{self, WriteMoveCause, WriteState};
 
 use super::{confirmations, drive, moves, placement, service_of, switch::Stage};

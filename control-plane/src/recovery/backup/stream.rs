@@ -3,8 +3,8 @@
 
 use std::{future::ready, sync::Arc, time::Duration};
 
-use breaker_core::AgentId;
 use bytes::Bytes;
+use fleet_rules::AgentId;
 use futures_util::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},

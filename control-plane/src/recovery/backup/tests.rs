@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use breaker_core::{
+use fleet_rules::{
     Timestamp,
     ids::{RegionName, ServiceName},
     steering::SteeringInput,
@@ -310,7 +310,7 @@ async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
         let who = sessions::AgentIdentity {
             agent: agent(),
             instance: "1".to_owned(),
-            pop: breaker_core::PopId::new("p").unwrap(),
+            pop: fleet_rules::PopId::new("p").unwrap(),
             version: version.to_owned(),
             address: String::new(),
         };

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{Breaker, Steering, Version, ids::ServiceName, steering::FailoverMode};
 use fleet_config::model::Service;
+use fleet_rules::{Breaker, Steering, Version, ids::ServiceName, steering::FailoverMode};
 
 use crate::{
     auth,

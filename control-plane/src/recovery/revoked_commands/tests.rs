@@ -3,7 +3,7 @@
 
 use std::assert_matches;
 
-use breaker_core::{BackendName, Circuit, Timestamp};
+use fleet_rules::{BackendName, Circuit, Timestamp};
 use http::header::AUTHORIZATION;
 use identity::{Claims, PersonToken, Role};
 use rampmeter_api::v1::{

@@ -1,7 +1,7 @@
 //! Chooses one sentence of advice for an incident. The advice is a short form of
 //! `docs/guides/runbook.md`. Causes that an operator can remove at once take precedence.
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 use rampmeter_api::v1::Harm;
 
 use super::{

@@ -3,9 +3,9 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use bytes::Bytes;
 use fleet_config::model::Service;
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use rampmeter_api::v1::IncidentCause;
 
 use super::{

@@ -3,7 +3,7 @@
 
 use std::{iter, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     Timestamp,
     incident::{StatusChange, StatusMix},
     rollout::Effect,

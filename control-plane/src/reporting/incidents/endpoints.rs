@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Timestamp,
     endpoints::fleet::{Scope, Spared},
     rules::Exception,
     text::some_of,
 };
-use fleet_config::model::Service;
 use rampmeter_api::v1::{EndpointRow, EndpointState};
 
 use super::causes::{Cause, Effect};

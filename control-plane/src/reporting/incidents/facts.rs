@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName, incident::rejections_matter,
 };
-use fleet_config::model::Service;
 
 use super::{
     causes::{Cause, Effect},

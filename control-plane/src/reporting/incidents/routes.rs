@@ -1,9 +1,10 @@
-//! Feeds each route's responses to the [rules](breaker_core::incident), and names the routes that
+//! Feeds each route's responses to the [rules](fleet_rules::incident), and names the routes that
 //! fail or have been moved to another region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Mode, Timestamp,
     ids::ServiceName,
     incident::{Responses, RouteFailures, StatusMix},
@@ -11,7 +12,6 @@ use breaker_core::{
     text::some_of,
     traffic::{Entry, Method, Subject, Table},
 };
-use fleet_config::model::Service;
 use rampmeter_api::v1::DiversionReason;
 
 use super::causes::{Cause, Effect, percent};

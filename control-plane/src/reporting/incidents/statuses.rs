@@ -6,14 +6,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_config::model::Service;
+use fleet_rules::{
     BackendName, Timestamp,
     ids::ServiceName,
     incident::{ACCEPTED_AFTER, StatusChange},
     traffic::{Method, Table},
 };
-use bytes::Bytes;
-use fleet_config::model::Service;
 use prost::Message;
 use rampmeter_api::{
     store::{ChangedStatus, ChangedStatuses},

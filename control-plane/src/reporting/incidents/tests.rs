@@ -3,7 +3,7 @@
 mod causes;
 mod writes;
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 use rampmeter_api::{
     convert::timestamp,
     v1::{Harm, Incident},
@@ -80,7 +80,7 @@ fn an_overload_whose_limit_comes_and_goes_is_one_incident() {
 #[test]
 fn an_incident_points_to_the_end_of_the_chain() {
     let mut facts = facts(&[Up], [5.0, 5.0, 0.0]);
-    facts.culprit = breaker_core::ids::ServiceName::new("stock").ok();
+    facts.culprit = fleet_rules::ids::ServiceName::new("stock").ok();
     let mut tracker = Tracker::default();
     tracker.update("pay", &facts, at(0));
     let incident = tracker.incident().unwrap();

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName, text::some_of};
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName, text::some_of};
 use rampmeter_api::{
     convert::timestamp,
     v1::{Harm, Incident},

@@ -5,7 +5,7 @@
 
 use std::{fmt::Write, time::Duration};
 
-use breaker_core::{Timestamp, text::whole};
+use fleet_rules::{Timestamp, text::whole};
 use rampmeter_api::{
     store::OutageRecord,
     v1::{self, EventKind, OutageCause, OutageState},
@@ -308,7 +308,7 @@ fn row(folded: &v1::FoldedEvent) -> Option<String> {
 /// as HTML, a link or formatting. An underscore inside a word, as in `FORCED_OPEN`, has no meaning
 /// in Markdown and stays as it is.
 pub(super) fn plain(text: &str) -> String {
-    let text = breaker_core::text::escape(text);
+    let text = fleet_rules::text::escape(text);
     let mut escaped = String::new();
     for (at, character) in text.char_indices() {
         let joins_words = character == '_'

@@ -12,7 +12,7 @@ pub(crate) mod words;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 use rampmeter_api::{
     store::{MovePeriod, OutageRecord},
     v1::{self, DiversionReason, EventKind, OutageCause, OutageState},

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::{
     store::OutageRecord,
     v1::{OutageCause, OutageState},

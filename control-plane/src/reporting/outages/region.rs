@@ -1,10 +1,10 @@
 //! Records the outage of a whole region. A single record covers the time during which [several of
-//! its services are down](breaker_core::region), so that operators see one incident instead of one
+//! its services are down](fleet_rules::region), so that operators see one incident instead of one
 //! per backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Timestamp,
     region::{Sign, is_down},
 };

@@ -9,7 +9,7 @@ use std::{
     fmt::Write,
 };
 
-use breaker_core::{Timestamp, text::whole};
+use fleet_rules::{Timestamp, text::whole};
 use rampmeter_api::{
     store::OutageRecord,
     v1::{Event, Fate, RegionOutage},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Circuit, Mode, Timestamp, steering::DrillState};
+use fleet_rules::{BackendName, Circuit, Mode, Timestamp, steering::DrillState};
 use rampmeter_api::{
     convert::backend::since,
     v1::{OutageCause, OutageState},

@@ -1,6 +1,6 @@
 //! Tests the life cycle and wording of outage records, in virtual time.
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::{
     store::OutageRecord,
     v1::{self, OutageCause, OutageState},
@@ -256,7 +256,7 @@ fn the_wait_for_a_trial_is_not_counted_as_downtime() {
 
 #[test]
 fn an_overload_lasts_from_its_onset_to_its_last_fault_and_names_the_served_priorities() {
-    use breaker_core::ByPriority;
+    use fleet_rules::ByPriority;
 
     use crate::aggregation::traffic::priorities::Outcomes;
 

@@ -9,12 +9,12 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use breaker_core::{
+use fleet_config::model::{Backend, Endpoint};
+use fleet_rules::{
     BackendName,
     shed::ShedKey,
     traffic::{HISTORY, Period, Summary, Table, WINDOW},
 };
-use fleet_config::model::{Backend, Endpoint};
 use rampmeter_api::{
     convert::timestamp,
     v1::{self, EndpointState as State},

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::traffic::{Summary, Table};
 use fleet_config::secrets::Sight;
+use fleet_rules::traffic::{Summary, Table};
 use rampmeter_api::v1;
 
 use super::{Reader, Row, rank, statistics};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use fleet_rules::{
     ByPriority,
     ids::{RegionName, ServiceName},
     plan::RegionOrder,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use fleet_rules::{
     ByPriority, Plan, Priority, Timestamp,
     backpressure::Capacity,
     ids::RegionName,
@@ -317,7 +317,7 @@ fn rate(per_second: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{moves::Interchangeable, plan::RegionInput};
+    use fleet_rules::{moves::Interchangeable, plan::RegionInput};
 
     use super::*;
     use crate::reporting::what_if::writes::Mover;

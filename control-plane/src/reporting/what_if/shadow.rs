@@ -19,13 +19,13 @@ mod words;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_config::model::{Backend, Service};
+use fleet_rules::{
     BackendName, Mode, Timestamp, Window,
     breaker::StateName,
     ids::ServiceName,
     moves::{Interchangeable, Usable},
 };
-use fleet_config::model::{Backend, Service};
 use rampmeter_api::{convert::backend::since, v1};
 
 use self::{

@@ -1,6 +1,6 @@
 //! Predicts what the loss of a region does to a service's writes. This module does no I/O.
 
-use breaker_core::{
+use fleet_rules::{
     ids::RegionName,
     moves::Usable,
     plan::{PlanInput, RegionOrder, whole::WriteRegions},

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{AgentId, BackendName, Steering, ids::ServiceName};
+use fleet_rules::{AgentId, BackendName, Steering, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::convert::decision::Decision;
 use tokio::time::Instant;

@@ -5,10 +5,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use breaker_core::{
+use fleet_config::{features, model};
+use fleet_rules::{
     BackendName, BreakerPolicy, Timestamp, kinds::group_of, shed::ShedKey, traffic::Method,
 };
-use fleet_config::{features, model};
 
 use super::envoy_clusters::ClusterIndex;
 use crate::store::{self, ConfigChange, ConfigRecord};

@@ -8,7 +8,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 use super::history::input_digest;
 use crate::store::ConfigChange;

@@ -5,8 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use breaker_core::BackendName;
 use fleet_config::model::Fleet;
+use fleet_rules::BackendName;
 use rampmeter_api::envoy::UpstreamEndpointStats;
 
 /// Finds the backend that an Envoy cluster name or endpoint address belongs to, for one

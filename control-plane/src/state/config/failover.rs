@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{
+use fleet_config::model::Service;
+use fleet_rules::{
     PopId,
     ids::{RegionName, ServiceName},
     plan::RegionOrder,
     steering::SteeringSettings,
 };
-use fleet_config::model::Service;
 
 use super::ActiveConfig;
 

@@ -8,8 +8,8 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use breaker_core::Timestamp;
 use fleet_config::three_way::{self, MergeError};
+use fleet_rules::Timestamp;
 
 use super::{
     history::{self, CHANGES_KEPT},

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{BackendName, Timestamp};
 use fleet_config::model;
+use fleet_rules::{BackendName, Timestamp};
 
 use super::{
     ActiveConfig,

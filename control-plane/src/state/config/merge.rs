@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 use super::{
     disk_files::DiskFiles,

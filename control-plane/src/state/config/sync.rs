@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use breaker_core::Timestamp;
 use fleet_config::model;
+use fleet_rules::Timestamp;
 
 use super::{
     ActiveConfig, ConfigLocks,

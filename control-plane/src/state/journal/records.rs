@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use prost::Message;
 use rampmeter_api::{
     convert::timestamp,
@@ -401,7 +401,7 @@ impl Record for ChangedStatuses {
     const KIND: &'static str = "changed-statuses";
     const IS_DECISION: bool = false;
     const MOST: usize = 20_000;
-    const KEPT_FOR: Duration = breaker_core::incident::ACCEPTED_AFTER.saturating_mul(2);
+    const KEPT_FOR: Duration = fleet_rules::incident::ACCEPTED_AFTER.saturating_mul(2);
 
     fn key(&self) -> String {
         self.service.clone()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use prost::Message;
 use rampmeter_api::store::{ShadowHour, ShadowIncident, ShadowTraffic};
 

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::{convert::timestamp, v1};
 
 use super::{AnyTable, Record, exchange};

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, PopId, Timestamp};
+use fleet_rules::{AgentId, PopId, Timestamp};
 use prost::Message;
 use rampmeter_api::store::{LastDemand, RosterEntry, RosterState};
 

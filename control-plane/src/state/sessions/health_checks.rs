@@ -1,6 +1,6 @@
 //! The list of endpoints whose health one agent checks.
 
-use breaker_core::{BackendName, probing::Probed};
+use fleet_rules::{BackendName, probing::Probed};
 use rampmeter_api::v1;
 
 /// The sorted list of (backend, endpoint) pairs that one agent health-checks.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{Timestamp, ids::ServiceName};
+use fleet_rules::{Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 use tokio::sync::Notify;

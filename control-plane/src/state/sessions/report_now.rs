@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 use parking_lot::Mutex;
 use rampmeter_api::v1;
 use tokio::sync::Notify;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, Breaker, Circuit, Mode, PopId, Ramp, Throttle, Timestamp, TrialLease, Version,
     breaker::Override,
 };

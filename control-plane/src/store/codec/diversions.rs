@@ -1,7 +1,7 @@
 //! Encodes and decodes one replica's counts of the requests that its agents reroute or reject
 //! outside the failover plan.
 
-use breaker_core::{BackendName, PopId};
+use fleet_rules::{BackendName, PopId};
 use prost::Message;
 use rampmeter_api::{store as stored, v1::DiversionReason};
 

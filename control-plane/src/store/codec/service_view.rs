@@ -1,6 +1,6 @@
 //! Encodes and decodes one replica's snapshot of a service's demand and request outcomes.
 
-use breaker_core::{ByPriority, plan::RegionOrder};
+use fleet_rules::{ByPriority, plan::RegionOrder};
 use prost::Message;
 use rampmeter_api::store as stored;
 

@@ -1,6 +1,6 @@
 //! Encodes and decodes a service's committed record: its failover plan, region drains and drill.
 
-use breaker_core::{
+use fleet_rules::{
     Plan, Steering, Timestamp, Version,
     ids::RegionName,
     plan::{OriginPlan, RegionOrder, RegionStatistics},

@@ -2,7 +2,7 @@ mod services;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, AgentView, Breaker, ByPriority, Circuit, Counts, FailureCounts, FleetView, Mix, Mode,
     PopId, PopView, Ramp, Throttle, Timestamp, TrialLease, Version, Window,
     breaker::{Override, TrialCandidate},

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, AgentView, Counts, FailureCounts, FleetView, OutlierCandidate, OutlierKind, PopId,
     PopView, Seen, Timestamp, Window, breaker::TrialCandidate, evidence::Baseline,
     outliers::LEAST_SHARED, window::SLOT,

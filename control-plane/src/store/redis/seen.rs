@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use breaker_core::{Timestamp, Version};
+use fleet_rules::{Timestamp, Version};
 use redis::ScriptInvocation;
 
 use super::Group;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{BackendName, Timestamp, Version, ids::ServiceName};
+use fleet_rules::{BackendName, Timestamp, Version, ids::ServiceName};
 use futures_util::future::try_join_all;
 use redis::{ErrorKind, RedisError, RedisResult, ScriptInvocation, Value, from_redis_value};
 

@@ -9,7 +9,7 @@ mod records;
 use std::assert_matches;
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, PopId, Timestamp, Version, ids::ServiceName};
+use fleet_rules::{BackendName, PopId, Timestamp, Version, ids::ServiceName};
 use test_support::soon;
 
 use super::{Sample, agent, backend, marked, sync};
@@ -34,7 +34,7 @@ macro_rules! contract {
         $crate::store::testing::contract::contract!(whole in_turn $start);
     };
     (whole $how:ident $start:expr) => {
-        use breaker_core::{BackendName, ids::ServiceName};
+        use fleet_rules::{BackendName, ids::ServiceName};
 
         $crate::store::testing::contract::contract! { $how $start;
             replicas_see_each_other_until_they_fall_silent,

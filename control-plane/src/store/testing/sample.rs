@@ -3,11 +3,11 @@
 
 use std::fmt::Debug;
 
-use breaker_core::{
+use bytes::Bytes;
+use fleet_rules::{
     BackendName, Steering, Version,
     ids::{RegionName, ServiceName},
 };
-use bytes::Bytes;
 
 use super::{backend, held, until, view};
 use crate::store::{

@@ -5,13 +5,13 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use breaker_core::{BackendName, Steering, ids::ServiceName};
 use bytes::Bytes;
 use control_plane::store::{
     About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, DiversionView, EventPage,
     EventQuery, Hints, Identify, Identity, JournalReply, JournalRequest, Presence, PutConfig,
     Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
+use fleet_rules::{BackendName, Steering, ids::ServiceName};
 use rampmeter_api::store::UsageRegister;
 
 /// A store that can be switched off.
@@ -54,7 +54,7 @@ impl Store for Switched {
     fn commit(
         &self,
         backend: BackendName,
-        expected: Option<breaker_core::Version>,
+        expected: Option<fleet_rules::Version>,
         next: Record,
         events: Vec<Bytes>,
     ) -> Answer<'_, Commit> {
@@ -64,7 +64,7 @@ impl Store for Switched {
     fn commit_service(
         &self,
         service: ServiceName,
-        expected: Option<breaker_core::Version>,
+        expected: Option<fleet_rules::Version>,
         next: Steering,
         events: Vec<Bytes>,
     ) -> Answer<'_, CommitService> {

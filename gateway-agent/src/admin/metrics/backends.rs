@@ -2,8 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use breaker_core::{breaker::StateName, histogram};
-use fleet_client::{
+use agent_core::{
     admit::{
         avoid::AVOID_REASONS,
         counts::{
@@ -14,7 +13,8 @@ use fleet_client::{
     clock,
     fleet::{backend_state::BackendState, control::Control},
 };
-use program::metrics::{Families, Family, Histogram, Labels, Value};
+use fleet_rules::{breaker::StateName, histogram};
+use metrics_export::{Families, Family, Histogram, Labels, Value};
 
 use super::{BACKEND, of_backend};
 use crate::admin::{listed, state::state_name};

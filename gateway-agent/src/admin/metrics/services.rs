@@ -1,12 +1,12 @@
 //! Builds the per-service metrics: demand, outcomes, failover plans, quotas and the cache.
 
-use breaker_core::Priority;
-use fleet_client::{
+use agent_core::{
     admit::counts::{priorities::FATES, recorder::SERVED},
     clock::nanos,
     fleet::{control::Control, service_state::ServiceState},
 };
-use program::metrics::{Families, Family, Labels, Value};
+use fleet_rules::Priority;
+use metrics_export::{Families, Family, Labels, Value};
 use response_cache::kept::COUNTED;
 
 use super::{BACKEND, of_backend};

@@ -7,7 +7,7 @@ mod slices;
 
 use std::{env, time::Duration};
 
-use fleet_client::dice::uniform;
+use agent_core::dice::uniform;
 use fleet_config::{Cluster, KubernetesService};
 use http::StatusCode;
 use network::fetch::{self, Authorities};
@@ -152,7 +152,7 @@ impl<'a> Api<'a> {
         let file = &self.cluster.token_file;
         let path = file.clone();
         let token = tokio::task::spawn_blocking(move || {
-            small_file::read_to_string(&path, small_file::MAX_TOKEN_BYTES)
+            bounded_files::read_to_string(&path, bounded_files::MAX_TOKEN_BYTES)
         });
         match token.await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(token) => request = request.bearer_auth(token.trim()),

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use fleet_client::{
+use agent_core::{
     addresses::{Addresses, Doubt},
     admit::snapshot::Snapshot,
     clock,

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use breaker_core::ids::BackendName;
-use fleet_client::admit::{
+use agent_core::admit::{
     backend::{Backend, BackendIndex},
     counts::dirty_set::Mark,
 };
 use fleet_config::{Ejection, Endpoint, Scheme};
+use fleet_rules::ids::BackendName;
 use tokio::time::Instant;
 
 use super::*;

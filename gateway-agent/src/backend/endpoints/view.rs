@@ -3,11 +3,11 @@
 
 use std::{rc::Rc, sync::Arc, time::Instant};
 
-use breaker_core::endpoints::choice::Usable;
-use fleet_client::{
+use agent_core::{
     addresses::{TargetAddress, Trial},
     clock,
 };
+use fleet_rules::endpoints::choice::Usable;
 
 use super::Endpoints;
 use crate::backend::pool::Pool;

@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use fleet_client::{
+use agent_core::{
     addresses::{Established, TargetAddress, TargetConnection},
     clock,
 };
+use bytes::Bytes;
 use fleet_config::UpstreamLimits;
 use futures_util::{
     FutureExt,

@@ -8,7 +8,13 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use agent_core::{
+    addresses::{Balance, CountedTunnel, Work},
+    admit::{backend::SharedState, permit::Permit},
+    clock,
+};
+use fleet_config::Endpoint;
+use fleet_rules::{
     FailureKind, OutcomeClass,
     endpoints::{
         Ending,
@@ -19,12 +25,6 @@ use breaker_core::{
     rules::Exception,
     shed::ShedKey,
 };
-use fleet_client::{
-    addresses::{Balance, CountedTunnel, Work},
-    admit::{backend::SharedState, permit::Permit},
-    clock,
-};
-use fleet_config::Endpoint;
 use tokio::time::Instant;
 
 use super::Pool;

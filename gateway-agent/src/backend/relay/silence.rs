@@ -1,6 +1,6 @@
 //! Decides whether a response body that is cut off while it is silent counts as a failure.
 //!
-//! The body counts if [such bodies normally end quickly](fleet_client::admit::latency::bodies),
+//! The body counts if [such bodies normally end quickly](agent_core::admit::latency::bodies),
 //! whether a timeout or the client cuts it off. Only the time in which the agent waits for the
 //! backend counts, so a client that reads slowly makes no body look silent.
 
@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::shed::ShedKey;
-use fleet_client::admit::latency::overdue::NOTICED;
+use agent_core::admit::latency::overdue::NOTICED;
+use fleet_rules::shed::ShedKey;
 use http::{HeaderMap, header::CONTENT_TYPE};
 
 use super::{Relay, Source, streamed::Streamed};

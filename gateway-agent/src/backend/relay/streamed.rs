@@ -1,6 +1,6 @@
 //! Measures a streamed response without delaying it: how long its first body byte takes, and for
 //! how long it then keeps the backend busy. Both count only for kinds of stream that are
-//! [known to be work](fleet_client::admit::latency::streams).
+//! [known to be work](agent_core::admit::latency::streams).
 //!
 //! The timers run in a task of their own, because a client that does not read also stops the body
 //! from being polled, and must not make the backend look slow. A quick response whose first byte
@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::admit::{
+use agent_core::admit::{
     backpressure::StreamSlot,
     latency::{overdue::NOTICED, streams::StreamKind},
 };

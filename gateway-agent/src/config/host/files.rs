@@ -107,7 +107,7 @@ impl Files {
 
     fn add(&mut self, path: &Path) {
         if !self.0.contains_key(path) {
-            let read = small_file::read(path, MAX_FILE_BYTES);
+            let read = bounded_files::read(path, MAX_FILE_BYTES);
             self.0
                 .insert(path.to_owned(), read.map_err(|error| error.to_string()));
         }
@@ -135,5 +135,5 @@ impl Files {
 /// Reads the host file. Its path comes from the command line, and may be a special file such as
 /// `/dev/null`.
 fn read_host_file(path: &Path) -> Result<Vec<u8>, String> {
-    small_file::read_argument(path, MAX_FILE_BYTES).map_err(|error| error.to_string())
+    bounded_files::read_argument(path, MAX_FILE_BYTES).map_err(|error| error.to_string())
 }

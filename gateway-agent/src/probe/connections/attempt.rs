@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, net::SocketAddr, sync::Arc, time::Duration};
 
-use fleet_client::{
+use agent_core::{
     admit::{backend::SharedState, latency::round_trip::RoundTrip},
     fleet::drive::Shared,
 };

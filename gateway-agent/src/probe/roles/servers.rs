@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use breaker_core::ids::{BackendName, RegionName};
-use fleet_client::{fleet::drive::Shared, health::findings::Job};
+use agent_core::{fleet::drive::Shared, health::findings::Job};
 use fleet_config::{Endpoint, HealthCheck, Scheme, UpstreamLimits, UpstreamTls, model::Service};
+use fleet_rules::ids::{BackendName, RegionName};
 use tokio::time::Instant;
 
 use crate::{

@@ -5,7 +5,7 @@
 //! client, and this one. They are separate because the affinity cookie's value must never change:
 //! traffic splits and older agents hash it to decide where the client goes.
 
-use breaker_core::shed::ShedKey;
+use fleet_rules::shed::ShedKey;
 use http::HeaderValue;
 
 /// The suffix that turns the name of the session affinity cookie into the name of the pin cookie, a

@@ -1,5 +1,5 @@
-use breaker_core::{FailureKind, ids::BackendName};
-use fleet_client::admit::rejection::RejectionReason;
+use agent_core::admit::rejection::RejectionReason;
+use fleet_rules::{FailureKind, ids::BackendName};
 
 use super::*;
 use crate::{

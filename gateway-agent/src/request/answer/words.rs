@@ -3,8 +3,8 @@
 
 use std::{borrow::Cow, cell::RefCell};
 
-use breaker_core::breaker::Version;
 use bytes::Bytes;
+use fleet_rules::breaker::Version;
 use http::{HeaderValue, StatusCode};
 
 use crate::request::agent_error::{Detail, Face};

@@ -7,7 +7,7 @@ mod seen;
 
 use std::{net::IpAddr, pin::pin, sync::Arc};
 
-use fleet_client::admit::ranking;
+use agent_core::admit::ranking;
 use fleet_config::AddressRange;
 use http::HeaderMap;
 

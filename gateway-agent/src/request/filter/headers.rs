@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fleet_client::admit::ranking::field;
+use agent_core::admit::ranking::field;
 use fleet_config::{FieldValue, HeaderChanges};
 use http::{HeaderMap, HeaderName, HeaderValue};
 

@@ -6,9 +6,9 @@
 
 use std::{collections::BTreeSet, rc::Rc};
 
-use breaker_core::ids::ServiceName;
-use fleet_client::admit::ranking::field;
+use agent_core::admit::ranking::field;
 use fleet_config::{Access, model::Fleet};
+use fleet_rules::ids::ServiceName;
 use http::{HeaderMap, HeaderName, header};
 
 use crate::request::{field_lists::remove_connection_options, header_aliases::strip_aliases};

@@ -3,8 +3,8 @@
 
 use std::{rc::Rc, time::Duration};
 
+use agent_core::admit::shed_order::ShedPositions;
 use bytes::Bytes;
-use fleet_client::admit::shed_order::ShedPositions;
 use http::Method;
 use http_body::Body as _;
 use http_body_util::BodyExt;

@@ -3,11 +3,11 @@
 
 use std::{collections::HashMap, rc::Rc, sync::Arc};
 
-use breaker_core::ids::ServiceName;
 use fleet_config::{
     HeaderChanges,
     model::{Fleet, RouteEntry, Service},
 };
+use fleet_rules::ids::ServiceName;
 
 use super::{
     Filter, Filters,

@@ -8,8 +8,7 @@
 
 use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 
-use breaker_core::{OutcomeClass, shed::ShedKey, split::BaselineLatency};
-use fleet_client::{
+use agent_core::{
     admit::{
         counts::split::{Count, SplitState, SplitStates, UserGroup, Version},
         ranking::{field, hashed},
@@ -19,6 +18,7 @@ use fleet_client::{
     classify, clock,
 };
 use fleet_config::{RequestKey, model::RouteEntry};
+use fleet_rules::{OutcomeClass, shed::ShedKey, split::BaselineLatency};
 use http::{HeaderMap, HeaderName};
 use tokio::time::{Instant, timeout};
 

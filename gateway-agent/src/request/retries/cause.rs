@@ -1,6 +1,6 @@
 //! Classifies the failures of attempts.
 
-use breaker_core::rules::Mechanism;
+use fleet_rules::rules::Mechanism;
 use http::StatusCode;
 
 use crate::request::{agent_error::AgentError, body::BoxedResponse};

@@ -2,11 +2,11 @@
 
 use std::{rc::Rc, time::Duration};
 
-use breaker_core::rules::Mechanism;
-use fleet_client::admit::{
+use agent_core::admit::{
     backend::BackendIndex,
     permit::{PendingOutcome, Permit},
 };
+use fleet_rules::rules::Mechanism;
 
 use super::{Attempts, NextTry, cause::Cause};
 use crate::{backend::pool::Pool, request::agent_error::AgentError};

@@ -1,7 +1,7 @@
 use std::assert_matches;
 use std::{future::poll_fn, sync::Arc};
 
-use fleet_client::fleet::control::Control;
+use agent_core::fleet::control::Control;
 use http_body_util::{BodyExt, Empty};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},

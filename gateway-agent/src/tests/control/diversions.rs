@@ -3,7 +3,7 @@
 
 use std::assert_matches;
 
-use fleet_client::admit::{backend::SharedState, counts::diversion::DiversionReason};
+use agent_core::admit::{backend::SharedState, counts::diversion::DiversionReason};
 use rampmeter_api::v1::DiversionReason as Reason;
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use breaker_core::OutcomeClass;
+use fleet_rules::OutcomeClass;
 
 use super::{Rig, fleet};
 use crate::admin::metrics;

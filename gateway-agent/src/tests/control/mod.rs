@@ -11,4 +11,4 @@ mod diversions;
 mod listing;
 mod slow;
 
-include!("../../../../fleet-client/src/tests/control/rig.rs");
+include!("../../../../crates/agent-core/src/tests/control/rig.rs");

@@ -4,7 +4,7 @@
 use std::assert_matches;
 use std::rc::Rc;
 
-use fleet_client::admit::latency::request_class::RequestClass;
+use agent_core::admit::latency::request_class::RequestClass;
 use tokio::time::Instant as Tick;
 
 use super::*;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use fleet_config::UpstreamLimits;
 use http::Response;
 use tokio::{sync::Barrier, time::Duration};

@@ -2,9 +2,9 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::PopId};
-use fleet_client::health::findings::{Findings, ProbeTarget};
+use agent_core::health::findings::{Findings, ProbeTarget};
 use fleet_config::{HealthCheck, model::Fleet};
+use fleet_rules::{BackendName, Timestamp, ids::PopId};
 use rampmeter_api::v1;
 
 use crate::tests::{control::secs, probing::fleet};

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use fleet_client::health::findings::Job;
+use agent_core::health::findings::Job;
 use fleet_config::{Endpoint, HealthCheck, Probe, Scheme, UpstreamLimits};
 use http::{Method, Response};
 use rampmeter_api::v1::{connect_request::Message as Up, connect_response::Message as Down};

@@ -3,7 +3,7 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use breaker_core::ids::ServiceName;
+use fleet_rules::ids::ServiceName;
 use test_support::{settled, soon};
 use tokio::{net::TcpListener, task::LocalSet};
 use tokio_stream::wrappers::TcpListenerStream;

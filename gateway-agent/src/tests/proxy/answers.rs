@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
+use agent_core::admit::{counts::recorder::Tally, rejection::RejectionReason};
 
 use super::{
     GET, OK,

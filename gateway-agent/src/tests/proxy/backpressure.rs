@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use tokio::time::sleep;
 
 use super::{

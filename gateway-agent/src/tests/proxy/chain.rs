@@ -1,8 +1,8 @@
 //! The priority and shed key that travel from one service to the next in `baggage`.
 
-use breaker_core::OutcomeClass;
-use fleet_client::{admit::rejection::RejectionReason, classify, fleet::control::Control};
+use agent_core::{admit::rejection::RejectionReason, classify, fleet::control::Control};
 use fleet_config::model::Fleet;
+use fleet_rules::OutcomeClass;
 use http::{HeaderMap, StatusCode};
 use rampmeter_api::convert::attempts::service_tag;
 

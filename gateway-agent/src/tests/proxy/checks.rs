@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use fleet_client::health::findings::Job;
+use agent_core::health::findings::Job;
 use fleet_config::{UpstreamLimits, model::Fleet};
 use http::{Request, Response, Version};
 use hyper::body::Incoming;

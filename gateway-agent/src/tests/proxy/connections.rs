@@ -1,7 +1,7 @@
 //! Tests which backend connections are reused, and what happens when a backend closes an idle
 //! connection just as it is reused.
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET, OK,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use http::{Request, Response};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 

@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
-use breaker_core::AgentId;
+use fleet_rules::AgentId;
 
 use super::{
     GET, OK,

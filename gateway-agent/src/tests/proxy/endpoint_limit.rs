@@ -1,6 +1,6 @@
 //! Tests of `limits.endpoint_concurrency`.
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET,

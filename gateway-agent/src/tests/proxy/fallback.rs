@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::rejection::RejectionReason;
+use agent_core::admit::rejection::RejectionReason;
 
 use super::{
     GET, OK,

@@ -1,6 +1,6 @@
 //! Tests of streamed responses whose headers arrive before the backend has done its work.
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET,

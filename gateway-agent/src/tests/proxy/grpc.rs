@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use agent_core::admit::counts::recorder::Tally;
 use bytes::Bytes;
-use fleet_client::admit::counts::recorder::Tally;
 use futures_util::stream;
 use http::{HeaderValue, Request, Response};
 use http_body::Frame;

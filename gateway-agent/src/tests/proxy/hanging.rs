@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use breaker_core::{breaker::TrialOutcome, plan::bands::Bands};
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason, routing::Strategy};
+use agent_core::admit::{counts::recorder::Tally, rejection::RejectionReason, routing::Strategy};
+use fleet_rules::{breaker::TrialOutcome, plan::bands::Bands};
 
 use super::{
     GET, OK,

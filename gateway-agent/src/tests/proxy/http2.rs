@@ -2,8 +2,8 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use agent_core::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use bytes::Bytes;
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Frame;
@@ -167,7 +167,7 @@ async fn resource_exhausted_does_not_end_a_stall() {
             response.expect("an answer").headers()["grpc-status"],
             status
         );
-        let now = fleet_client::clock::Clock::new().now();
+        let now = agent_core::clock::Clock::new().now();
         assert_eq!(rig.backend("r").shared.may_recover(now), ends, "{status}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr};
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET, OK,

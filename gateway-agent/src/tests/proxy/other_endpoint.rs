@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use http::StatusCode;
 
 use super::{

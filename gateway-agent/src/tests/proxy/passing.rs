@@ -1,7 +1,7 @@
 //! Tests which headers and bytes are forwarded between the client and the backend, and which are
 //! removed.
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET, OK,

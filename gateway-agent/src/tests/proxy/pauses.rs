@@ -3,8 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use agent_core::admit::counts::recorder::Tally;
 use arc_swap::ArcSwap;
-use fleet_client::admit::counts::recorder::Tally;
 use fleet_config::HostLimits;
 
 use super::{

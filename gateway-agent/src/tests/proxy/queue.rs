@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET, OK,

@@ -2,11 +2,11 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use breaker_core::plan::bands::Bands;
-use fleet_client::admit::{
+use agent_core::admit::{
     counts::recorder::Tally,
     routing::{RegionRouting, Strategy},
 };
+use fleet_rules::plan::bands::Bands;
 use http::Response;
 
 use super::{

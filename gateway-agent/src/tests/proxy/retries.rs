@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{Timestamp, plan::bands::Bands, steering::Fault};
-use fleet_client::admit::{
+use agent_core::admit::{
     counts::recorder::Tally,
     rejection::RejectionReason,
     routing::{Injection, Strategy},
 };
+use fleet_rules::{Timestamp, plan::bands::Bands, steering::Fault};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

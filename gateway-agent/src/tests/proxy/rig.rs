@@ -10,9 +10,7 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
-use breaker_core::{Mix, breaker::Version, ids::PopId, time::Timestamp};
-use fleet_client::{
+use agent_core::{
     admit::{
         backend::Backend,
         counts::{
@@ -30,7 +28,9 @@ use fleet_client::{
     config::configuration::ConfigSource,
     fleet::{control::Control, local::Identity},
 };
+use arc_swap::ArcSwap;
 use fleet_config::{HostConfig, UpstreamLimits, model::Fleet};
+use fleet_rules::{Mix, breaker::Version, ids::PopId, time::Timestamp};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

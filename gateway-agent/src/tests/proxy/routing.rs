@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use breaker_core::PopId;
-use fleet_client::admit::snapshot::Snapshot;
+use agent_core::admit::snapshot::Snapshot;
 use fleet_config::{RouteRequest, model::Fleet};
+use fleet_rules::PopId;
 use http::Method;
 
 use super::rig::Rig;

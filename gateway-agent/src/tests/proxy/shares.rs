@@ -39,11 +39,11 @@ async fn a_stream_of_events_ends_cleanly_when_its_region_is_drained() {
 
 #[tokio::test(start_paused = true)]
 async fn connections_leave_in_the_last_two_thirds_of_the_time_unless_the_drain_ends() {
-    use fleet_client::admit::{
+    use agent_core::admit::{
         backend::{Backend, BackendIndex},
         departure::due,
     };
-    let name = breaker_core::BackendName::parse("s/r").unwrap();
+    let name = fleet_rules::BackendName::parse("s/r").unwrap();
     let shared = Backend::new(
         name,
         BackendIndex(0),

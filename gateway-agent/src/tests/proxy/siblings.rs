@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::endpoints::ejection::EjectionReason::{
+use agent_core::clock;
+use fleet_rules::endpoints::ejection::EjectionReason::{
     self, FailsMoreOften, FailuresInARow, RefusesMoreOften,
 };
-use fleet_client::clock;
 use http::StatusCode;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

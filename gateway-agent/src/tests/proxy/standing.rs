@@ -3,8 +3,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use agent_core::admit::counts::recorder::Tally;
 use bytes::Bytes;
-use fleet_client::admit::counts::recorder::Tally;
 use futures_util::stream;
 use http::{Request, Response};
 use http_body::Frame;

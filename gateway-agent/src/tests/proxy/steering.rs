@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use breaker_core::{
-    Mix, Priority, Timestamp, plan::bands::Bands, shed::ByPriority, steering::Fault,
-};
-use fleet_client::admit::{
+use agent_core::admit::{
     counts::recorder::Tally,
     routing::{Injection, RegionRouting, Strategy},
+};
+use fleet_rules::{
+    Mix, Priority, Timestamp, plan::bands::Bands, shed::ByPriority, steering::Fault,
 };
 use http::StatusCode;
 

@@ -1,7 +1,7 @@
 //! Frame-level tests with well-behaved HTTP/2 peers that measure bandwidth, allow few streams,
 //! reset streams midway, or wait for 100 Continue.
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 
 use super::{
     GET,

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, sync::mpsc};
 

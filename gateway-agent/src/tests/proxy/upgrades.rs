@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use breaker_core::steering::Fault;
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
+use agent_core::admit::{counts::recorder::Tally, rejection::RejectionReason};
+use fleet_rules::steering::Fault;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{

@@ -3,8 +3,8 @@
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
+use agent_core::{admit::counts::recorder::Tally, health::findings::Job};
 use bytes::Bytes;
-use fleet_client::{admit::counts::recorder::Tally, health::findings::Job};
 use fleet_config::{Endpoint, HealthCheck, Scheme, UpstreamLimits, UpstreamTls};
 use http::{HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::Frame;

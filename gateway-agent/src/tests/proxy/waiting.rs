@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
+use agent_core::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use fleet_config::HostConfig;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use http::{Method, StatusCode, Version};
 use http_body_util::{BodyExt, Empty};
 use hyper::{client::conn::http2, ext::Protocol};

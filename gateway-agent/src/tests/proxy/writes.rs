@@ -4,8 +4,8 @@ mod site;
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, breaker::TrialOutcome};
-use fleet_client::admit::rejection::RejectionReason;
+use agent_core::admit::rejection::RejectionReason;
+use fleet_rules::{Timestamp, breaker::TrialOutcome};
 use http::StatusCode;
 
 use self::site::{ALL, Answer, Endpoint, Kind, READS, REPEATABLE, agent};

@@ -4,8 +4,7 @@ pub(super) mod plane;
 
 use std::{net::SocketAddr, time::Duration};
 
-use breaker_core::breaker::StateName;
-use fleet_client::{
+use agent_core::{
     admit::{gate::CoreGate, service::RequestInfo},
     clock::nanos,
     config::configuration::ConfigSource,
@@ -16,6 +15,7 @@ use fleet_client::{
         stream::{ControlPlane, Dialer},
     },
 };
+use fleet_rules::breaker::StateName;
 use rampmeter_api::{
     convert::duration,
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
@@ -65,7 +65,7 @@ impl Client {
     }
 
     fn fail_once(&self) {
-        use breaker_core::{FailureKind, OutcomeClass};
+        use fleet_rules::{FailureKind, OutcomeClass};
         let service = &self.gate.snapshot().services["pay"];
         let permit = self
             .gate

@@ -131,7 +131,7 @@ async fn rolls_back_and_resumes(mut canary: Canary, rate: u32) {
         .at
         - broken;
     println!("{failed:?}; the canary's last request came after {last:?}");
-    // The simulations in breaker-core check how soon the rollback happens.
+    // The simulations in fleet-rules check how soon the rollback happens.
     let later = Tally::of(records.iter().filter(|record| record.at >= rolled_back));
     assert_eq!(later.served, later.total(), "{later:?}");
     let events = canary.rampctl("events");

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{BackendName, endpoints::key_of};
 use fleet_config::model::Fleet;
+use fleet_rules::{BackendName, endpoints::key_of};
 use rampmeter_api::envoy::{ClusterStats, UpstreamEndpointStats, UpstreamLocalityStats};
 
 use crate::{

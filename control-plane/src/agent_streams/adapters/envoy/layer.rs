@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::ids::ServiceName;
+use fleet_rules::ids::ServiceName;
 
 use super::clusters::Steered;
 use crate::agent_streams::adapters::proxy::Proxy;

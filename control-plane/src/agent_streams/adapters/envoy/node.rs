@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use breaker_core::{AgentId, PopId, shed::ShedKey};
 use bytes::Bytes;
 use fleet_config::Kind;
+use fleet_rules::{AgentId, PopId, shed::ShedKey};
 use identity::Holder;
 use prost::Message as _;
 use rampmeter_api::envoy::Node;

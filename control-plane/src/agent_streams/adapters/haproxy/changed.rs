@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, weights::Weight};
+use fleet_rules::{BackendName, weights::Weight};
 use tokio::time::Instant;
 
 use super::lines::percent;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_config::model;
+use fleet_rules::{
     BackendName, FailureKind, OutcomeClass, histogram, shed::ShedKey, weights::Weight,
 };
-use fleet_config::model;
 use tokio::time::Instant;
 
 use super::{Refused, pace::Paces};

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::shed::ShedKey;
+use fleet_rules::shed::ShedKey;
 use tokio::time::Instant;
 
 /// The time constants of two moving averages of a server's response rate: the recent rate

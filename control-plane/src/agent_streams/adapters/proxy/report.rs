@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, ByPriority, Priority, admission::RejectionReason, ids::ServiceName,
     weights::Weight,
 };

@@ -2,7 +2,7 @@
 //! endpoints of the same backend succeed. Rampmeter's own agents report such endpoints in the same
 //! way.
 
-use breaker_core::{OutlierCandidate, Timestamp, Window, shed::ShedKey};
+use fleet_rules::{OutlierCandidate, Timestamp, Window, shed::ShedKey};
 use rampmeter_api::v1;
 
 use crate::{agent_streams::adapters::outcomes::EndpointOutcomes, aggregation::statistics::SPAN};

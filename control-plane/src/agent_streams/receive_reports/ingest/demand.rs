@@ -3,7 +3,7 @@
 
 use std::cell::LazyCell;
 
-use breaker_core::{Timestamp, health::Availability, ids::ServiceName};
+use fleet_rules::{Timestamp, health::Availability, ids::ServiceName};
 
 use crate::{
     aggregation::statistics::services::demand_caps::FleetDemand,

@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use breaker_core::{AgentId, ByPriority, PopId, Timestamp};
+use fleet_rules::{AgentId, ByPriority, PopId, Timestamp};
 use indexmap::IndexMap;
 
 use super::CALM_REPORT;

@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 /// The time constant of the moving average of a service's demand.
 const LATELY: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, PopId, Timestamp,
     ids::{RegionName, ServiceName},
     plan::RegionOrder,

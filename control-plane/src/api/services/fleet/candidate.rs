@@ -1,8 +1,8 @@
 //! Reports what the candidate configuration would have done, as statistics and as sentences. A
 //! candidate is evaluated alongside the live configuration, but is not enforced.
 
-use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
 use fleet_config::secrets::Sight;
+use fleet_rules::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{

@@ -3,7 +3,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use breaker_core::{BackendName, PopId};
+use fleet_rules::{BackendName, PopId};
 use rampmeter_api::v1::DiversionReason;
 
 use crate::{

@@ -7,7 +7,7 @@ mod next_step;
 
 use std::time::Duration;
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Breaker, BreakerPolicy, Circuit, Mode, Timestamp, breaker::Override, explain,
 };
 use prost::Message;

@@ -1,6 +1,6 @@
 //! Explains what being a service's write region means for a backend's requests.
 
-use breaker_core::{
+use fleet_rules::{
     BackendName,
     moves::{Interchangeable, Usable},
 };

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{explain, ids::ServiceName, incident::rejections_matter};
 use fleet_config::secrets::Sight;
+use fleet_rules::{explain, ids::ServiceName, incident::rejections_matter};
 use rampmeter_api::v1::{self, WriteState};
 
 use super::render;

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, time::SystemTime};
 
-use breaker_core::{BackendName, Circuit, Steering, ids::ServiceName};
 use fleet_config::secrets::Sight;
+use fleet_rules::{BackendName, Circuit, Steering, ids::ServiceName};
 use prost::Message;
 use rampmeter_api::{
     convert::{self, duration, timestamp},
@@ -33,7 +33,7 @@ pub(super) fn backend(
     let (service, configured) = fleet.backend(name)?;
     let now = plane.clock().now();
     let seen = plane.snapshots().get(name);
-    let fresh = breaker_core::Breaker::new(0, fleet.since(name));
+    let fresh = fleet_rules::Breaker::new(0, fleet.since(name));
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let mut backend = convert::backend::backend(name, breaker, &service.breaker, now);
     // A breaker that has never opened has no time of last state change, so report the time at which

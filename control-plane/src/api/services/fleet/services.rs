@@ -1,13 +1,13 @@
 //! Describes where a service's traffic goes and why: its failover plan, drains, drill and quotas.
 
-use breaker_core::{
+use fleet_config::secrets::Sight;
+use fleet_rules::{
     BackendName, Plan, Steering, Timestamp,
     explain::steering::{plan as in_words, region as region_by_plan},
     ids::{RegionName, ServiceName},
     steering::{Drain, Drill},
     text::whole,
 };
-use fleet_config::secrets::Sight;
 use rampmeter_api::{
     convert::steering::{drain, drill, plan},
     v1,

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 use rampmeter_api::v1::{self, watch_backends_response::Change};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},

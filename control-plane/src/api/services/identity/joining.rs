@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::{AgentId, PopId};
+use fleet_rules::{AgentId, PopId};
 use identity::{Claims, Holder, JoinToken, Validity};
 use rampmeter_api::v1;
 use tonic::Status;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use breaker_core::{AgentId, text::is_unprintable};
+use fleet_rules::{AgentId, text::is_unprintable};
 use rampmeter_api::{
     LACKING_HEADER, REPLICA_HEADER,
     v1::{self, revocation_service_server::RevocationService, revoke_request::What},

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use breaker_core::{
+use fleet_rules::{
     ids::{RegionName, ServiceName},
     steering::{Drain, SteeringInput, SteeringSettings},
 };
@@ -273,7 +273,7 @@ fn check_all(
     standings: &[StoredService<'_>],
     region: &RegionName,
     break_glass: bool,
-    now: breaker_core::Timestamp,
+    now: fleet_rules::Timestamp,
 ) -> Result<Vec<bool>, Status> {
     let checked = standings.iter().map(|standing| {
         standing.may_drain(region.as_str(), now)?;

@@ -3,14 +3,14 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
-use breaker_core::{
+use fleet_config::Kind;
+use fleet_rules::{
     BackendName, PopId,
     ids::ServiceName,
     steering::{
         AbortConditions, Drill, DrillReport, DrillState, Fault, SteeringInput, SteeringSettings,
     },
 };
-use fleet_config::Kind;
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Request, Status};
 

@@ -126,7 +126,7 @@ fn bounded(field: &str, text: &str) -> Result<String, Status> {
     }
     // Escape control characters in the operator's text, because older clients and grpcurl would
     // print them to the terminal unchanged.
-    Ok(breaker_core::text::escape(text).into_owned())
+    Ok(fleet_rules::text::escape(text).into_owned())
 }
 
 pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, Status> {

@@ -1,6 +1,6 @@
 //! Implements overrides, which force a backend's breaker into a given mode for a limited time.
 
-use breaker_core::{
+use fleet_rules::{
     BreakerPolicy, Mode,
     breaker::{Input, Override},
 };

@@ -1,7 +1,7 @@
 //! Implements the approval of failover plans, which a move of the writes and failover mode
 //! `manual` require.
 
-use breaker_core::{
+use fleet_rules::{
     Version, explain::steering::plan as in_words, ids::ServiceName, plan::Plan,
     steering::SteeringInput,
 };

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, BreakerPolicy, Mode, Timestamp,
     breaker::StateName,
     ids::{RegionName, ServiceName},
@@ -301,7 +301,7 @@ impl<'a> StoredService<'a> {
     /// Rejects draining a region whose breaker an operator has forced closed.
     pub(super) fn may_drain(&self, region: &str, now: Timestamp) -> Result<(), Status> {
         let over = self.backend(region)?.breaker.over;
-        let contradicts = |over: &breaker_core::breaker::Override| {
+        let contradicts = |over: &fleet_rules::breaker::Override| {
             over.mode == Mode::ForcedClosed && over.expires > now
         };
         let Some(over) = over.filter(contradicts) else {
@@ -322,8 +322,8 @@ impl<'a> StoredService<'a> {
 mod tests {
     use std::time::Duration;
 
-    use breaker_core::{Breaker, Circuit, Ramp};
     use bytes::Bytes;
+    use fleet_rules::{Breaker, Circuit, Ramp};
 
     use super::*;
     use crate::store::{BackendState, Record, ServiceState};

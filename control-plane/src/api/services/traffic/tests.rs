@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use breaker_core::{AgentId, PopId, traffic::HISTORY};
 use fleet_config::features;
+use fleet_rules::{AgentId, PopId, traffic::HISTORY};
 use rampmeter_api::v1::EndpointState as State;
 use tonic::Code;
 

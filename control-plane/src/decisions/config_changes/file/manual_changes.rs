@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use breaker_core::{Timestamp, ids::ServiceName};
 use fleet_config::{
     files::{File, Files},
     model::Fleet,
 };
+use fleet_rules::{Timestamp, ids::ServiceName};
 
 use crate::{
     decisions::config_changes::undo::rolled_back_by,

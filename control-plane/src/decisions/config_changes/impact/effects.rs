@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use breaker_core::rollout::{Effect, bucket_start, quantile};
 use fleet_config::secrets::Sight;
 use fleet_config::{
     Access, AddressRange, Jwt, Location, PathMatcher, Scheme, Timeouts,
     model::{Route, RouteEntry},
     show_duration,
 };
+use fleet_rules::rollout::{Effect, bucket_start, quantile};
 use rampmeter_api::v1::RequestSample;
 
 use crate::{decisions::rollouts::lowers_quota, state::config::in_words};

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{
+use fleet_rules::{
     AgentId, BackendName, Breaker, PopId, Timestamp, breaker::TrialCandidate,
     controller::Surroundings,
 };

@@ -3,7 +3,7 @@
 //! Demand is an average of the last seconds, so a burst shows in it when its requests are already
 //! queued. Shedding would then reject only the clients who come after the burst.
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 
 use super::demand_floor::RECOUNTED_WITHIN;
 use crate::state::isolation::Demand;
@@ -31,7 +31,7 @@ impl BurstFilter {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{ByPriority, ids::RegionName};
+    use fleet_rules::{ByPriority, ids::RegionName};
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use breaker_core::{ByPriority, Timestamp};
+use fleet_rules::{ByPriority, Timestamp};
 
 use crate::{state::isolation::Demand, store::ReplicaId};
 
@@ -70,7 +70,7 @@ fn total(demand: &Demand) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::ids::RegionName;
+    use fleet_rules::ids::RegionName;
 
     use super::*;
 

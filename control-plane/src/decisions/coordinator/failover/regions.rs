@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use breaker_core::{
+use fleet_config::model::{Backend, Service};
+use fleet_rules::{
     Mode, Steering, Timestamp, Version,
     health::Availability,
     ids::RegionName,
@@ -11,7 +12,6 @@ use breaker_core::{
     rules::Exception,
     steering::{Observed, SteeringSettings},
 };
-use fleet_config::model::{Backend, Service};
 
 use crate::{
     aggregation::snapshots::BackendSnapshot,

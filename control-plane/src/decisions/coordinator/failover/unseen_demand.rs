@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{ByPriority, Mix, ids::ServiceName, plan::RegionOrder, rules::Mechanism};
+use fleet_rules::{ByPriority, Mix, ids::ServiceName, plan::RegionOrder, rules::Mechanism};
 
 use crate::state::{
     StateContext,
@@ -82,7 +82,7 @@ fn estimate(mut demand: Demand, before: &Demand, agents: &BTreeMap<RegionOrder, 
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::{
+    use fleet_rules::{
         Timestamp,
         ids::RegionName,
         plan::{PlanInput, RegionInput, plan},

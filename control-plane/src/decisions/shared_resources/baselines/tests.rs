@@ -1,4 +1,4 @@
-use breaker_core::latency::{Key, Keys, Response};
+use fleet_rules::latency::{Key, Keys, Response};
 use rampmeter_api::store::UsageRegister;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests the division of concurrency slots between two replicas and their agents, with shifting
 //! demand and delayed messages.
 
-use breaker_core::{AgentId, PopId};
+use fleet_rules::{AgentId, PopId};
 use rampmeter_api::store::UsageRegister;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests how incidents name endpoints, routes and status codes.
 
-use breaker_core::{
+use fleet_rules::{
     PopId,
     endpoints::{
         fleet::{Scope, Spared},

@@ -1,7 +1,7 @@
 //! The rules for opening, extending and closing the record of a period in which requests move. The
 //! functions do no I/O and read no clock.
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::{store::MovePeriod, v1::DiversionReason};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{Timestamp, text::whole};
+use fleet_rules::{Timestamp, text::whole};
 use rampmeter_api::{
     store::MovePeriod,
     v1::{self, DiversionReason, OutageCause},

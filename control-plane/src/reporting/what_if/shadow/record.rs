@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Timestamp};
+use fleet_rules::{BackendName, Timestamp};
 use rampmeter_api::store::{ShadowCounts, ShadowIncident, ShadowThroughput, ShadowTraffic};
 
 use super::{estimate::Effect, overload::Overloaded, sample::Sample};

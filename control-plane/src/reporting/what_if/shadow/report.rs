@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::Timestamp;
+use fleet_rules::Timestamp;
 use rampmeter_api::{
     convert::{duration, timestamp},
     store::{ShadowCounts, ShadowIncident},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::{Counts, FailureCounts, Timestamp, Window, window::slot_start};
+use fleet_rules::{Counts, FailureCounts, Timestamp, Window, window::slot_start};
 
 use crate::aggregation::statistics::SPAN;
 

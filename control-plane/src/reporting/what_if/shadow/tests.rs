@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
-use breaker_core::{Counts, FailureCounts, Seen};
+use fleet_rules::{Counts, FailureCounts, Seen};
 use rampmeter_api::{store::ShadowHour, v1::ShadowCause};
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::text::whole;
+use fleet_rules::text::whole;
 use rampmeter_api::v1::{self, ShadowCause};
 
 /// Returns the number of requests that failed, were abandoned or were rejected.

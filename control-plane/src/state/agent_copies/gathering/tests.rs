@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use breaker_core::{Circuit, Mix, Mode, Timestamp, Version, breaker::Override, steering::Drain};
+use fleet_rules::{Circuit, Mix, Mode, Timestamp, Version, breaker::Override, steering::Drain};
 
 use super::*;
 
@@ -42,7 +42,7 @@ fn drained(revision: u64, by: &str) -> (ServiceName, Steering) {
         expires: FAR,
         break_glass: false,
     };
-    let region = breaker_core::ids::RegionName::new("east").expect("a valid name");
+    let region = fleet_rules::ids::RegionName::new("east").expect("a valid name");
     let steering = Steering {
         version: Version { epoch: 5, revision },
         drains: [(region, drain)].into(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, ByPriority, Mix, Plan, Steering,
     ids::RegionName,
     plan::{OriginPlan, RegionStatistics},

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use breaker_core::{BackendName, Version, ids::ServiceName};
+use fleet_rules::{BackendName, Version, ids::ServiceName};
 use parking_lot::Mutex;
 use test_support::soon;
 

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::{BackendName, ids::ServiceName};
 use bytes::Bytes;
+use fleet_rules::{BackendName, ids::ServiceName};
 
 use super::{RedisServer, Settings, Timeouts, join};
 use crate::store::{

@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use breaker_core::{BackendName, Version, ids::ServiceName};
+use fleet_rules::{BackendName, Version, ids::ServiceName};
 use test_support::soon;
 
 use super::{RedisServer, join};

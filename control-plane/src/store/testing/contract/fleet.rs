@@ -3,8 +3,8 @@
 use std::assert_matches;
 use std::time::{Duration, SystemTime};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use bytes::Bytes;
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use prost::Message;
 use rampmeter_api::v1;
 use test_support::{SOON, soon};

@@ -3,8 +3,8 @@
 use std::assert_matches;
 use std::{collections::BTreeSet, time::Duration};
 
-use breaker_core::Version;
 use bytes::Bytes;
+use fleet_rules::Version;
 use futures_util::future::join_all;
 use test_support::soon;
 

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use fleet_client::fleet::discovery::Finding;
+use agent_core::fleet::discovery::Finding;
 use fleet_config::KubernetesService;
 use serde::{Deserialize, de::IgnoredAny};
 

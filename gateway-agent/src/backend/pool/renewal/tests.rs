@@ -5,9 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use breaker_core::ids::BackendName;
-use bytes::Bytes;
-use fleet_client::{
+use agent_core::{
     addresses::Doubt,
     admit::{
         backend::{Backend, BackendIndex},
@@ -15,7 +13,9 @@ use fleet_client::{
     },
     clock,
 };
+use bytes::Bytes;
 use fleet_config::{Ejection, Endpoint, Scheme};
+use fleet_rules::ids::BackendName;
 use http::{Request, Response};
 use http_body_util::Empty;
 use hyper::{server::conn::http2, service::service_fn};

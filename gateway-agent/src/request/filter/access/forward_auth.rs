@@ -4,7 +4,7 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use fleet_client::admit::ranking::field;
+use agent_core::admit::ranking::field;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use reqwest::Url;
 use tokio::time::{Instant, timeout};

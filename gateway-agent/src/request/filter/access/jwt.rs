@@ -3,7 +3,7 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use fleet_client::admit::ranking::field;
+use agent_core::admit::ranking::field;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use identity::jwt::{Expected, Keys, TokenFault};
 use serde_json::Value;

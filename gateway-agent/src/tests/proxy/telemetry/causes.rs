@@ -1,7 +1,7 @@
 //! Tests that the cause of an invalid request or response appears in the error response, the access
 //! log and a metric.
 
-use fleet_client::admit::counts::recorder::Tally;
+use agent_core::admit::counts::recorder::Tally;
 use serde_json::Value;
 
 use super::{

@@ -2,8 +2,8 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
+use agent_core::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use bytes::Bytes;
-use fleet_client::admit::{counts::recorder::Tally, rejection::RejectionReason};
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{counts::diversion::DiversionReason, rejection::RejectionReason};
+use agent_core::admit::{counts::diversion::DiversionReason, rejection::RejectionReason};
 use serde_json::Value;
 
 use super::{

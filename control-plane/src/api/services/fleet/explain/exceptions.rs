@@ -1,9 +1,9 @@
 //! Says why a breaker is still closed and why endpoints are not ejected, by the
-//! [exceptions](breaker_core::rules::Exception) that decided so.
+//! [exceptions](fleet_rules::rules::Exception) that decided so.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use breaker_core::{
+use fleet_rules::{
     BackendName, Breaker, Mode, Timestamp, endpoints::outliers::NearMiss, rules::Exception,
 };
 

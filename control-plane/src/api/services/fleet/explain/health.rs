@@ -1,6 +1,6 @@
 //! Describes the results of a backend's health checks.
 
-use breaker_core::BackendName;
+use fleet_rules::BackendName;
 
 use crate::{decisions::health_checks, state::config::ActiveConfig, store::ReplicaView};
 

@@ -1,6 +1,6 @@
 //! Says what a backend's breaker will do next, and when.
 
-use breaker_core::{Breaker, BreakerPolicy, Circuit, Timestamp};
+use fleet_rules::{Breaker, BreakerPolicy, Circuit, Timestamp};
 
 use super::forced;
 

@@ -1,0 +1,193 @@
+//! Runs the periodic work of the background task, which recomputes the admission rules of the
+//! backends and services that need it.
+
+use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Duration};
+
+use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
+
+use super::{Control, unix_hour};
+use crate::{
+    admit::backend::BackendIndex,
+    fleet::{backend_state::Context, guidance::Guidance},
+};
+
+/// The number of times per second that the background task runs. Each run also checks a few idle
+/// backends, because their state can change without any request or message, for example when a
+/// decision expires.
+const TURNS: usize = 50;
+
+/// The maximum number of idle backends that one run of the background task checks for state
+/// changes, such as an expired decision.
+const PATROLLED: usize = 40;
+
+/// If two runs of the background task are further apart than this, the agent assumes that its
+/// process or machine was suspended and that requests have piled up.
+const STOOD_STILL: Duration = Duration::from_millis(500);
+
+/// What the next run of the background task must evaluate.
+#[derive(Debug)]
+pub(in crate::fleet) struct Agenda {
+    /// The backends that have requests, failures, a decision that changes over time, or something
+    /// to report. `awake_services` lists such services.
+    pub(in crate::fleet) awake: BTreeSet<BackendName>,
+    pub(super) awake_services: BTreeSet<ServiceName>,
+    /// The index of the next backend in the round-robin check of idle backends.
+    patrol: usize,
+    /// When the background task last ran. A long gap reveals that the process was suspended.
+    last_turn: Timestamp,
+    /// The last period during which the agent's process was suspended, as (end, start).
+    stood_still: Option<(Timestamp, Timestamp)>,
+}
+
+impl Agenda {
+    pub(super) const fn new(now: Timestamp) -> Self {
+        Self {
+            awake: BTreeSet::new(),
+            awake_services: BTreeSet::new(),
+            patrol: 0,
+            last_turn: now,
+            stood_still: None,
+        }
+    }
+}
+
+impl Control {
+    /// Runs one background tick: collects the counters, advances local breakers, recomputes
+    /// admission rules and sends the reports that are due.
+    pub fn turn(&mut self, now: Timestamp) {
+        self.hour.store(unix_hour(), Relaxed);
+        let last_turn = std::mem::replace(&mut self.agenda.last_turn, now);
+        if now.since(last_turn) > STOOD_STILL {
+            self.agenda.stood_still = Some((now, last_turn));
+        }
+        self.note_guidance(now);
+        self.follow_bootstrap(now);
+        self.expire_endpoint_drains(now);
+        self.watch_write_regions(now);
+        self.wake_up();
+        for name in std::mem::take(&mut self.agenda.awake) {
+            let Some(backend_state) = self.backends.get_mut(&name) else {
+                continue;
+            };
+            let hot = self.link.as_ref().map(|link| link.hot);
+            if hot.is_some_and(|hot| backend_state.unreported.is_left_over(now, hot)) {
+                self.agenda.awake.insert(name.clone());
+            }
+            let suspects = backend_state.backend.shared.suspects.take_groups();
+            if let Some(link) = self.link.as_ref().filter(|_| !suspects.is_empty()) {
+                link.suspects(&name, suspects);
+            }
+            if backend_state.drain(now) || !backend_state.is_quiet() {
+                self.refresh(&name, now);
+            } else if backend_state.is_awake(now) {
+                self.agenda.awake.insert(name);
+            }
+        }
+        for name in std::mem::take(&mut self.agenda.awake_services) {
+            let valid_for = self.valid_for(name.as_str());
+            let Some(service_state) = self.services.get_mut(&name) else {
+                continue;
+            };
+            service_state.drain(now, self.agenda.stood_still);
+            let held = self.steerings.get(name.as_str());
+            let outdated = service_state.is_outdated(held, valid_for, now);
+            if service_state.is_awake() {
+                self.agenda.awake_services.insert(name.clone());
+            }
+            if outdated {
+                self.steer(&name, now);
+            }
+        }
+        self.move_kinds(now);
+        self.flush(now);
+        self.report_usage(now);
+        self.watch_splits(now);
+        self.watch_traffic(now);
+    }
+
+    /// Marks the backends that the background task must evaluate in this run: those that have had
+    /// requests since the last run, plus a few idle ones in rotation.
+    fn wake_up(&mut self) {
+        let table = self.table.load();
+        let all = table.numbers();
+        let some = all.div_ceil(TURNS).min(PATROLLED);
+        let patrol = (0..some).map(|offset| (self.agenda.patrol + offset) % all);
+        for at in table.dirty_set.take().chain(patrol) {
+            let name = &table.backend(BackendIndex(at as u32)).name;
+            let service = self.services.get_key_value(name.service());
+            self.agenda
+                .awake_services
+                .extend(service.map(|(name, _)| name.clone()));
+            self.agenda.awake.insert(name.clone());
+        }
+        self.agenda.patrol = (self.agenda.patrol + some) % all.max(1);
+    }
+
+    pub(crate) fn refresh_all(&mut self, now: Timestamp) {
+        for name in Vec::from_iter(self.services.keys().cloned()) {
+            self.set_write_gate(&name, now);
+        }
+        let names: Vec<BackendName> = self.backends.keys().cloned().collect();
+        for name in names {
+            self.refresh(&name, now);
+        }
+        let names: Vec<ServiceName> = self.services.keys().cloned().collect();
+        for name in names {
+            self.steer(&name, now);
+        }
+    }
+
+    pub(in crate::fleet) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
+        let valid_for = self.valid_for(name.as_str());
+        self.set_write_gate(name, now);
+        self.update_fleet_shares(name);
+        let contingency = self.contingency_plan(name, now);
+        if let Some(service_state) = self.services.get_mut(name) {
+            service_state.contingency = contingency;
+            let held = self.steerings.get(name.as_str());
+            service_state.refresh(held, valid_for, &self.identity.pop, now);
+        }
+    }
+
+    pub(in crate::fleet) fn refresh(&mut self, name: &BackendName, now: Timestamp) {
+        let steering = self
+            .steerings
+            .get(name.service())
+            .map(|held| &held.decision);
+        let others = self.alternatives(name, steering, now);
+        let alone = others.is_alone();
+        let by_drain = alone
+            && steering.is_some_and(|s| s.drains.keys().any(|r| s.is_drained(r.as_str(), now)))
+            && !self.alternatives(name, None, now).is_alone();
+        self.note_refusing(name, alone, now);
+        let valid_for = self.valid_for(name.service());
+        let contingency_base = self.contingency_base(name, now);
+        let obeys_fleet = self.usage.grants_limits
+            && self.guidance() != Guidance::Lost
+            && !self.stage.isolates(name.service());
+        let Some(backend_state) = self.backends.get_mut(name) else {
+            return;
+        };
+        backend_state.limit_settings.obeys_fleet = obeys_fleet;
+        backend_state.limit_settings.contingency_base = contingency_base;
+        backend_state.expect(others.elsewhere.stay);
+        backend_state.local.breaker.set_alternatives(&others);
+        if by_drain {
+            backend_state.local.left_alone_by_drain(now);
+        }
+        let context = Context {
+            identity: &self.identity,
+            held: self.decisions.get(name.as_str()),
+            valid_for,
+            alone,
+            now,
+        };
+        let ended = backend_state.refresh(&context);
+        if backend_state.is_awake(now) {
+            self.agenda.awake.insert(name.clone());
+        }
+        for (lease, outcome) in ended {
+            self.result(name.as_str(), &lease.id, outcome, lease.was_slow());
+        }
+    }
+}
