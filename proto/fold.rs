@@ -1,6 +1,9 @@
 //! Collapses repeated events into single entries, so that an hour-long outage fits on a screen.
 
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+};
 
 use crate::v1::{Event, EventKind, FoldedEvent};
 
@@ -15,7 +18,9 @@ pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
     let mut folded: Vec<Option<FoldedEvent>> = Vec::new();
     let mut places = HashMap::new();
     for event in events {
-        let before = key(&event).and_then(|key| places.insert(key, folded.len()));
+        let before = Some(event.repeat_key)
+            .filter(|key| *key != 0)
+            .and_then(|key| places.insert(key, folded.len()));
         let is_recent = |earlier: &mut FoldedEvent| {
             let earlier = earlier.event.as_ref().map_or(0, seconds);
             seconds(&event).saturating_sub(earlier) <= REPEATS_WITHIN
@@ -32,6 +37,16 @@ pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
 
 fn seconds(event: &Event) -> i64 {
     event.event_time.map_or(0, |at| at.seconds)
+}
+
+impl Event {
+    /// Sets `repeat_key`. The control plane does this for each event that it reads from the store.
+    #[must_use]
+    pub fn with_repeat_key(mut self) -> Self {
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        self.repeat_key = key(&self).map_or(0, |key| hasher.hash_one(key));
+        self
+    }
 }
 
 /// Returns the key by which repeated events are recognised. Two events have the same key if they
@@ -94,7 +109,10 @@ mod tests {
                 f.first_time.unwrap().seconds,
             )
         };
-        fold(events).into_iter().map(row).collect()
+        fold(events.into_iter().map(Event::with_repeat_key))
+            .into_iter()
+            .map(row)
+            .collect()
     }
 
     #[test]

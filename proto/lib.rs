@@ -19,6 +19,7 @@ pub mod envoy;
 mod fold;
 #[cfg(feature = "json")]
 pub mod json;
+mod problems;
 mod write_region;
 
 pub use fold::fold;
@@ -38,6 +39,9 @@ pub const REPLICA_HEADER: &str = "rampmeter-replica";
 /// The gRPC response header that names a replica which may lack a revocation, once for each such
 /// replica. If the request has this header too, the response's warning omits those replicas.
 pub const LACKING_HEADER: &str = "rampmeter-lacking";
+
+/// The key in an error's `ErrorInfo.metadata` that describes the problem, if `break_glass` overrides the error.
+pub const BREAK_GLASS_KEY: &str = "break_glass";
 
 impl From<v1::connect_request::Message> for v1::ConnectRequest {
     fn from(message: v1::connect_request::Message) -> Self {

@@ -3,6 +3,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use rampmeter_api::BREAK_GLASS_KEY;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -83,6 +84,25 @@ pub(crate) fn already_exists(message: impl Into<String>, wait: Duration) -> Stat
 pub(crate) fn precondition(reason: &str, message: impl Into<String>) -> Status {
     let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
     with_details(Code::FailedPrecondition, message, details)
+}
+
+/// Returns a `FAILED_PRECONDITION` error that `break_glass` overrides. The details have the `problem` without the advice
+/// in `message`, for clients that offer their own way to break the glass.
+pub(crate) fn overridable(reason: &str, problem: &str, message: String) -> Status {
+    let metadata = [(
+        BREAK_GLASS_KEY.to_owned(),
+        shorten(problem, HEADER_ROOM / 4),
+    )];
+    let details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
+    with_details(Code::FailedPrecondition, message, details)
+}
+
+/// Returns the problem of an [`overridable`] error.
+pub(crate) fn overridable_problem(status: &Status) -> Option<String> {
+    status
+        .get_details_error_info()?
+        .metadata
+        .remove(BREAK_GLASS_KEY)
 }
 
 /// Returns a `NOT_FOUND` error for `name`. The message suggests the most similar of the `known`

@@ -15,6 +15,7 @@ pub(crate) mod known_replicas;
 pub(crate) mod lost_decisions;
 pub(crate) mod metrics;
 pub(crate) mod peers;
+pub(crate) mod problem;
 pub(crate) mod replica_status;
 pub(crate) mod sessions;
 pub(crate) mod shutdown;

@@ -36,6 +36,7 @@ function fleetOf(agents, services, regionOutages) {
     fleet: { all: {
       backends: services * REGIONS.length, agents, agentsInSync: agents - 2, storeAvailable: true, store: 'memory',
       problems: regionOutages.map(({ summary }) => `${summary}: \`rampctl regions\``),
+      problemSubjects: regionOutages.map(() => ({ kind: 'PROBLEM_KIND_REGION_OUTAGE' })),
       pops: pops.map((pop, i) => ({ pop, agents: agents / 8, regionOrder: orders[i] })),
     } },
     services: Object.fromEntries(names.map((name) => [name, {

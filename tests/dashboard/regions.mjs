@@ -36,8 +36,4 @@ export async function checkRegionOutages(browser) {
 
   const drill = await shownFor(browser, [{ ...outage('us-east', 'in a drill'), drill: true }]);
   assert.equal(drill.tone, 'hand');
-
-  // A record that an older replica wrote has no headline, but the outage must still be visible.
-  const older = await shownFor(browser, [{ region: east.region, summary: east.summary }]);
-  assert.deepEqual(older.problems, [`${east.summary}: details`]);
 }

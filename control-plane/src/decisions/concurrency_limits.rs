@@ -136,6 +136,12 @@ impl ConcurrencyLimits {
         describe::limit(self.0.lock().pools.get(name)?, fleet)
     }
 
+    /// Describes a limit that requests are reaching, without the estimates behind it.
+    pub(crate) fn summary(&self, name: &BackendName) -> Option<String> {
+        let limit = self.0.lock().pools.get(name)?.reached_limit()?;
+        Some(fleet_rules::explain::limit(&limit))
+    }
+
     /// Returns a backend's capacity with its present endpoints, if an overload has shown it.
     pub(crate) fn capacity(&self, name: &BackendName) -> Option<Capacity> {
         self.0.lock().pools.get(name)?.capacity()

@@ -402,9 +402,7 @@ fn save(ctx: &dyn StateContext, rollout: &v1::Rollout) {
     journal::announce(ctx);
 }
 
-/// Notifies the other replicas of a saved rollout, and records an event. The event borrows one of
-/// the configuration event kinds, because already released API clients know no event kinds for
-/// rollouts.
+/// Notifies the other replicas of a saved rollout, and records an event.
 async fn publish(
     ctx: &dyn StateContext,
     rollout: &v1::Rollout,
@@ -416,8 +414,8 @@ async fn publish(
     let _ = journal::exchange(ctx).await;
     let kind = match describe::for_clients(rollout.clone()).state() {
         RolloutState::TakenBack => v1::EventKind::ConfigRefused,
-        RolloutState::Aborted | RolloutState::Superseded => v1::EventKind::CandidateDropped,
-        _ => v1::EventKind::CandidateSet,
+        RolloutState::Aborted | RolloutState::Superseded => v1::EventKind::RolloutAborted,
+        _ => v1::EventKind::RolloutChanged,
     };
     tracing::warn!("{said}");
     let mut event = events::of_config(ctx, kind, said, ctx.name().as_str());

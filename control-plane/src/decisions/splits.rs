@@ -154,9 +154,8 @@ pub(crate) fn repeat(ctx: &dyn StateContext, name: &SplitName) {
     }
 }
 
-/// Logs and stores the event for a traffic split that was rolled back or resumed. The event borrows
-/// the kinds `DrainSet` and `DrainCleared`, because already released API clients know no event kind
-/// for splits.
+/// Logs and stores the event for a traffic split that was rolled back or resumed. The API documents
+/// the kinds `DrainSet` and `DrainCleared` for it.
 pub(crate) async fn report(
     ctx: &dyn StateContext,
     name: &SplitName,

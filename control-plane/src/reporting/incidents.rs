@@ -18,13 +18,15 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
 use fleet_rules::{BackendName, Timestamp, ids::ServiceName};
 use parking_lot::Mutex;
-use rampmeter_api::v1::Incident;
+use rampmeter_api::v1::{Harm, Incident};
 
 use self::{causes::Causes, facts::Facts, tracker::Tracker};
 use super::ReportingContext;
 use crate::{
     aggregation::traffic::calls,
-    state::{config::ActiveConfig, events, isolation::is_deciding, shutdown::pause},
+    state::{
+        config::ActiveConfig, events, isolation::is_deciding, problem::Problem, shutdown::pause,
+    },
 };
 
 /// The interval at which all services are evaluated.
@@ -58,14 +60,18 @@ impl Incidents {
         self.0.lock().get(service)?.culprit.clone()
     }
 
-    /// Describes each incident that affects clients or names a cause, the most severe first. The
-    /// dashboard recognises these lines by the words "clients of".
-    pub(crate) fn sentences(&self) -> Vec<String> {
+    /// Describes each incident that affects clients or names a cause, the most severe first.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let trackers = self.0.lock();
         let all = trackers.values();
         let mut all = Vec::from_iter(all.filter_map(|one| Some((one.incident()?, one.line()?))));
         all.sort_by_key(|(incident, _)| Reverse(incident.severity));
-        all.into_iter().map(|(_, line)| line.to_owned()).collect()
+        let problem = |(incident, line): (&Incident, &str)| Problem {
+            text: line.to_owned(),
+            name: incident.service.clone(),
+            minor: incident.harm() <= Harm::Recent,
+        };
+        all.into_iter().map(problem).collect()
     }
 
     /// Returns the time since which a backend has been slow, if it is.

@@ -26,6 +26,7 @@ use self::situation::Situation;
 use super::ReportingContext;
 use crate::{
     aggregation::{AggregationContext, snapshots::Snapshots, traffic::priorities::Outcomes},
+    state::problem::Problem,
     state::{
         StateContext,
         config::{self, ActiveConfig},
@@ -156,7 +157,7 @@ pub(crate) fn ongoing(ctx: &dyn StateContext) -> Vec<v1::Outage> {
 
 /// Describes each ongoing outage in one sentence, starting with the one that affects the most
 /// requests. Backends that are already recovering are omitted.
-pub(crate) fn sentences(ctx: &dyn AggregationContext) -> Vec<String> {
+pub(crate) fn problems(ctx: &dyn AggregationContext) -> Vec<Problem> {
     let mut outages = ongoing_records(ctx.journal());
     let now = ctx.clock().now();
     outages.retain(|outage| state(outage.state) != OutageState::Recovering);
@@ -165,10 +166,12 @@ pub(crate) fn sentences(ctx: &dyn AggregationContext) -> Vec<String> {
             .map_or(0.0, |name| hurt_per_second(ctx.snapshots(), &name))
     };
     outages.sort_by_cached_key(|outage| std::cmp::Reverse((1e3 * hurt(outage)) as u64));
-    outages
-        .iter()
-        .map(|outage| describe::sentence(outage, now))
-        .collect()
+    let problem = |outage: OutageRecord| Problem {
+        text: describe::sentence(&outage, now),
+        name: outage.backend,
+        minor: false,
+    };
+    outages.into_iter().map(problem).collect()
 }
 
 /// Returns how many requests per second fail or are rejected across the whole service to which the
@@ -199,6 +202,7 @@ pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
         id: record.key(),
         backend: record.backend.clone(),
         summary: describe::summary(record, now),
+        headline: describe::headline(record, now),
         state: record.state,
         first_cause: record.first_cause,
         cause: record.cause,

@@ -308,9 +308,7 @@ pub(crate) fn hide_secrets(stored: &mut Bytes) {
     }
 }
 
-/// Logs that decisions were lost or restored, and records that as an event. The event has the kind
-/// `EpochStarted`, which also signals data loss in the store, because released clients know no
-/// better kind.
+/// Logs that decisions were lost or restored, and records that as an event.
 pub(crate) async fn report_recovery(ctx: &dyn StateContext, summary: String) {
     tracing::warn!("{summary}");
     let event = stamp(ctx, None, None).event(v1::EventKind::EpochStarted, summary);

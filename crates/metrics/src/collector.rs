@@ -1,7 +1,6 @@
 //! Sends a program's metrics to an OpenTelemetry collector, using OTLP over gRPC. Names and labels
 //! are the same as in `/metrics`.
 
-pub mod messages;
 mod otlp;
 
 use std::{
@@ -9,20 +8,21 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use http::uri::PathAndQuery;
+use opentelemetry_proto::tonic::{
+    collector::metrics::v1::{
+        ExportMetricsServiceRequest, metrics_service_client::MetricsServiceClient,
+    },
+    common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value::Value},
+    metrics::v1::{Metric, ResourceMetrics, ScopeMetrics},
+    resource::v1::Resource,
+};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{
-    Request, Status,
-    client::Grpc,
+    Status,
     transport::{Channel, Endpoint},
 };
-use tonic_prost::ProstCodec;
 
 use crate::Families;
-use messages::{
-    EXPORT_METRICS, ExportMetricsRequest, ExportMetricsResponse, KeyValue, Metric, Resource,
-    ResourceMetrics, Scope, ScopeMetrics,
-};
 
 /// The interval at which metrics are exported to the OpenTelemetry collector.
 const EVERY: Duration = Duration::from_secs(30);
@@ -75,22 +75,19 @@ impl Collector {
         read: impl Fn() -> Families,
         stop: impl Future<Output = ()>,
     ) {
-        self.send_every(EVERY, sender, |times| otlp::metrics(&read(), times), stop)
-            .await;
+        self.send_every(EVERY, sender, read, stop).await;
     }
 
-    /// Exports metrics to the collector at the interval `every`, until `stop` completes. `read`
-    /// returns the metrics, given the time when exporting started and the current time, both in
-    /// Unix nanoseconds.
     async fn send_every(
         self,
         every: Duration,
         sender: Sender,
-        read: impl Fn((u64, u64)) -> Vec<Metric>,
+        read: impl Fn() -> Families,
         stop: impl Future<Output = ()>,
     ) {
-        let mut client = Grpc::new(self.0.connect_lazy());
+        let mut client = MetricsServiceClient::new(self.0.connect_lazy());
         let start = now();
+        let batches = || otlp::batches(&read(), (start, now()), POINTS);
         let mut ticks = interval(every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut fails = false;
@@ -100,9 +97,8 @@ impl Collector {
                 _ = ticks.tick() => {}
                 () = &mut stop => break,
             }
-            let metrics = read((start, now()));
             let called = tokio::select! {
-                called = export(&mut client, &sender, metrics) => called,
+                called = export(&mut client, &sender, batches()) => called,
                 () = &mut stop => break,
             };
             match (&called, fails) {
@@ -116,8 +112,7 @@ impl Collector {
             }
             fails = called.is_err();
         }
-        let metrics = read((start, now()));
-        let last = timeout(LAST_EXPORT, export(&mut client, &sender, metrics)).await;
+        let last = timeout(LAST_EXPORT, export(&mut client, &sender, batches())).await;
         if !matches!(last, Ok(Ok(()))) {
             tracing::warn!("could not export the final metrics to the collector");
         }
@@ -125,13 +120,17 @@ impl Collector {
 }
 
 async fn export(
-    client: &mut Grpc<Channel>,
+    client: &mut MetricsServiceClient<Channel>,
     sender: &Sender,
-    metrics: Vec<Metric>,
+    batches: Vec<Vec<Metric>>,
 ) -> Result<(), Status> {
-    for part in otlp::in_parts(metrics, POINTS) {
-        let called = timeout(CALL, call(client, request(sender, part))).await;
-        called.map_err(|_| Status::deadline_exceeded("no response"))??;
+    for batch in batches {
+        let called = timeout(CALL, client.export(request(sender, batch))).await;
+        let response = called.map_err(|_| Status::deadline_exceeded("no response"))??;
+        let partly = response.into_inner().partial_success.unwrap_or_default();
+        if partly.rejected_data_points > 0 {
+            return Err(Status::data_loss(partly.error_message));
+        }
     }
     Ok(())
 }
@@ -141,37 +140,60 @@ fn now() -> u64 {
     since.map_or(0, |since| since.as_nanos() as u64)
 }
 
-fn request(sender: &Sender, metrics: Vec<Metric>) -> ExportMetricsRequest {
-    let version = env!("CARGO_PKG_VERSION");
-    let attributes = vec![
-        KeyValue::text("service.namespace", "rampmeter"),
-        KeyValue::text("service.name", sender.program),
-        KeyValue::text("service.version", version),
-        KeyValue::text("service.instance.id", &*sender.instance),
-    ];
-    ExportMetricsRequest {
+fn request(sender: &Sender, metrics: Vec<Metric>) -> ExportMetricsServiceRequest {
+    let mut resource = resource(sender.program, &sender.instance);
+    resource
+        .attributes
+        .push(text("service.namespace", "rampmeter"));
+    ExportMetricsServiceRequest {
         resource_metrics: vec![ResourceMetrics {
-            resource: Some(Resource { attributes }),
+            resource: Some(resource),
             scope_metrics: vec![ScopeMetrics {
-                scope: Some(Scope {
-                    name: "rampmeter".to_owned(),
-                    version: version.to_owned(),
-                }),
+                scope: Some(scope()),
                 metrics,
+                schema_url: String::new(),
             }],
+            schema_url: String::new(),
         }],
     }
 }
 
-async fn call(client: &mut Grpc<Channel>, request: ExportMetricsRequest) -> Result<(), Status> {
-    let ready = client.ready().await;
-    ready.map_err(|error| Status::unavailable(error.to_string()))?;
-    let codec = ProstCodec::<ExportMetricsRequest, ExportMetricsResponse>::default();
-    let path = PathAndQuery::from_static(EXPORT_METRICS);
-    let answer = client.unary(Request::new(request), path, codec).await?;
-    match answer.into_inner().partial_success {
-        Some(partly) if partly.rejected > 0 => Err(Status::data_loss(partly.error_message)),
-        _ => Ok(()),
+/// Returns the OTLP resource that identifies one instance of a Rampmeter program.
+pub fn resource(service: &str, instance: &str) -> Resource {
+    Resource {
+        attributes: vec![
+            text("service.name", service),
+            text("service.version", env!("CARGO_PKG_VERSION")),
+            text("service.instance.id", instance),
+        ],
+        ..Resource::default()
+    }
+}
+
+/// Returns the instrumentation scope of all metrics and spans.
+pub fn scope() -> InstrumentationScope {
+    InstrumentationScope {
+        name: "rampmeter".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ..InstrumentationScope::default()
+    }
+}
+
+/// Creates an OTLP attribute with a string value.
+pub fn text(key: &str, value: impl Into<String>) -> KeyValue {
+    attribute(key, Value::StringValue(value.into()))
+}
+
+/// Creates an OTLP attribute with an integer value.
+pub fn number(key: &str, value: impl Into<i64>) -> KeyValue {
+    attribute(key, Value::IntValue(value.into()))
+}
+
+fn attribute(key: &str, value: Value) -> KeyValue {
+    KeyValue {
+        key: key.to_owned(),
+        value: Some(AnyValue { value: Some(value) }),
+        key_strindex: 0,
     }
 }
 

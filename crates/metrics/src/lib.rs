@@ -1,13 +1,11 @@
-//! A snapshot of a program's metrics. This module renders it in the Prometheus text format, and the
+//! A snapshot of a program's metrics. It displays itself in the Prometheus text format, and the
 //! [`collector`] exports it as OTLP.
 
 pub mod collector;
+mod text;
 pub mod usage;
 
-use std::{
-    fmt::{self, Write},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 /// All metrics of a program, in the order in which they were added.
 #[derive(Debug, Default)]
@@ -149,33 +147,6 @@ impl Family {
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.labels.iter().copied().zip(labels.values())
     }
-
-    fn write_line(
-        &self,
-        out: &mut fmt::Formatter<'_>,
-        suffix: &str,
-        labels: &Labels,
-        bound: Option<&str>,
-        value: impl fmt::Display,
-    ) -> fmt::Result {
-        write!(out, "{}{suffix}", self.name)?;
-        let mut before = '{';
-        for (name, value) in self.pairs(labels).chain(bound.map(|bound| ("le", bound))) {
-            write!(out, "{}{name}=\"", std::mem::replace(&mut before, ','))?;
-            if value.contains(['\\', '"', '\n']) {
-                out.write_str(
-                    &value
-                        .replace('\\', r"\\")
-                        .replace('"', "\\\"")
-                        .replace('\n', r"\n"),
-                )?;
-            } else {
-                out.write_str(value)?;
-            }
-            out.write_char('"')?;
-        }
-        writeln!(out, "{} {value}", if before == ',' { "}" } else { "" })
-    }
 }
 
 impl Kind {
@@ -258,37 +229,3 @@ macro_rules! from_integers {
 }
 
 from_integers!(u32 u64 usize i64);
-
-/// Renders the metrics in the Prometheus text format.
-impl fmt::Display for Families {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for family in &self.0 {
-            let Family { name, help, .. } = family;
-            writeln!(
-                out,
-                "# HELP {name} {help}\n# TYPE {name} {}",
-                family.kind.as_str()
-            )?;
-            for (labels, value) in &family.samples {
-                match value {
-                    Value::Number(number) => family.write_line(out, "", labels, None, number)?,
-                    Value::Histogram(histogram) => {
-                        for (bound, below) in &histogram.buckets {
-                            family.write_line(
-                                out,
-                                "_bucket",
-                                labels,
-                                Some(&bound.to_string()),
-                                below,
-                            )?;
-                        }
-                        family.write_line(out, "_bucket", labels, Some("+Inf"), histogram.count)?;
-                        family.write_line(out, "_sum", labels, None, histogram.sum)?;
-                        family.write_line(out, "_count", labels, None, histogram.count)?;
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-}

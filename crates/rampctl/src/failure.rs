@@ -3,6 +3,7 @@
 
 use std::io;
 
+use rampmeter_api::BREAK_GLASS_KEY;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -26,6 +27,14 @@ pub enum Failure {
     /// The file or request is invalid, or is not allowed in the current state.
     #[error("rejected: {0}")]
     Refused(String),
+    /// The request is allowed only with `--break-glass`.
+    #[error("rejected: {message}")]
+    NeedsBreakGlass {
+        /// The control plane's error message.
+        message: String,
+        /// The message without its advice.
+        problem: String,
+    },
     /// The control plane reported an internal error while handling the call.
     #[error("the control plane failed ({code:?}): {message}")]
     Server {
@@ -67,7 +76,7 @@ impl Failure {
             Self::Server { .. } | Self::File { .. } => 1,
             Self::Unreachable { .. } | Self::LeftAlone { .. } => 3,
             Self::NotFound(_) => 4,
-            Self::Refused(_) => 5,
+            Self::Refused(_) | Self::NeedsBreakGlass { .. } => 5,
             Self::NotPassed(_) => 6,
             // The program reading the output closed the pipe early, so exit with the code of a
             // process killed by SIGPIPE.
@@ -85,6 +94,10 @@ impl Failure {
     /// Converts the error status of a call to the control plane at `address` into a failure.
     pub(crate) fn of(status: &Status, address: &str) -> Self {
         let message = explain(status);
+        let info = status.get_details_error_info();
+        if let Some(problem) = info.and_then(|mut info| info.metadata.remove(BREAK_GLASS_KEY)) {
+            return Self::NeedsBreakGlass { message, problem };
+        }
         match status.code() {
             Code::NotFound => Self::NotFound(message),
             Code::InvalidArgument

@@ -87,19 +87,22 @@ impl Word {
     }
 }
 
-/// Parses a line with ANSI colour codes, as written by [`Word::write`], back into styled pieces of
-/// text.
-pub(crate) fn words(line: &str) -> Vec<Word> {
+/// Parses text with ANSI colour codes, as written by [`Word::write`], back into lines of styled pieces.
+pub(crate) fn lines(text: &str) -> Vec<Vec<Word>> {
     let tones = [Tone::Good, Tone::Warn, Tone::Bad, Tone::Faint];
-    let mut parts = line.split("\x1b[");
-    let before = parts.next().map(Word::plain);
-    let toned = parts.filter_map(|part| {
-        let (code, text) = part.split_once('m')?;
-        let tone = tones.into_iter().find(|tone| tone.code() == Some(code));
-        Some(Word::new(text, tone.unwrap_or_default()))
-    });
-    let all = before.into_iter().chain(toned);
-    all.filter(|word| !word.text.is_empty()).collect()
+    let mut tone = Tone::Plain;
+    let words = |line: &str| {
+        let mut parts = line.split("\x1b[");
+        let mut words = Vec::from_iter(parts.next().map(|text| Word::new(text, tone)));
+        for (code, text) in parts.filter_map(|part| part.split_once('m')) {
+            let known = tones.into_iter().find(|tone| tone.code() == Some(code));
+            tone = known.unwrap_or_default();
+            words.push(Word::new(text, tone));
+        }
+        words.retain(|word| !word.text.is_empty());
+        words
+    };
+    text.split('\n').map(words).collect()
 }
 
 impl<T: fmt::Display> From<T> for Word {
@@ -124,6 +127,6 @@ mod tests {
         for word in &all {
             word.write(&mut line, 0, true);
         }
-        assert_eq!(words(&line), all);
+        assert_eq!(lines(&line), [all]);
     }
 }

@@ -1,5 +1,9 @@
 //! Formats text tables with aligned columns.
 
+use std::io::Write;
+
+use tabwriter::TabWriter;
+
 use crate::style::{Tone, Word};
 
 /// A table whose columns are left-aligned and separated by two spaces.
@@ -29,17 +33,19 @@ impl Table {
     /// Appends the table to `out`, starting each line with `indent`.
     pub(crate) fn write(&self, out: &mut String, indent: &str, colour: bool) {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or_default();
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(Word::width).max().unwrap_or_default()
-        };
-        let widths: Vec<_> = (0..columns).map(width).collect();
+        let mut text = String::new();
         for row in &self.rows {
-            let mut line = indent.to_owned();
-            for (cell, width) in row.iter().zip(&widths) {
-                cell.write(&mut line, width + 2, colour);
+            for cell in row {
+                cell.write(&mut text, 0, colour);
+                text += "\t";
             }
-            *out += line.trim_end();
+            // A short row would end the alignment of the columns that it lacks.
+            text += &("\t".repeat(columns - row.len()) + "\n");
+        }
+        let mut aligned = TabWriter::new(Vec::new()).minwidth(0).ansi(true);
+        let _ = aligned.write_all(text.as_bytes());
+        for line in String::from_utf8_lossy(&aligned.into_inner().unwrap_or_default()).lines() {
+            *out += (indent.to_owned() + line).trim_end();
             *out += "\n";
         }
     }

@@ -53,7 +53,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// A future for the control plane's response to a change that the user made, such as an override or
 /// a drain. It yields the output or error message to show.
-type Answer = Pin<Box<dyn Future<Output = Result<String, String>>>>;
+type Answer = Pin<Box<dyn Future<Output = Result<String, Failure>>>>;
 
 /// Runs the live view until the user quits.
 pub(crate) async fn show(
@@ -138,7 +138,7 @@ pub(crate) async fn show(
 
 /// Waits for the control plane's response to the user's pending change, such as an override or a
 /// drain. Never completes if no change is pending.
-async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
+async fn until_answered(answer: &mut Option<Answer>) -> Result<String, Failure> {
     match answer {
         Some(answer) => answer.await,
         None => std::future::pending().await,
@@ -147,7 +147,7 @@ async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
 
 /// Applies the user's override, drain or undrain by running the corresponding rampctl command, and
 /// returns that command's output or error message.
-async fn make(client: Client, change: Change) -> Result<String, String> {
+async fn make(client: Client, change: Change) -> Result<String, Failure> {
     let command = async |io: &mut Io<'_>| match change {
         Change::Override(over) if over.clear => {
             steer::clear(&client, Output::Table, io, over).await
@@ -156,11 +156,7 @@ async fn make(client: Client, change: Change) -> Result<String, String> {
         Change::Drain(drain) => steer::drain(&client, Output::Table, io, drain).await,
         Change::Undrain(undrain) => steer::undrain(&client, Output::Table, io, undrain).await,
     };
-    let said = printed(false, command).await;
-    said.map_err(|failure| match failure {
-        Failure::Unreachable { .. } => format!("cannot reach a control plane: {}", reason(failure)),
-        other => reason(other),
-    })
+    printed(false, command).await
 }
 
 /// Formats a failure as one line for display in `rampctl top`, without the usual advice about

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use jiff::{RoundMode, Span, SpanRound, Unit};
 use prost_types::Timestamp;
 use rampmeter_api::v1::{BreakerState, ByPriority, EventKind, Mode, Scope, TripReason, Version};
 
@@ -105,23 +106,20 @@ pub(crate) fn total(rates: &ByPriority) -> f64 {
 
 /// Formats a duration with at most two units, as in `3m 12s`.
 pub(crate) fn duration(duration: Duration) -> String {
-    let secs = duration.as_secs();
-    match secs {
-        0 if duration.is_zero() => "0s".to_owned(),
-        0 => format!("{}ms", duration.as_millis().max(1)),
-        1..10 if duration.subsec_millis() >= 50 => format!("{:.1}s", duration.as_secs_f64()),
-        1..60 => format!("{secs}s"),
-        60..3600 => two(secs, 60, "m", 1, "s"),
-        3600..86_400 => two(secs, 3600, "h", 60, "m"),
-        _ => two(secs, 86_400, "d", 3600, "h"),
-    }
-}
-
-fn two(secs: u64, large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
-    match secs % large / small {
-        0 => format!("{}{large_unit}", secs / large),
-        rest => format!("{}{large_unit} {rest}{small_unit}", secs / large),
-    }
+    let smallest = match duration.as_secs() {
+        0 if duration.is_zero() => Unit::Second,
+        0 => return format!("{}ms", duration.as_millis().max(1)),
+        1..10 if duration.subsec_millis() >= 50 => {
+            return format!("{:.1}s", duration.as_secs_f64());
+        }
+        1..3600 => Unit::Second,
+        3600..86_400 => Unit::Minute,
+        _ => Unit::Hour,
+    };
+    let units = SpanRound::new().largest(Unit::Day).smallest(smallest);
+    let units = units.mode(RoundMode::Trunc).days_are_24_hours();
+    let span = Span::try_from(duration).and_then(|span| span.round(units));
+    span.map_or("-".to_owned(), |span| format!("{span:#}"))
 }
 
 pub(crate) fn wire_duration(wire: Option<prost_types::Duration>) -> String {
@@ -131,20 +129,13 @@ pub(crate) fn wire_duration(wire: Option<prost_types::Duration>) -> String {
 
 /// Formats a timestamp in UTC, as in `2026-11-23 14:02:11.123`.
 pub(crate) fn clock(at: Option<Timestamp>) -> String {
-    let Some(at) = at else {
-        return "-".to_owned();
-    };
-    let millis = Timestamp {
-        nanos: at.nanos / 1_000_000 * 1_000_000,
-        ..at
-    };
-    let text = millis.to_string();
-    let text = text.trim_end_matches('Z').replace('T', " ");
-    if text.contains('.') {
-        text
-    } else {
-        text + ".000"
-    }
+    utc(at, "%F %T%.3f")
+}
+
+/// Formats a timestamp in UTC with a `strftime` format.
+pub(crate) fn utc(at: Option<Timestamp>, format: &str) -> String {
+    let at = at.and_then(|at| jiff::Timestamp::new(at.seconds, at.nanos).ok());
+    at.map_or("-".to_owned(), |at| at.strftime(format).to_string())
 }
 
 /// Formats the time elapsed since `at`. A future time counts as zero, because the control plane's
@@ -184,6 +175,13 @@ mod tests {
         ] {
             assert_eq!(duration(Duration::from_millis(ms)), expected);
         }
+    }
+
+    #[test]
+    fn a_time_always_has_three_decimals() {
+        let at = |nanos| Some(Timestamp { seconds: 61, nanos });
+        assert_eq!(clock(at(0)), "1970-01-01 00:01:01.000");
+        assert_eq!(clock(at(999_999_999)), "1970-01-01 00:01:01.999");
     }
 
     #[test]

@@ -1,20 +1,25 @@
 //! Wraps long lines of styled text to the terminal's width.
 
-use crate::style::{self, Tone, Word};
+use textwrap::{Options, WordSplitter};
+
+use crate::style::{self, Word};
 
 /// Wraps each line of rendered text to `width` columns, preserving its colours.
 pub(crate) fn text(text: &str, width: usize, colour: bool) -> String {
     let mut out = String::new();
-    for line in text
-        .lines()
-        .flat_map(|line| wrap(&style::words(line), width))
-    {
+    for line in page(text, width) {
         for word in line {
             word.write(&mut out, 0, colour);
         }
         out += "\n";
     }
     out
+}
+
+/// Parses rendered text into styled lines, wrapped to `width` columns.
+pub(crate) fn page(text: &str, width: usize) -> Vec<Vec<Word>> {
+    let lines = text.lines().flat_map(style::lines);
+    lines.flat_map(|line| wrap(&line, width)).collect()
 }
 
 /// Wraps a line like [`wrap`], but returns at most `most` lines. Truncated text ends with an
@@ -35,53 +40,22 @@ pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
 /// to the row's second column, so that the table stays readable. In other text, continuation lines
 /// keep the original line's indent.
 pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
-    let chars = line
-        .iter()
-        .flat_map(|word| word.text().chars().map(|char| (char, word.tone())));
-    let chars: Vec<_> = chars.collect();
-    let mut rest = chars.as_slice();
-    let indent = hanging(rest).filter(|column| *column <= width / 2);
-    let indent = vec![(' ', Tone::Plain); indent.unwrap_or_default()];
-    let mut lines = Vec::new();
-    let mut start = [].as_slice();
-    loop {
-        let room = width.saturating_sub(start.len()).max(1);
-        if rest.len() <= room {
-            lines.push(words(start.iter().chain(rest)));
-            return lines;
-        }
-        let space = rest[..=room].iter().rposition(|(char, _)| *char == ' ');
-        // Do not break within leading spaces, which would produce a blank line.
-        let is_text = |at: &usize| rest[..*at].iter().any(|(char, _)| *char != ' ');
-        let end = space.filter(is_text).unwrap_or(room);
-        lines.push(words(start.iter().chain(&rest[..end])));
-        let skipped = rest[end..].iter().take_while(|(char, _)| *char == ' ');
-        rest = &rest[end + skipped.count()..];
-        start = &indent;
+    let plain: String = line.iter().map(Word::text).collect();
+    let text = plain.trim_start();
+    // A gap of two spaces marks a table row.
+    let second_column = text
+        .trim_end()
+        .find("  ")
+        .map(|gap| text[gap..].trim_start());
+    let indent = plain.chars().count() - second_column.unwrap_or(text).chars().count();
+    let indent = " ".repeat(if indent <= width / 2 { indent } else { 0 });
+    let options = Options::new(width.max(1)).subsequent_indent(&indent);
+    let options = options.word_splitter(WordSplitter::NoHyphenation);
+    let mut coloured = String::new();
+    for word in line {
+        word.write(&mut coloured, 0, true);
     }
-}
-
-/// Returns the indent for the continuation lines of a wrapped `line`. A gap of two spaces marks a
-/// table row, and the indent is then the start of the second column. Without such a gap, the indent
-/// is the position of the first non-space character.
-fn hanging(line: &[(char, Tone)]) -> Option<usize> {
-    let is_space = |at: usize| line.get(at).is_some_and(|(char, _)| *char == ' ');
-    let text = (0..line.len()).find(|at| !is_space(*at))?;
-    let gap = (text..line.len()).find(|at| is_space(*at) && is_space(at + 1));
-    let column = gap.and_then(|gap| (gap..line.len()).find(|at| !is_space(*at)));
-    Some(column.unwrap_or(text))
-}
-
-fn words<'a>(chars: impl Iterator<Item = &'a (char, Tone)>) -> Vec<Word> {
-    let mut all: Vec<(String, Tone)> = Vec::new();
-    for (char, tone) in chars {
-        match all.last_mut().filter(|(_, last)| last == tone) {
-            Some((text, _)) => text.push(*char),
-            None => all.push((char.to_string(), *tone)),
-        }
-    }
-    let words = all.into_iter().map(|(text, tone)| Word::new(text, tone));
-    words.collect()
+    style::lines(&textwrap::fill(&coloured, options))
 }
 
 #[cfg(test)]
@@ -93,6 +67,12 @@ mod tests {
         let line = [Word::plain("one two three")];
         assert_eq!(cut(&line, 8, 1), [["one two", "…"].map(Word::plain)]);
         assert_eq!(cut(&line, 13, 1), [line]);
+    }
+
+    #[test]
+    fn a_colour_continues_on_the_next_line() {
+        let bad = |text| [Word::new(text, style::Tone::Bad)];
+        assert_eq!(wrap(&bad("one two"), 4), [bad("one"), bad("two")]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub(crate) fn read(path: &Path) -> Result<(String, Fleet), String> {
 
 pub(crate) fn read_text(path: &Path) -> Result<String, String> {
     let bytes = bounded_files::read_argument(path, MAX_BYTES).map_err(|error| error.to_string())?;
-    fleet_config::decode(bytes)
+    fleet_config::decode(&bytes)
 }
 
 /// Applies each valid change to the fleet file, until `stop` is set. `text` is the content of the

@@ -25,6 +25,19 @@ pub(crate) struct TraceId(pub(crate) u128);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SpanId(pub(crate) u64);
 
+impl TraceId {
+    /// Returns a new ID. `fastrand` has too little state to keep the IDs of a whole fleet apart.
+    pub(crate) fn random() -> Self {
+        Self(rand::random::<u128>().max(1))
+    }
+}
+
+impl SpanId {
+    pub(crate) fn random() -> Self {
+        Self(rand::random::<u64>().max(1))
+    }
+}
+
 impl fmt::Display for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)

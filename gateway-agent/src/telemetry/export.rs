@@ -7,23 +7,21 @@ use std::time::{Duration, Instant};
 
 use agent_core::dice::uniform;
 use fleet_config::Tracing;
-use http::uri::PathAndQuery;
+use metrics_export::collector::{resource, scope};
+use opentelemetry_proto::tonic::{
+    collector::trace::v1::{ExportTraceServiceRequest, trace_service_client::TraceServiceClient},
+    trace::v1::{ResourceSpans, ScopeSpans, Span},
+};
 use tokio::time::{interval, sleep, timeout};
 use tonic::{
     Code, Status,
-    client::Grpc,
     transport::{Channel, Endpoint},
 };
-use tonic_prost::ProstCodec;
 use tonic_types::StatusExt;
 
 use crate::{
     limits::MAX_RETRY_AFTER,
     telemetry::{
-        otlp::{
-            EXPORT, ExportRequest, ExportResponse, KeyValue, Resource, ResourceSpans, Scope,
-            ScopeSpans, Span,
-        },
         record::MAX_ATTEMPTS,
         setup::{Queues, Telemetry},
         spans,
@@ -86,7 +84,7 @@ pub(crate) fn collector(tracing: &Tracing) -> Result<Endpoint, String> {
 impl Exporter {
     pub(crate) async fn run(self, mut queues: Queues) {
         let channel = self.collector.connect_lazy();
-        let mut client = Grpc::new(channel);
+        let mut client = TraceServiceClient::new(channel);
         let mut tick = interval(self.pace.look);
         let mut spans: Vec<Span> = Vec::new();
         let mut oldest = None;
@@ -131,17 +129,21 @@ impl Exporter {
     /// Sends a batch of spans to the collector, retrying until the batch is accepted or the retries
     /// are used up. On success, returns the collector's partial-success message, which is usually
     /// empty. Spans of newer requests stay queued until this call returns.
-    async fn export(&self, client: &mut Grpc<Channel>, spans: Vec<Span>) -> Result<String, Status> {
+    async fn export(
+        &self,
+        client: &mut TraceServiceClient<Channel>,
+        spans: Vec<Span>,
+    ) -> Result<String, Status> {
         let count = spans.len() as u64;
         let counts = &self.telemetry.counts;
         let request = self.request(spans);
         let mut wait = self.pace.backoff;
         for calls_left in (0..self.pace.calls).rev() {
-            let called = timeout(self.pace.call, call(client, request.clone())).await;
+            let called = timeout(self.pace.call, client.export(request.clone())).await;
             let called = called.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
             match called {
                 Ok(response) => {
-                    let partly = response.partial_success.unwrap_or_default();
+                    let partly = response.into_inner().partial_success.unwrap_or_default();
                     let rejected = u64::try_from(partly.rejected_spans).unwrap_or(0).min(count);
                     counts.spans_exported.add(count - rejected);
                     counts.spans_dropped.add(rejected);
@@ -162,40 +164,19 @@ impl Exporter {
         Ok(String::new())
     }
 
-    fn request(&self, spans: Vec<Span>) -> ExportRequest {
-        let version = env!("CARGO_PKG_VERSION");
-        let attributes = vec![
-            KeyValue::text("service.name", &*self.service_name),
-            KeyValue::text("service.version", version),
-            KeyValue::text("service.instance.id", &*self.agent),
-        ];
-        ExportRequest {
+    fn request(&self, spans: Vec<Span>) -> ExportTraceServiceRequest {
+        ExportTraceServiceRequest {
             resource_spans: vec![ResourceSpans {
-                resource: Some(Resource { attributes }),
+                resource: Some(resource(&self.service_name, &self.agent)),
                 scope_spans: vec![ScopeSpans {
-                    scope: Some(Scope {
-                        name: "rampmeter".to_owned(),
-                        version: version.to_owned(),
-                    }),
+                    scope: Some(scope()),
                     spans,
+                    schema_url: String::new(),
                 }],
+                schema_url: String::new(),
             }],
         }
     }
-}
-
-async fn call(
-    client: &mut Grpc<Channel>,
-    request: ExportRequest,
-) -> Result<ExportResponse, Status> {
-    let ready = client.ready().await;
-    ready.map_err(|error| Status::unavailable(error.to_string()))?;
-    let codec = ProstCodec::<ExportRequest, ExportResponse>::default();
-    let path = PathAndQuery::from_static(EXPORT);
-    let response = client
-        .unary(tonic::Request::new(request), path, codec)
-        .await;
-    Ok(response?.into_inner())
 }
 
 /// Returns the retry delay that an overloaded collector requested, if any.

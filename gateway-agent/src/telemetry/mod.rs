@@ -10,7 +10,6 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `context` | parses and writes `traceparent` and `tracestate` |
-//! | `ids` | generates random trace and span IDs |
 //! | `record` | defines the data recorded about a request |
 //! | `request_record` | fills in the record while a request is in progress |
 //! | `recorded_body` | counts a response body's bytes and detects its end |
@@ -19,15 +18,13 @@
 //! | `failure_limit` | limits the rate at which failures are logged |
 //! | `counts` | counts written and lost records, and the agent's own errors |
 //! | `line`, `writer` | format and write the access log |
-//! | `otlp`, `spans`, `export` | build spans and send them to the collector |
+//! | `spans`, `export` | build spans and send them to the collector |
 
 pub(crate) mod context;
 pub(crate) mod counts;
 pub(crate) mod export;
 pub(crate) mod failure_limit;
-mod ids;
 mod line;
-mod otlp;
 pub(crate) mod outputs;
 pub(crate) mod record;
 pub(crate) mod recorded_body;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use agent_core::admit::counts::diversion::DiversionReason;
+use agent_core::{admit::counts::diversion::DiversionReason, dice::uniform};
 use fleet_config::Endpoint;
 use fleet_rules::{
     breaker::Version,
@@ -26,7 +26,7 @@ use crate::{
     serve::refused::Refused,
     telemetry::{
         context,
-        context::{Flags, Parent, SpanId, TRACEPARENT, TRACESTATE},
+        context::{Flags, Parent, SpanId, TRACEPARENT, TRACESTATE, TraceId},
         record::{
             AttemptRecord, CLIENT_GONE, MAX_ATTEMPTS, MAX_HOST, MAX_METHOD, MAX_PATH, MAX_STATE,
             MAX_USER_AGENT, Ours, Record, Trace, cut, cut_bytes,
@@ -145,9 +145,8 @@ impl RequestRecord {
         request: &mut Request<B>,
     ) {
         let Some(running) = &mut self.0 else { return };
-        let view = running.view.clone();
         let span = running.record.trace.as_ref();
-        let span = span.and_then(|trace| lead(trace, &view, request.headers_mut()));
+        let span = span.and_then(|trace| lead(trace, request.headers_mut()));
         let record = &mut running.record;
         record.tries += 1;
         if record.attempts.len() < MAX_ATTEMPTS {
@@ -306,7 +305,7 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
 /// Continues the client's trace and keeps its sampling decision, or starts a new trace if the
 /// request has none.
 fn place_in_trace(view: &View, headers: &HeaderMap) -> Trace {
-    let span = view.ids.span();
+    let span = SpanId::random();
     match Parent::of(headers) {
         Some(parent) => Trace {
             id: parent.trace,
@@ -317,9 +316,9 @@ fn place_in_trace(view: &View, headers: &HeaderMap) -> Trace {
         },
         None => {
             let tracing = view.tracing.as_ref();
-            let sampled = tracing.is_some_and(|outlet| view.ids.draw(outlet.sample));
+            let sampled = tracing.is_some_and(|outlet| uniform() < outlet.sample);
             Trace {
-                id: view.ids.trace(),
+                id: TraceId::random(),
                 parent: None,
                 span,
                 flags: Flags::fresh(sampled),
@@ -350,12 +349,16 @@ fn state(flags: Flags, headers: &HeaderMap) -> Option<Box<str>> {
 /// If the client sent a trace that is not sampled, the client's trace headers are forwarded
 /// unchanged. A trace that the agent started always gets headers, even when not sampled, so that
 /// backends do not make their own sampling decision.
-fn lead(trace: &Trace, view: &View, headers: &mut HeaderMap) -> Option<SpanId> {
+fn lead(trace: &Trace, headers: &mut HeaderMap) -> Option<SpanId> {
     let sampled = trace.flags.sampled();
     if trace.parent.is_some() && !sampled {
         return None;
     }
-    let span = if sampled { view.ids.span() } else { trace.span };
+    let span = if sampled {
+        SpanId::random()
+    } else {
+        trace.span
+    };
     let parent = Parent {
         trace: trace.id,
         span,
@@ -407,7 +410,7 @@ impl Running {
 
 fn is_written_down(view: &View, log: &Outlet, record: &mut Record, now: Instant) -> bool {
     if !record.is_failure() {
-        return view.ids.draw(log.sample);
+        return uniform() < log.sample;
     }
     let through = view.let_failure_through(now);
     record.suppressed = through.unwrap_or(0);

@@ -16,7 +16,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use crate::telemetry::{counts::Counts, failure_limit::FailureLimit, ids::Ids, record::Record};
+use crate::telemetry::{counts::Counts, failure_limit::FailureLimit, record::Record};
 
 /// The capacity of each core's queue of records, for the access log and for tracing separately.
 ///
@@ -185,7 +185,6 @@ impl CoreTelemetry {
 pub(crate) struct View {
     pub(crate) log: Option<Outlet>,
     pub(crate) tracing: Option<Outlet>,
-    pub(crate) ids: Ids,
     pub(crate) counts: Arc<Counts>,
     flood: RefCell<FailureLimit>,
     /// The time from which seconds are counted for the per-second limit on logged failures.
@@ -221,7 +220,6 @@ impl View {
             Rc::new(Self {
                 log,
                 tracing,
-                ids: Ids::new(),
                 counts: shared.counts.clone(),
                 flood: RefCell::new(FailureLimit::new(shared.cores)),
                 since: Instant::now(),

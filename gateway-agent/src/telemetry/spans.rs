@@ -4,10 +4,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use http::Version;
+use metrics_export::collector::{number, text};
+use opentelemetry_proto::tonic::{
+    common::v1::KeyValue,
+    trace::v1::{Span, Status, span::SpanKind, status::StatusCode},
+};
 
 use crate::telemetry::{
     context::SpanId,
-    otlp::{KeyValue, Span, SpanKind, Status, StatusCode},
     record::{AttemptRecord, Record, Trace, is_servers_fault},
 };
 
@@ -33,16 +37,16 @@ pub(crate) fn add(record: &Record, into: &mut Vec<Span>) {
 fn server(record: &Record, trace: &Trace) -> Span {
     let (host, port) = host_and_port(&record.host);
     let mut attributes = vec![
-        KeyValue::text("http.request.method", method(record)),
-        KeyValue::text("url.scheme", record.scheme),
-        KeyValue::text("url.path", &*record.path),
-        KeyValue::text("network.protocol.name", "http"),
-        KeyValue::text("network.protocol.version", protocol(record.version)),
-        KeyValue::text("client.address", record.client.to_str().unwrap_or_default()),
-        KeyValue::number("http.response.body.size", whole(record.response_bytes)),
+        text("http.request.method", method(record)),
+        text("url.scheme", record.scheme),
+        text("url.path", &*record.path),
+        text("network.protocol.name", "http"),
+        text("network.protocol.version", protocol(record.version)),
+        text("client.address", record.client.to_str().unwrap_or_default()),
+        number("http.response.body.size", whole(record.response_bytes)),
     ];
     let mut more = |key, value: Option<&str>| {
-        attributes.extend(value.map(|value| KeyValue::text(key, value)));
+        attributes.extend(value.map(|value| text(key, value)));
     };
     let ours = record.answer.as_ref();
     let last = record.attempts.last();
@@ -68,7 +72,7 @@ fn server(record: &Record, trace: &Trace) -> Span {
     let cause = record.broken.or(ours.map(|ours| &*ours.reason));
     more("error.type", error_type(record, cause, failed).as_deref());
     attributes.extend(method_original(record));
-    attributes.extend(port.map(|port| KeyValue::number("server.port", port)));
+    attributes.extend(port.map(|port| number("server.port", port)));
     attributes.extend(statuses(record.status, record.grpc_status));
     let remote = if trace.parent.is_some() {
         PARENT_REMOTE
@@ -99,26 +103,23 @@ fn client(record: &Record, trace: &Trace, at: usize, attempt: &AttemptRecord) ->
     let version = if attempt.http2 { "2" } else { "1.1" };
     let path = attempt.path.as_ref().unwrap_or(&record.path);
     let mut attributes = vec![
-        KeyValue::text("http.request.method", method(record)),
+        text("http.request.method", method(record)),
         // The query is omitted because it may contain secrets.
-        KeyValue::text("url.full", format!("{}{path}", attempt.endpoint)),
-        KeyValue::text("url.scheme", attempt.endpoint.scheme.to_string()),
-        KeyValue::text("url.path", &**path),
-        KeyValue::text("server.address", &*attempt.endpoint.host),
-        KeyValue::number("server.port", attempt.endpoint.port),
-        KeyValue::text("network.protocol.name", "http"),
-        KeyValue::text("network.protocol.version", version),
-        KeyValue::text("rampmeter.backend", attempt.backend.as_str()),
-        KeyValue::text("rampmeter.decision", decision(attempt)),
+        text("url.full", format!("{}{path}", attempt.endpoint)),
+        text("url.scheme", attempt.endpoint.scheme.to_string()),
+        text("url.path", &**path),
+        text("server.address", &*attempt.endpoint.host),
+        number("server.port", attempt.endpoint.port),
+        text("network.protocol.name", "http"),
+        text("network.protocol.version", version),
+        text("rampmeter.backend", attempt.backend.as_str()),
+        text("rampmeter.decision", decision(attempt)),
     ];
     attributes.extend(method_original(record));
     let service = record.service.as_ref();
-    attributes.extend(service.map(|s| KeyValue::text("rampmeter.service", s.as_str())));
+    attributes.extend(service.map(|s| text("rampmeter.service", s.as_str())));
     if at > 0 {
-        attributes.push(KeyValue::number(
-            "http.request.resend_count",
-            whole(at as u64),
-        ));
+        attributes.push(number("http.request.resend_count", whole(at as u64)));
     }
     // The recorded gRPC status and any premature end of the body describe the response that the
     // client received, so they apply only to the last attempt.
@@ -134,7 +135,7 @@ fn client(record: &Record, trace: &Trace, at: usize, attempt: &AttemptRecord) ->
     let cause = cause.or_else(|| refused.map(|status| status.as_str().to_owned()));
     let cause = cause.or_else(|| grpc_status.filter(|_| failed).map(|s| s.to_string()));
     let error = status(cause.is_some());
-    attributes.extend(cause.map(|cause| KeyValue::text("error.type", cause)));
+    attributes.extend(cause.map(|cause| text("error.type", cause)));
     let answered = attempt.answered.filter(|_| !is_last);
     let ended = answered.unwrap_or(record.duration);
     Some(Span {
@@ -194,7 +195,7 @@ fn method(record: &Record) -> &'static str {
 /// Returns a span attribute with the method that the client sent, if that method is non-standard
 /// and is therefore reported as `_OTHER`.
 fn method_original(record: &Record) -> Option<KeyValue> {
-    let original = || KeyValue::text("http.request.method_original", &*record.method);
+    let original = || text("http.request.method_original", &*record.method);
     (method(record) == "_OTHER").then(original)
 }
 
@@ -211,8 +212,8 @@ fn decision(attempt: &AttemptRecord) -> String {
 }
 
 fn statuses(status: Option<http::StatusCode>, grpc: Option<u16>) -> impl Iterator<Item = KeyValue> {
-    let http = status.map(|s| KeyValue::number("http.response.status_code", s.as_u16()));
-    let grpc = grpc.map(|s| KeyValue::number("rpc.grpc.status_code", s));
+    let http = status.map(|s| number("http.response.status_code", s.as_u16()));
+    let grpc = grpc.map(|s| number("rpc.grpc.status_code", s));
     http.into_iter().chain(grpc)
 }
 
@@ -234,6 +235,7 @@ fn error_type(record: &Record, cause: Option<&str>, failed: bool) -> Option<Stri
 fn status(failed: bool) -> Option<Status> {
     failed.then(|| Status {
         code: StatusCode::Error.into(),
+        message: String::new(),
     })
 }
 

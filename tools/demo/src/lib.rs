@@ -16,7 +16,6 @@ pub mod local;
 mod machine;
 mod overload;
 pub mod patience;
-pub mod random;
 pub mod run;
 pub mod scene;
 pub mod stage;

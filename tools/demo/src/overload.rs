@@ -32,10 +32,6 @@ const PHASES: [(u64, u32); 4] = [(100, 4), (500, 12), (2000, 20), (100, 4)];
 /// The number of seconds between two status lines about the service.
 const STEP_SECONDS: u32 = 4;
 
-/// The words with which `fleet_rules::explain::limit` starts. The demo quotes that part of the
-/// backend's explanation.
-const LIMIT_CLAUSE: &str = "has a concurrency limit of ";
-
 const SECOND: Duration = Duration::from_secs(1);
 
 pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
@@ -95,21 +91,10 @@ async fn watch(
         })
         .await?
         .into_inner();
-    let limit = explained
-        .summary
-        .split_once(LIMIT_CLAUSE)
-        .and_then(|(_, rest)| rest.split(". ").next())
-        // Leave out the estimates, to keep the line short.
-        .and_then(|clause| clause.split("; the ").next());
-    view.tell(limit.map_or_else(
-        || "  no requests are queued at the agents".to_owned(),
-        |limit| {
-            format!(
-                "  the backend {LIMIT_CLAUSE}{}",
-                limit.trim_end_matches('.')
-            )
-        },
-    ));
+    view.tell(match explained.limit_summary.as_str() {
+        "" => "  no requests are queued at the agents".to_owned(),
+        limit => format!("  the backend {limit}"),
+    });
     Ok(())
 }
 

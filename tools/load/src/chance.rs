@@ -2,31 +2,26 @@
 
 use crate::time::{Micros, NEVER};
 
-/// One stream of random numbers (SplitMix64).
+/// One stream of random numbers.
 #[derive(Debug, Clone)]
-pub(crate) struct Chance(u64);
+pub(crate) struct Chance(fastrand::Rng);
 
 impl Chance {
     /// Creates a generator. Different `stream` numbers with the same `seed` give independent
     /// sequences.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
-        let mut mixed = Self(seed);
-        let start = mixed.number() ^ stream.wrapping_mul(0xD1B5_4A32_D192_ED03);
-        Self(start)
+        let mixed = |number| fastrand::Rng::with_seed(number).u64(..);
+        Self(fastrand::Rng::with_seed(mixed(mixed(seed) ^ stream)))
     }
 
     /// Returns a uniformly distributed 64-bit number.
     pub(crate) fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^ (mixed >> 31)
+        self.0.u64(..)
     }
 
     /// Returns a random number from 0 up to, but not including, 1.
     pub(crate) fn share(&mut self) -> f64 {
-        (self.number() >> 11) as f64 / (1_u64 << 53) as f64
+        self.0.f64()
     }
 
     /// Returns true with the given probability.

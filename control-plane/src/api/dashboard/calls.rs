@@ -180,6 +180,9 @@ pub(super) fn failed(http: StatusCode, status: &Status) -> Response<Body> {
         "code": word(status.code()).0,
         "message": status.message(),
     });
+    if let Some(problem) = crate::grpc_errors::overridable_problem(status) {
+        error["breakGlass"] = problem.into();
+    }
     let details = tonic_types::Status::decode(status.details()).unwrap_or_default();
     if !details.details.is_empty() {
         let details = details.details.iter().map(|detail| {

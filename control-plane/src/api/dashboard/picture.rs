@@ -220,7 +220,7 @@ impl DashboardState {
                 evidence: None,
                 plan: None,
                 drill: None,
-                ..v1::Event::decode(event).ok()?
+                ..v1::Event::decode(event).ok()?.with_repeat_key()
             };
             let is_known = self.events.iter().any(|(id, _)| *id == event.id);
             (!is_known).then(|| {

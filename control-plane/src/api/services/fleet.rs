@@ -374,5 +374,5 @@ fn event_filter(
 pub(super) fn decode(events: &[bytes::Bytes]) -> Vec<v1::Event> {
     let decoded = events.iter().map(|bytes| v1::Event::decode(bytes.clone()));
     // Skip events that cannot be decoded, because a newer version of the control plane wrote them.
-    decoded.filter_map(Result::ok).collect()
+    decoded.flatten().map(v1::Event::with_repeat_key).collect()
 }

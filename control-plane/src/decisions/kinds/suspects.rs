@@ -61,8 +61,7 @@ pub(super) async fn record(
         );
         tracing::warn!(backend = %name, "{summary}");
         if ctx.ejections().leads(ctx.clock().now()) {
-            // Released clients know no kind for an event about requests.
-            let event = events::of_backend(ctx, &name, v1::EventKind::Unspecified, summary);
+            let event = events::of_backend(ctx, &name, v1::EventKind::SuspectRequest, summary);
             events::append(ctx, name, vec![event]).await;
         }
     }

@@ -46,8 +46,12 @@ pub(super) fn is_in_background(rollout: &Rollout) -> bool {
 /// Converts a stored rollout into the form that API clients see.
 pub(super) fn for_clients(stored: Rollout) -> Rollout {
     let mut rollout = with_progress_of_watch(stored);
-    let notes = rollout.notes.iter();
-    rollout.not_verified = notes.filter_map(|note| unchecked::in_note(note)).collect();
+    for note in &rollout.notes {
+        match unchecked::in_note(note) {
+            Some(part) => rollout.not_verified.push(part),
+            None => rollout.other_notes.push(note.clone()),
+        }
+    }
     rollout
 }
 
@@ -88,7 +92,16 @@ fn with_progress_of_watch(mut rollout: Rollout) -> Rollout {
 
 /// Describes a stored rollout in one sentence.
 pub(super) fn sentence(stored: &Rollout) -> String {
-    let rollout = &for_clients(stored.clone());
+    let rollout = for_clients(stored.clone());
+    let is_done = rollout.state() == RolloutState::Done;
+    let notes = rollout
+        .notes
+        .iter()
+        .filter(|note| is_done && unchecked::in_note(note).is_some());
+    notes.fold(headline(&rollout), |text, note| format!("{text}; {note}"))
+}
+
+fn headline(rollout: &Rollout) -> String {
     let Rollout {
         id,
         reason,
@@ -124,17 +137,7 @@ pub(super) fn sentence(stored: &Rollout) -> String {
         RolloutState::Done => format!("is active as revision {revision}: {reason}"),
         _ => format!("was rolled back {place}: {reason}"),
     };
-    let mut sentence = format!("rollout {id} {what}");
-    if rollout.state() == RolloutState::Done {
-        for note in rollout
-            .notes
-            .iter()
-            .filter(|note| unchecked::in_note(note).is_some())
-        {
-            sentence += &format!("; {note}");
-        }
-    }
-    sentence
+    format!("rollout {id} {what}")
 }
 
 pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> Rollout {
@@ -161,6 +164,10 @@ pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> R
             ", and is waiting for the store to become available"
         };
     }
+    rollout.headline = match rollout.state() {
+        RolloutState::Done => headline(&rollout),
+        _ => rollout.summary.clone(),
+    };
     rollout
 }
 

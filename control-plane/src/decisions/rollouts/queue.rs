@@ -128,18 +128,6 @@ fn running(ctx: &dyn DecisionContext) -> Vec<Running> {
     running.collect()
 }
 
-/// Returns the number of rollouts that may run at once. Older replicas can run only one.
-fn limit(ctx: &dyn DecisionContext) -> usize {
-    let older_replicas = ctx
-        .shared_resources()
-        .of_others(|usage| (!usage.stage.is_empty() && usage.rollouts.is_empty()).then_some(()));
-    if older_replicas.is_empty() {
-        MAX_RUNNING
-    } else {
-        1
-    }
-}
-
 /// Returns the changes at other replicas that arrived before the time `own`.
 fn earlier_elsewhere(ctx: &dyn DecisionContext, own: Timestamp) -> Vec<(Timestamp, Claim)> {
     let shared = ctx
@@ -282,7 +270,7 @@ impl Ticket<'_> {
 
     /// Returns what the change waits for now. `wants_turn` is false if it is being processed.
     fn wait(&self, wants_turn: bool) -> Option<Wait> {
-        let (running, limit) = (running(self.ctx), limit(self.ctx));
+        let running = running(self.ctx);
         let since = self.edit(|entry| entry.since)?;
         let mut earlier = earlier_elsewhere(self.ctx, since);
         let mut entries = self.queue.entries.lock();
@@ -301,7 +289,7 @@ impl Ticket<'_> {
         let earlier = Vec::from_iter(earlier.into_iter().map(|(_, claim)| claim));
         let own = &mut entries[at].claim;
         own.wants_turn = wants_turn;
-        let wait = order::wait_of(own, &earlier, &running, limit);
+        let wait = order::wait_of(own, &earlier, &running, MAX_RUNNING);
         if let Some(Wait::Overlap(id)) = &wait {
             own.blocked_by.clone_from(id);
         }

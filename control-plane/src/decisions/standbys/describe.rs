@@ -5,6 +5,7 @@ use fleet_rules::{BackendName, Timestamp, standby::Reachability, text::span};
 use rampmeter_api::{convert::timestamp, v1};
 
 use super::{Findings, Standbys, idle::IdleBackend};
+use crate::state::problem::Problem;
 
 /// The maximum number of a backend's unreachable endpoints that are named.
 const NAMED: usize = 5;
@@ -24,15 +25,18 @@ impl Standbys {
 
     /// Returns a sentence for each idle backend that has unreachable endpoints, or that some POP
     /// cannot reach. The unreachable backends come first.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let findings = self.findings.lock();
         let mut faulty = Vec::from_iter(findings.idle.iter().filter(|(_, backend)| {
             findings.failing(backend).next().is_some() || findings.broken_path(backend).is_some()
         }));
         faulty.sort_by_key(|(name, _)| !findings.unreachable.contains_key(*name));
-        let faulty = faulty.into_iter();
-        let summaries = faulty.map(|(name, backend)| findings.describe(name, backend).summary);
-        summaries.collect()
+        let problems = faulty.into_iter().map(|(name, backend)| Problem {
+            text: findings.describe(name, backend).summary,
+            name: name.to_string(),
+            minor: backend.is_standby,
+        });
+        problems.collect()
     }
 
     /// Adds to the prediction for the loss of the region `lost` which of the service's other regions
@@ -110,6 +114,7 @@ impl Findings {
         standby.error = failing.first().map_or("", |(_, error)| *error).to_owned();
         standby.unreachable_time = self.unreachable.get(name).copied().map(timestamp);
         standby.last_served_time = backend.last_served.map(timestamp);
+        standby.standby = backend.is_standby;
         let kind = if backend.is_standby {
             "standby"
         } else {

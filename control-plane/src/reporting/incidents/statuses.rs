@@ -111,8 +111,7 @@ pub(super) fn record(
     };
     let events = texts.into_iter().map(|summary| {
         tracing::info!(service = %name, "{summary}");
-        // The list of kinds cannot grow, and none of the released kinds fits.
-        let mut event = events::stamp(ctx, None, None).event(EventKind::Unspecified, summary);
+        let mut event = events::stamp(ctx, None, None).event(EventKind::StatusesChanged, summary);
         event.service = name.to_string();
         Bytes::from(event.encode_to_vec())
     });

@@ -1,11 +1,11 @@
 //! Describes an outage for operators, as a single sentence or as a Markdown report.
-//!
-//! Take care when rewording the sentence, because the dashboard and `rampctl top` search it for its
-//! start ("SERVICE/REGION is down") and for the words "requests failed".
 
 use std::{fmt::Write, time::Duration};
 
-use fleet_rules::{Timestamp, text::whole};
+use fleet_rules::{
+    Timestamp,
+    text::{span, whole},
+};
 use rampmeter_api::{
     store::OutageRecord,
     v1::{self, EventKind, OutageCause, OutageState},
@@ -15,7 +15,11 @@ use super::{end, failed_trials, last_failure, start, state};
 use crate::{
     aggregation::traffic::priorities::Outcomes,
     reporting::priorities::served_shares,
-    state::journal::{Record, records::date_and_time, time},
+    state::journal::{
+        Record,
+        records::{date_and_time, utc},
+        time,
+    },
 };
 
 /// A shorter time between an outage's last failure and its end is not shown separately.
@@ -28,9 +32,8 @@ pub(super) fn sentence(outage: &OutageRecord, now: Timestamp) -> String {
     format!("{} {verb} {}", outage.backend, summary(outage, now))
 }
 
-/// Describes an outage without naming its backend, such as "down since 18:30 UTC (11 min):
-/// connections fail; 34 trials failed; 12 requests failed, 19,400 moved".
-pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
+/// Describes an outage without naming its backend, such as "down since 18:30 UTC (11 min): connections fail".
+pub(super) fn headline(outage: &OutageRecord, now: Timestamp) -> String {
     let is_drill = !outage.drill_id.is_empty();
     let began = clock(start(outage), now);
     let took = lasted(outage, now);
@@ -54,11 +57,17 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         }
         (None, _) => format!("{} since {began} ({took})", what(outage.state)),
     };
-    let mut parts = vec![if is_drill {
+    let why = if is_drill {
         outage.drill_reason.clone()
     } else {
         causes(outage)
-    }];
+    };
+    format!("{when}: {why}")
+}
+
+/// Adds details to the [`headline`], such as "34 trials failed; 12 requests failed, 19,400 moved".
+pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
+    let mut parts = vec![headline(outage, now)];
     if !outage.caused_by.is_empty() {
         parts.push(format!(
             "the cause is {}, where its calls lead",
@@ -87,13 +96,13 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
     if outage.shadow {
         parts.push("the breaker is in SHADOW mode, so it does not affect traffic".to_owned());
     }
-    if is_drill && state(outage.state) == OutageState::Down {
+    if !outage.drill_id.is_empty() && state(outage.state) == OutageState::Down {
         parts.push(format!(
             "run `rampctl drill stop {} --reason …` to end the drill",
             outage.drill_id
         ));
     }
-    format!("{when}: {}", parts.join("; "))
+    parts.join("; ")
 }
 
 /// Describes when an outage that has ended took place, such as "for 5 min from 18:30 UTC". An open breaker
@@ -189,20 +198,10 @@ fn lasted(outage: &OutageRecord, now: Timestamp) -> String {
     span(end(outage).unwrap_or(now).since(start(outage)))
 }
 
-pub(super) fn span(span: Duration) -> String {
-    match span.as_secs() {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
-    }
-}
-
 /// Formats a time as "18:30 UTC", adding the date if it is not today.
 pub(in crate::reporting) fn clock(at: Timestamp, now: Timestamp) -> String {
-    let at = date_and_time(at);
-    let now = date_and_time(now);
-    let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
-    format!("{} UTC", at.get(from..16).unwrap_or(&at))
+    let is_today = utc(at, "%F") == utc(now, "%F");
+    utc(at, if is_today { "%R UTC" } else { "%F %R UTC" })
 }
 
 /// Renders an outage's facts and timeline as a Markdown report for a post-mortem. `events` is
@@ -278,12 +277,7 @@ pub(super) fn with_timeline(mut text: String, events: Option<&[v1::FoldedEvent]>
 
 fn row(folded: &v1::FoldedEvent) -> Option<String> {
     let event = folded.event.as_ref()?;
-    let clock = |at| {
-        date_and_time(time(at))
-            .get(11..)
-            .unwrap_or_default()
-            .to_owned()
-    };
+    let clock = |at| utc(time(at), "%T");
     let what = match event.kind() {
         EventKind::Transition => format!(
             "{} → {}",

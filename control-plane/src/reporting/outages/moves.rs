@@ -58,8 +58,7 @@ impl Tracker {
         let news = self.update(&mut ctx.journal().lock(), moving, now);
         for (name, summary) in news {
             tracing::info!(backend = %name, "{summary}");
-            // The list of kinds cannot grow, and none of the released kinds fits.
-            let event = events::of_backend(ctx, &name, EventKind::Unspecified, summary);
+            let event = events::of_backend(ctx, &name, EventKind::RequestsMoved, summary);
             events::append(ctx, name, vec![event]).await;
         }
     }

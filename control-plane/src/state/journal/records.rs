@@ -6,7 +6,6 @@ use std::time::Duration;
 use fleet_rules::Timestamp;
 use prost::Message;
 use rampmeter_api::{
-    convert::timestamp,
     store::{
         Approval, ChangedStatuses, Command, FailedTrials, KnownReplica, LastServed, Learned, Loss,
         MovePeriod, Order, OtherStore, OutageRecord, Peak,
@@ -393,8 +392,15 @@ pub(crate) fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a 
 
 /// Formats a time in UTC, such as "2026-11-23 18:30:12".
 pub(crate) fn date_and_time(at: Timestamp) -> String {
-    let text = timestamp(at).to_string();
-    text.get(..19).unwrap_or(&text).replace('T', " ")
+    utc(at, "%F %T")
+}
+
+/// Formats a time in UTC with a `strftime` format.
+pub(crate) fn utc(at: Timestamp, format: &str) -> String {
+    let at = jiff::Timestamp::from_millisecond(at.as_millis().cast_signed());
+    at.unwrap_or(jiff::Timestamp::MAX)
+        .strftime(format)
+        .to_string()
 }
 
 impl Record for ChangedStatuses {

@@ -41,7 +41,7 @@ pub fn read(path: &Path) -> Result<Vec<File>, (PathBuf, String)> {
         left = left.saturating_sub(bytes.len());
         Ok(File::new(
             file.to_string_lossy(),
-            decode(bytes).map_err(|why| (file.clone(), why))?,
+            decode(&bytes).map_err(|why| (file.clone(), why))?,
         ))
     });
     files.collect()

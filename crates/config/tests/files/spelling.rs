@@ -134,16 +134,19 @@ fn a_file_is_text_however_it_was_saved() {
         text.as_bytes().to_vec(),
         [&[0xFF, 0xFE][..], &little].concat(),
         [&[0xFE, 0xFF][..], &big].concat(),
-        little.clone(),
-        big,
     ] {
-        assert_eq!(decode(bytes.clone()).as_deref(), Ok(text), "{bytes:?}");
+        assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
     }
-    assert_eq!(decode(Vec::new()).as_deref(), Ok(""));
-    insta::assert_snapshot!(decode(b"a: 1\nb: \xe9\n".to_vec()).expect_err("Latin-1"), @"line 2 has the byte 0xe9, which is not UTF-8: save the file as UTF-8");
-    let utf32 = b"\xff\xfe\0\0a\0\0\0".to_vec();
-    insta::assert_snapshot!(decode(utf32).expect_err("UTF-32"), @"the file is UTF-32: save it as UTF-8");
-    insta::assert_snapshot!(decode(little[..5].to_vec()).expect_err("cut"), @"the file starts as UTF-16, but is not valid UTF-16: save it as UTF-8");
+    for same in ["", "\u{feff}a: 1\n", "a: \u{fffd}\n"] {
+        assert_eq!(decode(same.as_bytes()).as_deref(), Ok(same));
+    }
+    let latin_1 = b"a: 1\nb: \xe9\n";
+    let utf_32 = b"\xff\xfe\0\0a\0\0\0";
+    let cut = [&[0xFF, 0xFE][..], &little[..5]].concat();
+    for (bytes, line) in [(&latin_1[..], 2), (utf_32, 1), (&little, 1), (&cut, 1)] {
+        let expected = format!("line {line} is not UTF-8: save the file as UTF-8");
+        assert_eq!(decode(bytes), Err(expected));
+    }
 }
 
 #[test]

@@ -1,33 +1,48 @@
 //! Converts metrics to OTLP messages.
 
-use super::messages::{
-    CUMULATIVE, Data, Gauge, Histogram, HistogramPoint, KeyValue, Metric, NumberPoint, Sum,
+use opentelemetry_proto::tonic::metrics::v1::{
+    AggregationTemporality, Gauge, Histogram, HistogramDataPoint, Metric, NumberDataPoint, Sum,
+    metric::Data, number_data_point,
 };
-use crate::{Families, Family, Kind, Value};
 
-/// Converts all metric families to OTLP. `times` holds the program's start time and the time of
-/// reading, in Unix nanoseconds.
-pub(super) fn metrics(families: &Families, times: (u64, u64)) -> Vec<Metric> {
-    families
-        .iter()
-        .map(|family| metric(family, times))
-        .collect()
+use super::text;
+use crate::{Families, Family, Kind, Labels, Value};
+
+/// Converts the metrics to batches of at most `most` data points, so that each export call stays within the collector's
+/// size limit. `times` holds the program's start time and the time of reading, in Unix nanoseconds.
+pub(super) fn batches(families: &Families, times: (u64, u64), most: usize) -> Vec<Vec<Metric>> {
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut room = most;
+    for family in families.iter() {
+        let mut rest = family.samples.as_slice();
+        while !rest.is_empty() {
+            if room == 0 {
+                batches.push(std::mem::take(&mut batch));
+                room = most;
+            }
+            let (samples, later) = rest.split_at(rest.len().min(room));
+            batch.push(metric(family, samples, times));
+            room -= samples.len();
+            rest = later;
+        }
+    }
+    batches.push(batch);
+    batches
 }
 
-fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
+fn metric(family: &Family, samples: &[(Labels, Value)], (start, now): (u64, u64)) -> Metric {
     let mut numbers = Vec::new();
     let mut histograms = Vec::new();
-    for (labels, value) in &family.samples {
-        let pairs = family.pairs(labels);
-        let attributes = pairs
-            .map(|(name, value)| KeyValue::text(name, value))
-            .collect();
+    for (labels, value) in samples {
+        let attributes = Vec::from_iter(family.pairs(labels).map(|(key, value)| text(key, value)));
         match value {
-            Value::Number(number) => numbers.push(NumberPoint {
+            Value::Number(number) => numbers.push(NumberDataPoint {
                 start_time_unix_nano: start,
                 time_unix_nano: now,
-                value: Some(*number),
+                value: Some(number_data_point::Value::AsDouble(*number)),
                 attributes,
+                ..NumberDataPoint::default()
             }),
             Value::Histogram(histogram) => {
                 // Prometheus buckets are cumulative, whereas each OTLP bucket counts only the
@@ -35,7 +50,7 @@ fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
                 let below = histogram.buckets.iter().map(|(_, below)| *below);
                 let before = [0].into_iter().chain(below.clone());
                 let between = below.chain([histogram.count]).zip(before);
-                histograms.push(HistogramPoint {
+                histograms.push(HistogramDataPoint {
                     start_time_unix_nano: start,
                     time_unix_nano: now,
                     count: histogram.count,
@@ -45,18 +60,21 @@ fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
                         .collect(),
                     explicit_bounds: histogram.buckets.iter().map(|(bound, _)| *bound).collect(),
                     attributes,
+                    ..HistogramDataPoint::default()
                 });
             }
         }
     }
+    let aggregation_temporality = AggregationTemporality::Cumulative.into();
     Metric {
         name: family.name.clone(),
         description: family.help.clone(),
         unit: unit(&family.name).to_owned(),
+        metadata: Vec::new(),
         data: Some(match family.kind {
             Kind::Counter => Data::Sum(Sum {
                 data_points: numbers,
-                aggregation_temporality: CUMULATIVE,
+                aggregation_temporality,
                 is_monotonic: true,
             }),
             Kind::Gauge => Data::Gauge(Gauge {
@@ -64,73 +82,14 @@ fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
             }),
             Kind::Histogram => Data::Histogram(Histogram {
                 data_points: histograms,
-                aggregation_temporality: CUMULATIVE,
+                aggregation_temporality,
             }),
         }),
     }
 }
 
-/// Splits metrics into batches of at most `most` data points, so that each export call stays within
-/// the collector's size limit.
-pub(super) fn in_parts(metrics: Vec<Metric>, most: usize) -> Vec<Vec<Metric>> {
-    let mut parts = vec![Vec::new()];
-    let mut room = most;
-    for mut metric in metrics {
-        loop {
-            let rest = metric.split_off(room);
-            room -= metric.points();
-            if let Some(part) = parts.last_mut().filter(|_| metric.points() > 0) {
-                part.push(metric);
-            }
-            let Some(rest) = rest else { break };
-            metric = rest;
-            parts.push(Vec::new());
-            room = most;
-        }
-    }
-    parts
-}
-
-impl Metric {
-    fn points(&self) -> usize {
-        match &self.data {
-            Some(Data::Gauge(gauge)) => gauge.data_points.len(),
-            Some(Data::Sum(sum)) => sum.data_points.len(),
-            Some(Data::Histogram(histogram)) => histogram.data_points.len(),
-            None => 0,
-        }
-    }
-
-    /// Splits this metric in two. Keeps the first `at` data points and returns a metric with the
-    /// rest, or `None` if there are no more than `at`.
-    fn split_off(&mut self, at: usize) -> Option<Self> {
-        if self.points() <= at {
-            return None;
-        }
-        let mut rest = Self {
-            data: None,
-            ..self.clone()
-        };
-        rest.data = match &mut self.data {
-            Some(Data::Gauge(gauge)) => Some(Data::Gauge(Gauge {
-                data_points: gauge.data_points.split_off(at),
-            })),
-            Some(Data::Sum(sum)) => Some(Data::Sum(Sum {
-                data_points: sum.data_points.split_off(at),
-                ..*sum
-            })),
-            Some(Data::Histogram(histogram)) => Some(Data::Histogram(Histogram {
-                data_points: histogram.data_points.split_off(at),
-                ..*histogram
-            })),
-            None => None,
-        };
-        Some(rest)
-    }
-}
-
 /// Derives a metric's unit from the suffix of its name, following the Prometheus naming convention.
-pub(super) fn unit(name: &str) -> &'static str {
+fn unit(name: &str) -> &'static str {
     let name = name.strip_suffix("_total").unwrap_or(name);
     match name.rsplit('_').next() {
         Some("seconds") => "s",

@@ -9,7 +9,7 @@ use opentelemetry_proto::tonic::{
         metrics_service_server::{MetricsService, MetricsServiceServer},
     },
     common::v1::{KeyValue, any_value::Value},
-    metrics::v1::{AggregationTemporality, metric::Data, number_data_point},
+    metrics::v1::{AggregationTemporality, Metric, metric::Data, number_data_point},
 };
 use tokio::{net::TcpListener, sync::mpsc};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -66,7 +66,10 @@ fn families() -> Families {
 
 #[test]
 fn prometheus_gets_the_metrics_as_text() {
-    assert_eq!(families().to_string(), PAGE);
+    let mut all = families();
+    all.gauge("unknown", "No value yet.");
+    let empty = "# HELP unknown No value yet.\n# TYPE unknown gauge\n";
+    assert_eq!(all.to_string(), PAGE.to_owned() + empty);
 }
 
 struct Receiving(mpsc::Sender<ExportMetricsServiceRequest>);
@@ -108,8 +111,7 @@ async fn a_collector_gets_the_page_again_and_again() {
         instance: "edge-1".to_owned(),
     };
     let every = Duration::from_millis(10);
-    let read = |times| otlp::metrics(&families(), times);
-    tokio::spawn(collector.send_every(every, from, read, std::future::pending()));
+    tokio::spawn(collector.send_every(every, from, families, std::future::pending()));
     came.recv().await.expect("the first");
     let again = came.recv().await.expect("the second");
 
@@ -161,13 +163,12 @@ fn a_wrong_address_is_refused_with_a_right_one() {
 
 #[test]
 fn a_long_page_goes_in_parts_that_lack_nothing() {
-    let metrics = otlp::metrics(&families(), (1, 2));
-    let parts = otlp::in_parts(metrics, 2);
-    let points = |metric: &super::messages::Metric| match &metric.data {
-        Some(super::messages::Data::Gauge(gauge)) => gauge.data_points.len(),
-        Some(super::messages::Data::Sum(sum)) => sum.data_points.len(),
-        Some(super::messages::Data::Histogram(histogram)) => histogram.data_points.len(),
-        None => 0,
+    let parts = otlp::batches(&families(), (1, 2), 2);
+    let points = |metric: &Metric| match &metric.data {
+        Some(Data::Gauge(gauge)) => gauge.data_points.len(),
+        Some(Data::Sum(sum)) => sum.data_points.len(),
+        Some(Data::Histogram(histogram)) => histogram.data_points.len(),
+        _ => 0,
     };
     let sizes = parts.iter().map(|part| {
         let of_each = part

@@ -2,7 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
-use prost_types::Timestamp;
+use jiff::{
+    Timestamp,
+    civil::{DateTime, Time},
+    tz::Offset,
+};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -22,22 +26,22 @@ fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
     if let Some(days) = text.strip_suffix('d') {
         return now.checked_sub(DAY.checked_mul(days.trim_end().parse().ok()?)?);
     }
+    // The parsers below would ignore an offset.
     let text = text.trim_end_matches('Z');
-    let (date, time) = match text.split_once([' ', 'T']) {
-        Some((date, time)) => (Some(date), time.trim_start()),
-        None if text.contains(':') => (None, text),
-        None => (Some(text), "00:00"),
-    };
-    let seconds = if time.matches(':').count() == 1 {
-        ":00"
-    } else {
-        ""
-    };
-    let today = Timestamp::from(now).to_string();
-    let day = date.or_else(|| today.get(..10))?;
-    let at: Timestamp = format!("{day}T{time}{seconds}Z").parse().ok()?;
-    let at = SystemTime::try_from(at).ok()?;
-    if date.is_none() && at > now {
+    if text
+        .split_once(':')
+        .is_some_and(|(_, rest)| rest.contains(['+', '-', '[']))
+    {
+        return None;
+    }
+    let utc = |at: DateTime| SystemTime::try_from(Offset::UTC.to_timestamp(at).ok()?).ok();
+    if let Ok(at) = text.parse() {
+        return utc(at);
+    }
+    let time: Time = text.parse().ok().filter(|_| text.contains(':'))?;
+    let today = Offset::UTC.to_datetime(Timestamp::try_from(now).ok()?);
+    let at = utc(today.date().to_datetime(time))?;
+    if at > now {
         at.checked_sub(DAY)
     } else {
         Some(at)
@@ -64,7 +68,7 @@ mod tests {
         ] {
             assert_eq!(parse(text, now), Some(at(expected)), "{text}");
         }
-        for text in ["", "soon", "25:00", "2026-13-01", "14"] {
+        for text in ["", "soon", "25:00", "2026-13-01", "14", "14:02+02:00"] {
             assert_eq!(parse(text, now), None, "{text}");
         }
     }

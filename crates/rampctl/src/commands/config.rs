@@ -43,7 +43,7 @@ pub(super) fn read_files(path: &Path) -> Result<Vec<File>, Failure> {
         Ok(size) if size > most => {
             Err("the input exceeds the 4 MiB limit for a fleet file".to_owned())
         }
-        Ok(_) => fleet_config::decode(bytes),
+        Ok(_) => fleet_config::decode(&bytes),
     };
     Ok(vec![File::new(
         "-",

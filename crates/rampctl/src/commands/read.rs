@@ -40,18 +40,13 @@ pub(super) async fn show_status(
         Output::Table if fleet.backends_open > 0 => some_open(client).await,
         _ => Vec::new(),
     };
-    let outages = match output {
-        Output::Table => region_outages(client, &fleet).await,
-        _ => Vec::new(),
-    };
     io.answer(output, &fleet, |fleet, eye| {
-        status::render(fleet, &open, &outages, eye)
+        status::render(fleet, &open, eye)
     })
 }
 
-/// Fetches the latest outage of each region. Returns an empty list on error, for example from an
-/// older control plane. Errors can be ignored because `fleet.problems` also mentions the ongoing
-/// outages.
+/// Fetches the latest outage of each region. Returns an empty list on error, because `fleet.problems`
+/// also mentions the ongoing outages.
 pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) -> Vec<RegionOutage> {
     // Every ongoing outage also appears in `fleet.problems`, so skip the call if that list is
     // empty.
@@ -127,7 +122,6 @@ pub(crate) async fn show_service(
 ) -> Result<(), Failure> {
     let request = client.request(GetServiceRequest { name: name.clone() });
     let answer = client.answer(client.fleet().get_service(request).await)?;
-    // Older control planes cannot list routes, so the page is printed without them.
     let routes = match output {
         Output::Table => traffic::routes(client, &name, &Rows::worst(WORST, ""))
             .await

@@ -91,8 +91,7 @@ pub(super) async fn drain(
         return judge(&region, &answer, false);
     }
     steer::drain(client, output, io, drain).await?;
-    // Show the predicted effect of the drain if there is a prediction. A missing prediction is not
-    // an error, because older control planes cannot make predictions.
+    // Show the predicted effect of the drain. A missing prediction is not an error.
     match predicted.ok().filter(|_| output == Output::Table) {
         Some(answer) => io.print(&format!("\n{}", regions::services(&answer, io.eye()))),
         None => Ok(()),

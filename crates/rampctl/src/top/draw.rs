@@ -86,8 +86,9 @@ fn silence(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     let Some(why) = &fleet.silent else {
         return Vec::new();
     };
-    let since = words::clock(fleet.heard.map(Into::into));
-    let since = since.get(11..19).unwrap_or("startup");
+    let since = fleet
+        .heard
+        .map_or("startup".to_owned(), |at| words::utc(Some(at.into()), "%T"));
     let text = if fleet.refused {
         format!(
             "▲ The control plane has rejected requests since {since} UTC: {why}. Showing the \

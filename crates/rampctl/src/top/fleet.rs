@@ -7,7 +7,8 @@ use std::{
 };
 
 use rampmeter_api::v1::{
-    Backend, Event, GetFleetResponse, Graph, Incident, ListAgentsResponse, RegionOutage, Service,
+    Backend, Event, GetFleetResponse, Graph, Incident, ListAgentsResponse, ProblemKind,
+    RegionOutage, Service,
 };
 
 use super::{condition::Condition, report::Topic};
@@ -215,14 +216,13 @@ impl Fleet {
         let incident = self.incident(service_of(&backend.name));
         let mut causes = incident.into_iter().flat_map(|one| &one.causes);
         let cause = causes.find(|one| one.backend == backend.name);
-        let is_about_it = |problem: &&String| {
-            let mut words = problem.split(' ');
-            matches!(words.next(), Some("standby" | "backend"))
-                && words.next() == Some(backend.name.as_str())
-        };
-        let text = cause.map(|one| &one.summary);
-        text.or_else(|| self.all.problems.iter().find(is_about_it))
-            .map(String::as_str)
+        let mut problems = self.all.problems_with_subjects();
+        let idle = problems.find(|(_, about)| {
+            about.kind() == ProblemKind::IdleBackend && about.name == backend.name
+        });
+        cause
+            .map(|one| one.summary.as_str())
+            .or(idle.map(|(text, _)| text))
     }
 
     fn is_slow(&self, backend: &Backend) -> bool {

@@ -239,8 +239,7 @@ impl Form {
         };
         match self.lasts().ok().and_then(|lasts| now.checked_add(lasts)) {
             Some(end) if !self.text(FOR).is_empty() => {
-                let end = words::clock(Some(end.into()));
-                let end = end.get(..16).unwrap_or_default();
+                let end = words::utc(Some(end.into()), "%F %R");
                 format!("{effect} Expires at {end} UTC.")
             }
             _ => effect,
@@ -305,24 +304,22 @@ impl Form {
         Done::Nothing
     }
 
-    /// Shows the error `why` and returns the form to editing. If the change was rejected because it
-    /// would leave a service without a usable region, adds a "break glass" field in which the user
-    /// can force the change.
+    /// Shows the error `why` and returns the form to editing.
     pub(super) fn refuse(&mut self, why: String) {
         self.step = Step::Asking;
-        let (problem, hint) = why.rsplit_once(". ").unwrap_or((&why, ""));
-        self.error = if hint.contains("break_glass") {
-            if self.choice(LAST) == 0 {
-                self.fields.retain(|field| field.name != LAST);
-                let answers = ["keep it in service", "break glass: proceed anyway"];
-                let input = Input::Choice(answers.map(str::to_owned).into(), 0);
-                self.fields.push(Field { name: LAST, input });
-            }
-            self.at = self.fields.len() - 1;
-            format!("{problem}.")
-        } else {
-            why
-        };
+        self.error = why;
+    }
+
+    /// Shows the error `why`, and adds a field in which the user can force the change.
+    pub(super) fn offer_break_glass(&mut self, why: String) {
+        if self.choice(LAST) == 0 {
+            self.fields.retain(|field| field.name != LAST);
+            let answers = ["keep it in service", "break glass: proceed anyway"];
+            let input = Input::Choice(answers.map(str::to_owned).into(), 0);
+            self.fields.push(Field { name: LAST, input });
+        }
+        self.at = self.fields.len() - 1;
+        self.refuse(why);
     }
 
     /// Builds the requested override, drain or undrain from the form's fields, or returns a message

@@ -3,10 +3,7 @@
 
 use rampmeter_api::v1::{Agent, Event};
 
-use super::{
-    fleet::{EVENTS, Fleet, matches},
-    text,
-};
+use super::fleet::{EVENTS, Fleet, matches};
 use crate::{
     style::{Tone, Word},
     table::Table,
@@ -106,7 +103,7 @@ impl Report {
             Topic::Events => list_events(fleet, &self.search, eye),
             Topic::ByHand => format!("{}\n{printed}", overrides_and_drains(fleet, eye)),
         };
-        text::page(&text, width)
+        crate::wrap::page(&text, width)
     }
 }
 

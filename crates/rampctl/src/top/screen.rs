@@ -14,6 +14,7 @@ use super::{
     form::{Change, Done, Form, Kind, edit},
     report::{Query, Report, Topic},
 };
+use crate::Failure;
 use crate::view::Eye;
 
 /// The number of lines that a text page uses for its title and key hints.
@@ -87,7 +88,7 @@ impl Screen {
 
     /// Handles the control plane's response to the user's override or drain. On success, closes the
     /// form and shows the result in the bottom line. On failure, shows the error.
-    pub(super) fn answer(&mut self, answer: Result<String, String>) {
+    pub(super) fn answer(&mut self, answer: Result<String, Failure>) {
         match answer {
             Ok(said) => {
                 self.form = None;
@@ -97,10 +98,21 @@ impl Screen {
                 let lines: Vec<&str> = said.trim().lines().rev().collect();
                 self.said = lines.join("; ");
             }
-            Err(why) => match &mut self.form {
-                Some(form) => form.refuse(why),
-                None => self.said = why,
-            },
+            Err(failure) => {
+                let offers_break_glass = matches!(failure, Failure::NeedsBreakGlass { .. });
+                let why = match failure {
+                    Failure::NeedsBreakGlass { problem, .. } => format!("rejected: {problem}"),
+                    Failure::Unreachable { reason, .. } => {
+                        format!("cannot reach a control plane: {reason}")
+                    }
+                    other => super::reason(other),
+                };
+                match &mut self.form {
+                    Some(form) if offers_break_glass => form.offer_break_glass(why),
+                    Some(form) => form.refuse(why),
+                    None => self.said = why,
+                }
+            }
         }
     }
 

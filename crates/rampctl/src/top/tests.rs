@@ -19,7 +19,7 @@ use super::{
 };
 use crate::view::{
     Eye,
-    tests::{at, closed, east_down, eye, half_open, lasting, open, opened, suspect},
+    tests::{at, closed, east_down, eye, half_open, lasting, open, opened, subject, suspect},
 };
 
 fn well(name: &str) -> Backend {
@@ -151,25 +151,19 @@ fn what_is_broken_comes_first_and_is_told() {
 }
 
 #[test]
-fn a_region_outage_is_the_headline_with_newer_and_older_control_planes() {
-    let sentence = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`";
-    for (outages, has_sentence) in [
-        (vec![east_down()], true),
-        (vec![east_down()], false),
-        (vec![], true),
-    ] {
-        let mut fleet = fleet();
-        fleet.hear(News::RegionOutages(outages), eye().now);
-        if has_sentence {
-            fleet.all.problems.insert(0, sentence.to_owned());
-        }
-        let shown = picture(&fleet, &mut Screen::default(), (80, 24), eye());
-        let lines: Vec<_> = shown.lines().collect();
-        let headline = "✗ us-east is down since 14:00 UTC ";
-        assert!(lines[0].starts_with(headline), "{shown}");
-        assert_eq!(lines[2], "▲ 2 services moved");
-        assert_eq!(lines[3], "▲ POP sin1 has no agent");
-    }
+fn a_region_outage_is_the_headline_and_is_not_repeated_as_a_problem() {
+    let mut fleet = fleet();
+    let mut ended = east_down();
+    (ended.headline, ended.end_time) = ("over".into(), Some(Default::default()));
+    fleet.hear(News::RegionOutages(vec![ended, east_down()]), eye().now);
+    fleet.all.problems.insert(0, "us-east is down".to_owned());
+    fleet.all.problem_subjects = vec![subject(ProblemKind::RegionOutage, "")];
+    let shown = picture(&fleet, &mut Screen::default(), (80, 24), eye());
+    let lines: Vec<_> = shown.lines().collect();
+    let headline = "✗ us-east is down since 14:00 UTC ";
+    assert!(lines[0].starts_with(headline), "{shown}");
+    assert_eq!(lines[2], "▲ 2 services moved");
+    assert_eq!(lines[3], "▲ POP sin1 has no agent");
 }
 
 #[test]
@@ -361,14 +355,16 @@ fn the_last_region_is_drained_only_after_another_answer() {
         ("us-east", Some("payments"))
     );
     assert!(!first.break_glass);
-    let why =
-        "rejected: us-east is the last. To do it anyway, set break_glass (rampctl: --break-glass)";
-    screen.answer(Err(why.into()));
+    let refusal = || crate::Failure::NeedsBreakGlass {
+        message: "with a hint".to_owned(),
+        problem: "us-east is the last.".to_owned(),
+    };
+    screen.answer(Err(refusal()));
     let form = screen.form.as_ref().expect("it asks again");
     assert_eq!(form.error, "rejected: us-east is the last.");
     assert!(drain(press(&mut screen, &fleet, " \ny")).break_glass);
     // Choosing to keep the last region closes the form without making a change.
-    screen.answer(Err(why.into()));
+    screen.answer(Err(refusal()));
     press(&mut screen, &fleet, " \n");
     assert!(screen.form.is_none());
 }
@@ -492,5 +488,6 @@ fn a_fault_that_opens_no_breaker_is_shown_with_its_backend() {
 
     fleet.hear(News::Incidents(Vec::new()), eye().now);
     fleet.all.problems = vec!["standby auth/us-east is unreachable".into()];
+    fleet.all.problem_subjects = vec![subject(ProblemKind::IdleBackend, "auth/us-east")];
     assert!(show(&fleet).starts_with("▲ auth/us-east needs attention"));
 }

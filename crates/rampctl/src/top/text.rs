@@ -6,10 +6,7 @@ use ratatui::{
     text::{Line, Span},
 };
 
-use crate::{
-    style::{self, Tone, Word},
-    wrap::wrap,
-};
+use crate::style::{Tone, Word};
 
 /// Returns the ratatui style for a tone, matching the colours of rampctl's tables. If colour is
 /// off, bold and dim still apply.
@@ -32,10 +29,4 @@ pub(super) fn span(word: &Word, colour: bool) -> Span<'static> {
 
 pub(super) fn line(words: &[Word], colour: bool) -> Line<'static> {
     words.iter().map(|word| span(word, colour)).collect()
-}
-
-/// Parses a command's rendered output into styled lines, wrapped to `width` columns.
-pub(super) fn page(text: &str, width: usize) -> Vec<Vec<Word>> {
-    let lines = text.lines().map(style::words);
-    lines.flat_map(|line| wrap(&line, width)).collect()
 }

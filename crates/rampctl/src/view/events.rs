@@ -4,7 +4,7 @@
 use rampmeter_api::v1::{Event, EventKind};
 
 use crate::{
-    style::{self, Tone, Word},
+    style::{Tone, Word},
     table::{self, Table},
     view::Eye,
     words, wrap,
@@ -18,8 +18,7 @@ pub(crate) fn folded(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
         .filter_map(|folded| {
             let mut event = folded.event?;
             if folded.count > 1 {
-                let since = words::clock(folded.first_time);
-                let since = since.get(11..19).unwrap_or("-");
+                let since = words::utc(folded.first_time, "%T");
                 event.summary = format!("({} times since {since}) {}", folded.count, event.summary);
             }
             Some(event)
@@ -89,7 +88,7 @@ fn cells(event: &Event) -> [Word; 4] {
 /// Returns the terminal's width if any line of `text` is too long for the terminal. Returns `None`
 /// if all lines fit or there is no width limit.
 fn exceeded(text: &str, eye: Eye) -> Option<usize> {
-    let length = |line| style::words(line).iter().map(Word::width).sum::<usize>();
+    let length = textwrap::core::display_width;
     eye.width
         .filter(|width| text.lines().any(|line| length(line) > *width))
 }
@@ -121,6 +120,9 @@ pub(crate) fn what(event: &Event) -> Word {
             Word::new(format_args!("{from} → {to}"), tone)
         }
         EventKind::Unspecified => Word::new("NOTICE", Tone::Warn),
+        kind @ (EventKind::SuspectRequest
+        | EventKind::StatusesChanged
+        | EventKind::RequestsMoved) => Word::new(kind.word(), Tone::Warn),
         kind => Word::new(words::kind(kind), tone(kind)),
     }
 }

@@ -1,8 +1,8 @@
 //! Renders the output of `rampctl explain`, which shows why a backend is in its current state.
 
 use rampmeter_api::v1::{
-    Backend, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse, Graph,
-    ListEndpointsResponse, Mode, Plan, Policy,
+    Backend, BreakerState, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse,
+    Graph, ListEndpointsResponse, Mode, Plan, Policy,
 };
 
 use crate::{
@@ -116,7 +116,10 @@ fn facts(
         }
     }
     if !answer.next.is_empty() {
-        let names_time = answer.next.starts_with("HALF_OPEN in ");
+        let names_time = answer
+            .backend
+            .as_ref()
+            .is_some_and(|one| one.state() == BreakerState::Open && one.mode() != Mode::ForcedOpen);
         let when = words::until(answer.next_time, eye.now).filter(|_| !names_time);
         let when = when.map(|when| format!(" ({when})")).unwrap_or_default();
         fact("next", format!("{}{when}", answer.next).into());

@@ -17,61 +17,9 @@ use crate::{
 /// meaningful. With fewer requests, the fleet cannot be expected to detect the injected fault.
 const ENOUGH_REQUESTS: u64 = 10;
 
-/// The suffix that marks an entry in the control plane's list of fleet problems as a region outage.
-/// The suffix names the command that shows the details.
-const SEE_REGIONS: &str = ": `rampctl regions`";
-
-/// The description of a region that is down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Down<'a> {
-    /// The region and its state, such as "us-east is down since 16:54 UTC".
-    pub(crate) headline: &'a str,
-    /// What happened to the region's services.
-    pub(crate) details: &'a str,
-}
-
-impl<'a> Down<'a> {
-    /// Parses an entry from the fleet's list of problems as a region outage. Returns `None` unless
-    /// the entry has the form "HEADLINE: DETAILS", followed by `SEE_REGIONS`.
-    fn parse(problem: &'a str) -> Option<Self> {
-        let (headline, details) = problem.strip_suffix(SEE_REGIONS)?.split_once(": ")?;
-        Some(Self { headline, details })
-    }
-
-    /// Returns the outage as one line for a list of problems.
-    pub(crate) fn line(self) -> String {
-        format!("{}: {}{SEE_REGIONS}", self.headline, self.details)
-    }
-}
-
-/// Splits the fleet's problems into two lists: first the regions that are down, and second all
-/// other problems.
-///
-/// The regions normally come from the headlines of the ongoing `outages`. Headlines are missing if
-/// the control plane is older or the outages could not be fetched. The regions are then parsed from
-/// the text of `problems` instead.
-pub(crate) fn separate<'a>(
-    problems: &'a [String],
-    outages: &'a [RegionOutage],
-) -> (Vec<Down<'a>>, Vec<&'a String>) {
-    let mut down: Vec<Down<'a>> = outages
-        .iter()
-        .filter(|outage| outage.end_time.is_none() && !outage.headline.is_empty())
-        .map(|outage| Down {
-            headline: &outage.headline,
-            details: &outage.details,
-        })
-        .collect();
-    if down.is_empty() {
-        down.extend(problems.iter().filter_map(|problem| Down::parse(problem)));
-    }
-    // Drop the entries of `problems` that repeat a region outage. The control plane also lists each
-    // outage in `problems`, so that older versions of rampctl show it.
-    let others = problems
-        .iter()
-        .filter(|problem| !down.iter().any(|one| problem.starts_with(one.headline)))
-        .collect();
-    (down, others)
+/// Returns the outages that have not ended.
+pub(crate) fn ongoing(outages: &[RegionOutage]) -> impl Iterator<Item = &RegionOutage> {
+    outages.iter().filter(|outage| outage.end_time.is_none())
 }
 
 pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
@@ -198,52 +146,4 @@ pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
         ]);
     }
     table.render(eye.colour)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::view::tests::{at, east_down};
-
-    const OTHER: &str = "POP iad1 has no agent";
-    const EAST: Down<'static> = Down {
-        headline: "us-east is down since 14:00 UTC",
-        details: "2 services moved",
-    };
-
-    #[test]
-    fn an_outage_comes_from_its_fields_and_is_not_repeated_as_a_problem() {
-        let reworded = format!("{} (in other words)", EAST.headline);
-        let problems = [reworded, OTHER.to_owned()];
-        let outages = [east_down()];
-        let (down, others) = separate(&problems, &outages);
-        assert_eq!(down, [EAST]);
-        assert_eq!(others, [&problems[1]]);
-    }
-
-    #[test]
-    fn without_the_fields_an_outage_is_parsed_from_its_problem() {
-        let sentence = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`";
-        let problems = [sentence.to_owned(), OTHER.to_owned()];
-        let mut older = east_down();
-        older.headline.clear();
-        older.details.clear();
-        for outages in [vec![], vec![older]] {
-            let (down, others) = separate(&problems, &outages);
-            assert_eq!(down, [EAST]);
-            assert_eq!(others, [&problems[1]]);
-        }
-        assert_eq!(EAST.line(), sentence);
-    }
-
-    #[test]
-    fn an_outage_that_has_ended_is_ignored() {
-        let mut ended = east_down();
-        ended.end_time = at(0);
-        let problems = [OTHER.to_owned()];
-        let outages = [ended];
-        let (down, others) = separate(&problems, &outages);
-        assert!(down.is_empty(), "{down:?}");
-        assert_eq!(others, [&problems[0]]);
-    }
 }

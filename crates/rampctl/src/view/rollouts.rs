@@ -60,14 +60,8 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     for part in &rollout.not_verified {
         fact("not verified", part);
     }
-    // For older clients, the notes and the summary repeat what is not verified.
-    let mut summary = rollout.summary.clone();
-    for note in &rollout.notes {
-        if note.starts_with("not verified (") && !rollout.not_verified.is_empty() {
-            summary = summary.replace(&format!("; {note}"), "");
-        } else {
-            fact("note", note);
-        }
+    for note in &rollout.other_notes {
+        fact("note", note);
     }
     let mut sides = Table::new(&[
         "AGENTS", "REQUESTS", "FAILED", "REJECTED", "NO ROUTE", "4XX", "SLOW", "FAILOVER",
@@ -104,7 +98,7 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     }
     format!(
         "{}\n\n{}\n{}",
-        escape(&summary),
+        escape(&rollout.headline),
         facts.render(eye.colour),
         sides.render(eye.colour)
     )

@@ -100,8 +100,7 @@ fn findings(measured: &str, estimated: &str) -> String {
 
 /// Formats a time to the second, as in `2026-11-23 14:02:11 UTC`.
 fn time(at: Option<prost_types::Timestamp>) -> String {
-    let clock = words::clock(at);
-    format!("{} UTC", clock.split('.').next().unwrap_or_default())
+    words::utc(at, "%F %T") + " UTC"
 }
 
 #[cfg(test)]

@@ -1,25 +1,20 @@
 //! Renders the fleet summary for `rampctl status`.
 
-use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, RegionOutage, Replica};
+use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, ProblemKind, Replica};
 
 use crate::{
     style::{Tone, Word},
     table::Table,
-    view::{Eye, regions},
+    view::Eye,
     words,
 };
 
 /// The maximum number of backends with an open breaker that `rampctl status` lists by name.
 pub(crate) const NAMED: u32 = 5;
 
-/// Renders the fleet summary, starting with any regions that are down according to `outages`.
+/// Renders the fleet summary, starting with any regions that are down.
 /// `open` holds at most [`NAMED`] backends with an open breaker, which are listed by name.
-pub(crate) fn render(
-    fleet: &GetFleetResponse,
-    open: &[Backend],
-    outages: &[RegionOutage],
-    eye: Eye,
-) -> String {
+pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> String {
     let mut facts = Table::plain();
     let mut fact = |name: &str, value: Word| facts.row([Word::new(name, Tone::Faint), value]);
     fact("version", Word::plain(&fleet.version));
@@ -39,17 +34,20 @@ pub(crate) fn render(
     for replica in &fleet.replicas {
         fact("replica", Word::plain(describe(replica)));
     }
-    let (down, problems) = regions::separate(&fleet.problems, outages);
+    let problems = fleet.problems_with_subjects();
+    let (down, problems): (Vec<_>, Vec<_>) =
+        problems.partition(|(_, about)| about.kind() == ProblemKind::RegionOutage);
     let mut out = String::new();
-    for region in down {
-        Word::new(region.line(), Tone::Bad).write(&mut out, 0, eye.colour);
+    for (region, _) in down {
+        Word::new(region, Tone::Bad).write(&mut out, 0, eye.colour);
         out += "\n\n";
     }
     out += &facts.render(eye.colour);
     if !problems.is_empty() {
         out += "\n";
-        for problem in problems {
-            Word::new(problem, tone(problem)).write(&mut out, 0, eye.colour);
+        for (problem, about) in problems {
+            let tone = if about.minor { Tone::Warn } else { Tone::Bad };
+            Word::new(problem, tone).write(&mut out, 0, eye.colour);
             out += "\n";
         }
     }
@@ -58,15 +56,6 @@ pub(crate) fn render(
         out += &pops(&fleet.pops).render(eye.colour);
     }
     out
-}
-
-/// Returns amber for a problem that leaves clients served, and red for any other.
-fn tone(problem: &str) -> Tone {
-    if problem.contains(" served, but ") || problem.starts_with("standby ") {
-        Tone::Warn
-    } else {
-        Tone::Bad
-    }
 }
 
 fn store(fleet: &GetFleetResponse) -> Word {

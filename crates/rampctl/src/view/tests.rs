@@ -188,7 +188,7 @@ fn the_fleet_at_a_glance() {
         ..GetFleetResponse::default()
     };
     let named = [open(), half_open()];
-    insta::assert_snapshot!(status::render(&fleet, &named, &[], eye()), @r"
+    insta::assert_snapshot!(status::render(&fleet, &named, eye()), @r"
     version   0.1.0
     config    revision 3
     store     redis://10.0.0.1:6379/0, NOT available: changes cannot reach the whole fleet
@@ -206,6 +206,14 @@ fn the_fleet_at_a_glance() {
     ");
 }
 
+pub(crate) fn subject(kind: ProblemKind, name: &str) -> ProblemSubject {
+    ProblemSubject {
+        kind: kind.into(),
+        name: name.to_owned(),
+        minor: false,
+    }
+}
+
 /// Returns an ongoing outage of the region us-east.
 pub(crate) fn east_down() -> RegionOutage {
     RegionOutage {
@@ -218,7 +226,12 @@ pub(crate) fn east_down() -> RegionOutage {
 
 #[test]
 fn the_status_starts_with_a_region_that_is_down() {
-    let text = status::render(&GetFleetResponse::default(), &[], &[east_down()], eye());
+    let fleet = GetFleetResponse {
+        problems: vec![format!("{}: `rampctl regions`", east_down().summary)],
+        problem_subjects: vec![subject(ProblemKind::RegionOutage, "")],
+        ..GetFleetResponse::default()
+    };
+    let text = status::render(&fleet, &[], eye());
     let first = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`\n\nversion";
     assert!(text.starts_with(first), "{text}");
 }

@@ -163,7 +163,8 @@ async fn json_is_the_apis_own_with_every_field() {
       "backendsDrained": 0,
       "backendsOverridden": 0,
       "drillsRunning": 0,
-      "problems": []
+      "problems": [],
+      "problemSubjects": []
     }
     "#);
 }

@@ -12,7 +12,6 @@ use e2e::{
 use rampmeter_demo::{
     backend::{Answer, Behaviour, ScriptedBackend},
     load::{Load, Pacing, Running},
-    random::Random,
 };
 use serde_json::json;
 
@@ -270,12 +269,12 @@ async fn random_partitions_and_region_losses_lose_no_command_and_exceed_no_capac
 /// Causes each of `faults` once. `SEED` selects the first fault and the affected replicas.
 async fn survive(faults: &[Fault]) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    let mut random = Random::new(seed);
+    let mut random = fastrand::Rng::with_seed(seed);
     let mut world = World::start("automatic", REPLICAS).await;
     let mut is_set = [false; REPLICAS];
-    let first = random.pick(&vec![1.0; faults.len()]);
+    let first = random.usize(..faults.len());
     for &fault in faults.iter().cycle().skip(first).take(faults.len()) {
-        let victim = random.pick(&[1.0; REPLICAS]);
+        let victim = random.usize(..REPLICAS);
         println!("SEED={seed}: {fault:?}, replica {victim}");
         world.standby_rate().await;
         let start = Instant::now();

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::{Affected, Answer, Behaviour, MARK, Receipt, Receipts};
-use crate::random::Random;
 
 /// The path prefix of commands that change the backend's behaviour, such as `POST /_script/503`.
 const SCRIPT: &str = "/_script/";
@@ -54,7 +53,7 @@ pub(super) struct Answering {
 
 #[derive(Debug)]
 struct Chance {
-    random: Random,
+    random: fastrand::Rng,
     /// The token bucket for [`Affected::Beyond`]: the tokens available, and when they were last
     /// refilled.
     tokens: (f64, Instant),
@@ -68,7 +67,7 @@ impl Answering {
         remote: Option<Arc<watch::Sender<Behaviour>>>,
     ) -> Self {
         let chance = Mutex::new(Chance {
-            random: Random::new(0xBAC_E2D),
+            random: fastrand::Rng::with_seed(0xBAC_E2D),
             tokens: (0.0, Instant::now()),
         });
         Self {
@@ -160,7 +159,7 @@ impl Answering {
         let mut chance = self.chance.lock();
         match affected {
             Affected::Everyone => true,
-            Affected::Share(share) => chance.random.unit() < *share,
+            Affected::Share(share) => chance.random.f64() < *share,
             Affected::Marked(marks) => mark.is_some_and(|mark| marks.iter().any(|m| m == mark)),
             Affected::Beyond(per_second) => chance.is_beyond(*per_second, Instant::now()),
         }

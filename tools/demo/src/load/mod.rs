@@ -10,13 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fastrand::Rng;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinHandle,
 };
 
-use crate::{machine, random::Random};
+use crate::machine;
 use client::Client;
 
 pub use record::{Answered, Record, Tally};
@@ -302,11 +303,21 @@ async fn send_all(
     let _ = in_flight.acquire_many(max_in_flight).await;
 }
 
+/// Returns a random index into `weights`, with a probability in proportion to its weight.
+fn pick(random: &mut Rng, weights: &[f64]) -> usize {
+    let mut point = random.f64() * weights.iter().sum::<f64>();
+    let found = weights.iter().position(|weight| {
+        point -= weight;
+        point < 0.0
+    });
+    found.unwrap_or(weights.len() - 1)
+}
+
 /// Chooses the simulated client for each request.
 struct Callers {
     callers: Vec<Arc<Caller>>,
     weights: Vec<f64>,
-    random: Random,
+    random: Rng,
 }
 
 impl Callers {
@@ -316,7 +327,7 @@ impl Callers {
             weights: load.callers.iter().map(|caller| caller.weight).collect(),
             // Use a different seed from the schedule's, so that the choice of client is independent
             // of the intervals.
-            random: Random::new(load.seed ^ 0x0CA1_1E25),
+            random: Rng::with_seed(load.seed ^ 0x0CA1_1E25),
         }
     }
 
@@ -324,7 +335,7 @@ impl Callers {
         if self.callers.is_empty() {
             return None;
         }
-        Some(self.callers[self.random.pick(&self.weights)].clone())
+        Some(self.callers[pick(&mut self.random, &self.weights)].clone())
     }
 }
 
@@ -333,7 +344,7 @@ struct Schedule {
     due: Instant,
     gap: Duration,
     pacing: Pacing,
-    random: Random,
+    random: Rng,
     weights: Vec<f64>,
     /// For even pacing, how many requests each target is behind its share.
     owed: Vec<f64>,
@@ -346,7 +357,7 @@ impl Schedule {
             due: Instant::now(),
             gap: Duration::from_secs_f64(1.0 / load.rate),
             pacing: load.pacing,
-            random: Random::new(load.seed),
+            random: Rng::with_seed(load.seed),
             owed: vec![0.0; weights.len()],
             weights,
         }
@@ -356,8 +367,8 @@ impl Schedule {
         let (gap, target) = match self.pacing {
             Pacing::Even => (self.gap, self.most_owed()),
             Pacing::Poisson => (
-                self.gap.mul_f64(self.random.exponential()),
-                self.random.pick(&self.weights),
+                self.gap.mul_f64(-(1.0 - self.random.f64()).ln()),
+                pick(&mut self.random, &self.weights),
             ),
         };
         self.due += gap;

@@ -39,7 +39,7 @@ export function backendPage(redraw, [service, region]) {
   const outage = fleet.outages[name];
   const causes = outage ? [] : fleet.incidents[service]?.causes?.filter((cause) => [name, undefined].includes(cause.backend)) ?? [];
   // The explanation begins with the outage, too.
-  const explained = (answer?.summary ?? backend.lastChange ?? '').replace(/^\S+ is (down|throttled|recovering|in a drill)\b.*?(requests? failed[^.]*)\. /, '');
+  const explained = answer?.summary.slice(answer.outageSummary?.length) ?? backend.lastChange ?? '';
   return [
     h('section', { key: name, class: `headline ${is.tone}` },
       h('h1', {}, shape(is.shape, is.tone), name, h('span', { class: 'pill' }, label(is))),

@@ -209,8 +209,8 @@ async function submit(event) {
     if (warnings.length) asked.warnings = warnings;
     else box.close();
   } catch (error) {
-    asked.isLast ||= error.message.includes('break_glass');
-    asked.error = error.message.replace(/ To do it anyway, set break_glass \(.*?\)/g, '');
+    asked.isLast ||= Boolean(error.breakGlass);
+    asked.error = error.breakGlass ?? error.message;
   }
   asked.isBusy = false;
   if (box.open) show();

@@ -3,13 +3,12 @@
 import { h, remember } from './draw.js';
 import { flows } from './flows.js';
 import { harmed, incidentCards, incidents, severity, toneOf } from './incidents.js';
-import { fleet, isPartialView, now } from './live.js';
+import { fleet, now, problems } from './live.js';
 import { avoided, backendsOf, condition, drillAt, isOf, isUnreachable, label, shape, toBackend, toService, withCommands } from './parts.js';
 import { changeCards, changeHeadline } from './rollouts.js';
 import { byName, callers, count, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
 
-/** Returns the ongoing region outages. A record from an older replica has no headline, and is shown only as a problem. */
-const regionsDown = () => Object.values(fleet.regionOutages).filter((outage) => outage.headline);
+const regionsDown = () => Object.values(fleet.regionOutages);
 
 let filter = '';
 
@@ -19,18 +18,15 @@ export function fleetPage(redraw, _, query) {
   const isOthers = (name) => name in fleet.services && !isOf(owner, name);
   const worst = backends.map((backend) => ({ backend, is: condition(backend) }))
     .filter(({ is }) => is.rank < 9);
-  // Outages, standbys, rollouts and splits have cards.
-  const problems = (fleet.all.problems ?? []).filter((text) => !isPartialView(text) && !regionsDown().some((outage) => text.startsWith(outage.headline)))
-    .filter((text) => !/`rampctl (rollout|split resume)/.test(text) && !isOthers(serviceOf(text.split(' ')[0])))
-    .filter((text) => !/^clients of |^\d+ more (services have affected|services are rejecting|backends have an outage|backends are slow)/.test(text))
-    .filter((text) => !fleet.standbys[/^(?:standby|backend) (\S+) /.exec(text)?.[1]]?.unreachableEndpoints)
-    .filter((text) => !fleet.outages[text.split(' ')[0]] && !/^\S+ is (slow,|rejecting) /.test(text));
+  // The problems that have a kind also have a card or a banner.
+  const others = problems().filter(({ kind, name = '' }) => !isOthers(serviceOf(name))
+    && (!kind || (kind === 'PROBLEM_KIND_IDLE_BACKEND' && !fleet.standbys[name]?.unreachableEndpoints)));
   return [
     headline(worst, backends, owner),
     incidentCards(owner),
     changeCards(owner),
-    problems.length > 0 && h('ul', { key: 'problems', class: 'problems', 'aria-label': 'Problems' },
-      problems.map((text) => h('li', {}, shape('PART', 'warn'), h('span', {}, withCommands(text))))),
+    others.length > 0 && h('ul', { key: 'problems', class: 'problems', 'aria-label': 'Problems' },
+      others.map(({ text }) => h('li', {}, shape('PART', 'warn'), h('span', {}, withCommands(text))))),
     h('div', { key: 'board', class: 'board' }, services(redraw, owner), flows(owner)),
   ];
 }
@@ -53,7 +49,7 @@ function headline(worst, backends, owner) {
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are down${served}`, ofDown];
   else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`${worst[0].backend.name} is in a drill`, 'hand'];
   else if (first?.causes && worst.every(({ backend }) => serviceOf(backend.name) === first.service)) [text, tone] = [`${first.service}: ${first.summary}`, 'warn'];
-  else if (worst.length === 1 && isUnreachable(worst[0].backend.name)) [text, tone] = [`The ${fleet.standbys[worst[0].backend.name].summary.split(' (')[0]}`, 'warn'];
+  else if (worst.length === 1 && isUnreachable(worst[0].backend.name)) [text, tone] = [`The ${fleet.standbys[worst[0].backend.name].standby ? 'standby' : 'backend'} ${worst[0].backend.name} is unreachable`, 'warn'];
   else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs attention`, 'warn'];
   else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need attention`, 'warn'];
   else if (first?.harm === 'HARM_RECENT') [text, tone] = [`${first.service}: ${first.summary}`, 'warn'];

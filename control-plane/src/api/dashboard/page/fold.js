@@ -1,6 +1,6 @@
-// Combines repeated events into one row. The rules are the same as in proto/fold.rs.
+// Combines repeated events into one row.
 
-import { clock, kindOf } from './words.js';
+import { clock } from './words.js';
 
 /**
  * @typedef {{id: string, eventTime: string, kind: string, summary: string} & Record<string, any>} Event
@@ -8,25 +8,6 @@ import { clock, kindOf } from './words.js';
  */
 
 const REPEATS_WITHIN = 360_000;
-
-/**
- * Returns a key that is equal for repeats of an event. Returns undefined for operators' actions, which are never combined.
- * @param {Event} event
- * @returns {string | undefined}
- */
-function wordsOf(event) {
-  const kind = kindOf(event);
-  const subject = event.subject ?? '';
-  if (/^TRIAL_/.test(kind)) return '';
-  if (/^(TRANSITION|SHADOW_TRIP|SUSPECT_VANTAGE|RAMP_|EPOCH_)/.test(kind)) {
-    return [event.fromState, event.toState].map((state = '') => (/UNSPECIFIED/.test(state) ? '' : state)) + subject;
-  }
-  if (/^ENDPOINT_/.test(kind)) return event.summary.split(' ')[0];
-  if (/^(THROTTLE_|PLAN_CHANGED|PLAN_PROPOSED|SHED_|QUOTA_)/.test(kind)) {
-    return event.summary.split(' ').filter((word) => !/^\d/.test(word)).join('');
-  }
-  return undefined;
-}
 
 /**
  * @param {Event[]} events newest first
@@ -38,9 +19,8 @@ export function fold(events) {
   /** @type {Folded[]} */
   const all = [];
   for (const event of events) {
-    const words = wordsOf(event);
-    const key = `${event.backend ?? ''} ${event.service ?? ''} ${event.kind} ${words}`;
-    const same = words === undefined ? undefined : later.get(key);
+    const key = event.repeatKey;
+    const same = key && later.get(key);
     if (same && Date.parse(same.first) - Date.parse(event.eventTime) <= REPEATS_WITHIN) {
       same.count += 1;
       same.first = event.eventTime;

@@ -58,10 +58,9 @@ export function incidentCards(owner) {
 function cause({ name, override, drain }) {
   const [drill, forced] = [drillAt(name), override ?? drain];
   if (drill) return `drill by ${drill.actor}, in which ${drilled(drill)}: ${drill.reason}`;
-  // The counts after the first semicolon are on the backend's page.
-  const outage = fleet.outages[name]?.summary.split(';')[0];
+  const outage = fleet.outages[name]?.headline;
   if (forced) return `${forced.actor}: ${forced.reason}${outage ? `. The backend is ${outage}` : ''}`;
-  return outage?.replace(/^(down|throttled|recovering,) /, '') ?? standby(name) ?? avoided(name);
+  return outage ?? standby(name) ?? avoided(name);
 }
 
 /** A cause with several endpoints names only their backend. @param {Message} cause */

@@ -70,7 +70,7 @@ async function refusal(response) {
   const error = await response.json().catch(() => ({}));
   const message = error.message ?? `the control plane responded with status ${response.status}`;
   if (response.status === 401) link.login = message;
-  return Object.assign(new Error(message), { code: error.code });
+  return Object.assign(new Error(message), { code: error.code, breakGlass: error.breakGlass });
 }
 
 /** Calls a method of the API, such as `FleetService/ExplainBackend`. */
@@ -192,5 +192,5 @@ function changed(before, fields) {
   return after;
 }
 
-/** Returns whether a problem says that this replica does not see the whole fleet. Every page shows such a problem. */
-export const isPartialView = (problem) => /^(partial view|the fleet has two stores):/.test(problem);
+/** Returns the fleet's problems, each with its text and its subject. */
+export const problems = () => (fleet.all.problems ?? []).map((text, i) => ({ text, ...fleet.all.problemSubjects?.[i] }));

@@ -7,7 +7,7 @@ import { draw, h } from './draw.js';
 import { eventsPage } from './events.js';
 import { fleetPage } from './fleet.js';
 import { harmed } from './incidents.js';
-import { fleet, follow, hasToken, isPartialView, link, logIn, onChange } from './live.js';
+import { fleet, follow, hasToken, problems, link, logIn, onChange } from './live.js';
 import { outagesPage } from './outages.js';
 import { condition, isLately, links, shape } from './parts.js';
 import { regionsPage } from './regions.js';
@@ -85,7 +85,7 @@ function notice() {
       'The control plane is not responding. Gateways keep applying its last decisions. Showing the last known state while reconnecting.');
   }
   if (!link.heard && link.error) return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'), `${link.error}; retrying`);
-  const partial = fleet.all.problems?.filter(isPartialView).join('. ');
+  const partial = problems().filter(({ kind }) => kind === 'PROBLEM_KIND_PARTIAL_VIEW').map(({ text }) => text).join('. ');
   if (partial) return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'), partial);
   return link.isOld && h('p', { class: 'notice', key: 'notice' }, 'The control plane has a newer version of this page.',
     h('button', { type: 'button', onclick: () => location.reload() }, 'Reload'));

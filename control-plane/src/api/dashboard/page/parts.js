@@ -96,7 +96,7 @@ export function badge(backend) {
 export function what(event) {
   const kind = kindOf(event);
   if (kind !== 'TRANSITION') {
-    const tone = /REFUSED|EXHAUSTED|UNHEALTHY|SUSPECT|SHADOW_TRIP|PROPOSED|LOST|SHED_STARTED|NOTICE/.test(kind)
+    const tone = /REFUSED|EXHAUSTED|UNHEALTHY|SUSPECT|SHADOW_TRIP|PROPOSED|LOST|SHED_STARTED|NOTICE|STATUSES|REQUESTS_MOVED/.test(kind)
       ? 'warn' : '';
     return h('span', { class: `kind ${tone}` }, kind);
   }

@@ -65,9 +65,8 @@ const row = ({ name, loss, outage }) => ({
 });
 
 /** @param {Message} outage */
-function down({ region, summary, headline, details, services }) {
-  // A record from an older replica has only a summary.
-  return panel(headline || summary, h('p', {}, details), table(`Services of ${region}`, ['Service', 'Outcome', 'Affected now', 'Requests so far'],
+function down({ region, headline, details, services }) {
+  return panel(headline, h('p', {}, details), table(`Services of ${region}`, ['Service', 'Outcome', 'Affected now', 'Requests so far'],
     services.map((/** @type {Message} */ one) => ({
       key: one.service,
       cells: [h('a', { href: toBackend(`${one.service}/${region}`) }, one.service),

@@ -20,7 +20,7 @@ const splits = (owner) => Object.values(fleet.splits).filter((one) => isOf(owner
 function stateOf({ state, watch, verified, notVerified }) {
   if (watch?.state === 'WATCH_STATE_BACKGROUND') return 'watching';
   if (state !== 'ROLLOUT_STATE_DONE') return state.replace('ROLLOUT_STATE_', '').replace('TAKEN_BACK', 'rolled back').toLowerCase();
-  // An operator's promotion and an older replica's rollout verify nothing.
+  // An operator's promotion verifies nothing.
   return !verified ? 'not verified' : notVerified ? 'partly verified' : 'verified';
 }
 
@@ -63,18 +63,15 @@ const marked = (lines, form, tone) => lines.map((line) => h('div', { class: 'mar
 
 /** @param {Message} rollout */
 function ofRollout(rollout) {
-  const { id, summary, changes, source, verified, notVerified, confirmed } = rollout;
-  // The summary and the notes repeat `notVerified` for older clients.
-  const stage = notVerified ? summary.split('; not verified (')[0] : summary;
-  const notes = rollout.notes?.filter((/** @type {string} */ note) => !notVerified || !note.startsWith('not verified'));
+  const { id, headline, changes, source, verified, notVerified, confirmed, otherNotes } = rollout;
   const state = stateOf(rollout);
   const when = state === 'running' ? `${since(rollout.stageStartTime, now())} of ${span(rollout.stageTime)}` : `${since(rollout.updateTime, now())} ago`;
   const first = { running: { pause: 'Pause' }, paused: { resume: 'Resume' } }[state];
   return card({ title: `Rollout ${id}`, state, when, target: { id } }, [
-    ['Stage', stage.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes],
+    ['Stage', headline.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes],
     ['Verified', verified && marked([verified.join(', ')], 'CLOSED', 'good')], ['Not verified', notVerified && marked(notVerified, 'PART', 'warn')],
     ['Confirmed', confirmed?.join(', ')], ['Owners', rollout.owners?.join(', ')], ['Source', source],
-    ['New config', inWords(rollout.staged)], ['Old config', inWords(rollout.others)], ['Note', notes?.join('. ')],
+    ['New config', inWords(rollout.staged)], ['Old config', inWords(rollout.others)], ['Note', otherNotes?.join('. ')],
   ], first ? { ...(!rollout.watch && first), promote: 'Promote', abort: 'Abort' } : state === 'watching' ? { abort: 'Abort' } : {});
 }
 

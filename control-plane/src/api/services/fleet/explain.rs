@@ -92,7 +92,8 @@ pub(super) async fn explain(
     outages::observe(plane, fleet, name);
     let backend = render::backend(plane, fleet, name);
     let outage = outages::sentence_about(plane, name);
-    let mut text = outage.map_or_else(String::new, |outage| format!("{outage}. "));
+    let outage_summary = outage.map_or_else(String::new, |outage| format!("{outage}. "));
+    let mut text = outage_summary.clone();
     // Mention any drill or drain before the breaker's state, because the drill or drain explains
     // the backend's failures.
     text.push_str(&services::done_to(plane, name, now));
@@ -152,6 +153,8 @@ pub(super) async fn explain(
     }
     Ok(v1::ExplainBackendResponse {
         summary: text,
+        outage_summary,
+        limit_summary: plane.concurrency_limits().summary(name).unwrap_or_default(),
         backend,
         last_transition,
         evidence,

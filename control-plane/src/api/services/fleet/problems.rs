@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fleet_config::secrets::Sight;
 use fleet_rules::{explain, ids::ServiceName, incident::rejections_matter};
-use rampmeter_api::v1::{self, WriteState};
+use rampmeter_api::v1::{self, ProblemKind, WriteState};
 
 use super::render;
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
     },
     state::{
         StateContext, config::ActiveConfig, journal::Record, lost_decisions, peers::roster,
-        sessions::SILENCE,
+        problem::Problem, sessions::SILENCE,
     },
 };
 
@@ -36,82 +36,84 @@ const NAMED: usize = 5;
 /// stays in the agent list for longer.
 const LOST_FOR: i64 = 3600;
 
+/// The problems that have been found, with what each is about.
+#[derive(Default)]
+pub(super) struct Problems {
+    pub(super) texts: Vec<String>,
+    pub(super) subjects: Vec<v1::ProblemSubject>,
+}
+
+impl Problems {
+    /// Adds the first of the `found` problems, and counts the others as "N more `what`".
+    fn add(
+        &mut self,
+        kind: ProblemKind,
+        found: impl IntoIterator<Item = impl Into<Problem>>,
+        what: &str,
+    ) {
+        let mut found = Vec::from_iter(found.into_iter().map(Into::into));
+        if found.len() > NAMED {
+            let more = found.drain(NAMED..).count();
+            found.push(format!("{more} more {what}").into());
+        }
+        for Problem { text, name, minor } in found {
+            self.texts.push(text);
+            self.subjects.push(v1::ProblemSubject {
+                kind: kind.into(),
+                name,
+                minor,
+            });
+        }
+    }
+}
+
 /// Returns all current problems, most urgent first.
 pub(super) fn all(
     plane: &Plane,
     fleet: Option<&ActiveConfig>,
     agents: &[v1::Agent],
     sight: &Sight,
-) -> Vec<String> {
-    let mut all = notices::warnings(plane);
-    let mut add = |found: Vec<String>, what: &str| {
-        let more = found.len().saturating_sub(NAMED);
-        all.extend(found.into_iter().take(NAMED));
-        if more > 0 {
-            all.push(format!("{more} more {what}"));
-        }
+) -> Problems {
+    use ProblemKind::{
+        IdleBackend, Incident, Outage, PartialView, RegionOutage, Rollback, Unspecified as Other,
     };
-    // Do not change the format of the problem text for a region outage, because clients parse it.
-    // Older `rampctl` versions recognise a region outage by the command at the end of the text.
-    // Newer clients show the `RegionOutage` message instead, and hide the problem whose text starts
-    // with that outage's headline.
+    let mut all = Problems::default();
+    all.add(PartialView, notices::warnings(plane), "");
+    // The `rampctl` of 727ad14d recognises a region outage by the start and the end of this text.
     let regions = region::ongoing(plane.journal()).into_iter();
-    add(
-        regions
-            .map(|outage| format!("{}: `rampctl regions`", outage.summary))
-            .collect(),
-        "regions are down",
-    );
-    add(
-        plane.incidents().sentences(),
-        "services have affected clients or a fault: `rampctl top`",
-    );
-    add(
-        outages::sentences(plane),
-        "backends have an outage: `rampctl outages`",
-    );
-    add(
-        lost_decisions::sentences(plane.journal()),
-        "decisions were lost: `rampctl events`",
-    );
-    add(Vec::from_iter(unrouted::problem(plane, sight)), "");
-    add(
-        rollouts::problems(plane)
-            .iter()
-            .map(|one| format!("{}: `rampctl rollout`", one.summary))
-            .collect(),
-        "rollouts were rolled back",
-    );
-    add(refusing(plane), "services are rejecting requests");
+    let regions = regions.map(|outage| format!("{}: `rampctl regions`", outage.summary));
+    all.add(RegionOutage, regions, "regions are down");
+    let what = "services have affected clients or a fault: `rampctl top`";
+    all.add(Incident, plane.incidents().problems(), what);
+    let what = "backends have an outage: `rampctl outages`";
+    all.add(Outage, outages::problems(plane), what);
+    let what = "decisions were lost: `rampctl events`";
+    all.add(Other, lost_decisions::sentences(plane.journal()), what);
+    all.add(Other, unrouted::problem(plane, sight), "");
+    let rolled_back = rollouts::problems(plane).into_iter();
+    let rolled_back = rolled_back.map(|one| format!("{}: `rampctl rollout`", one.summary));
+    all.add(Rollback, rolled_back, "rollouts were rolled back");
+    all.add(Incident, refusing(plane), "services are rejecting requests");
     if let Some(live) = plane.config() {
-        add(
-            write_regions::failed_changes(plane, &live),
-            "services' writes have not followed failover.primary: `rampctl primary`",
-        );
-        add(
-            required_features::unmet(plane, &live.file),
-            "required features are unsupported",
-        );
-        add(
-            required_features::ignored_keys(plane, &live.file, None),
-            "keys are ignored by older agents",
-        );
+        let what = "services' writes have not followed failover.primary: `rampctl primary`";
+        all.add(Other, write_regions::failed_changes(plane, &live), what);
+        let unmet = required_features::unmet(plane, &live.file);
+        all.add(Other, unmet, "required features are unsupported");
+        let ignored = required_features::ignored_keys(plane, &live.file, None);
+        all.add(Other, ignored, "keys are ignored by older agents");
     }
-    add(
-        splits::sentences(plane.journal(), None),
-        "splits are rolled back: `rampctl split list`",
-    );
-    add(of_agents(plane, agents), "problems are reported by agents");
-    add(missing(plane, agents), "");
-    add(Vec::from_iter(plane.endpoints_needed().problem()), "");
-    add(
-        plane.standbys().problems(),
-        "idle backends have unreachable endpoints",
-    );
-    add(slow(plane), "backends are slow");
-    add(foreign(plane), "control planes use a different CA");
-    add(waiting(plane), "plans are waiting for approval");
-    add(empty_pops(fleet, agents), "POPs have no agent");
+    let what = "splits are rolled back: `rampctl split list`";
+    all.add(Rollback, splits::sentences(plane.journal(), None), what);
+    let what = "problems are reported by agents";
+    all.add(Other, of_agents(plane, agents), what);
+    all.add(Other, missing(plane, agents), "");
+    all.add(Other, plane.endpoints_needed().problem(), "");
+    let what = "idle backends have unreachable endpoints";
+    all.add(IdleBackend, plane.standbys().problems(), what);
+    all.add(Incident, slow(plane), "backends are slow");
+    all.add(Other, foreign(plane), "control planes use a different CA");
+    all.add(Other, waiting(plane), "plans are waiting for approval");
+    all.add(Other, empty_pops(fleet, agents), "POPs have no agent");
     let lost = agents.iter().filter(|agent| agent.lost && is_recent(agent));
     let lost = lost.map(|a| {
         format!(
@@ -119,11 +121,12 @@ pub(super) fn all(
             a.name, a.pop
         )
     });
-    add(lost.collect(), "agents have lost their connection");
-    add(host_files(plane, agents), "agents rejected their host file");
-    add(files(plane), "fleet files are not active");
-    all.extend(durability::problem(plane));
-    all.extend(plane.backups().problem());
+    all.add(Other, lost, "agents have lost their connection");
+    let what = "agents rejected their host file";
+    all.add(Other, host_files(plane, agents), what);
+    all.add(Other, files(plane), "fleet files are not active");
+    all.add(Other, durability::problem(plane), "");
+    all.add(Other, plane.backups().problem(), "");
     all
 }
 

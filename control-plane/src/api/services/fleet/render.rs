@@ -185,7 +185,8 @@ pub(super) fn fleet_with(
         backends_drained: steered.clone().map(|s| s.drains.len() as u32).sum(),
         backends_overridden: count(|s| s.breaker.over.is_some()),
         drills_running: steered.filter_map(Steering::running_drill).count() as u32,
-        problems,
+        problems: problems.texts,
+        problem_subjects: problems.subjects,
     }
 }
 

@@ -280,22 +280,25 @@ fn check_all(
         standing.may_lose(region.as_str(), "draining it", break_glass, now)
     });
     let (allowed, refused): (Vec<_>, Vec<_>) = checked.partition(Result::is_ok);
-    let mut refused = refused.into_iter().filter_map(Result::err);
-    let Some(first) = refused.next() else {
+    let refused = Vec::from_iter(refused.into_iter().filter_map(Result::err));
+    let Some(first) = refused.first() else {
         return Ok(allowed.into_iter().flatten().collect());
     };
-    let others: Vec<_> = refused.collect();
-    if others.is_empty() || first.code() != Code::FailedPrecondition {
-        return Err(first);
+    if refused.len() == 1 || first.code() != Code::FailedPrecondition {
+        return Err(first.clone());
     }
-    let named = others.iter().take(NAMED - 1).map(Status::message);
-    let named: Vec<_> = std::iter::once(first.message()).chain(named).collect();
-    let more = match others.len() + 1 - named.len() {
-        0 => String::new(),
-        more => format!("; and {more} more"),
+    let list = |text: fn(&Status) -> Option<String>| {
+        let named = refused.iter().take(NAMED);
+        let named = named.map(|one| text(one).unwrap_or_else(|| one.message().to_owned()));
+        let more = (refused.len() > NAMED).then(|| format!("and {} more", refused.len() - NAMED));
+        Vec::from_iter(named.chain(more)).join("; ") + "; nothing was drained"
     };
-    let message = format!("{}{more}; nothing was drained", named.join("; "));
-    Err(grpc_errors::precondition("DRAIN_REFUSED", message))
+    let (problem, message) = (list(grpc_errors::overridable_problem), list(|_| None));
+    Err(if problem == message {
+        grpc_errors::precondition("DRAIN_REFUSED", message)
+    } else {
+        grpc_errors::overridable("DRAIN_REFUSED", &problem, message)
+    })
 }
 
 /// Sets one service's drain of `region` in the store, or clears it if `drain` is `None`. Uses

@@ -45,9 +45,14 @@ pub(super) fn may_reject_writes(
     let message = format!(
         "{region} is the write region of {service}: {doing} rejects the service's writes. Move them \
          first with `rampctl primary`, or set failover.interchangeable: true if any region can \
-         serve any request. To do it anyway, set break_glass (rampctl: --break-glass)"
+         serve any request."
     );
-    Err(grpc_errors::precondition("WRITE_REGION", message))
+    Err(needs_break_glass("WRITE_REGION", &message))
+}
+
+fn needs_break_glass(reason: &str, problem: &str) -> Status {
+    let message = format!("{problem} To do it anyway, set break_glass (rampctl: --break-glass)");
+    grpc_errors::overridable(reason, problem, message)
 }
 
 /// One service's failover plan, drains, drill and breakers, freshly read from the store so that an
@@ -191,10 +196,10 @@ impl<'a> StoredService<'a> {
         let service = &self.known.name;
         let message = format!(
             "{region} is the last region of {service} that admits requests{}: {doing} turns the \
-             service off. To do it anyway, set break_glass (rampctl: --break-glass)",
+             service off.",
             self.why_others_are_not(region, now)
         );
-        Err(grpc_errors::precondition("LAST_ADMITTED_REGION", message))
+        Err(needs_break_glass("LAST_ADMITTED_REGION", &message))
     }
 
     /// Rejects a drill that would turn the service off, or that could be confused with a real

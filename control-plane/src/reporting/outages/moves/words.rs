@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use fleet_rules::{Timestamp, text::whole};
+use fleet_rules::{
+    Timestamp,
+    text::{span, whole},
+};
 use rampmeter_api::{
     store::MovePeriod,
     v1::{self, DiversionReason, OutageCause},
 };
 
 use crate::{
-    reporting::outages::describe::{self, clock, plain, span, with_timeline},
+    reporting::outages::describe::{self, clock, plain, with_timeline},
     state::journal::records::date_and_time,
 };
 

@@ -5,22 +5,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rampmeter_api::v1::{self, replica_service_client::ReplicaServiceClient};
 use tokio::time::{Instant, timeout};
-use tonic_health::pb::{
-    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
-};
 
 use super::{ControlPlane, PATIENCE};
 use crate::fleet::{drive::Shared, local::Identity};
-
-/// The gRPC service whose health check returns SERVING only while the replica can reach its store.
-const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
 
 /// What an agent knows about one replica.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Replica {
     pub(super) response_time: Duration,
     pub(super) has_store: bool,
-    /// The replica's status, which is empty if the replica is too old to have one.
+    /// The replica's status.
     pub(super) status: v1::ReplicaStatus,
 }
 
@@ -92,20 +86,7 @@ async fn ask(
     }
     let channel = plane.channel(who).await.ok()?;
     let asked = Instant::now();
-    let mut client = ReplicaServiceClient::new(channel.clone());
-    let response = timeout(PATIENCE, client.survey(request)).await.ok()?;
-    let response_time = asked.elapsed();
-    if let Ok(response) = response {
-        return Some(Replica::of(response.into_inner(), response_time));
-    }
-    // An older replica lacks the call.
-    let request = HealthCheckRequest {
-        service: NEEDS_STORE.to_owned(),
-    };
-    let health = timeout(PATIENCE, HealthClient::new(channel).check(request)).await;
-    Some(Replica {
-        response_time,
-        has_store: health.ok()?.ok()?.get_ref().status() == ServingStatus::Serving,
-        ..Replica::default()
-    })
+    let mut client = ReplicaServiceClient::new(channel);
+    let response = timeout(PATIENCE, client.survey(request)).await.ok()?.ok()?;
+    Some(Replica::of(response.into_inner(), asked.elapsed()))
 }

@@ -2,6 +2,7 @@
 //! the details of the selected backend, and recent events.
 
 use rampmeter_api::v1::Backend;
+use rampmeter_api::v1::{ProblemKind, ProblemSubject};
 use ratatui::{Frame, layout::Rect, style::Modifier, text::Line};
 
 use super::{
@@ -124,30 +125,27 @@ fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
     let agents = fleet.agents.agents.iter().filter_map(condition::trouble);
     // Reword a backend's outage warning so that the numbers of failed and rejected requests come
     // first, because a narrow terminal cuts off the end of long lines.
-    let cost_first = |problem: &String| {
-        let (backend, rest) = problem.split_once(" is ")?;
-        let outage = fleet
-            .outages
-            .get(backend)
-            .filter(|outage| outage.drill_id.is_empty() && !rest.starts_with("slow"))?;
-        Some(format!(
-            "{backend}: {} failed, {} rejected; {}",
-            outage.failed_requests,
-            outage.refused_requests,
-            rest.split(';').next()?
-        ))
+    let cost_first = |about: ProblemSubject| {
+        let outage = fleet.outages.get(&about.name)?;
+        (about.kind() == ProblemKind::Outage && outage.drill_id.is_empty()).then(|| {
+            format!(
+                "{}: {} failed, {} rejected; {}",
+                about.name, outage.failed_requests, outage.refused_requests, outage.headline
+            )
+        })
     };
-    let (down, others) = regions::separate(&fleet.all.problems, &fleet.region_outages);
     // For the first region that is down, show only the details, because its headline is already the
     // page's top line.
-    let down = down.into_iter().enumerate().map(|(at, region)| match at {
-        0 => region.details.to_owned(),
-        _ => region.line(),
-    });
-    let others = others
-        .into_iter()
-        .map(|problem| cost_first(problem).unwrap_or_else(|| problem.clone()));
-    let mut all: Vec<_> = down.chain(others).chain(agents).collect();
+    let down = regions::ongoing(&fleet.region_outages).enumerate();
+    let down = Vec::from_iter(down.map(|(at, region)| match at {
+        0 => region.details.clone(),
+        _ => format!("{}: `rampctl regions`", region.summary),
+    }));
+    let is_shown = !down.is_empty();
+    let others = fleet.all.problems_with_subjects();
+    let others = others.filter(|(_, about)| !is_shown || about.kind() != ProblemKind::RegionOutage);
+    let others = others.map(|(text, about)| cost_first(about).unwrap_or_else(|| text.to_owned()));
+    let mut all: Vec<_> = down.into_iter().chain(others).chain(agents).collect();
     if all.len() > room {
         let more = all.len() - (room - 1);
         all.truncate(room - 1);
@@ -206,8 +204,7 @@ fn story(
 fn happened(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     let folded = fleet.folded_events();
     let events = folded.iter().take(MOST_EVENTS).flat_map(|event| {
-        let clock = words::clock(event.event_time);
-        let clock = clock.get(11..19).unwrap_or("-");
+        let clock = words::utc(event.event_time, "%T");
         let what = events::what(event);
         let words = [
             Word::new(format_args!("{clock} "), Tone::Faint),

@@ -20,12 +20,12 @@ pub(super) fn headline(fleet: &Fleet) -> Word {
     let mut incidents = Vec::from_iter(fleet.incidents.values());
     incidents.sort_by_key(|one| Reverse(one.severity));
     let harmed = incidents.partition_point(|one| one.harm() > Harm::Recent);
-    let (down, _) = regions::separate(&fleet.all.problems, &fleet.region_outages);
+    let down = regions::ongoing(&fleet.region_outages).next();
     let affected = format!("of {} are affected", words::count(harmed as u32, "service"));
     let is_notable = |one: &&Incident| one.harm() == Harm::Recent || !one.causes.is_empty();
     let notable = incidents.iter().copied().find(is_notable);
-    let (shape, text) = match (down.first(), &incidents[..harmed]) {
-        (Some(region), []) => (Shape::Open, region.headline.to_owned()),
+    let (shape, text) = match (down, &incidents[..harmed]) {
+        (Some(region), []) => (Shape::Open, region.headline.clone()),
         (Some(region), _) => (
             Shape::Open,
             format!("{}; clients {affected}", region.headline),
