@@ -10,13 +10,28 @@ pub(crate) mod handshake;
 mod receive_reports;
 mod send_decisions;
 
+use std::sync::Arc;
+
 use self::{adapters::Adapters, handshake::rate_limit::HelloLimit};
 use crate::recovery::RecoveryContext;
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait StreamContext: RecoveryContext {
+/// This part's data, which dereferences to the part below it.
+pub struct StreamContext {
+    recovery: Arc<RecoveryContext>,
     /// The rate limit on new agent connections.
-    fn hello_limit(&self) -> &HelloLimit;
+    pub(crate) hello_limit: HelloLimit,
     /// The state of the adapters for Envoy and HAProxy.
-    fn adapters(&self) -> &Adapters;
+    pub(crate) adapters: Adapters,
 }
+
+impl StreamContext {
+    pub(crate) fn new(recovery: Arc<RecoveryContext>, adapters: Adapters) -> Arc<Self> {
+        Arc::new(Self {
+            recovery,
+            hello_limit: HelloLimit::default(),
+            adapters,
+        })
+    }
+}
+
+builds_on!(StreamContext, recovery: RecoveryContext);

@@ -12,6 +12,8 @@ pub(crate) mod snapshots;
 pub(crate) mod statistics;
 pub(crate) mod traffic;
 
+use std::sync::Arc;
+
 use self::{
     evaluation_queue::EvaluationQueue, proxy_outcomes::RecentProxyOutcomes,
     report_requests::ReportRequester, route_usage::RouteUsage, snapshots::Snapshots,
@@ -19,20 +21,38 @@ use self::{
 };
 use crate::state::StateContext;
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait AggregationContext: StateContext {
+/// This part's data, which dereferences to the part below it.
+pub struct AggregationContext {
+    state: Arc<StateContext>,
     /// The sums of the samples from this replica's agents.
-    fn statistics(&self) -> &Statistics;
+    pub(crate) statistics: Statistics,
     /// The fleet-wide statistics and state of each backend and service, as last evaluated.
-    fn snapshots(&self) -> &Snapshots;
+    pub(crate) snapshots: Snapshots,
     /// The whole fleet's statistics by endpoint, and by route and method.
-    fn traffic(&self) -> &FleetTraffic;
+    pub(crate) traffic: FleetTraffic,
     /// The routes that are in use.
-    fn route_usage(&self) -> &RouteUsage;
+    pub(crate) route_usage: RouteUsage,
     /// The recent request outcomes at Envoys and HAProxys.
-    fn proxy_outcomes(&self) -> &RecentProxyOutcomes;
+    pub(crate) proxy_outcomes: RecentProxyOutcomes,
     /// The backends that agents have been asked to report on immediately.
-    fn report_requests(&self) -> &ReportRequester;
+    pub(crate) report_requests: ReportRequester,
     /// The backends and services that must be evaluated immediately.
-    fn evaluation_queue(&self) -> &EvaluationQueue;
+    pub(crate) evaluation_queue: EvaluationQueue,
 }
+
+impl AggregationContext {
+    pub(crate) fn new(state: Arc<StateContext>) -> Arc<Self> {
+        Arc::new(Self {
+            state,
+            statistics: Statistics::default(),
+            snapshots: Snapshots::default(),
+            traffic: FleetTraffic::default(),
+            route_usage: RouteUsage::default(),
+            proxy_outcomes: RecentProxyOutcomes::default(),
+            report_requests: ReportRequester::default(),
+            evaluation_queue: EvaluationQueue::default(),
+        })
+    }
+}
+
+builds_on!(AggregationContext, state: StateContext);

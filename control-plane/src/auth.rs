@@ -229,11 +229,20 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait AuthContext: StateContext {
+/// This part's data, which dereferences to the part below it.
+pub(crate) struct AuthContext {
+    state: Arc<StateContext>,
     /// The certificates, revocations and access rules.
-    fn access(&self) -> &Access;
+    pub(crate) access: Access,
 }
+
+impl AuthContext {
+    pub(crate) fn new(state: Arc<StateContext>, access: Access) -> Arc<Self> {
+        Arc::new(Self { state, access })
+    }
+}
+
+builds_on!(AuthContext, state: StateContext);
 
 #[cfg(test)]
 mod tests;

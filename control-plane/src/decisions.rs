@@ -27,6 +27,9 @@ pub(crate) mod splits;
 pub(crate) mod standbys;
 pub(crate) mod write_regions;
 
+use std::sync::Arc;
+
+use fleet_rules::{BackendName, ids::ServiceName};
 use tokio::sync::watch;
 
 use self::{
@@ -35,37 +38,95 @@ use self::{
     published::PublishedDecisions, quotas::Quotas, rollouts::Rollouts,
     shared_resources::SharedResources, standbys::Standbys, write_regions::WriteRegions,
 };
-use crate::{aggregation::AggregationContext, store::FileStanding};
+use crate::{
+    aggregation::AggregationContext,
+    state::{Follower, config::ActiveConfig},
+    store::FileStanding,
+};
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait DecisionContext: AggregationContext {
+/// This part's data, which dereferences to the part below it.
+pub struct DecisionContext {
+    aggregation: Arc<AggregationContext>,
     /// The active decisions, which the agent streams send.
-    fn published(&self) -> &PublishedDecisions;
+    pub(crate) published: PublishedDecisions,
     /// Whether start-up has finished, so that this replica may send decisions.
-    fn settled(&self) -> &watch::Sender<bool>;
+    pub(crate) settled: watch::Sender<bool>,
     /// The learned concurrency limits.
-    fn concurrency_limits(&self) -> &ConcurrencyLimits;
+    pub(crate) concurrency_limits: ConcurrencyLimits,
     /// The endpoints that the fleet has ejected.
-    fn ejections(&self) -> &FleetEjections;
+    pub(crate) ejections: FleetEjections,
     /// The kinds of request that the fleet sends to other regions.
-    fn moved_kinds(&self) -> &kinds::MovedKinds;
+    pub(crate) moved_kinds: kinds::MovedKinds,
     /// The idle backends, and the results of connection checks.
-    fn standbys(&self) -> &Standbys;
+    pub(crate) standbys: Standbys,
     /// The switches of write regions, and the results of role checks.
-    fn write_regions(&self) -> &WriteRegions;
+    pub(crate) write_regions: WriteRegions,
     /// The agents' use of the resources that the whole fleet shares.
-    fn shared_resources(&self) -> &SharedResources;
+    pub(crate) shared_resources: SharedResources,
+    /// The number of endpoints that each backend needs, for autoscalers.
+    pub(crate) endpoints_needed: EndpointsNeeded,
     /// The demand on each quota.
-    fn endpoints_needed(&self) -> &EndpointsNeeded;
-    fn quotas(&self) -> &Quotas;
+    pub(crate) quotas: Quotas,
     /// The current stage of the running rollout.
-    fn rollouts(&self) -> &Rollouts;
+    pub(crate) rollouts: Rollouts,
     /// The breakers of the candidate configuration.
-    fn candidates(&self) -> &Candidates;
+    pub(crate) candidates: Candidates,
     /// The status of the fleet file on this replica's disk.
-    fn config_file(&self) -> &watch::Sender<FileStanding>;
+    pub(crate) config_file: watch::Sender<FileStanding>,
     /// Whether the fleet file on this replica's disk was rejected.
-    fn config_rejected(&self) -> &watch::Sender<bool>;
+    pub(crate) config_rejected: watch::Sender<bool>,
     /// A counter that increases whenever the store may have new events.
-    fn new_events(&self) -> &watch::Sender<u64>;
+    pub(crate) new_events: watch::Sender<u64>,
+}
+
+impl DecisionContext {
+    pub(crate) fn new(aggregation: Arc<AggregationContext>) -> Arc<Self> {
+        let ctx = Arc::new(Self {
+            aggregation,
+            published: PublishedDecisions::new(),
+            settled: watch::Sender::default(),
+            concurrency_limits: ConcurrencyLimits::default(),
+            ejections: FleetEjections::default(),
+            moved_kinds: kinds::MovedKinds::default(),
+            standbys: Standbys::default(),
+            write_regions: WriteRegions::default(),
+            shared_resources: SharedResources::default(),
+            endpoints_needed: EndpointsNeeded::default(),
+            quotas: Quotas::default(),
+            rollouts: Rollouts::default(),
+            candidates: Candidates::default(),
+            config_file: watch::Sender::default(),
+            config_rejected: watch::Sender::default(),
+            new_events: watch::Sender::default(),
+        });
+        let _ = ctx.follower.set(Arc::<Self>::downgrade(&ctx));
+        ctx
+    }
+}
+
+builds_on!(DecisionContext, aggregation: AggregationContext);
+
+impl Follower for DecisionContext {
+    fn switch_config(&self, config: Arc<ActiveConfig>) {
+        let has_backend = |name: &BackendName| config.backend(name).is_some();
+        self.published.retain(has_backend);
+        self.snapshots.retain(has_backend);
+        self.statistics.retain(has_backend);
+        self.metrics.retain(has_backend);
+        self.candidates.retain(has_backend);
+        let has_service = |name: &ServiceName| config.file.services.contains_key(name);
+        self.published.retain_services(has_service);
+        self.snapshots.services.retain(has_service);
+        self.statistics.services.retain(has_service);
+
+        self.active_config.send_replace(Some(config.clone()));
+
+        let queue = &self.evaluation_queue;
+        queue.urge(config.backends().map(|(name, ..)| name.clone()));
+        queue.urge_services(config.file.services.keys().cloned());
+    }
+
+    fn announce_store_availability(&self, is_available: bool) {
+        self.published.set_store_unavailable(!is_available);
+    }
 }

@@ -20,7 +20,7 @@ use crate::{
 
 /// Regularly writes this replica's presence record (its list of agents) to the store and reads
 /// those of the other replicas, until the process exits.
-pub(crate) async fn run_heartbeats(ctx: &dyn RecoveryContext) {
+pub(crate) async fn run_heartbeats(ctx: &RecoveryContext) {
     loop {
         heartbeat(ctx).await;
         if !pause(ctx, PRESENCE).await {
@@ -31,21 +31,20 @@ pub(crate) async fn run_heartbeats(ctx: &dyn RecoveryContext) {
 
 /// Writes this replica's presence record, which shows that it is alive and lists its agents, to the
 /// store and reads the records of the other replicas.
-pub(crate) async fn heartbeat(ctx: &dyn RecoveryContext) {
-    let now = ctx.clock().now();
+pub(crate) async fn heartbeat(ctx: &RecoveryContext) {
+    let now = ctx.clock.now();
     let presence = presence::own(ctx, now);
     if isolation::is_isolated(ctx) {
-        ctx.peers().learn_alone(ctx.name(), presence, now);
+        ctx.peers.learn_alone(&ctx.name, presence, now);
         return;
     }
     startup::remember_identity(ctx).await;
     // If the store is unreachable, keep the last known list of replicas and their agents. The error
     // can be ignored here because `write` logs it.
-    if let Ok(replicas) =
-        store_calls::write(ctx, "heartbeat", ctx.store().heartbeat(presence)).await
+    if let Ok(replicas) = store_calls::write(ctx, "heartbeat", ctx.store.heartbeat(presence)).await
     {
-        let has_others = replicas.iter().any(|(name, _)| *name != *ctx.name());
-        ctx.peers().learn(replicas, now);
+        let has_others = replicas.iter().any(|(name, _)| *name != ctx.name);
+        ctx.peers.learn(replicas, now);
         if has_others {
             settle_moved(ctx);
             forget_moved(ctx);
@@ -56,12 +55,12 @@ pub(crate) async fn heartbeat(ctx: &dyn RecoveryContext) {
 }
 
 /// Exchanges with other replicas the counts of requests that agents reroute or reject on their own.
-async fn share_diversions(ctx: &dyn RecoveryContext, has_others: bool, now: Timestamp) {
-    let diversions = &ctx.statistics().diversions;
+async fn share_diversions(ctx: &RecoveryContext, has_others: bool, now: Timestamp) {
+    let diversions = &ctx.statistics.diversions;
     let own = diversions.own(now);
     if has_others
         && let Ok(others) =
-            store_calls::read(ctx, "diversions", ctx.store().share_diversions(own)).await
+            store_calls::read(ctx, "diversions", ctx.store.share_diversions(own)).await
     {
         diversions.set_others(others, now);
     }
@@ -75,7 +74,7 @@ const WITH_BACKLOG: Duration = Duration::from_millis(20);
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
 
 /// Exchanges journal entries with the store and removes old records, until the process exits.
-pub(crate) async fn run_journal(ctx: Arc<dyn RecoveryContext>) {
+pub(crate) async fn run_journal(ctx: Arc<RecoveryContext>) {
     let mut swept = Instant::now();
     loop {
         // A failed sync of the journal needs no handling, because the changes stay in memory until
@@ -88,8 +87,8 @@ pub(crate) async fn run_journal(ctx: Arc<dyn RecoveryContext>) {
         if swept.elapsed() >= SWEEP_EVERY {
             swept = Instant::now();
             hosts::refresh(ctx.as_ref());
-            for table in ctx.journal().lock().all() {
-                table.sweep(ctx.clock().now());
+            for table in ctx.journal.lock().all() {
+                table.sweep(ctx.clock.now());
             }
         }
         let wait = match exchanged {

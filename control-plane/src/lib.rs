@@ -24,6 +24,19 @@
 //! Replicas have no leader, and keep no state that cannot be recovered from the store or the agents,
 //! so any replica can be restarted at any time.
 
+/// Lets a part's context use the fields of the part below it, and be passed wherever that part is needed.
+macro_rules! builds_on {
+    ($part:ty, $field:ident: $below:ty) => {
+        impl std::ops::Deref for $part {
+            type Target = std::sync::Arc<$below>;
+
+            fn deref(&self) -> &Self::Target {
+                &self.$field
+            }
+        }
+    };
+}
+
 // The parts.
 mod agent_streams;
 mod aggregation;

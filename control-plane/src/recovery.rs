@@ -10,11 +10,27 @@ pub(crate) mod presence;
 pub(crate) mod revoked_commands;
 pub(crate) mod startup;
 
+use std::sync::Arc;
+
 use self::backup::Backups;
 use crate::{auth::AuthContext, decisions::DecisionContext};
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait RecoveryContext: DecisionContext + AuthContext {
+/// This part's data, which dereferences to the part below it.
+pub struct RecoveryContext {
+    decisions: Arc<DecisionContext>,
+    pub(crate) auth: Arc<AuthContext>,
     /// The backups that agents keep.
-    fn backups(&self) -> &Backups;
+    pub(crate) backups: Backups,
 }
+
+impl RecoveryContext {
+    pub(crate) fn new(decisions: Arc<DecisionContext>, auth: Arc<AuthContext>) -> Arc<Self> {
+        Arc::new(Self {
+            decisions,
+            auth,
+            backups: Backups::default(),
+        })
+    }
+}
+
+builds_on!(RecoveryContext, decisions: DecisionContext);

@@ -9,15 +9,31 @@ pub(crate) mod traffic;
 pub(crate) mod unrouted;
 pub(crate) mod what_if;
 
+use std::sync::Arc;
+
 use self::{graphs::Graphs, incidents::Incidents, what_if::WhatIf};
 use crate::decisions::DecisionContext;
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait ReportingContext: DecisionContext {
+/// This part's data, which dereferences to the part below it.
+pub(crate) struct ReportingContext {
+    decisions: Arc<DecisionContext>,
     /// The last hour of each backend's statistics.
-    fn graphs(&self) -> &Graphs;
+    pub(crate) graphs: Graphs,
     /// The services that need attention now.
-    fn incidents(&self) -> &Incidents;
+    pub(crate) incidents: Incidents,
     /// The inputs and results of predictions.
-    fn what_if(&self) -> &WhatIf;
+    pub(crate) what_if: WhatIf,
 }
+
+impl ReportingContext {
+    pub(crate) fn new(decisions: Arc<DecisionContext>) -> Arc<Self> {
+        Arc::new(Self {
+            decisions,
+            graphs: Graphs::default(),
+            incidents: Incidents::default(),
+            what_if: WhatIf::default(),
+        })
+    }
+}
+
+builds_on!(ReportingContext, decisions: DecisionContext);

@@ -12,6 +12,7 @@ use tonic::transport::Server;
 use tonic_health::{pb::health_server::HealthServer, server::HealthReporter};
 
 use crate::{
+    agent_streams::adapters::Adapters,
     agent_streams::adapters::{AdapterOptions, envoy::EnvoyServer, haproxy},
     aggregation::route_usage,
     api::{
@@ -27,7 +28,7 @@ use crate::{
         ejections, health_checks, kinds, learned, quotas, rollouts, shared_resources, standbys,
     },
     housekeeping,
-    plane::Plane,
+    plane::{Plane, Settings},
     recovery::{approvals, backup, empty_store, isolation, overrides, revoked_commands, startup},
     reporting::{graphs, incidents, links::Link, outages, what_if},
     state::{known_replicas, replica_status, sessions::stalls, shutdown::until_set},
@@ -111,21 +112,24 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let adapters = options.adapters;
-    let mut plane =
-        Plane::new(options.name, options.store, options.store_name).with(options.access);
-    plane.links = options.links;
-    plane.region = options
-        .region
-        .map(|name| name.to_string())
-        .unwrap_or_default();
-    plane.adapters.envoys.report_interval = adapters.envoy_report_interval;
+    let mut settings = Settings {
+        access: options.access,
+        adapters: Adapters::default(),
+        links: options.links,
+        region: options
+            .region
+            .map(|name| name.to_string())
+            .unwrap_or_default(),
+    };
+    settings.adapters.envoys.report_interval = adapters.envoy_report_interval;
+    let plane = Plane::configured(options.name, options.store, options.store_name, settings);
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
     for task in all_tasks(&plane, options.config) {
         tasks.spawn(task);
     }
     tasks.spawn(crate::api::http::serve(plane.clone(), listeners.http));
-    tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
+    tasks.spawn(haproxy::run(Arc::clone(&plane), adapters.haproxy));
     let mut exports = JoinSet::new();
     if let Some(collector) = options.collector {
         let sender = Sender {
@@ -135,7 +139,11 @@ pub async fn serve(
         let shared = plane.clone();
         exports.spawn(async move {
             collector
-                .send_until(sender, || families::all(&shared), until_set(&shared.ending))
+                .send_until(
+                    sender,
+                    || families::all(&shared),
+                    until_set(&shared.shutting_down),
+                )
                 .await;
         });
     }
@@ -143,10 +151,10 @@ pub async fn serve(
     tokio::pin!(server);
     tokio::select! {
         ended = &mut server => return ended.context("the gRPC server stopped"),
-        () = shutdown => plane.ending.send_replace(true),
+        () = shutdown => plane.shutting_down.send_replace(true),
     };
     tracing::info!(
-        agents = plane.agents.connected().len(),
+        agents = plane.sessions.connected().len(),
         "shutting down: disconnecting agents"
     );
     match tokio::time::timeout(DRAIN, server).await {
@@ -176,22 +184,22 @@ pub(crate) fn all_tasks(
 ) -> Vec<BoxFuture<'static, ()>> {
     let mut tasks = deciding_tasks(plane, file);
     tasks.extend([
-        housekeeping::run_journal(plane.clone()).boxed(),
-        learned::run(plane.clone()).boxed(),
-        rollouts::run(plane.clone()).boxed(),
-        route_usage::run(plane.clone()).boxed(),
-        overrides::run(plane.clone()).boxed(),
-        approvals::run(plane.clone()).boxed(),
-        revoked_commands::run(plane.clone()).boxed(),
-        isolation::run(plane.clone()).boxed(),
-        replica_status::run(plane.clone()).boxed(),
-        backup::run(plane.clone()).boxed(),
-        empty_store::run(plane.clone()).boxed(),
-        outages::run(plane.clone()).boxed(),
-        incidents::run(plane.clone()).boxed(),
-        graphs::run(plane.clone()).boxed(),
-        what_if::run(plane.clone()).boxed(),
-        needed::run(plane.clone()).boxed(),
+        housekeeping::run_journal(Arc::clone(&plane)).boxed(),
+        learned::run(Arc::clone(&plane)).boxed(),
+        rollouts::run(Arc::clone(&plane)).boxed(),
+        route_usage::run(Arc::clone(&plane)).boxed(),
+        overrides::run(Arc::clone(&plane)).boxed(),
+        approvals::run(Arc::clone(&plane)).boxed(),
+        revoked_commands::run(Arc::clone(&plane)).boxed(),
+        isolation::run(Arc::clone(&plane)).boxed(),
+        replica_status::run(Arc::clone(&plane)).boxed(),
+        backup::run(Arc::clone(&plane)).boxed(),
+        empty_store::run(plane.auth.clone()).boxed(),
+        outages::run(plane.reporting.clone()).boxed(),
+        incidents::run(plane.reporting.clone()).boxed(),
+        graphs::run(plane.reporting.clone()).boxed(),
+        what_if::run(plane.reporting.clone()).boxed(),
+        needed::run(Arc::clone(&plane)).boxed(),
     ]);
     tasks
 }
@@ -205,26 +213,26 @@ pub(crate) fn deciding_tasks(
     let follow_load = async move {
         tokio::select! {
             biased;
-            () = until_set(&load.ending) => {}
-            () = load.hellos.follow_load() => {}
+            () = until_set(&load.shutting_down) => {}
+            () = load.hello_limit.follow_load() => {}
             () = stalls::watch(load.as_ref()) => {}
         }
     };
     vec![
-        Coordinator::new(plane.clone()).run().boxed(),
+        Coordinator::new(Arc::clone(&plane)).run().boxed(),
         follow_load.boxed(),
         async move { housekeeping::run_heartbeats(beats.as_ref()).await }.boxed(),
         async move { config_changes::watch(files.as_ref(), file).await }.boxed(),
         async move { startup::run(start.as_ref()).await }.boxed(),
         async move { health_checks::run(checks.as_ref()).await }.boxed(),
-        async move { auth::run(access.as_ref()).await }.boxed(),
-        quotas::run(plane.clone()).boxed(),
-        shared_resources::run(plane.clone()).boxed(),
-        kinds::run(plane.clone()).boxed(),
-        concurrency_limits::run(plane.clone()).boxed(),
-        ejections::run(plane.clone()).boxed(),
-        standbys::run(plane.clone()).boxed(),
-        crate::decisions::write_regions::run(plane.clone()).boxed(),
+        async move { auth::run(&access.auth).await }.boxed(),
+        quotas::run(Arc::clone(&plane)).boxed(),
+        shared_resources::run(Arc::clone(&plane)).boxed(),
+        kinds::run(Arc::clone(&plane)).boxed(),
+        concurrency_limits::run(Arc::clone(&plane)).boxed(),
+        ejections::run(Arc::clone(&plane)).boxed(),
+        standbys::run(Arc::clone(&plane)).boxed(),
+        crate::decisions::write_regions::run(Arc::clone(&plane)).boxed(),
     ]
 }
 
@@ -254,11 +262,10 @@ fn grpc(
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
         .add_service(AgentServer(plane.clone()))
-        .add_service(EnvoyServer::<false>(plane.clone()))
-        .add_service(EnvoyServer::<true>(plane.clone()));
+        .add_service(EnvoyServer::<false>(Arc::clone(&plane)))
+        .add_service(EnvoyServer::<true>(Arc::clone(&plane)));
     let incoming = listener::accept(plane.clone(), listener);
-    Ok(
-        router
-            .serve_with_incoming_shutdown(incoming, async move { until_set(&plane.ending).await }),
-    )
+    Ok(router.serve_with_incoming_shutdown(incoming, async move {
+        until_set(&plane.shutting_down).await
+    }))
 }

@@ -28,7 +28,6 @@ use crate::{
     decisions::config_changes,
     plane::Plane,
     serve,
-    state::StateContext,
     store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
 };
 
@@ -113,16 +112,16 @@ impl Replica {
         let plane = self.plane.clone();
         let up = up.map(Ok);
         if is_runtime {
-            runtime::serve(plane, envoy::Caller::default(), up)
+            runtime::serve(Arc::clone(&plane), envoy::Caller::default(), up)
         } else {
-            load_stats::serve(plane, envoy::Caller::default(), up)
+            load_stats::serve(Arc::clone(&plane), envoy::Caller::default(), up)
         }
     }
 
     /// Starts treating the given HAProxy instances as agents, and returns the simulated ports
     /// through which they send log lines and agent checks.
     pub fn haproxys(&self, senders: Vec<Sender>) -> HaProxyPorts {
-        let all = Arc::new(HaProxys::new(self.plane.clone(), senders));
+        let all = Arc::new(HaProxys::new(Arc::clone(&self.plane), senders));
         let ports = HaProxyPorts(all.clone());
         tokio::spawn(async move { all.report().await });
         ports
@@ -155,7 +154,7 @@ where
         0 => Inbound::first(message.encode_to_vec().into()),
         _ => Inbound::later(&message.encode_to_vec()),
     });
-    let down = connection::connect(plane, &Extensions::new(), inbound).await?;
+    let down = connection::connect(Arc::clone(&plane), &Extensions::new(), inbound).await?;
     Ok(down.map(|sent| {
         v1::ConnectResponse::decode(sent?).map_err(|error| Status::internal(error.to_string()))
     }))

@@ -23,7 +23,7 @@ pub(crate) mod store_calls;
 pub(crate) mod stores;
 pub(crate) mod tasks;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use rampmeter_api::v1;
 use tokio::sync::watch;
@@ -42,52 +42,93 @@ use self::{
 };
 use crate::store::{Identity, ReplicaId, Store};
 
-/// The handles that this part of the control plane needs.
-pub(crate) trait StateContext: Send + Sync + 'static {
+/// This part's data.
+pub struct StateContext {
     /// The name of this replica.
-    fn name(&self) -> &ReplicaId;
+    pub(crate) name: ReplicaId,
     /// The time that all replicas share.
-    fn clock(&self) -> &Clock;
+    pub(crate) clock: Clock,
     /// The store. Await its calls through [`store_calls`].
-    fn store(&self) -> &dyn Store;
+    pub(crate) store: Arc<dyn Store>,
     /// The store's address, without credentials.
-    fn store_name(&self) -> &str;
+    pub(crate) store_name: String,
     /// Whether the store is available.
-    fn store_up(&self) -> &watch::Sender<bool>;
+    pub(crate) store_up: watch::Sender<bool>,
     /// What this replica remembers about earlier calls to the store.
-    fn store_history(&self) -> &StoreHistory;
+    pub(crate) store_history: StoreHistory,
     /// This replica's isolation, or `None` while it uses the shared store.
-    fn isolation(&self) -> &watch::Sender<Option<Arc<Isolation>>>;
+    pub(crate) isolation: watch::Sender<Option<Arc<Isolation>>>,
     /// The status that this replica sends to its agents.
-    fn replica_status(&self) -> &watch::Sender<Arc<v1::ReplicaStatus>>;
+    pub(crate) replica_status: watch::Sender<Arc<v1::ReplicaStatus>>,
     /// The region that this replica runs in, or an empty string if that is unknown.
-    fn region(&self) -> &str;
+    pub(crate) region: String,
     /// The active configuration, for tasks that wait for a change.
-    fn active_config(&self) -> &watch::Sender<Option<Arc<ActiveConfig>>>;
+    pub(crate) active_config: watch::Sender<Option<Arc<ActiveConfig>>>,
     /// The locks that order changes to the configuration.
-    fn config_locks(&self) -> &ConfigLocks;
+    pub(crate) config_locks: ConfigLocks,
     /// The fleet's random name, or `None` until it has been read from the store.
-    fn fleet_identity(&self) -> &watch::Sender<Option<Arc<Identity>>>;
+    pub(crate) fleet_identity: watch::Sender<Option<Arc<Identity>>>,
     /// The records that replicas share and merge.
-    fn journal(&self) -> &Journal;
+    pub(crate) journal: Journal,
     /// The agents connected to this replica.
-    fn sessions(&self) -> &Sessions;
+    pub(crate) sessions: Sessions,
     /// The other replicas and their agents.
-    fn peers(&self) -> &Peers;
+    pub(crate) peers: Peers,
     /// The decisions that agents already had when they connected.
-    fn agent_copies(&self) -> &AgentCopies;
+    pub(crate) agent_copies: AgentCopies,
     /// The failed trial requests that no outage record includes yet.
-    fn failed_trials(&self) -> &FailedTrials;
+    pub(crate) failed_trials: FailedTrials,
     /// This replica's own counters.
-    fn metrics(&self) -> &Metrics;
+    pub(crate) metrics: Metrics,
     /// Whether the process is shutting down.
-    fn shutting_down(&self) -> &watch::Sender<bool>;
+    pub(crate) shutting_down: watch::Sender<bool>,
+    /// The parts above, which register themselves when they are created.
+    pub(crate) follower: OnceLock<Weak<dyn Follower>>,
+}
 
-    /// Returns the active configuration, or `None` until one has been loaded.
-    fn config(&self) -> Option<Arc<ActiveConfig>> {
-        self.active_config().borrow().clone()
+impl StateContext {
+    pub(crate) fn new(
+        name: ReplicaId,
+        store: Arc<dyn Store>,
+        store_name: String,
+        region: String,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            clock: Clock::new(),
+            store,
+            store_name,
+            store_up: watch::Sender::new(true),
+            store_history: StoreHistory::default(),
+            isolation: watch::Sender::default(),
+            replica_status: watch::Sender::default(),
+            region,
+            active_config: watch::Sender::default(),
+            config_locks: ConfigLocks::default(),
+            fleet_identity: watch::Sender::default(),
+            journal: Journal::default(),
+            sessions: Sessions::default(),
+            peers: Peers::default(),
+            agent_copies: AgentCopies::default(),
+            failed_trials: FailedTrials::default(),
+            metrics: Metrics::default(),
+            shutting_down: watch::Sender::default(),
+            follower: OnceLock::new(),
+        })
     }
 
+    /// Returns the active configuration, or `None` until one has been loaded.
+    pub(crate) fn config(&self) -> Option<Arc<ActiveConfig>> {
+        self.active_config.borrow().clone()
+    }
+
+    fn follower(&self) -> Option<Arc<dyn Follower>> {
+        self.follower.get()?.upgrade()
+    }
+}
+
+/// The changes of state that the parts above must follow before any task sees them.
+pub(crate) trait Follower: Send + Sync {
     /// Switches every part to a new configuration. The parts forget the backends and services that
     /// were removed, and evaluate all others again.
     fn switch_config(&self, config: Arc<ActiveConfig>);

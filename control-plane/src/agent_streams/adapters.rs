@@ -100,8 +100,8 @@ impl Adapters {
     }
 }
 
-pub(crate) fn add_metrics(ctx: &dyn StreamContext, all: &mut Families) {
-    let sessions = ctx.sessions().connected();
+pub(crate) fn add_metrics(ctx: &StreamContext, all: &mut Families) {
+    let sessions = ctx.sessions.connected();
     let agents = Kind::ALL.iter().map(|kind| {
         let count = sessions
             .iter()
@@ -114,7 +114,7 @@ pub(crate) fn add_metrics(ctx: &dyn StreamContext, all: &mut Families) {
         .by(&["kind"], agents);
     let messages = KINDS
         .iter()
-        .zip(&ctx.adapters().messages)
+        .zip(&ctx.adapters.messages)
         .flat_map(|(kind, counts)| {
             Message::ALL.map(|(message, word)| {
                 (
@@ -148,7 +148,7 @@ pub(crate) fn add_metrics(ctx: &dyn StreamContext, all: &mut Families) {
 
     // Export the request counts of Envoys and HAProxys under the same metric name that Rampmeter's
     // own agents use, so that existing alerts and dashboards also cover these proxies.
-    let mut requests = ctx.adapters().requests.lock();
+    let mut requests = ctx.adapters.requests.lock();
     requests.retain(|service, _| {
         fleet
             .as_ref()

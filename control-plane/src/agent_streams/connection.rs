@@ -28,7 +28,7 @@ use crate::{
 /// Opens an agent's stream for a gRPC `Connect` call, and returns the messages to send to the
 /// agent. The agent's address and authenticated identity are taken from the request's `extensions`.
 pub(crate) async fn connect(
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     extensions: &Extensions,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,
 ) -> Result<Writer, Status> {
@@ -41,7 +41,7 @@ pub(crate) async fn connect(
         // Add the agent to the list of rejected agents, unless the error only tells it to retry
         // later.
         if status.get_details_retry_info().is_none() {
-            let refusals = &ctx.access().refusals;
+            let refusals = &ctx.auth.access.refusals;
             refusals.note(
                 peer,
                 grpc::CONNECT,
@@ -60,7 +60,7 @@ pub(crate) async fn connect(
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
     let (backup, handed_in) = oneshot::channel();
-    let backups = Exchange::new(ctx.clone(), &session.who.agent, digest, handed_in);
+    let backups = Exchange::new(Arc::clone(&ctx), &session.who.agent, digest, handed_in);
     let writer = Writer::new(ctx.clone(), accepted, to_answer, refused, backups);
     tasks::spawn(async move {
         let end = tokio::select! {
@@ -78,7 +78,7 @@ pub(crate) async fn connect(
     Ok(writer)
 }
 
-fn leave(ctx: &dyn DecisionContext, session: &Session, end: &receive_reports::End) {
+fn leave(ctx: &DecisionContext, session: &Session, end: &receive_reports::End) {
     if matches!(end, receive_reports::End::Silent) {
         session.lose();
     }
@@ -87,14 +87,14 @@ fn leave(ctx: &dyn DecisionContext, session: &Session, end: &receive_reports::En
 }
 
 /// Removes an agent whose stream has ended, and discards its statistics.
-pub(crate) fn forget(ctx: &dyn DecisionContext, session: &Session, goodbye: bool) {
-    ctx.sessions().leave(session, goodbye);
+pub(crate) fn forget(ctx: &DecisionContext, session: &Session, goodbye: bool) {
+    ctx.sessions.leave(session, goodbye);
     if goodbye {
-        ctx.rollouts().note_goodbye(session);
+        ctx.rollouts.note_goodbye(session);
         roster::note_goodbye(ctx, &session.who.agent);
     }
     // Discard the agent's statistics, unless the agent has already reconnected on a newer stream.
-    if ctx.sessions().get(&session.who.agent).is_none() {
-        ctx.statistics().forget(&session.who.agent);
+    if ctx.sessions.get(&session.who.agent).is_none() {
+        ctx.statistics.forget(&session.who.agent);
     }
 }

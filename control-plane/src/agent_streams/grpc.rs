@@ -185,7 +185,7 @@ impl From<SmallHello> for v1::Hello {
 pub(crate) type Outbound = Result<Bytes, Status>;
 
 pub(crate) async fn connect(
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     request: http::Request<tonic::body::Body>,
 ) -> Result<http::Response<tonic::body::Body>, Status> {
     if request.uri().path() != CONNECT {

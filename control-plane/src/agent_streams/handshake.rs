@@ -92,7 +92,7 @@ pub(super) async fn receive(
 /// Validates and registers an agent, or rejects it with a reason. `known` is the identity from the
 /// connection's certificate.
 pub(super) async fn accept(
-    ctx: &Arc<dyn StreamContext>,
+    ctx: &Arc<StreamContext>,
     hello: v1::Hello,
     first: Inbound,
     known: Option<&Known>,
@@ -103,7 +103,7 @@ pub(super) async fn accept(
         check_holder(&identity, &known.holder)?;
     }
     let backends = fleet.as_ref().map_or(0, |fleet| fleet.backends().count());
-    let wait = ctx.hello_limit().admit(&identity.agent, backends)?;
+    let wait = ctx.hello_limit.admit(&identity.agent, backends)?;
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
@@ -121,14 +121,14 @@ pub(super) async fn accept(
         ..DeliveryStatus::default()
     };
     let joined = ctx
-        .sessions()
-        .join(identity.clone(), reported, ctx.clock().now());
+        .sessions
+        .join(identity.clone(), reported, ctx.clock.now());
     let (session, granted) = joined.map_err(|other| duplicate(&identity, &other))?;
     // Check the agent's certificate again, because it may have been revoked after the call was
     // authorised. From now on, the agent is registered, so a revocation closes its session
     // directly.
     let counts = known.map_or(Ok(()), |known| {
-        ctx.access().still_counts(known, SystemTime::now())
+        ctx.auth.access.still_counts(known, SystemTime::now())
     });
     if let Err(why) = counts {
         session.dismiss(&why);
@@ -149,15 +149,12 @@ pub(super) async fn accept(
 /// Waits while another replica lists an agent with the same ID. The entry may be left over from
 /// before this agent restarted, in which case it disappears soon.
 async fn wait_for_id(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     identity: &AgentIdentity,
     longest: Duration,
 ) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
-    while let Some(other) = ctx
-        .peers()
-        .duplicate(ctx.name(), identity, ctx.clock().now())
-    {
+    while let Some(other) = ctx.peers.duplicate(&ctx.name, identity, ctx.clock.now()) {
         if started.elapsed() >= longest {
             return Err(duplicate(identity, &other));
         }
@@ -271,23 +268,23 @@ fn duplicate(identity: &AgentIdentity, other: &Duplicate) -> Status {
 /// already known ones. The returned decisions are written to the store before the agent gets a
 /// response.
 fn brought(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     identity: &AgentIdentity,
     fleet: &str,
     held: HeldDecisions,
 ) -> AgentDecisions {
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let version = |wire: Option<v1::Version>| wire.map(Version::from).unwrap_or_default();
     let backend = |wire: v1::Decision| {
         let version = version(wire.version);
-        let known = ctx.published().has(&wire.backend, version);
-        let known = known || ctx.agent_copies().has_seen(&wire.backend, version);
+        let known = ctx.published.has(&wire.backend, version);
+        let known = known || ctx.agent_copies.has_seen(&wire.backend, version);
         (known, decision::from_decision(&wire, now))
     };
     let service = |wire: v1::ServiceDecision| {
         let version = version(wire.version);
-        let known = ctx.published().has_service(&wire.service, version);
-        let known = known || ctx.agent_copies().has_seen(&wire.service, version);
+        let known = ctx.published.has_service(&wire.service, version);
+        let known = known || ctx.agent_copies.has_seen(&wire.service, version);
         (known, steering::from_service_decision(&wire, now))
     };
     AgentDecisions {
@@ -300,7 +297,7 @@ fn brought(
 /// Decodes the decisions that a connecting agent sent (`held`), and returns those that the control
 /// plane does not have yet.
 fn news<Wire: prost::Message + Default, Decision>(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     identity: &AgentIdentity,
     held: Vec<Bytes>,
     read: impl Fn(Wire) -> (bool, Result<Decision, WireError>),
@@ -308,12 +305,12 @@ fn news<Wire: prost::Message + Default, Decision>(
     // While this replica does not know its fleet's ID, do not skip already known decisions. In that
     // phase, the decisions of all agents are compared with each other to determine which ones to
     // restore.
-    let compares = ctx.fleet_identity().borrow().is_none();
+    let compares = ctx.fleet_identity.borrow().is_none();
     let revision = ctx.config().map_or(0, |fleet| fleet.revision);
     let held = if compares {
         held
     } else {
-        ctx.agent_copies().known.without(revision, held)
+        ctx.agent_copies.known.without(revision, held)
     };
     let unread = |error: &dyn fmt::Display| {
         tracing::warn!(agent = %identity.agent, %error, "cannot decode a saved decision that an agent sent when it connected");
@@ -328,6 +325,6 @@ fn news<Wire: prost::Message + Default, Decision>(
             Err(error) => unread(&error),
         }
     }
-    ctx.agent_copies().known.add(revision, &known);
+    ctx.agent_copies.known.add(revision, &known);
     news
 }

@@ -73,7 +73,7 @@ impl fmt::Display for End {
 }
 
 struct Reader<'a> {
-    ctx: &'a Arc<dyn StreamContext>,
+    ctx: &'a Arc<StreamContext>,
     session: &'a Session,
     answers: mpsc::Sender<u64>,
     /// The channel for passing on the backup of control plane state that the agent sends. It is
@@ -84,7 +84,7 @@ struct Reader<'a> {
 
 /// Processes the agent's messages until the stream ends, and returns why it ended.
 pub(super) async fn run(
-    ctx: &Arc<dyn StreamContext>,
+    ctx: &Arc<StreamContext>,
     session: &Session,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin,
     answers: mpsc::Sender<u64>,
@@ -102,7 +102,7 @@ pub(super) async fn run(
     // is cheaper than resetting it for every message.
     let silence = sleep_until(last_message + SILENCE);
     tokio::pin!(silence);
-    let has_stalled_since = |heard| ctx.sessions().excuse_stall(ctx.clock().now()) > Some(heard);
+    let has_stalled_since = |heard| ctx.sessions.excuse_stall(ctx.clock.now()) > Some(heard);
     loop {
         let received = tokio::select! {
             biased;
@@ -136,7 +136,7 @@ pub(super) async fn run(
             continue;
         }
         last_message = Instant::now();
-        session.hear(ctx.clock().now());
+        session.hear(ctx.clock.now());
         if let Some(end) = message
             .into_iter()
             .chain(backlog)
@@ -176,18 +176,18 @@ impl Reader<'_> {
         }
         if let Some(report) = &inbound.usage {
             self.ctx
-                .shared_resources()
+                .shared_resources
                 .record(self.ctx.as_ref(), self.session, report);
         }
         self.attempts(inbound.attempts);
         if let Some(report) = inbound.write_regions {
-            self.ctx.write_regions().record(self.session, *report);
+            self.ctx.write_regions.record(self.session, *report);
         }
         if let Some(report) = &inbound.host {
             hosts::record(self.ctx.as_ref(), &self.session.who.agent, report);
         }
         if !inbound.received_backup.is_empty() {
-            self.ctx.backups().note_received(&inbound.received_backup);
+            self.ctx.backups.note_received(&inbound.received_backup);
         }
         if let Some(backup) = inbound.backup
             && let Some(asked) = self.backup.take()
@@ -220,10 +220,10 @@ impl Reader<'_> {
         if !reports.is_empty()
             && let Some(fleet) = ctx.config()
             && ctx
-                .traffic()
-                .record(&fleet, (&who.agent, &who.pop), reports, ctx.clock().now())
+                .traffic
+                .record(&fleet, (&who.agent, &who.pop), reports, ctx.clock.now())
         {
-            ctx.shared_resources().hurry();
+            ctx.shared_resources.hurry();
         }
     }
 
@@ -234,14 +234,14 @@ impl Reader<'_> {
             // decisions. It covers the initial full set of decisions, which includes changes made
             // before the agent connected.
             let snapshot = reported.acknowledged == 0;
-            let lag = self.ctx.published().age(ack.decisions_sequence);
+            let lag = self.ctx.published.age(ack.decisions_sequence);
             let ago = ack.applied_ago.as_ref();
             let ago = ago.map_or(Ok(Duration::ZERO), |ago| {
                 duration_up_to("applied_ago", Some(ago), SILENCE)
             });
             if let (Some(lag), Ok(ago), false) = (lag, ago, snapshot) {
                 let lag = lag.saturating_sub(ago);
-                self.ctx.metrics().convergence.observe(lag);
+                self.ctx.metrics.convergence.observe(lag);
             }
             reported.acknowledge(ack.decisions_sequence);
         }
@@ -266,7 +266,7 @@ impl Reader<'_> {
                     outcome,
                     slow: result.slow,
                 };
-                if !self.ctx.evaluation_queue().trial(answer) {
+                if !self.ctx.evaluation_queue.trial(answer) {
                     tracing::warn!(%agent, "dropped a trial result, because too many arrived at once");
                 }
             }

@@ -50,7 +50,7 @@ const COME_BACK_WITHIN: Duration = Duration::from_secs(2);
 
 /// The stream of messages to one agent.
 pub(crate) struct Writer {
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     session: Arc<Session>,
     table: WatchStream<u64>,
     triggers: Triggers,
@@ -122,18 +122,18 @@ impl Writer {
     /// agent's messages forwards the agent's heartbeats through `heartbeats`, and uses `refused` to
     /// close the stream.
     pub(super) fn new(
-        ctx: Arc<dyn StreamContext>,
+        ctx: Arc<StreamContext>,
         accepted: Accepted,
         heartbeats: mpsc::Receiver<u64>,
         refused: oneshot::Receiver<Status>,
         backups: Exchange,
     ) -> Self {
         let session = accepted.session;
-        session.told().acknowledges_within = pace::acknowledge_within(ctx.sessions().count());
+        session.told().acknowledges_within = pace::acknowledge_within(ctx.sessions.count());
         let mut writer = Self {
             // Subscribe to the decision table before reading it for the first time, so that no
             // change is missed.
-            table: WatchStream::from_changes(ctx.published().watch()),
+            table: WatchStream::from_changes(ctx.published.watch()),
             triggers: triggers::all(&ctx, &session, accepted.granted, heartbeats, refused),
             fleet: identity_of(ctx.as_ref()),
             ctx,
@@ -164,7 +164,7 @@ impl Writer {
     }
 
     fn handle(&mut self, trigger: Trigger) {
-        let now = self.ctx.clock().now();
+        let now = self.ctx.clock.now();
         let message = match trigger {
             Trigger::State => return self.follow_state(),
             // Send a new `Welcome`, which lists the trusted CAs. The agent must trust a new CA
@@ -205,7 +205,7 @@ impl Writer {
         if !std::mem::take(&mut self.holds_back) {
             return;
         }
-        if self.ctx.journal().lock().is_read {
+        if self.ctx.journal.lock().is_read {
             self.send_drained_endpoints();
             self.send_rollbacks();
         }
@@ -213,7 +213,7 @@ impl Writer {
     }
 
     fn follow_state(&mut self) {
-        if *self.ctx.shutting_down().borrow() {
+        if *self.ctx.shutting_down.borrow() {
             return self.go_away("this replica is shutting down");
         }
         let dismissed = self.session.dismissed.borrow().clone();
@@ -235,18 +235,18 @@ impl Writer {
         self.send_identity();
         self.send_write_regions();
         let identified = !self.returns || !self.fleet.is_empty();
-        self.is_settled = identified && fleet.is_some() && *self.ctx.settled().borrow();
+        self.is_settled = identified && fleet.is_some() && *self.ctx.settled.borrow();
     }
 
     fn welcome(&self) -> v1::Welcome {
-        let agents = self.ctx.sessions().count();
+        let agents = self.ctx.sessions.count();
         v1::Welcome {
-            replica: self.ctx.name().as_str().to_owned(),
+            replica: self.ctx.name.as_str().to_owned(),
             calm_interval: Some(duration(pace::CALM_REPORTS)),
             hot_interval: Some(duration(pace::hot_reports(agents))),
             valid_for: Some(duration(VALID_FOR)),
             fleet: self.fleet.clone(),
-            authorities: match &self.ctx.access().pki {
+            authorities: match &self.ctx.auth.access.pki {
                 Some(pki) => pki.current().roots.pem().to_owned(),
                 None => String::new(),
             },
@@ -301,8 +301,8 @@ impl Writer {
     fn decisions(&mut self) -> Option<Bytes> {
         let is_ready = self.is_settled && self.write_regions_sent.is_some();
         let changes = self.due.take().filter(|_| is_ready)?;
-        let now = self.ctx.clock().now();
-        let (message, sent) = self.ctx.published().news(self.sent, changes, now)?;
+        let now = self.ctx.clock.now();
+        let (message, sent) = self.ctx.published.news(self.sent, changes, now)?;
         self.sent = Some(sent);
         self.session.told().send(sent.sequence());
         Some(message)
@@ -313,7 +313,7 @@ impl Writer {
         let (_, base) = self.config_sent;
         message.stage = self
             .ctx
-            .rollouts()
+            .rollouts
             .news(self.ctx.as_ref(), &self.session, base, &mut self.stage)
             .map(Box::new);
         if message.stage.is_some() {
@@ -343,12 +343,9 @@ impl Writer {
     }
 
     fn send_ejections(&mut self) {
-        let (who, now) = (&self.session.who, self.ctx.clock().now());
+        let (who, now) = (&self.session.who, self.ctx.clock.now());
         let message = v1::ConnectResponse {
-            ejections: self
-                .ctx
-                .ejections()
-                .news(who, &mut self.ejections_sent, now),
+            ejections: self.ctx.ejections.news(who, &mut self.ejections_sent, now),
             ..Default::default()
         };
         if message.ejections.is_some() {
@@ -357,7 +354,7 @@ impl Writer {
     }
 
     fn send_write_regions(&mut self) {
-        let published = self.ctx.write_regions().changed.borrow().clone();
+        let published = self.ctx.write_regions.changed.borrow().clone();
         let Some(published) = published.filter(|_| !self.holds_back) else {
             return;
         };
@@ -372,14 +369,14 @@ impl Writer {
             return;
         }
         let message = v1::ConnectResponse {
-            rolled_back_splits: Some(splits::for_agents(self.ctx.journal())),
+            rolled_back_splits: Some(splits::for_agents(&self.ctx.journal)),
             ..Default::default()
         };
         self.waiting.push_back(message.encode_to_vec().into());
     }
 
     fn send_replica_status(&mut self) {
-        let status = self.ctx.replica_status().borrow().clone();
+        let status = self.ctx.replica_status.borrow().clone();
         if status.store.is_none() {
             return;
         }
@@ -404,8 +401,8 @@ impl Writer {
     }
 }
 
-fn identity_of(ctx: &dyn StateContext) -> String {
-    let identity = ctx.fleet_identity().borrow();
+fn identity_of(ctx: &StateContext) -> String {
+    let identity = ctx.fleet_identity.borrow();
     identity
         .as_ref()
         .map_or_else(String::new, |i| i.fleet.clone())

@@ -18,11 +18,11 @@ use crate::state::StateContext;
 /// Asks agents to report immediately on backends that are sending overload responses. The control
 /// plane needs to know how many requests those backends still serve in order to throttle their
 /// traffic.
-pub(crate) fn for_throttle(ctx: Arc<dyn AggregationContext>, backends: &[BackendName]) {
-    for name in ctx.report_requests().due(backends) {
-        let users = ctx.statistics().users(&name);
+pub(crate) fn for_throttle(ctx: Arc<AggregationContext>, backends: &[BackendName]) {
+    for name in ctx.report_requests.due(backends) {
+        let users = ctx.statistics.users(&name);
         let turns = ctx
-            .report_requests()
+            .report_requests
             .with(&name, |asking, now| asking.for_throttle(users, now));
         ask_in_turns(&ctx, &name, turns);
     }
@@ -31,37 +31,33 @@ pub(crate) fn for_throttle(ctx: Arc<dyn AggregationContext>, backends: &[Backend
 /// Asks agents to report immediately on a backend whose breaker is about to open. The breaker stays
 /// closed only if the new reports show that a request has succeeded after the agents' previous
 /// reports.
-pub(crate) fn for_verdict(ctx: Arc<dyn AggregationContext>, name: &BackendName) {
-    let users = || ctx.statistics().users(name);
+pub(crate) fn for_verdict(ctx: Arc<AggregationContext>, name: &BackendName) {
+    let users = || ctx.statistics.users(name);
     let turns = ctx
-        .report_requests()
+        .report_requests
         .with(name, |asking, now| asking.for_verdict(users, now));
     ask_in_turns(&ctx, name, turns);
 }
 
-fn ask_in_turns(
-    ctx: &Arc<dyn AggregationContext>,
-    name: &BackendName,
-    turns: ReportRounds<AgentId>,
-) {
+fn ask_in_turns(ctx: &Arc<AggregationContext>, name: &BackendName, turns: ReportRounds<AgentId>) {
     ask(ctx.as_ref(), name, &turns.first);
     let Some(second) = turns.second else { return };
     let ctx = ctx.clone();
     let name = name.clone();
     tasks::spawn(async move {
         tokio::time::sleep(OTHERS_AFTER).await;
-        let seen = ctx.snapshots().get(&name);
+        let seen = ctx.snapshots.get(&name);
         let state = seen.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
-        let users = || ctx.statistics().users(&name);
-        let others = ctx.report_requests().with(&name, |asking, now| {
+        let users = || ctx.statistics.users(&name);
+        let others = ctx.report_requests.with(&name, |asking, now| {
             asking.second_turn(second, state, users, now)
         });
         ask(ctx.as_ref(), &name, &others);
     });
 }
 
-fn ask(ctx: &dyn StateContext, name: &BackendName, agents: &[AgentId]) {
-    let sessions = agents.iter().filter_map(|id| ctx.sessions().get(id));
+fn ask(ctx: &StateContext, name: &BackendName, agents: &[AgentId]) {
+    let sessions = agents.iter().filter_map(|id| ctx.sessions.get(id));
     for session in sessions.filter(|session| session.kind.can().reports_on_request) {
         session.asking.put(slice::from_ref(name));
     }

@@ -172,20 +172,20 @@ impl RouteUsage {
 /// Returns the traffic of every route in use across all replicas, keyed by route. If agents are too
 /// old to report traffic per route, a service's demand is divided evenly among its routes.
 pub(crate) fn by_route(
-    ctx: &dyn AggregationContext,
+    ctx: &AggregationContext,
     live: &ActiveConfig,
     others: &[ReplicaId],
 ) -> BTreeMap<u64, v1::RouteTraffic> {
     let mut all = BTreeMap::from_iter(
-        ctx.route_usage()
-            .routes(ctx.clock().now())
+        ctx.route_usage
+            .routes(ctx.clock.now())
             .into_iter()
             .map(|route| (route.route, route)),
     );
 
     for replica in others {
         for route in ctx
-            .journal()
+            .journal
             .lock()
             .traffic
             .get(replica.as_str())
@@ -195,7 +195,7 @@ pub(crate) fn by_route(
             add(all.entry(route.route).or_default(), 1.0, route);
         }
     }
-    for (name, seen) in ctx.snapshots().services.all() {
+    for (name, seen) in ctx.snapshots.services.all() {
         let routes = &live.file.service(name.as_str()).routes;
         let demand = seen.figures.demand().total();
         if demand > 0.0 && routes.iter().all(|route| !all.contains_key(&route.key())) {
@@ -209,7 +209,7 @@ pub(crate) fn by_route(
 
 /// Periodically shares this replica's route traffic with the other replicas, until the process
 /// exits.
-pub(crate) async fn run(ctx: Arc<dyn AggregationContext>) {
+pub(crate) async fn run(ctx: Arc<AggregationContext>) {
     let mut size = 0;
     while pause(
         ctx.as_ref(),
@@ -218,10 +218,10 @@ pub(crate) async fn run(ctx: Arc<dyn AggregationContext>) {
     .await
     {
         let mut own = v1::ReplicaTraffic::default();
-        let now = ctx.clock().now();
-        own.replica = ctx.name().to_string();
+        let now = ctx.clock.now();
+        own.replica = ctx.name.to_string();
         own.time_ms = now.as_millis();
-        own.routes = ctx.route_usage().routes(now);
+        own.routes = ctx.route_usage.routes(now);
         // Keep fewer sample requests per route when there are many routes, to bound the size of the
         // data that is shared with other replicas.
         let each = (200 * SAMPLES / own.routes.len().max(1)).max(1);
@@ -229,8 +229,8 @@ pub(crate) async fn run(ctx: Arc<dyn AggregationContext>) {
             .iter_mut()
             .for_each(|route| route.samples.truncate(each));
         size = own.encoded_len();
-        if !own.routes.is_empty() && ctx.peers().has_others(ctx.name()) {
-            ctx.journal().lock().traffic.put(own);
+        if !own.routes.is_empty() && ctx.peers.has_others(&ctx.name) {
+            ctx.journal.lock().traffic.put(own);
         }
     }
 }

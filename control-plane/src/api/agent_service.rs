@@ -27,7 +27,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for AgentServer {
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
         let plane = self.0.clone();
         Box::pin(async move {
-            let answer = connect(plane, request).await;
+            let answer = connect(Arc::clone(&plane), request).await;
             Ok(answer.unwrap_or_else(Status::into_http))
         })
     }

@@ -25,7 +25,7 @@ use super::{
     services,
 };
 use crate::{
-    auth::{AuthContext, Peer, aliases, bearer},
+    auth::{Peer, aliases, bearer},
     plane::Plane,
 };
 
@@ -79,11 +79,17 @@ impl Dashboard {
         lease: &Arc<Lease>,
     ) -> Response<Body> {
         let path = request.uri().path();
-        let mut answer = if let Err(why) = self.plane.access().check_tls(peer) {
-            self.plane.access().refusals.note(peer, path, "", &why);
+        let mut answer = if let Err(why) = self.plane.auth.access.check_tls(peer) {
+            self.plane.auth.access.refusals.note(peer, path, "", &why);
             calls::refused(&Status::unauthenticated(why))
         } else if path.starts_with("/rampmeter.") {
-            calls::answer(self.services.clone(), self.plane.access(), request, peer).await
+            calls::answer(
+                self.services.clone(),
+                &self.plane.auth.access,
+                request,
+                peer,
+            )
+            .await
         } else if request.method() != Method::GET && request.method() != Method::HEAD {
             let status = Status::unimplemented("only GET and HEAD are allowed here");
             let mut refusal = calls::failed(StatusCode::METHOD_NOT_ALLOWED, &status);
@@ -107,7 +113,7 @@ impl Dashboard {
         peer: &Peer,
         lease: &Arc<Lease>,
     ) -> Result<Response<Body>, Status> {
-        let access = self.plane.access();
+        let access = &self.plane.auth.access;
         origin::check(headers, access, peer)?;
         if !accepts(headers, "text/event-stream") {
             let message =

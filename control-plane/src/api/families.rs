@@ -13,12 +13,10 @@ use metrics_export::{Families, Labels};
 use crate::state::{isolation, peers::roster, stores};
 use crate::{
     agent_streams::adapters,
-    aggregation::AggregationContext,
-    auth::AuthContext,
-    decisions::{DecisionContext, quotas, splits},
+    decisions::{quotas, splits},
     plane::Plane,
     reporting::outages::{self, describe},
-    state::{StateContext, endpoint_drains, lost_decisions, metrics::STATES},
+    state::{endpoint_drains, lost_decisions, metrics::STATES},
 };
 
 /// The label names of the control plane's per-backend metrics.
@@ -42,8 +40,8 @@ pub fn all(plane: &Plane) -> Families {
     writes::add(plane, &mut all);
     quotas::add_metrics(plane, &mut all);
     adapters::add_metrics(plane, &mut all);
-    plane.metrics().add_to(&mut all);
-    plane.access().add_metrics(&mut all);
+    plane.metrics.add_to(&mut all);
+    plane.auth.access.add_metrics(&mut all);
     metrics_export::usage::add_metrics(&mut all);
     all
 }
@@ -53,7 +51,7 @@ fn replica(plane: &Plane, all: &mut Families) {
         "rampmeter_control_agents",
         "Agents connected to this replica.",
     )
-    .set(plane.sessions().connected().len());
+    .set(plane.sessions.connected().len());
     let help = "Agents of the whole fleet that stopped reporting within the last day, and were neither \
          shut down nor replaced.";
     all.gauge("rampmeter_control_agents_missing", help)
@@ -62,7 +60,7 @@ fn replica(plane: &Plane, all: &mut Families) {
         "rampmeter_control_store_up",
         "Whether the store is reachable.",
     )
-    .set(*plane.store_up().borrow());
+    .set(*plane.store_up.borrow());
     all.gauge(
         "rampmeter_control_isolated",
         "Whether this replica decides for its own agents without the store.",
@@ -80,11 +78,11 @@ fn replica(plane: &Plane, all: &mut Families) {
     .set(plane.config().map_or(0, |fleet| fleet.revision));
     let help = "Whether the fleet file on this replica's disk was rejected.";
     all.gauge("rampmeter_control_config_refused", help)
-        .set(*plane.config_rejected().borrow());
+        .set(*plane.config_rejected.borrow());
     let help =
         "Whether the fleet file on this replica's disk differs from the active configuration.";
     all.gauge("rampmeter_control_config_file_differs", help)
-        .set(!plane.config_file().borrow().problem.is_empty());
+        .set(!plane.config_file.borrow().problem.is_empty());
     all.gauge(
         "rampmeter_control_drained_endpoints",
         "Endpoints that operators have drained.",
@@ -92,7 +90,7 @@ fn replica(plane: &Plane, all: &mut Families) {
     .set(endpoint_drains::in_force(plane).len());
     let help = "Whether stored decisions were lost within the last hour and could not be restored.";
     all.gauge("rampmeter_control_decisions_lost", help)
-        .set(!lost_decisions::sentences(plane.journal()).is_empty());
+        .set(!lost_decisions::sentences(&plane.journal).is_empty());
     let splits = splits::all(plane).into_iter();
     let splits = splits.map(|(_, split)| {
         (
@@ -108,8 +106,8 @@ fn replica(plane: &Plane, all: &mut Families) {
 
 fn backends(plane: &Plane, all: &mut Families) {
     let fleet = plane.config();
-    let board = plane.snapshots().all();
-    let now = plane.clock().now();
+    let board = plane.snapshots.all();
+    let now = plane.clock.now();
     let backends = board.iter().filter_map(|(name, seen)| {
         let policy = fleet.as_ref()?.policy(name)?;
         Some((of_region(name.service(), name.region()), name, seen, policy))
@@ -135,7 +133,7 @@ fn backends(plane: &Plane, all: &mut Families) {
     )
     .by(&BACKEND, admissions);
     let transitions = backends.iter().flat_map(|(labels, name, ..)| {
-        let counts = plane.metrics().transitions_of(name);
+        let counts = plane.metrics.transitions_of(name);
         counts.map(|(scope, to, count)| (labels.and(scope.word()).and(to.as_str()), count))
     });
     let help =
@@ -149,16 +147,16 @@ fn backends(plane: &Plane, all: &mut Families) {
          throttled.";
     all.gauge("rampmeter_control_backend_throttle", help)
         .by(&BACKEND, throttles);
-    let slow = backends.iter().map(|(labels, name, seen, _)| {
-        (labels.clone(), plane.snapshots().is_slow(name, seen, now))
-    });
+    let slow = backends
+        .iter()
+        .map(|(labels, name, seen, _)| (labels.clone(), plane.snapshots.is_slow(name, seen, now)));
     all.gauge(
         "rampmeter_control_backend_slow",
         "Whether the backend's latency is far above its baseline.",
     )
     .by(&BACKEND, slow);
     let patience = backends.iter().filter_map(|(labels, name, ..)| {
-        Some((labels.clone(), plane.snapshots().queue(name).patience?))
+        Some((labels.clone(), plane.snapshots.queue(name).patience?))
     });
     let help = "Estimated client timeout: the time after which two thirds of waiting clients have \
          disconnected. Absent if no clients were seen to give up.";
@@ -167,7 +165,7 @@ fn backends(plane: &Plane, all: &mut Families) {
 }
 
 fn add_outages(plane: &Plane, all: &mut Families) {
-    let ongoing = outages::ongoing_records(plane.journal());
+    let ongoing = outages::ongoing_records(&plane.journal);
     let each = || {
         ongoing.iter().filter_map(|outage| {
             let (service, region) = outage.backend.split_once('/')?;

@@ -16,10 +16,7 @@ use tower::{Layer, Service, ServiceExt};
 
 use super::notices;
 use crate::{
-    auth::{
-        AuthContext, Known, Peer, Proof, Who, aliases, bearer, credentials,
-        stream_expiry::until_revoked,
-    },
+    auth::{Known, Peer, Proof, Who, aliases, bearer, credentials, stream_expiry::until_revoked},
     plane::Plane,
     state::commands,
 };
@@ -70,7 +67,7 @@ where
         });
         let path = request.uri().path();
         let call = notices::Call::of(path);
-        let access = self.plane.access();
+        let access = &self.plane.auth.access;
         match access.authorise_with_owners(path, request.headers(), &peer, SystemTime::now()) {
             Ok((who, roles, only)) => {
                 request.extensions_mut().insert(roles);
@@ -104,7 +101,7 @@ where
                         Box::pin(async move {
                             Ok(answer
                                 .await?
-                                .map(|body| until_revoked(body, plane, aliases)))
+                                .map(|body| until_revoked(body, plane.auth.clone(), aliases)))
                         })
                     }
                     _ => Box::pin(answer),
@@ -155,7 +152,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let guarded = self.0.clone();
         Box::pin(async move {
-            guarded.plane.access().learn_key(request.headers()).await;
+            guarded.plane.auth.access.learn_key(request.headers()).await;
             guarded.oneshot(request).await
         })
     }

@@ -16,10 +16,7 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-use crate::{
-    plane::Plane,
-    state::{StateContext, shutdown::until_set},
-};
+use crate::{plane::Plane, state::shutdown::until_set};
 
 /// A wrapper around tonic's health service that changes its `Watch` call in two ways. The stream
 /// ends at shutdown, and for an unknown service it stays open instead of failing.
@@ -63,7 +60,7 @@ impl health_server::Health for Health {
             loop {
                 let (status, last) = tokio::select! {
                     Some(status) = statuses.next() => (status, false),
-                    () = until_set(plane.shutting_down()) => (Ok(response(WireStatus::NotServing)), true),
+                    () = until_set(&plane.shutting_down) => (Ok(response(WireStatus::NotServing)), true),
                     () = sender.closed() => return,
                 };
                 if sender.send(status).await.is_err() || last {
@@ -84,8 +81,8 @@ fn response(status: WireStatus) -> HealthCheckResponse {
 /// Updates the health status of each gRPC service whenever the store becomes reachable or
 /// unreachable. Runs until the process shuts down.
 pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
-    let mut store_up = plane.store_up().subscribe();
-    let mut status = plane.replica_status().subscribe();
+    let mut store_up = plane.store_up.subscribe();
+    let mut status = plane.replica_status.subscribe();
     loop {
         let up = *store_up.borrow_and_update();
         let operators = if up && !status.borrow_and_update().superseded {
@@ -106,7 +103,7 @@ pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
         tokio::select! {
             _ = store_up.changed() => {}
             _ = status.changed() => {}
-            () = until_set(plane.shutting_down()) => break,
+            () = until_set(&plane.shutting_down) => break,
         }
     }
     for service in [

@@ -24,11 +24,9 @@ use super::{
 };
 use crate::state::isolation;
 use crate::{
-    aggregation::AggregationContext,
-    auth::{AuthContext, Peer, Proof},
-    decisions::DecisionContext,
+    auth::{Peer, Proof},
     plane::Plane,
-    state::{StateContext, shutdown::until_set},
+    state::shutdown::until_set,
 };
 
 pub use self::lease::Lease;
@@ -54,7 +52,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = until_set(plane.shutting_down()) => return,
+            () = until_set(&plane.shutting_down) => return,
         };
         let (Ok((stream, address)), Ok(permit)) = (accepted, room.clone().try_acquire_owned())
         else {
@@ -69,7 +67,8 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             let _permit = permit;
             let tls = || {
                 plane
-                    .access()
+                    .auth
+                    .access
                     .pki
                     .as_ref()
                     .map(|pki| pki.current().pages.clone())
@@ -80,7 +79,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             };
             let peer = Peer {
                 address: Some(address),
-                proof: match &plane.access().pki {
+                proof: match &plane.auth.access.pki {
                     Some(pki) if stream.is_tls() => Proof::of(
                         stream.client_certificates(),
                         &pki.current().roots,
@@ -95,7 +94,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             let peer = &peer;
             let of = &lease;
             let service = service_fn(move |request: Request<Incoming>| async move {
-                plane.access().learn_key(request.headers()).await;
+                plane.auth.access.learn_key(request.headers()).await;
                 Ok::<_, !>(if dashboard.takes(&request) {
                     dashboard.answer(request, peer, of).await
                 } else {
@@ -124,10 +123,11 @@ fn answer(plane: &Plane, peer: &Peer, request: &Request<Incoming>) -> Response<F
     let path = request.uri().path();
     let now = SystemTime::now();
     if let Err(why) = plane
-        .access()
+        .auth
+        .access
         .authorise_page(path, request.headers(), peer, now)
     {
-        plane.access().refusals.note(peer, path, "", &why);
+        plane.auth.access.refusals.note(peer, path, "", &why);
         let mut refusal = text(StatusCode::UNAUTHORIZED, format!("{why}\n"));
         let scheme = header::HeaderValue::from_static("Bearer");
         refusal
@@ -159,8 +159,8 @@ fn answer(plane: &Plane, peer: &Peer, request: &Request<Incoming>) -> Response<F
 /// last decisions than with no decisions.
 fn ready(plane: &Plane) -> Response<Full<Bytes>> {
     let configured = plane.config().is_some();
-    let settled = *plane.settled().borrow();
-    let store = if *plane.store_up().borrow() {
+    let settled = *plane.settled.borrow();
+    let store = if *plane.store_up.borrow() {
         "ok"
     } else if isolation::is_isolated(plane) {
         "unavailable, so this replica decides for its own agents"
@@ -192,11 +192,11 @@ fn index(plane: &Plane) -> String {
          configuration revision {revision}, {} agents connected, {} backends OPEN, store {}\n\n\
          /         the dashboard, in a browser\n/metrics  Prometheus\n/healthz  alive\n\
          /readyz   ready to serve agents\n",
-        *plane.name(),
+        plane.name,
         env!("CARGO_PKG_VERSION"),
-        plane.sessions().connected().len(),
-        plane.snapshots().count(StateName::Open),
-        plane.store_name(),
+        plane.sessions.connected().len(),
+        plane.snapshots.count(StateName::Open),
+        &plane.store_name,
     )
 }
 

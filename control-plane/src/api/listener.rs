@@ -22,9 +22,9 @@ use tonic::transport::server::Connected;
 
 use super::dashboard::READERS;
 use crate::{
-    auth::{AuthContext, Peer, Proof},
+    auth::{Peer, Proof},
     plane::Plane,
-    state::{StateContext, shutdown::until_set},
+    state::shutdown::until_set,
 };
 
 /// The maximum number of concurrent connections, enough for 10,000 agents plus API clients.
@@ -82,7 +82,7 @@ pub(crate) fn accept(
                     Ok(permit) => listener.accept().await.map(|(stream, _)| (stream, permit)),
                     Err(_) => return,
                 },
-                () = until_set(plane.shutting_down()) => return,
+                () = until_set(&plane.shutting_down) => return,
             };
             match accepted {
                 Ok((stream, permit)) => {
@@ -132,13 +132,13 @@ async fn admit(
         Ok(Ok(Protocol::Tls)) => match shake_hands(&plane, stream).await {
             Ok((stream, proof)) => (Stream::Tls(Box::new(stream)), proof),
             Err(error) => {
-                plane.metrics().turned_away.add(1);
+                plane.metrics.turned_away.add(1);
                 tracing::debug!(peer = ?address, %error, "closed a connection because its TLS handshake failed");
                 return;
             }
         },
         Ok(Ok(Protocol::Http1)) => {
-            plane.metrics().turned_away.add(1);
+            plane.metrics.turned_away.add(1);
             // Tell the HTTP/1 client that this port serves only gRPC. Ignore write errors, because
             // the connection is being closed anyway.
             let _ = timeout(PREFACE_WITHIN, stream.write_all(NO_HTTP1)).await;
@@ -146,18 +146,18 @@ async fn admit(
             return;
         }
         Ok(Ok(Protocol::Other) | Err(_)) | Err(_) => {
-            plane.metrics().turned_away.add(1);
+            plane.metrics.turned_away.add(1);
             tracing::debug!(peer = ?address, "closed a connection that does not use HTTP/2");
             return;
         }
     };
     let peer = Peer { address, proof };
-    let place = if plane.access().expects(&peer) {
+    let place = if plane.auth.access.expects(&peer) {
         None
     } else {
         match strangers.try_acquire_owned() {
             Ok(place) => Some(place),
-            Err(_) => return plane.metrics().turned_away.add(1),
+            Err(_) => return plane.metrics.turned_away.add(1),
         }
     };
     let connection = Connection {
@@ -176,7 +176,7 @@ async fn shake_hands(
     plane: &Plane,
     stream: TcpStream,
 ) -> io::Result<(TlsStream<TcpStream>, Proof)> {
-    let Some(pki) = &plane.access().pki else {
+    let Some(pki) = &plane.auth.access.pki else {
         return Err(io::Error::other("this control plane runs without --pki"));
     };
     let current = pki.current();

@@ -64,21 +64,21 @@ impl Call {
 }
 
 /// Returns the reasons why this replica's view may not cover the whole fleet.
-pub(super) fn warnings(ctx: &dyn StateContext) -> Vec<String> {
+pub(super) fn warnings(ctx: &StateContext) -> Vec<String> {
     isolation::warning(ctx)
         .into_iter()
         .chain(stores::warning(ctx))
         .collect()
 }
 
-pub(super) async fn add(ctx: &dyn RecoveryContext, call: Call, headers: &mut HeaderMap) {
+pub(super) async fn add(ctx: &RecoveryContext, call: Call, headers: &mut HeaderMap) {
     // Only a failed call has its status in the headers.
     let has_changed = call != Call::Other && !headers.contains_key("grpc-status");
     if has_changed && call == Call::Command && isolation::is_isolated(ctx) {
         append(headers, REACHED_HEADER, &reached(ctx).await);
     }
     if has_changed
-        && ctx.store_name() == "memory"
+        && &ctx.store_name == "memory"
         && !receipts::secure(ctx).await
         && call != Call::Credentials
     {
@@ -96,10 +96,10 @@ fn append(headers: &mut HeaderMap, name: &'static str, text: &str) {
 }
 
 /// Waits for the agents to acknowledge the current decisions, and describes which ones did.
-async fn reached(ctx: &dyn DecisionContext) -> String {
-    let sequence = ctx.published().urgent_sequence();
+async fn reached(ctx: &DecisionContext) -> String {
+    let sequence = ctx.published.urgent_sequence();
     let has_applied = |session: &Arc<Session>| session.told().acknowledged >= sequence;
-    let sessions = ctx.sessions().connected();
+    let sessions = ctx.sessions.connected();
     let start = Instant::now();
     while !sessions.iter().all(has_applied) && start.elapsed() < ACKNOWLEDGED_WITHIN {
         sleep(CHECK_EVERY).await;

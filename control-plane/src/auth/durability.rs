@@ -20,7 +20,7 @@ const WARNING: &str = "revocations will be lost if the store and the control pla
 
 /// Checks periodically whether the list of revoked credentials would survive a restart, and logs a
 /// warning if not. Runs until the process shuts down.
-pub(super) async fn run(ctx: &dyn AuthContext) {
+pub(super) async fn run(ctx: &AuthContext) {
     check(ctx).await;
     while pause(ctx, EVERY).await {
         check(ctx).await;
@@ -29,10 +29,10 @@ pub(super) async fn run(ctx: &dyn AuthContext) {
 
 /// Returns a warning if a restart would lose the list of revoked credentials. Also logs the
 /// warning, unless the previous check had the same result.
-pub(crate) async fn check(ctx: &dyn AuthContext) -> Option<String> {
-    let pki = ctx.access().pki.as_ref()?;
-    let forgets = !ctx.store().is_durable().await.ok()? && !pki.is_writable();
-    if !ctx.access().forgets.swap(forgets, Relaxed) && forgets {
+pub(crate) async fn check(ctx: &AuthContext) -> Option<String> {
+    let pki = ctx.access.pki.as_ref()?;
+    let forgets = !ctx.store.is_durable().await.ok()? && !pki.is_writable();
+    if !ctx.access.forgets.swap(forgets, Relaxed) && forgets {
         tracing::warn!("{WARNING}");
     }
     forgets.then(|| WARNING.to_owned())
@@ -41,18 +41,18 @@ pub(crate) async fn check(ctx: &dyn AuthContext) -> Option<String> {
 /// Returns a warning if the last check found that a restart would lose the list of revoked
 /// credentials. Returns `None` if the list is empty, or if an agent keeps a backup of it. Such a
 /// backup is considered sufficient because managed Redis services often have no append-only file.
-pub(crate) fn problem(ctx: &dyn AuthContext) -> Option<String> {
-    let has_revoked = !ctx.access().record.borrow().revocations.is_empty();
-    let is_at_risk = has_revoked && ctx.access().forgets.load(Relaxed) && !has_backup(ctx);
+pub(crate) fn problem(ctx: &AuthContext) -> Option<String> {
+    let has_revoked = !ctx.access.record.borrow().revocations.is_empty();
+    let is_at_risk = has_revoked && ctx.access.forgets.load(Relaxed) && !has_backup(ctx);
     is_at_risk.then(|| format!("no connected agent keeps a backup, and {WARNING}"))
 }
 
 /// Returns whether any replica has a connected agent that keeps a backup of the
 /// list of revoked credentials.
-fn has_backup(ctx: &dyn StateContext) -> bool {
+fn has_backup(ctx: &StateContext) -> bool {
     let keeps = |version: &str| Kind::of(version).can().reads_fleet_file;
-    let own = ctx.sessions().connected();
-    let all = ctx.peers().agents();
+    let own = ctx.sessions.connected();
+    let all = ctx.peers.agents();
     own.iter().any(|session| keeps(&session.who.version))
         || all.iter().any(|(_, agent)| keeps(&agent.version))
 }

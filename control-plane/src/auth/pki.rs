@@ -202,7 +202,7 @@ impl Pki {
 
     /// Reloads the PKI files when they change, and renews this replica's certificate. Runs until
     /// shutdown.
-    pub(crate) async fn keep_reloading(&self, ctx: &dyn StateContext) {
+    pub(crate) async fn keep_reloading(&self, ctx: &StateContext) {
         let mut failed = None;
         while pause(ctx, CURRENT_EVERY).await {
             match self.renew() {

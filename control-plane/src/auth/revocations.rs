@@ -119,12 +119,12 @@ impl fmt::Display for Subject<'_> {
 }
 
 /// Keeps certificates, provider keys and revocations up to date until the process shuts down.
-pub(crate) async fn run(ctx: &dyn AuthContext) {
-    if let Some(pki) = &ctx.access().pki {
+pub(crate) async fn run(ctx: &AuthContext) {
+    if let Some(pki) = &ctx.access.pki {
         let provider = async {
             tokio::select! {
-                _ = join_all(ctx.access().providers.iter().map(Oidc::keep_current)) => {}
-                () = until_set(ctx.shutting_down()) => {}
+                _ = join_all(ctx.access.providers.iter().map(Oidc::keep_current)) => {}
+                () = until_set(&ctx.shutting_down) => {}
             }
         };
         tokio::join!(
@@ -137,10 +137,10 @@ pub(crate) async fn run(ctx: &dyn AuthContext) {
 }
 
 /// Polls the store for other replicas' revocations, and writes back any that the store has lost.
-async fn follow(ctx: &dyn AuthContext) {
+async fn follow(ctx: &AuthContext) {
     loop {
         let _ = sync(ctx).await;
-        let wait = if ctx.access().has_synced() {
+        let wait = if ctx.access.has_synced() {
             LOOK_EVERY
         } else {
             LOOK_EVERY / 20
@@ -154,12 +154,12 @@ async fn follow(ctx: &dyn AuthContext) {
 /// Synchronises the list of revoked credentials with the store. Revocations that only the store has
 /// are applied on this replica, and those that only this replica has are written to the store.
 /// Fails if the stored list cannot be read.
-pub(crate) async fn sync(ctx: &dyn AuthContext) -> Result<(), StoreError> {
-    let stored = store_calls::read(ctx, "access", ctx.store().access()).await?;
-    let synced = &ctx.access().synced;
+pub(crate) async fn sync(ctx: &AuthContext) -> Result<(), StoreError> {
+    let stored = store_calls::read(ctx, "access", ctx.store.access()).await?;
+    let synced = &ctx.access.synced;
     *synced.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     let mut stored = stored.unwrap_or_default();
-    let mut ours = (**ctx.access().record.borrow()).clone();
+    let mut ours = (**ctx.access.record.borrow()).clone();
     ours.expire(SystemTime::now());
     ours.merge(&stored);
     token_creators::revoke_made(&mut ours);
@@ -181,14 +181,14 @@ pub(crate) async fn sync(ctx: &dyn AuthContext) -> Result<(), StoreError> {
 ///
 /// Fails if the store is unreachable or `edit` returns an error.
 pub(crate) async fn change<T>(
-    ctx: &dyn AuthContext,
+    ctx: &AuthContext,
     mut edit: impl FnMut(&mut AccessRecord) -> Result<T, Status>,
 ) -> Result<T, Status> {
     for _ in 0..ATTEMPTS {
-        let stored = store_calls::read(ctx, "access", ctx.store().access()).await;
+        let stored = store_calls::read(ctx, "access", ctx.store.access()).await;
         let stored = stored.map_err(|error| grpc_errors::of_store(&error))?;
         let stored = stored.unwrap_or_default();
-        let mut next = (**ctx.access().record.borrow()).clone();
+        let mut next = (**ctx.access.record.borrow()).clone();
         next.merge(&stored);
         next.expire(SystemTime::now());
         let edited = edit(&mut next)?;
@@ -197,7 +197,7 @@ pub(crate) async fn change<T>(
         // Encode and decode the record so that its times are rounded to milliseconds, as in the
         // store.
         let next = codec::decode_access(&codec::encode_access(&next)).unwrap_or(next);
-        let put = ctx.store().put_access(stored.revision, next.clone());
+        let put = ctx.store.put_access(stored.revision, next.clone());
         let put = store_calls::write(ctx, "put_access", put).await;
         if put.map_err(|error| grpc_errors::of_store(&error))? {
             take(ctx, next);
@@ -210,11 +210,8 @@ pub(crate) async fn change<T>(
 /// Applies `edit` only to this replica's copy of the access record (the list of revoked
 /// credentials), for use while the store is unreachable. The change is written to the store when
 /// the store is reachable again.
-pub(crate) fn change_here<T>(
-    ctx: &dyn AuthContext,
-    edit: impl FnOnce(&mut AccessRecord) -> T,
-) -> T {
-    let mut next = (**ctx.access().record.borrow()).clone();
+pub(crate) fn change_here<T>(ctx: &AuthContext, edit: impl FnOnce(&mut AccessRecord) -> T) -> T {
+    let mut next = (**ctx.access.record.borrow()).clone();
     let edited = edit(&mut next);
     token_creators::revoke_made(&mut next);
     take(ctx, next);
@@ -223,8 +220,8 @@ pub(crate) fn change_here<T>(
 
 /// Restores revocations from an agent's backup, by merging the backed-up access record `copy` into
 /// this replica's record.
-pub(crate) async fn restore(ctx: &dyn AuthContext, copy: &AccessRecord) {
-    let mut next = (**ctx.access().record.borrow()).clone();
+pub(crate) async fn restore(ctx: &AuthContext, copy: &AccessRecord) {
+    let mut next = (**ctx.access.record.borrow()).clone();
     if next.merge(copy) {
         token_creators::revoke_made(&mut next);
         take(ctx, next);
@@ -234,8 +231,8 @@ pub(crate) async fn restore(ctx: &dyn AuthContext, copy: &AccessRecord) {
 
 /// Makes `next` this replica's active access record (the list of revoked credentials), and
 /// disconnects any agents that are newly revoked in it.
-fn take(ctx: &dyn AuthContext, mut next: AccessRecord) {
-    let access = ctx.access();
+fn take(ctx: &AuthContext, mut next: AccessRecord) {
+    let access = &ctx.access;
     let mut revoked = BTreeSet::new();
     let changed = access.record.send_if_modified(|record| {
         // Merge the active record into the new one, so that no revocation is lost if another change
@@ -257,7 +254,7 @@ fn take(ctx: &dyn AuthContext, mut next: AccessRecord) {
     if let Some(Err(error)) = access.pki.as_ref().map(|pki| pki.keep(&next)) {
         tracing::debug!(%error, "cannot save revocations in the --pki directory; only the store keeps them");
     }
-    for session in ctx.sessions().connected() {
+    for session in ctx.sessions.connected() {
         if revoked.contains(&Subject::Agent(session.who.agent.as_str()).to_string()) {
             session.dismiss("the agent's certificate was revoked");
         }

@@ -25,11 +25,11 @@ struct Ending {
 
 /// Wraps `body` so that it ends with an error status when the credential in `who` expires or is
 /// revoked.
-pub(crate) fn until_revoked(body: Body, ctx: Arc<dyn AuthContext>, who: Vec<Known>) -> Body {
+pub(crate) fn until_revoked(body: Body, ctx: Arc<AuthContext>, who: Vec<Known>) -> Body {
     if body.is_end_stream() {
         return body;
     }
-    let end = Box::pin(async move { until_ended(ctx.access(), &who).await });
+    let end = Box::pin(async move { until_ended(&ctx.access, &who).await });
     Body::new(Ending {
         body,
         end: Some(end),
@@ -121,7 +121,7 @@ mod tests {
             until: now + Duration::from_hours(1),
         };
         let endless = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>());
-        let mut answer = until_revoked(Body::new(endless), plane.clone(), vec![who]);
+        let mut answer = until_revoked(Body::new(endless), plane.auth.clone(), vec![who]);
         let quiet = tokio::time::timeout(Duration::from_millis(10), answer.frame()).await;
         assert!(quiet.is_err(), "it goes on");
         let mut record = AccessRecord::default();
@@ -133,7 +133,7 @@ mod tests {
         };
         let subject = Subject::Person("ana").to_string();
         record.revocations.insert(subject, revocation);
-        plane.access.record.send_replace(Arc::new(record));
+        plane.auth.access.record.send_replace(Arc::new(record));
         let last = answer.frame().await.expect("an end").expect("no error");
         let trailers = last.into_trailers().expect("trailers");
         assert_eq!(trailers["grpc-status"], "16");

@@ -18,7 +18,7 @@ use crate::state::config::{self, ActiveConfig};
 /// Returns what the other regions of its service could do for the backend `name`. `breaker` is the
 /// backend's real breaker, or a simulated one.
 pub(crate) fn of(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &BackendName,
     breaker: &Breaker,
@@ -33,7 +33,7 @@ pub(crate) fn of(
 
 /// Like [`of`], but for the requests that may leave a write region.
 pub(crate) fn for_movable_requests(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &BackendName,
     breaker: &Breaker,
@@ -43,7 +43,7 @@ pub(crate) fn for_movable_requests(
     else {
         return Alternatives::default();
     };
-    let snapshots = ctx.snapshots();
+    let snapshots = &ctx.snapshots;
     let seen = snapshots.services.get(name.service()).unwrap_or_default();
     let settings = config::settings(service);
     let is_manual = settings.mode == FailoverMode::Manual;
@@ -81,11 +81,11 @@ pub(crate) fn for_movable_requests(
     found
 }
 
-fn leaving(ctx: &dyn DecisionContext, name: &BackendName, breaker: &Breaker) -> Leaving {
-    let seen = ctx.snapshots().get(name);
+fn leaving(ctx: &DecisionContext, name: &BackendName, breaker: &Breaker) -> Leaving {
+    let seen = ctx.snapshots.get(name);
     let rule = seen.and_then(|seen| seen.evidence.as_ref().map(|evidence| evidence.rule));
     let mut leaving = Leaving::default();
-    leaving.queue = ctx.snapshots().queue(name);
+    leaving.queue = ctx.snapshots.queue(name);
     leaving.has_moved = !breaker.is_steady();
     leaving.is_slow = if leaving.has_moved {
         breaker.slow
@@ -98,27 +98,27 @@ fn leaving(ctx: &dyn DecisionContext, name: &BackendName, breaker: &Breaker) -> 
 /// Describes one region as a failover target. A region that has not been evaluated yet counts as
 /// healthy.
 fn standby(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     service: &Service,
     backend: &Backend,
     steering: &Steering,
 ) -> Standby {
     let name = &backend.name;
-    let now = ctx.clock().now();
-    let seen = ctx.snapshots().get(name);
+    let now = ctx.clock.now();
+    let seen = ctx.snapshots.get(name);
     let availability = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
         let checks = health_checks::unhealthy(&fleet.file, name, &seen.figures);
         let is_unhealthy = health_checks::is_hopeless(&fleet.file, name, &checks, None);
         Availability::of(&seen.breaker, seen.evidence.as_ref(), &service.breaker, now)
-            .unhealthy(is_unhealthy || ctx.standbys().is_unreachable(name))
+            .unhealthy(is_unhealthy || ctx.standbys.is_unreachable(name))
     });
     let availability = availability
         .drained(steering.is_drained(name.region(), now))
-        .full(ctx.proxy_outcomes().is_full(name, now));
-    let mut standby = Standby::new(availability, ctx.snapshots().queue(name));
+        .full(ctx.proxy_outcomes.is_full(name, now));
+    let mut standby = Standby::new(availability, ctx.snapshots.queue(name));
     standby.is_metered = seen.is_some_and(|seen| seen.breaker.throttle.is_some());
-    let resources = ctx.shared_resources();
+    let resources = &ctx.shared_resources;
     let by_load = resources.load_limit(name).map(|limit| limit.rate);
     let limits = resources.capacity(backend).into_iter().chain(by_load);
     standby.capacity = limits.fold(f64::INFINITY, f64::min);

@@ -93,7 +93,7 @@ impl Candidates {
     /// nothing if the candidate has the same breaker settings as the active configuration.
     pub(crate) fn evaluate(
         &self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         live: &Breaker,
         name: &BackendName,
         figures: &ReplicaView,
@@ -104,7 +104,7 @@ impl Candidates {
         let Some((set, policy)) = policies(&fleet, name) else {
             return;
         };
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let flowing = fleet
             .policy(name)
             .is_some_and(|policy| live.admission(policy, None, now) > 0.0);
@@ -118,7 +118,7 @@ impl Candidates {
         let beside = state.backends.entry(name.clone());
         let beside = beside.or_insert_with(|| CandidateBreaker::new(now));
         let others = alternatives::of(ctx, &fleet, name, &beside.breaker);
-        beside.queue = ctx.snapshots().queue(name);
+        beside.queue = ctx.snapshots.queue(name);
         let policy =
             beside
                 .controller

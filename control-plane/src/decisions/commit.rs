@@ -93,18 +93,18 @@ impl BackendRecord {
     }
 
     /// Publishes the backend's breaker state to agents and to the API.
-    pub(crate) fn announce(&self, ctx: &dyn DecisionContext, policy: &BreakerPolicy) {
+    pub(crate) fn announce(&self, ctx: &DecisionContext, policy: &BreakerPolicy) {
         // Update the API's cache (`snapshots`) before publishing the breaker state. Publishing wakes
         // the API's watch streams, which must find the new state in that cache.
-        ctx.snapshots()
+        ctx.snapshots
             .show_breaker(&self.name, &self.breaker, &self.last_transition);
-        ctx.published().publish(&self.name, &self.breaker, policy);
+        ctx.published.publish(&self.name, &self.breaker, policy);
     }
 
     /// Applies `input` to the breaker once, and commits and publishes any change.
     pub(crate) async fn try_commit(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         policy: &BreakerPolicy,
         input: Input<'_>,
         now: Timestamp,
@@ -117,7 +117,7 @@ impl BackendRecord {
     /// requested the change.
     pub(crate) async fn try_commit_by(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         policy: &BreakerPolicy,
         input: Input<'_>,
         now: Timestamp,
@@ -145,7 +145,7 @@ impl BackendRecord {
                 Ok(Attempt::Done(step))
             }
             Commit::Lost(other) => {
-                ctx.metrics().commits_lost.add(1);
+                ctx.metrics.commits_lost.add(1);
                 self.version = other.as_ref().map(|o| o.breaker.version);
                 self.take(other.map(|o| *o));
                 self.announce(ctx, policy);
@@ -179,16 +179,16 @@ impl ServiceRecord {
     }
 
     /// Publishes the service's failover state to agents and to the API.
-    pub(crate) fn announce(&self, ctx: &dyn DecisionContext) {
-        ctx.snapshots().services.show(&self.name, &self.steering);
-        ctx.published().publish_service(&self.name, &self.steering);
+    pub(crate) fn announce(&self, ctx: &DecisionContext) {
+        ctx.snapshots.services.show(&self.name, &self.steering);
+        ctx.published.publish_service(&self.name, &self.steering);
     }
 
     /// Applies `input` to the service's failover state once, and commits and publishes any change.
     /// `caller` is the operator who requested the change, if any.
     pub(crate) async fn try_commit(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         settings: &SteeringSettings,
         input: SteeringInput<'_>,
         now: Timestamp,
@@ -212,7 +212,7 @@ impl ServiceRecord {
                 Ok(Attempt::Done(step))
             }
             Commit::Lost(other) => {
-                ctx.metrics().commits_lost.add(1);
+                ctx.metrics.commits_lost.add(1);
                 self.version = other.as_ref().map(|other| other.version);
                 self.take(other.map(|other| *other));
                 self.announce(ctx);

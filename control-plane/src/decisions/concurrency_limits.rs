@@ -187,14 +187,9 @@ impl ConcurrencyLimits {
     }
 
     /// Adds the backends' demand, requests and limits to this replica's snapshot.
-    pub(super) fn share(
-        &self,
-        ctx: &dyn DecisionContext,
-        has_others: bool,
-        own: &mut UsageRegister,
-    ) {
+    pub(super) fn share(&self, ctx: &DecisionContext, has_others: bool, own: &mut UsageRegister) {
         let state = &mut *self.0.lock();
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let mut exchange = v1::LimitExchange {
             registers: state.forwarding.register(has_others, now),
             ..Default::default()
@@ -202,16 +197,16 @@ impl ConcurrencyLimits {
         if !has_others {
             return;
         }
-        exchange.time_ms = if *ctx.shutting_down().borrow() {
+        exchange.time_ms = if *ctx.shutting_down.borrow() {
             0
         } else {
             now.as_millis()
         };
         exchange.senior_since_ms = state
             .coverage
-            .senior_since(ctx.clock().uptime(), now)
+            .senior_since(ctx.clock.uptime(), now)
             .as_millis();
-        exchange.agents = ctx.sessions().connected().len() as u32;
+        exchange.agents = ctx.sessions.connected().len() as u32;
         own.limit_exchange = exchange.encode_to_vec();
         let registers = state
             .pools
@@ -221,10 +216,10 @@ impl ConcurrencyLimits {
     }
 
     /// Takes in the other replicas' snapshots.
-    pub(super) fn learn(&self, ctx: &dyn DecisionContext, fleet: &ActiveConfig, others: &Others) {
+    pub(super) fn learn(&self, ctx: &DecisionContext, fleet: &ActiveConfig, others: &Others) {
         let state = &mut *self.0.lock();
-        let now = ctx.clock().now();
-        state.coverage.note_read(ctx.clock().uptime(), now);
+        let now = ctx.clock.now();
+        state.coverage.note_read(ctx.clock.uptime(), now);
         let (mut senders, mut forwarded) = (Vec::new(), Vec::new());
         for (replica, usage) in others
             .iter()
@@ -309,16 +304,14 @@ impl ConcurrencyLimits {
         }
     }
 
-    fn pass(&self, ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
-        let now = ctx.clock().now();
-        let known = ctx
-            .shared_resources()
-            .agents_known(ctx.peers().coverage(now).0);
+    fn pass(&self, ctx: &DecisionContext, fleet: &ActiveConfig) {
+        let now = ctx.clock.now();
+        let known = ctx.shared_resources.agents_known(ctx.peers.coverage(now).0);
         let state = &mut *self.0.lock();
         if state.coverage.has_others() {
             state
                 .coverage
-                .count(known, ctx.sessions().connected().len() as u32, now);
+                .count(known, ctx.sessions.connected().len() as u32, now);
         }
         state.pools.retain(|name, _| fleet.backend(name).is_some());
         let mut sessions = None;
@@ -342,28 +335,28 @@ impl ConcurrencyLimits {
             }
             if was_restricted || pool.is_restricted() {
                 pool.grant(
-                    ctx.snapshots(),
+                    &ctx.snapshots,
                     name,
-                    sessions.get_or_insert_with(|| ctx.sessions().connected()),
+                    sessions.get_or_insert_with(|| ctx.sessions.connected()),
                     now,
                 );
             }
             if before.map(|limit| limit.share < 1.0) != pool.limit.map(|limit| limit.share < 1.0) {
-                ctx.evaluation_queue().urge([name.clone()]);
-                ctx.shared_resources().hurry();
+                ctx.evaluation_queue.urge([name.clone()]);
+                ctx.shared_resources.hurry();
             }
         }
         let is_hot =
             state.forwarding.has_others() && state.pools.values().any(|pool| pool.is_hot(now));
         if !std::mem::replace(&mut state.is_hot, is_hot) && is_hot {
-            ctx.shared_resources().hurry();
+            ctx.shared_resources.hurry();
         }
         // Tell newly connected agents that this replica manages concurrency limits. Their first
         // shares of the limits must be queued before this message, because the message makes agents
         // stop using their local limits.
         for session in std::mem::take(&mut state.new)
             .iter()
-            .filter_map(|agent| ctx.sessions().get(agent))
+            .filter_map(|agent| ctx.sessions.get(agent))
         {
             session.allowances.put_limit(None);
         }
@@ -372,15 +365,15 @@ impl ConcurrencyLimits {
 
 /// Periodically updates each backend's concurrency limit and each agent's share of that limit,
 /// until the process exits. This loop never waits for the store.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     while pause(
         ctx.as_ref(),
-        QUICK + FOR_EACH_AGENT.mul_f64(ctx.sessions().count() as f64),
+        QUICK + FOR_EACH_AGENT.mul_f64(ctx.sessions.count() as f64),
     )
     .await
     {
         if let Some(fleet) = ctx.config() {
-            ctx.concurrency_limits().pass(ctx.as_ref(), &fleet);
+            ctx.concurrency_limits.pass(ctx.as_ref(), &fleet);
         }
     }
 }

@@ -91,7 +91,7 @@ pub(crate) struct Applied {
 /// `expected` is active; pass 0 to skip that check. `caller` says who makes the change, and is
 /// empty for a file from a control plane's disk.
 pub(crate) async fn apply(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     yaml: &str,
     source: &str,
     caller: impl Into<Caller>,

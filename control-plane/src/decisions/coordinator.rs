@@ -82,7 +82,7 @@ const AWAY: Duration = Duration::from_millis(250);
 
 /// The decision loop of one replica, and the state that it keeps between evaluations.
 pub(crate) struct Coordinator {
-    ctx: Arc<dyn DecisionContext>,
+    ctx: Arc<DecisionContext>,
     due: Schedule<BackendName>,
     due_services: Schedule<ServiceName>,
     memory: BTreeMap<BackendName, BackendMemory>,
@@ -111,7 +111,7 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     /// Creates a coordinator with an empty schedule.
-    pub(crate) fn new(ctx: Arc<dyn DecisionContext>) -> Self {
+    pub(crate) fn new(ctx: Arc<DecisionContext>) -> Self {
         Self {
             ctx,
             due: Schedule::default(),
@@ -131,7 +131,7 @@ impl Coordinator {
     /// Runs the decision loop until the process shuts down.
     pub(crate) async fn run(mut self) {
         let ctx = self.ctx.clone();
-        let mut hints = ctx.store().hints();
+        let mut hints = ctx.store.hints();
         loop {
             self.open_mail();
             let due = [self.due.next(), self.due_services.next()];
@@ -139,16 +139,16 @@ impl Coordinator {
             let wake = first.unwrap_or_else(|| Instant::now() + CALM);
             tokio::select! {
                 biased;
-                () = until_set(ctx.shutting_down()) => return,
+                () = until_set(&ctx.shutting_down) => return,
                 hint = hints.next() => self.hinted(hint).await,
                 () = reach(wake) => self.round().await,
-                () = ctx.evaluation_queue().arrived() => {}
+                () = ctx.evaluation_queue.arrived() => {}
             }
         }
     }
 
     fn open_mail(&mut self) {
-        let letters = self.ctx.evaluation_queue().take();
+        let letters = self.ctx.evaluation_queue.take();
         let now = Instant::now();
         for name in letters.urgent {
             self.due.urge(name, now);
@@ -176,7 +176,7 @@ impl Coordinator {
 
     async fn hinted(&mut self, hint: Hint) {
         let now = Instant::now();
-        self.ctx.new_events().send_modify(|news| *news += 1);
+        self.ctx.new_events.send_modify(|news| *news += 1);
         match hint {
             Hint::Backend(name) => self.due.urge(name, now),
             Hint::Service(name) => self.due_services.urge(name, now),
@@ -238,7 +238,7 @@ impl Coordinator {
         }
         let took = start.elapsed();
         self.due.space(took.saturating_sub(waited));
-        self.ctx.metrics().decide.observe(took);
+        self.ctx.metrics.decide.observe(took);
     }
 
     /// Schedules a later retry for the requested backends and services that the store left out of
@@ -303,16 +303,16 @@ impl Coordinator {
     }
 
     fn request(&mut self, due: &BTreeSet<BackendName>, fleet: &ActiveConfig) -> SyncRequest {
-        let now = self.ctx.clock().now();
-        let (known, reporting) = self.ctx.peers().coverage(now);
+        let now = self.ctx.clock.now();
+        let (known, reporting) = self.ctx.peers.coverage(now);
         let mut request = SyncRequest::default();
         for name in due {
             let policy = policy(fleet, name);
             let memory = self.memory.entry(name.clone()).or_default();
-            let seen = self.ctx.snapshots().get(name);
+            let seen = self.ctx.snapshots.get(name);
             let since = seen.map_or_else(Timestamp::default, |s| s.breaker.evidence_since());
             let kept = candidate::widened(fleet, name, policy);
-            let figures = self.ctx.statistics();
+            let figures = &self.ctx.statistics;
             let view = figures.view(
                 name,
                 policy,
@@ -365,7 +365,7 @@ impl Coordinator {
             epoch = newest,
             "the store lost or changed its history, so a new history (epoch) began"
         );
-        if self.ctx.peers().is_first(self.ctx.name()) {
+        if self.ctx.peers.is_first(&self.ctx.name) {
             let news = vec![events::of_epoch(self.ctx.as_ref(), newest)];
             events::append(self.ctx.as_ref(), About::Fleet, news).await;
         }
@@ -424,14 +424,14 @@ impl Coordinator {
             return;
         }
         let ctx = &self.ctx;
-        let is_here = |agent: &AgentId| ctx.sessions().get(agent).is_some();
-        let moved = ctx.peers().moved(ctx.name(), is_here, ctx.clock().now());
+        let is_here = |agent: &AgentId| ctx.sessions.get(agent).is_some();
+        let moved = ctx.peers.moved(&ctx.name, is_here, ctx.clock.now());
         self.moved = (Instant::now(), moved);
     }
 
     /// Returns the time remaining until `at` on the store's clock.
     fn until(&self, at: Timestamp) -> Duration {
-        self.ctx.clock().now().until(at)
+        self.ctx.clock.now().until(at)
     }
 }
 

@@ -45,7 +45,7 @@ const STRAGGLERS: Duration = Duration::from_secs(2);
 /// Measures the current effect of a running drill. `figures` are the service's statistics, summed
 /// over all replicas.
 pub(crate) fn observe(
-    ctx: &dyn AggregationContext,
+    ctx: &AggregationContext,
     fleet: &ActiveConfig,
     drill: &Drill,
     figures: &ServiceView,
@@ -54,9 +54,9 @@ pub(crate) fn observe(
     let delay = if drill.report.before.is_empty() {
         CALM_DELAY
     } else {
-        HOT_DELAY + pace::hot_reports(ctx.sessions().count())
+        HOT_DELAY + pace::hot_reports(ctx.sessions.count())
     };
-    let from = ctx.clock().now() - delay - SECOND;
+    let from = ctx.clock.now() - delay - SECOND;
     DrillObservation {
         open: is_open(ctx, fleet, drill),
         recent: callers(&figures.recent),
@@ -64,7 +64,7 @@ pub(crate) fn observe(
             .map(|(_, counts)| callers(counts))
             .unwrap_or_default(),
         latency_p99: latency_p99(&figures.latency),
-        rates: rates(ctx.snapshots(), fleet, drill, from),
+        rates: rates(&ctx.snapshots, fleet, drill, from),
         rates_since: Some(from),
     }
 }
@@ -72,7 +72,7 @@ pub(crate) fn observe(
 /// Returns a service's most recent failover drill. If the drill is still running, its report is
 /// updated with the current measurements.
 pub(crate) fn shown(
-    ctx: &dyn AggregationContext,
+    ctx: &AggregationContext,
     fleet: &ActiveConfig,
     seen: &ServiceSnapshot,
 ) -> Option<Drill> {
@@ -80,7 +80,7 @@ pub(crate) fn shown(
     let Some(drill) = steering.running_drill() else {
         return steering.drill.clone();
     };
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let seen = observe(ctx, fleet, drill, &seen.figures);
     let mut drill = drill.clone();
     drill.report = drill.report_with(&seen, steering.plan.as_ref(), now);
@@ -104,14 +104,14 @@ pub(crate) fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> b
 
 /// Returns whether the breaker of the drill's backend rejects all requests from every POP that the
 /// drill covers.
-fn is_open(ctx: &dyn AggregationContext, fleet: &ActiveConfig, drill: &Drill) -> bool {
+fn is_open(ctx: &AggregationContext, fleet: &ActiveConfig, drill: &Drill) -> bool {
     let (Some(seen), Some(policy)) = (
-        ctx.snapshots().get(&drill.backend),
+        ctx.snapshots.get(&drill.backend),
         fleet.policy(&drill.backend),
     ) else {
         return false;
     };
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let closed = |pop: &PopId| seen.breaker.admission(policy, Some(pop), now) > 0.0;
     if drill.pops.is_empty() {
         !fleet.file.pops.keys().any(closed)

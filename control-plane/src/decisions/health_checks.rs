@@ -41,7 +41,7 @@ struct Survey {
 }
 
 /// Keeps the agents' health check assignments up to date until the process exits.
-pub(crate) async fn run(ctx: &dyn StateContext) {
+pub(crate) async fn run(ctx: &StateContext) {
     let mut survey = Survey::default();
     let mut assigned = BTreeMap::<AgentId, Arc<Assignment>>::new();
     loop {
@@ -55,7 +55,7 @@ pub(crate) async fn run(ctx: &dyn StateContext) {
                 .collect();
         }
         if changed || !assigned.is_empty() {
-            send(ctx.sessions(), &assigned);
+            send(&ctx.sessions, &assigned);
         }
         if !pause(ctx, LOOK).await {
             return;
@@ -63,7 +63,7 @@ pub(crate) async fn run(ctx: &dyn StateContext) {
     }
 }
 
-fn look(ctx: &dyn StateContext) -> Survey {
+fn look(ctx: &StateContext) -> Survey {
     let Some(fleet) = ctx.config() else {
         return Survey::default();
     };
@@ -89,19 +89,19 @@ fn look(ctx: &dyn StateContext) -> Survey {
 /// Returns the agents whose version `can_check`, grouped by POP. An agent must be connected to some
 /// replica and have been heard from recently.
 pub(super) fn live(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     can_check: impl Fn(&str) -> bool,
 ) -> BTreeMap<PopId, BTreeSet<AgentId>> {
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let mut pops = BTreeMap::<PopId, BTreeSet<AgentId>>::new();
-    for session in ctx.sessions().connected() {
+    for session in ctx.sessions.connected() {
         if can_check(&session.who.version) && now.since(session.heard()) < SILENCE {
             let pop = pops.entry(session.who.pop.clone()).or_default();
             pop.insert(session.who.agent.clone());
         }
     }
-    for (replica, agent) in ctx.peers().agents() {
-        if replica != *ctx.name() && can_check(&agent.version) && now.since(agent.heard) < SILENCE {
+    for (replica, agent) in ctx.peers.agents() {
+        if replica != ctx.name && can_check(&agent.version) && now.since(agent.heard) < SILENCE {
             pops.entry(agent.pop).or_default().insert(agent.agent);
         }
     }

@@ -60,26 +60,26 @@ struct Known {
 }
 
 /// Evaluates the agents' samples and sends the decisions, until the process shuts down.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let ctx = ctx.as_ref();
     let mut backends = Backends::default();
     let mut suspects = Suspects::default();
     while pause(ctx, EVERY).await {
         let Some(fleet) = ctx.config() else { continue };
-        let traced = ctx.traffic().take_traced();
-        let suspected = suspects.take_new(&traced, ctx.clock().now());
-        backends.adopt(ctx.moved_kinds().take_restored(), ctx.clock().now());
+        let traced = ctx.traffic.take_traced();
+        let suspected = suspects.take_new(&traced, ctx.clock.now());
+        backends.adopt(ctx.moved_kinds.take_restored(), ctx.clock.now());
         let changes = backends.decide(ctx, &fleet, traced);
         backends.tell(ctx);
         let sent = backends.known.iter().filter_map(|(name, known)| {
             let (list, changed) = (known.sent.clone()?, known.changed);
             Some((name.clone(), Moves { list, changed }))
         });
-        ctx.moved_kinds().show(sent.collect());
+        ctx.moved_kinds.show(sent.collect());
         for (name, change) in changes {
             let summary = describe(&fleet, &name, &change);
             tracing::info!(backend = %name, "{summary}");
-            if ctx.ejections().leads(ctx.clock().now()) {
+            if ctx.ejections.leads(ctx.clock.now()) {
                 // Released clients know no better kind for traffic that changes its region.
                 let event = events::of_backend(ctx, &name, v1::EventKind::PlanChanged, summary);
                 events::append(ctx, name, vec![event]).await;
@@ -108,7 +108,7 @@ impl Backends {
 
     fn decide(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         mut traced: BTreeMap<BackendName, Traced>,
     ) -> Vec<(BackendName, Change)> {
@@ -150,8 +150,8 @@ impl Backends {
                 policy: &service.breaker,
                 elsewhere: &Vec::from_iter(siblings.map(|(_, kind)| *kind)),
                 agents,
-                delay: pace::hot_reports(ctx.sessions().count()) + UNDER_WAY,
-                now: ctx.clock().now(),
+                delay: pace::hot_reports(ctx.sessions.count()) + UNDER_WAY,
+                now: ctx.clock.now(),
             };
             let news = traced.remove(name).unwrap_or_default();
             let before = known.kinds.moves().to_vec();
@@ -166,8 +166,8 @@ impl Backends {
 
     /// Sends the moves that have changed or are due again to all agents, and the others to the agents
     /// that have just connected.
-    fn tell(&mut self, ctx: &dyn DecisionContext) {
-        let now = ctx.clock().now();
+    fn tell(&mut self, ctx: &DecisionContext) {
+        let now = ctx.clock.now();
         let mut sessions = None;
         for (name, known) in &mut self.known {
             let moves = known
@@ -182,7 +182,7 @@ impl Backends {
                 (known.sent, known.sent_at) = (moves, now);
             }
             let mut message = None;
-            for session in sessions.get_or_insert_with(|| ctx.sessions().connected()) {
+            for session in sessions.get_or_insert_with(|| ctx.sessions.connected()) {
                 if is_due || Some(session.number) > self.newest_session {
                     let message =
                         message.get_or_insert_with(|| wire(name, &known.kinds, agents(ctx), now));
@@ -196,9 +196,9 @@ impl Backends {
     }
 }
 
-fn agents(ctx: &dyn DecisionContext) -> u32 {
-    let everywhere: u32 = ctx.peers().population().values().sum();
-    everywhere.max(ctx.sessions().count() as u32)
+fn agents(ctx: &DecisionContext) -> u32 {
+    let everywhere: u32 = ctx.peers.population().values().sum();
+    everywhere.max(ctx.sessions.count() as u32)
 }
 
 fn wire(name: &BackendName, kinds: &Kinds, agents: u32, now: Timestamp) -> v1::MovedKinds {

@@ -37,47 +37,47 @@ struct Topic {
     /// Whether a record stays true however old it is.
     lasts: bool,
     /// Returns the encoded state, which is empty if nothing has been learned.
-    save: fn(&dyn DecisionContext, &ActiveConfig) -> Vec<u8>,
+    save: fn(&DecisionContext, &ActiveConfig) -> Vec<u8>,
     /// Merges another replica's state into this one's.
-    restore: fn(&dyn DecisionContext, &ActiveConfig, &[u8]),
+    restore: fn(&DecisionContext, &ActiveConfig, &[u8]),
     /// Returns when this replica last changed the state, if every replica decides on it by itself.
-    changed: Option<fn(&dyn DecisionContext) -> Timestamp>,
+    changed: Option<fn(&DecisionContext) -> Timestamp>,
 }
 
 const TOPICS: [Topic; 5] = [
     Topic {
         name: "limits",
         lasts: false,
-        save: |ctx, _| ctx.concurrency_limits().save(),
-        restore: |ctx, fleet, body| ctx.concurrency_limits().restore(fleet, body),
+        save: |ctx, _| ctx.concurrency_limits.save(),
+        restore: |ctx, fleet, body| ctx.concurrency_limits.restore(fleet, body),
         changed: None,
     },
     Topic {
         name: "capacities",
         lasts: true,
-        save: |ctx, _| ctx.concurrency_limits().save_capacities(),
-        restore: |ctx, fleet, body| ctx.concurrency_limits().restore_capacities(fleet, body),
+        save: |ctx, _| ctx.concurrency_limits.save_capacities(),
+        restore: |ctx, fleet, body| ctx.concurrency_limits.restore_capacities(fleet, body),
         changed: None,
     },
     Topic {
         name: "ejections",
         lasts: false,
-        save: |ctx, _| ctx.ejections().register(false),
-        restore: |ctx, _, body| ctx.ejections().restore(body, ctx.clock().now()),
+        save: |ctx, _| ctx.ejections.register(false),
+        restore: |ctx, _, body| ctx.ejections.restore(body, ctx.clock.now()),
         changed: None,
     },
     Topic {
         name: "kinds",
         lasts: false,
-        save: |ctx, _| ctx.moved_kinds().save(),
-        restore: |ctx, _, body| ctx.moved_kinds().restore(body),
-        changed: Some(|ctx| ctx.moved_kinds().changed()),
+        save: |ctx, _| ctx.moved_kinds.save(),
+        restore: |ctx, _, body| ctx.moved_kinds.restore(body),
+        changed: Some(|ctx| ctx.moved_kinds.changed()),
     },
     Topic {
         name: "quotas",
         lasts: true,
-        save: |ctx, fleet| ctx.quotas().spent.save(fleet),
-        restore: |ctx, fleet, body| ctx.quotas().spent.restore(fleet, body, ctx.clock().now()),
+        save: |ctx, fleet| ctx.quotas.spent.save(fleet),
+        restore: |ctx, fleet, body| ctx.quotas.spent.restore(fleet, body, ctx.clock.now()),
         changed: None,
     },
 ];
@@ -93,13 +93,13 @@ struct Progress {
 }
 
 /// Merges and saves all topics until the process shuts down, and saves them once more then.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let ctx = ctx.as_ref();
     let mut all = [Progress::default(); TOPICS.len()];
     let mut is_running = true;
     while is_running {
         is_running = pause(ctx, EVERY).await;
-        let Some(fleet) = ctx.config().filter(|_| ctx.journal().lock().is_read) else {
+        let Some(fleet) = ctx.config().filter(|_| ctx.journal.lock().is_read) else {
             continue;
         };
         for (topic, progress) in TOPICS.iter().zip(&mut all) {
@@ -110,11 +110,11 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 }
 
 impl Topic {
-    fn merge(&self, ctx: &dyn DecisionContext, fleet: &ActiveConfig, progress: &mut Progress) {
-        let now = ctx.clock().now();
+    fn merge(&self, ctx: &DecisionContext, fleet: &ActiveConfig, progress: &mut Progress) {
+        let now = ctx.clock.now();
         let is_new = |record: &&Learned| record.time() != progress.known;
         let record = ctx
-            .journal()
+            .journal
             .lock()
             .learned
             .get(self.name)
@@ -129,14 +129,14 @@ impl Topic {
 
     fn write(
         &self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         progress: &mut Progress,
         is_last: bool,
     ) {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let bytes = ctx
-            .journal()
+            .journal
             .lock()
             .learned
             .get(self.name)
@@ -150,7 +150,7 @@ impl Topic {
         if !is_due
             || now.since(progress.merged) < MERGED_WITHIN
             || isolation::is_isolated(ctx)
-            || !(knows_more || ctx.concurrency_limits().is_senior(ctx.name(), now))
+            || !(knows_more || ctx.concurrency_limits.is_senior(&ctx.name, now))
         {
             return;
         }
@@ -159,7 +159,7 @@ impl Topic {
             body: (self.save)(ctx, fleet),
             ..Default::default()
         };
-        let table = &mut ctx.journal().lock().learned;
+        let table = &mut ctx.journal.lock().learned;
         let stored = table.get(self.name).map_or(&[][..], |stored| &stored.body);
         let is_aging =
             !self.lasts && !stored.is_empty() && now.since(progress.known) >= CONFIRMED_EVERY;

@@ -95,13 +95,13 @@ fn all(journal: &Journal, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Ro
 }
 
 /// Returns the records of the rollouts that are in a stage or are still watched, oldest first.
-pub(crate) fn unfinished(ctx: &dyn StateContext) -> Vec<v1::Rollout> {
-    all(ctx.journal(), |one| one.is_open() || one.is_watched())
+pub(crate) fn unfinished(ctx: &StateContext) -> Vec<v1::Rollout> {
+    all(&ctx.journal, |one| one.is_open() || one.is_watched())
 }
 
 /// Returns the most recent rollout whose input files have the given digest, as API clients see it.
-pub(crate) fn of_input(ctx: &dyn StateContext, digest: &str) -> Option<v1::Rollout> {
-    all(ctx.journal(), |one| one.input_digest == digest)
+pub(crate) fn of_input(ctx: &StateContext, digest: &str) -> Option<v1::Rollout> {
+    all(&ctx.journal, |one| one.input_digest == digest)
         .pop()
         .map(describe::for_clients)
 }
@@ -115,16 +115,16 @@ pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bo
 /// Fails if committing `next` would end a rollout that does not belong to the teams in `owners`.
 /// On success, returns a lock guard; this replica starts no rollout until the guard is dropped.
 pub(crate) async fn exclude_others<'p>(
-    ctx: &'p dyn DecisionContext,
+    ctx: &'p DecisionContext,
     owners: &BTreeSet<String>,
     next: &Revision,
 ) -> Result<MutexGuard<'p, ()>, ChangeError> {
-    let turn = ctx.rollouts().turn.lock().await;
+    let turn = ctx.rollouts.turn.lock().await;
     while journal::exchange(ctx).await? {}
-    for other in all(ctx.journal(), |one| {
+    for other in all(&ctx.journal, |one| {
         one.is_open() && !belongs_to(one, owners)
     }) {
-        let file = ctx.journal().lock().staged_files.get(&other.id).cloned();
+        let file = ctx.journal.lock().staged_files.get(&other.id).cloned();
         let survives = match file {
             Some(file) => Plan::on_top_of(ctx, &other, file, &next.text).await.is_ok(),
             None => false,
@@ -142,22 +142,22 @@ pub(crate) async fn exclude_others<'p>(
 
 /// Fails if the rollout of `next` must wait for running rollouts or for earlier changes.
 async fn admit(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     live: &ActiveConfig,
     next: &Revision,
     ticket: &Ticket<'_>,
 ) -> Result<(), Wait> {
-    ctx.rollouts().follow(ctx).await;
+    ctx.rollouts.follow(ctx).await;
     let (old, new) = (live.file.clone(), next.file.clone());
     let reach = config::off_runtime(next.text.len(), move || Reach::of(&old, &new)).await;
     ticket.admit(reach, &next.input_digest)?;
     let mut drafts = Vec::new();
-    for other in all(ctx.journal(), v1::Rollout::is_open) {
-        let plan = ctx.rollouts().plan(&other.id).ok();
+    for other in all(&ctx.journal, v1::Rollout::is_open) {
+        let plan = ctx.rollouts.plan(&other.id).ok();
         let draft = plan.and_then(|plan| plan.draft.clone());
         drafts.push((other.id, draft.ok_or(Wait::Turn)?));
     }
-    let (documents, text) = (ctx.rollouts().documents.clone(), next.text.clone());
+    let (documents, text) = (ctx.rollouts.documents.clone(), next.text.clone());
     let conflict = config::off_runtime(text.len(), move || {
         let mut combined = documents.parse(&text);
         drafts.into_iter().find_map(|(id, draft)| {
@@ -172,7 +172,7 @@ async fn admit(
 /// for that file. If the file comes from a replica's disk and its last rollout ended without
 /// success, returns that rollout instead of trying again.
 pub(crate) async fn begin(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     live: &ActiveConfig,
     next: Revision,
     teams: Option<BTreeSet<String>>,
@@ -180,7 +180,7 @@ pub(crate) async fn begin(
     warnings: &[String],
     ticket: &Ticket<'_>,
 ) -> Result<v1::Rollout, ChangeError> {
-    let _turn = ctx.rollouts().turn.lock().await;
+    let _turn = ctx.rollouts.turn.lock().await;
     while journal::exchange(ctx).await? {}
     let digest = config::digest(&next.text);
     let tried = of_input(ctx, &next.input_digest)
@@ -195,16 +195,16 @@ pub(crate) async fn begin(
             && (one.allow_rejections || !confirmations.allow_rejections)
             && confirmed.iter().all(|name| one.confirmed.contains(name))
     };
-    if let Some(same) = all(ctx.journal(), is_same).pop() {
+    if let Some(same) = all(&ctx.journal, is_same).pop() {
         keep_file(ctx, &same, live, &next, predictions);
         return Ok(describe::with_summary(ctx, same));
     }
     admit(ctx, live, &next, ticket).await?;
     ticket.begin_storing()?;
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
     // file on their disks start the same rollout.
-    let last = all(ctx.journal(), |_| true).pop().unwrap_or_default();
+    let last = all(&ctx.journal, |_| true).pop().unwrap_or_default();
     let hash = ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits();
     let mut rollout = v1::Rollout {
         revision: live.revision + 1,
@@ -220,7 +220,7 @@ pub(crate) async fn begin(
         ..Default::default()
     };
     rollout.owners.extend(teams.into_iter().flatten());
-    unchecked::note_agents(&mut rollout, ctx.peers());
+    unchecked::note_agents(&mut rollout, &ctx.peers);
     rollout.stage_time = Some(duration(next.file.rollout.unwrap_or_default().stage_time));
     [
         rollout.start_time,
@@ -251,7 +251,7 @@ pub(crate) async fn begin(
 }
 
 fn keep_file(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     rollout: &v1::Rollout,
     live: &ActiveConfig,
     next: &Revision,
@@ -260,7 +260,7 @@ fn keep_file(
     let mut file = v1::StagedFile::default();
     let caller = next.caller.clone();
     file.rollout = rollout.id.clone();
-    file.time_ms = ctx.clock().now().as_millis();
+    file.time_ms = ctx.clock.now().as_millis();
     file.yaml = next.text.clone();
     file.base_yaml = live.yaml.clone();
     file.predictions = predictions.to_vec();
@@ -280,18 +280,18 @@ fn keep_file(
             caller.broke_glass,
         );
     }
-    let files = &mut ctx.journal().lock().staged_files;
+    let files = &mut ctx.journal.lock().staged_files;
     if files.get(&rollout.id).is_none() {
         files.put(file);
     }
 }
 
 /// Edits the record that holds a rollout's fleet file, and queues the record for the store.
-fn update_file(ctx: &dyn StateContext, id: &str, edit: impl FnOnce(&mut v1::StagedFile)) {
-    let files = &mut ctx.journal().lock().staged_files;
+fn update_file(ctx: &StateContext, id: &str, edit: impl FnOnce(&mut v1::StagedFile)) {
+    let files = &mut ctx.journal.lock().staged_files;
     if let Some(mut file) = files.get(id).cloned() {
         edit(&mut file);
-        file.time_ms = ctx.clock().now().as_millis().max(file.time_ms + 1);
+        file.time_ms = ctx.clock.now().as_millis().max(file.time_ms + 1);
         files.put(file);
     }
 }
@@ -300,7 +300,7 @@ fn update_file(ctx: &dyn StateContext, id: &str, edit: impl FnOnce(&mut v1::Stag
 /// given, the change is watched afterwards. `unchecked` is what the stages could not check, and a
 /// `caller` is an operator who skips the remaining stages. The calling code must hold [`Rollouts::turn`].
 pub(crate) async fn finish(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     mut rollout: v1::Rollout,
     last_stage: Option<v1::StageRegister>,
     unchecked: Vec<v1::UncheckedPart>,
@@ -313,7 +313,7 @@ pub(crate) async fn finish(
         current: live.revision,
         expected: rollout.revision.saturating_sub(1),
     })?;
-    unchecked::note_agents(&mut rollout, ctx.peers());
+    unchecked::note_agents(&mut rollout, &ctx.peers);
     let notes = unchecked::notes(&unchecked);
     if let Some(last_stage) = last_stage {
         // Store what the watch needs before the commit, so that another replica can take over.
@@ -341,8 +341,8 @@ pub(crate) async fn finish(
 
 /// Aborts the rollout of a fleet file on this replica's disk, because the file has changed since
 /// the rollout started.
-pub(crate) async fn abort_file(ctx: &dyn DecisionContext, digest: &str) {
-    let _turn = ctx.rollouts().turn.lock().await;
+pub(crate) async fn abort_file(ctx: &DecisionContext, digest: &str) {
+    let _turn = ctx.rollouts.turn.lock().await;
     if let Some(rollout) = of_input(ctx, digest)
         .filter(|one| one.is_open() && one.watch.is_none() && one.actor.is_empty())
     {
@@ -360,13 +360,13 @@ pub(crate) async fn abort_file(ctx: &dyn DecisionContext, digest: &str) {
 /// Changes a rollout's state, stores it and records an event. The calling code must hold
 /// [`Rollouts::turn`].
 pub(crate) async fn set_state(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     mut rollout: v1::Rollout,
     state: RolloutState,
     why: String,
     caller: Option<&Caller>,
 ) -> v1::Rollout {
-    ctx.rollouts().add_counts(&mut rollout);
+    ctx.rollouts.add_counts(&mut rollout);
     rollout.set_state(state);
     rollout.reason = if state == RolloutState::Running {
         String::new()
@@ -376,7 +376,7 @@ pub(crate) async fn set_state(
     // Make the update time later than the rollout's previous one, even if the replicas' clocks
     // disagree, because the newer copy wins when replicas merge their copies of the record.
     rollout.update_time = Some(timestamp(
-        ctx.clock()
+        ctx.clock
             .now()
             .max(rollout.time() + Duration::from_millis(1)),
     ));
@@ -387,28 +387,23 @@ pub(crate) async fn set_state(
 /// Saves a changed rollout, notifies this replica's agents and the other replicas, and records an
 /// event.
 async fn store(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     rollout: &v1::Rollout,
     said: String,
     caller: Option<&Caller>,
 ) {
     save(ctx, rollout);
-    ctx.rollouts().follow(ctx).await;
+    ctx.rollouts.follow(ctx).await;
     publish(ctx, rollout, said, caller).await;
 }
 
-fn save(ctx: &dyn StateContext, rollout: &v1::Rollout) {
-    ctx.journal().lock().rollouts.merge(rollout.clone());
+fn save(ctx: &StateContext, rollout: &v1::Rollout) {
+    ctx.journal.lock().rollouts.merge(rollout.clone());
     journal::announce(ctx);
 }
 
 /// Notifies the other replicas of a saved rollout, and records an event.
-async fn publish(
-    ctx: &dyn StateContext,
-    rollout: &v1::Rollout,
-    said: String,
-    caller: Option<&Caller>,
-) {
+async fn publish(ctx: &StateContext, rollout: &v1::Rollout, said: String, caller: Option<&Caller>) {
     // Write the rollout record to the store. An error can be ignored, because the record stays in
     // memory until a later exchange with the store succeeds.
     let _ = journal::exchange(ctx).await;
@@ -418,7 +413,7 @@ async fn publish(
         _ => v1::EventKind::RolloutChanged,
     };
     tracing::warn!("{said}");
-    let mut event = events::of_config(ctx, kind, said, ctx.name().as_str());
+    let mut event = events::of_config(ctx, kind, said, ctx.name.as_str());
     if let Some(caller) = caller {
         caller.sign(&mut event);
     }

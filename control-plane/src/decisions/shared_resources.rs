@@ -116,7 +116,7 @@ impl SharedResources {
     /// file are ignored.
     pub(crate) fn record(
         &self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         session: &Session,
         report: &v1::UsageReport,
     ) {
@@ -124,19 +124,19 @@ impl SharedResources {
             return;
         };
         let agent = &session.who.agent;
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let backend = |name: &str| {
             let name = BackendName::parse(name).ok()?;
             fleet.backend(&name).is_some().then_some(name)
         };
         for wire in &report.traffic {
-            ctx.route_usage().record(&fleet, session, wire, now);
+            ctx.route_usage.record(&fleet, session, wire, now);
         }
         for wire in &report.stages {
-            ctx.rollouts().record(&fleet, session, wire);
+            ctx.rollouts.record(&fleet, session, wire);
         }
         if let Some(results) = &report.connections {
-            ctx.standbys().record(session, results);
+            ctx.standbys.record(session, results);
         }
         for wire in &report.latencies {
             let pop = &session.who.pop;
@@ -186,7 +186,7 @@ impl SharedResources {
         for wire in &report.callers {
             if let Some((name, _)) = fleet.file.services.get_key_value(wire.service.as_str()) {
                 let origin = (name.clone(), fleet.order(&session.who.pop, name));
-                let believed = ctx.statistics().services.believed(name, agent);
+                let believed = ctx.statistics.services.believed(name, agent);
                 let heavy = self
                     .state
                     .lock()
@@ -268,13 +268,13 @@ impl SharedResources {
     }
 
     /// Notes the reports that this replica has missed, if the exchange that began at `now` ended a long gap.
-    fn note_gap(&self, ctx: &dyn DecisionContext, now: Timestamp) {
+    fn note_gap(&self, ctx: &DecisionContext, now: Timestamp) {
         let state = &mut *self.state.lock();
         if now.since(state.read) > REPEATED_FOR {
-            let own = ctx.sessions().connected().len() as f64;
+            let own = ctx.sessions.connected().len() as f64;
             let seen = own / f64::from(state.agents_known.max(1));
             state.gaps.add(
-                state.read.max(now - ctx.clock().uptime())..now - REPEATED_FOR,
+                state.read.max(now - ctx.clock.uptime())..now - REPEATED_FOR,
                 1.0 - seen,
             );
         }

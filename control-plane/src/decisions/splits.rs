@@ -42,10 +42,10 @@ pub(crate) fn get(journal: &Journal, (service, target): &SplitName) -> v1::Split
 }
 
 /// Returns all splits in the fleet file, with their configured shares.
-pub(crate) fn all(ctx: &dyn StateContext) -> Vec<(SplitName, v1::Split)> {
+pub(crate) fn all(ctx: &StateContext) -> Vec<(SplitName, v1::Split)> {
     let configured = ctx.config().map(|fleet| fleet.file.splits());
     let with_share = |(name, share)| {
-        let mut split = get(ctx.journal(), &name);
+        let mut split = get(&ctx.journal, &name);
         split.share = share;
         (name, split)
     };
@@ -54,12 +54,10 @@ pub(crate) fn all(ctx: &dyn StateContext) -> Vec<(SplitName, v1::Split)> {
 
 /// Returns all traffic splits in the fleet file, each with the recent request outcomes of the
 /// original service and of the target service that receives a share of its traffic.
-pub(crate) fn with_outcomes(ctx: &dyn DecisionContext) -> Vec<v1::Split> {
+pub(crate) fn with_outcomes(ctx: &DecisionContext) -> Vec<v1::Split> {
     let mut splits = Vec::new();
     for (name, mut split) in all(ctx) {
-        let outcomes = ctx
-            .shared_resources()
-            .split_outcomes(&name, ctx.clock().now());
+        let outcomes = ctx.shared_resources.split_outcomes(&name, ctx.clock.now());
         [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
             let wire = v1::SplitOutcomes {
                 requests: outcomes.requests.round(),
@@ -119,45 +117,42 @@ pub(crate) fn sentences(journal: &Journal, about: Option<&str>) -> Vec<String> {
 /// Rolls back or resumes a split, and notifies this replica's agents. `caller` is `None` if the
 /// replica made the decision automatically.
 pub(crate) fn change(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &SplitName,
     rolled_back: bool,
     reason: String,
     caller: Option<&Caller>,
 ) -> v1::Split {
-    let mut split = get(ctx.journal(), name);
+    let mut split = get(&ctx.journal, name);
     // Make the update time later than the split's previous one, even if the replicas' clocks
     // disagree, because the newer copy wins when replicas merge their copies of the record.
-    let at = ctx
-        .clock()
-        .now()
-        .max(split.time() + Duration::from_millis(1));
+    let at = ctx.clock.now().max(split.time() + Duration::from_millis(1));
     split.rolled_back = rolled_back;
     split.reason = reason;
     split.update_time = Some(timestamp(at));
-    split.actor = caller.map_or_else(|| ctx.name().to_string(), |caller| caller.actor.clone());
-    commands::put(ctx, &mut ctx.journal().lock(), split.clone());
+    split.actor = caller.map_or_else(|| ctx.name.to_string(), |caller| caller.actor.clone());
+    commands::put(ctx, &mut ctx.journal.lock(), split.clone());
     journal::announce(ctx);
-    ctx.shared_resources().hurry();
+    ctx.shared_resources.hurry();
     split
 }
 
 /// Sets the timestamp of a traffic split's rollback to the present, so that the split stays rolled
 /// back. An agent's backup may still hold a record that resumes the split, even though the store
 /// has lost that record. When the two records are merged, the later timestamp wins.
-pub(crate) fn repeat(ctx: &dyn StateContext, name: &SplitName) {
-    let mut split = get(ctx.journal(), name);
-    let now = ctx.clock().now();
+pub(crate) fn repeat(ctx: &StateContext, name: &SplitName) {
+    let mut split = get(&ctx.journal, name);
+    let now = ctx.clock.now();
     if now > split.time() {
         split.update_time = Some(timestamp(now));
-        commands::put(ctx, &mut ctx.journal().lock(), split);
+        commands::put(ctx, &mut ctx.journal.lock(), split);
     }
 }
 
 /// Logs and stores the event for a traffic split that was rolled back or resumed. The API documents
 /// the kinds `DrainSet` and `DrainCleared` for it.
 pub(crate) async fn report(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &SplitName,
     split: &v1::Split,
     caller: Option<&Caller>,
@@ -184,9 +179,9 @@ pub(crate) async fn report(
 
 /// Returns the records of the traffic splits that were rolled back or resumed in the last few
 /// seconds, encoded for sending to other replicas.
-pub(crate) fn urgent_changes(ctx: &dyn StateContext) -> Vec<Vec<u8>> {
-    let now = ctx.clock().now();
-    let tables = ctx.journal().lock();
+pub(crate) fn urgent_changes(ctx: &StateContext) -> Vec<Vec<u8>> {
+    let now = ctx.clock.now();
+    let tables = ctx.journal.lock();
     let recent = tables
         .splits
         .all()
@@ -196,19 +191,19 @@ pub(crate) fn urgent_changes(ctx: &dyn StateContext) -> Vec<Vec<u8>> {
 
 /// Merges the records of traffic splits that another replica has just rolled back or resumed into
 /// this replica's records.
-pub(crate) fn learn(ctx: &dyn StateContext, changes: &[Vec<u8>]) {
+pub(crate) fn learn(ctx: &StateContext, changes: &[Vec<u8>]) {
     for split in changes
         .iter()
         .filter_map(|bytes| v1::Split::decode(&bytes[..]).ok())
     {
-        ctx.journal().lock().splits.merge(split);
+        ctx.journal.lock().splits.merge(split);
     }
     journal::announce(ctx);
 }
 
 /// Clears the rollbacks of traffic splits that have been removed from the fleet file, because a
 /// later canary may reuse the split's name. Only the replica whose name sorts first does this.
-pub(crate) async fn forget_removed(ctx: &dyn DecisionContext) {
+pub(crate) async fn forget_removed(ctx: &DecisionContext) {
     // Reload the configuration from the store before clearing any rollback, because this replica's
     // fleet file may be outdated. It may even have written that outdated file to a store that lost
     // its data.
@@ -226,8 +221,8 @@ pub(crate) async fn forget_removed(ctx: &dyn DecisionContext) {
     }
 }
 
-fn removed(ctx: &dyn StateContext) -> Vec<SplitName> {
-    let now = ctx.clock().now();
+fn removed(ctx: &StateContext) -> Vec<SplitName> {
+    let now = ctx.clock.now();
     let is_due = |split: &&v1::Split| split.rolled_back && now.since(split.time()) > CONFIG_LAG;
     let name = |split: &v1::Split| {
         ServiceName::new(&split.service)
@@ -235,7 +230,7 @@ fn removed(ctx: &dyn StateContext) -> Vec<SplitName> {
             .zip(ServiceName::new(&split.target).ok())
     };
     let mut names = Vec::from_iter(
-        ctx.journal()
+        ctx.journal
             .lock()
             .splits
             .all()
@@ -244,7 +239,7 @@ fn removed(ctx: &dyn StateContext) -> Vec<SplitName> {
     );
     let Some(fleet) = ctx
         .config()
-        .filter(|_| !names.is_empty() && ctx.peers().is_first(ctx.name()))
+        .filter(|_| !names.is_empty() && ctx.peers.is_first(&ctx.name))
     else {
         return Vec::new();
     };

@@ -171,14 +171,14 @@ impl Findings {
 }
 
 /// Assigns connection checks and combines their results, until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let ctx = ctx.as_ref();
     let mut activity = Activity::default();
     let mut assigned_for = (0, Vec::new());
     let mut assigned_at = Timestamp::default();
     while pause(ctx, EVERY).await {
         let Some(fleet) = ctx.config() else { continue };
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let changes = rollouts::new_endpoints::in_stages(ctx);
         let ids = Vec::from_iter(changes.iter().map(|(id, _)| id.clone()));
         let files = (fleet.yaml_hash, ids);
@@ -191,7 +191,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 }
 
 fn assign(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     activity: &mut Activity,
     changes: &[(String, Arc<rollouts::new_endpoints::Changes>)],
@@ -200,19 +200,19 @@ fn assign(
     let of_changes = changes.iter().map(|(_, changes)| changes.checks());
     let wanted = Vec::from_iter(of_changes.chain([(&*fleet.file, Vec::from_iter(&of_idle))]));
     let assignment = checkers::Assignment::of(ctx, &wanted);
-    let standbys = ctx.standbys();
-    standbys.checkers.lock().send(ctx.sessions(), assignment);
+    let standbys = &ctx.standbys;
+    standbys.checkers.lock().send(&ctx.sessions, assignment);
     standbys.findings.lock().idle = idle;
 }
 
-fn combine(ctx: &dyn DecisionContext, now: Timestamp) {
-    let standbys = ctx.standbys();
+fn combine(ctx: &DecisionContext, now: Timestamp) {
+    let standbys = &ctx.standbys;
     let others = ctx
-        .shared_resources()
+        .shared_resources
         .of_others(|usage| v1::ConnectionResults::decode(&usage.connections[..]).ok());
     let others = others.into_iter().map(|(_, results)| results);
     let verdicts = standbys.checkers.lock().verdicts(others, now);
     let changed = standbys.findings.lock().update(verdicts, now);
     let services = changed.iter().map(|name| ServiceName::new(name.service()));
-    ctx.evaluation_queue().urge_services(services.flatten());
+    ctx.evaluation_queue.urge_services(services.flatten());
 }

@@ -183,13 +183,13 @@ impl WriteRegions {
 /// Returns the write region of the POPs that prefer a service's regions in `order`. Returns `None`
 /// if the service has no write region, or those POPs do not use it.
 pub(crate) fn of_order(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &ServiceName,
     service: &Service,
     order: &[RegionName],
 ) -> Option<RegionName> {
     let first = order.first().filter(|_| service.has_write_region())?;
-    let published = ctx.write_regions().published();
+    let published = ctx.write_regions.published();
     let decision = published.decisions.get(name.as_str());
     let region = match decision.and_then(|decision| decision.placement.as_ref()) {
         Some(placement) => placement.region_of(first.as_str()),
@@ -200,7 +200,7 @@ pub(crate) fn of_order(
 
 /// Returns whether a backend gets the writes of any POP.
 pub(crate) fn is_write_region(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     backend: &BackendName,
 ) -> bool {
@@ -217,20 +217,20 @@ pub(crate) fn is_write_region(
 /// Returns whether writes may not go to their write `region` now, because a switch is running or
 /// the region fails its role check.
 pub(crate) fn are_held(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &ServiceName,
     service: &Service,
     region: &RegionName,
 ) -> bool {
-    let published = ctx.write_regions().published();
+    let published = ctx.write_regions.published();
     let claims = published.claims.get(name.as_str());
     let lacks_role = claims.is_some_and(|claims| !claims.has(region.as_str()));
     service.has_write_region() && (lacks_role || running_switch(ctx, name.as_str()).is_some())
 }
 
 /// Returns the term of a service's running switch.
-pub(crate) fn running_switch(ctx: &dyn DecisionContext, service: &str) -> Option<u64> {
-    let published = ctx.write_regions().published();
+pub(crate) fn running_switch(ctx: &DecisionContext, service: &str) -> Option<u64> {
+    let published = ctx.write_regions.published();
     let switch = published.decisions.get(service)?.running_switch();
     switch.map(v1::WriteSwitch::term)
 }

@@ -31,13 +31,13 @@ pub(super) fn shown(fleet: &str) -> String {
 /// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
 /// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
 /// successful sync.
-pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: AgentDecisions) {
-    let identity = ctx.fleet_identity().borrow().clone();
+pub(crate) async fn take(ctx: &DecisionContext, agent: &AgentId, brought: AgentDecisions) {
+    let identity = ctx.fleet_identity.borrow().clone();
     let Some(identity) = identity else {
-        ctx.agent_copies().gathering.add(agent, brought);
+        ctx.agent_copies.gathering.add(agent, brought);
         // Read the fleet's ID again. If the ID was determined just before this agent's decisions
         // were buffered, they missed the restore that ran then, so restore them now.
-        let decided = ctx.fleet_identity().borrow().clone();
+        let decided = ctx.fleet_identity.borrow().clone();
         if let Some(identity) = decided {
             adopt(ctx, &identity).await;
         }
@@ -62,16 +62,16 @@ pub(crate) async fn take(ctx: &dyn DecisionContext, agent: &AgentId, brought: Ag
 /// was using the store. An isolated replica made them from a partial view, so they must not replace
 /// the store's. That holds even if an earlier agent has already made the store overtake that epoch.
 /// Operators' commands arrive separately, in the agent's backup.
-fn is_from_isolation(ctx: &dyn DecisionContext, brought: &AgentDecisions) -> bool {
+fn is_from_isolation(ctx: &DecisionContext, brought: &AgentDecisions) -> bool {
     let Some(used_for) = store_calls::used_for(ctx) else {
         return false;
     };
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let meanwhile = (now - used_for + CLOCK_ERROR).as_millis()..(now + CLOCK_ERROR).as_millis();
     brought.backends.iter().any(|held| {
         meanwhile.contains(&held.version.epoch)
             && ctx
-                .published()
+                .published
                 .version(&held.backend)
                 .is_some_and(|own| own.epoch != held.version.epoch)
     })
@@ -80,26 +80,26 @@ fn is_from_isolation(ctx: &dyn DecisionContext, brought: &AgentDecisions) -> boo
 /// Reads the fleet identity (the ID that distinguishes this fleet from others) from the store. If
 /// `decide` is set and the store has no identity, one may be assigned. Set `decide` only after
 /// agents have had time to connect and report the identity that they know.
-pub(crate) async fn identify(ctx: &dyn StateContext, decide: bool) -> Option<Arc<Identity>> {
-    let known = ctx.fleet_identity().borrow().clone();
+pub(crate) async fn identify(ctx: &StateContext, decide: bool) -> Option<Arc<Identity>> {
+    let known = ctx.fleet_identity.borrow().clone();
     let ask = Identify {
         known: known.as_ref().map(|known| known.fleet.clone()),
-        votes: ctx.agent_copies().gathering.votes(),
+        votes: ctx.agent_copies.gathering.votes(),
         fresh: decide.then(|| uuid::Uuid::new_v4().simple().to_string()),
     };
     // Return `None` if the store is unreachable. The caller then keeps using the fleet identity
     // that it already has.
-    let answer = store_calls::read(ctx, "identify", ctx.store().identify(ask)).await;
+    let answer = store_calls::read(ctx, "identify", ctx.store.identify(ask)).await;
     answer.ok().flatten().map(Arc::new)
 }
 
 /// Restores the decisions that were gathered from agents before the fleet's identity was known.
-pub(crate) async fn adopt(ctx: &dyn AggregationContext, identity: &Identity) {
+pub(crate) async fn adopt(ctx: &AggregationContext, identity: &Identity) {
     // Choose which agents' decisions to restore. If the fleet's ID was newly generated, most agents
     // reported no ID, so restore the decisions that came without one. If the ID already existed,
     // restore only the decisions that came with that ID.
     let fleet = if identity.made { "" } else { &identity.fleet };
-    let (brought, others) = ctx.agent_copies().gathering.take(fleet);
+    let (brought, others) = ctx.agent_copies.gathering.take(fleet);
     if others > 0 {
         tracing::warn!(
             agents = others,
@@ -113,18 +113,18 @@ pub(crate) async fn adopt(ctx: &dyn AggregationContext, identity: &Identity) {
     }
 }
 
-pub(crate) async fn keep(ctx: &dyn AggregationContext, brought: AgentDecisions) {
+pub(crate) async fn keep(ctx: &AggregationContext, brought: AgentDecisions) {
     let backends: Vec<_> = brought.backends.iter().map(|d| d.backend.clone()).collect();
     let services: Vec<_> = brought.services.iter().map(|(n, _)| n.clone()).collect();
     for decision in brought.backends {
-        ctx.agent_copies().keep(decision);
+        ctx.agent_copies.keep(decision);
     }
     for (name, steering) in brought.services {
-        ctx.agent_copies().keep_service(name, steering);
+        ctx.agent_copies.keep_service(name, steering);
     }
     if ctx.config().is_some() && store_calls::sync(ctx, SyncRequest::default()).await.is_ok() {
-        ctx.evaluation_queue().urge(backends);
-        ctx.evaluation_queue().urge_services(services);
+        ctx.evaluation_queue.urge(backends);
+        ctx.evaluation_queue.urge_services(services);
     }
 }
 
@@ -134,20 +134,20 @@ pub(crate) async fn keep(ctx: &dyn AggregationContext, brought: AgentDecisions) 
 ///
 /// The agent would ignore decisions with lower versions than its own. The store's versions are
 /// therefore raised above the agent's.
-async fn outdo(ctx: &dyn DecisionContext, brought: &AgentDecisions) {
-    let latest = (ctx.clock().now() + AHEAD).as_millis();
+async fn outdo(ctx: &DecisionContext, brought: &AgentDecisions) {
+    let latest = (ctx.clock.now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
         ours.is_some_and(|ours| ours < held) && held.epoch <= latest
     };
     let backends = brought.backends.iter();
     let backends = backends.map(|decision| (decision.backend.clone(), decision.version));
     let backends: BTreeMap<_, _> = backends
-        .filter(|(name, held)| is_ahead(ctx.published().version(name), *held))
+        .filter(|(name, held)| is_ahead(ctx.published.version(name), *held))
         .collect();
     let services = brought.services.iter();
     let services = services.map(|(name, steering)| (name.clone(), steering.version));
     let services: BTreeMap<_, _> = services
-        .filter(|(name, held)| is_ahead(ctx.published().service_version(name), *held))
+        .filter(|(name, held)| is_ahead(ctx.published.service_version(name), *held))
         .collect();
     if backends.is_empty() && services.is_empty() {
         return;
@@ -163,11 +163,11 @@ async fn outdo(ctx: &dyn DecisionContext, brought: &AgentDecisions) {
         // The agent would otherwise ignore all decisions for good, so the next sync raises the versions.
         let backends = backends.into_iter().map(|(name, held)| (name.into(), held));
         let services = services.into_iter().map(|(name, held)| (name.into(), held));
-        return ctx.agent_copies().keep_ahead(backends.chain(services));
+        return ctx.agent_copies.keep_ahead(backends.chain(services));
     };
     let outdo = ahead(&stored.backends, &backends).chain(ahead(&stored.services, &services));
-    ctx.agent_copies().keep_ahead(outdo);
-    if !ctx.agent_copies().ahead().is_empty() {
+    ctx.agent_copies.keep_ahead(outdo);
+    if !ctx.agent_copies.ahead().is_empty() {
         // The store's change notification causes every backend to be evaluated again.
         let _ = store_calls::sync(ctx, SyncRequest::default()).await;
     }

@@ -28,7 +28,7 @@ use crate::{
 const REPEATED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Records that an operator has just approved the active plan in `known`.
-pub(crate) fn note(ctx: &dyn StateContext, known: &ServiceRecord) {
+pub(crate) fn note(ctx: &StateContext, known: &ServiceRecord) {
     let mut approval = Approval {
         service: known.name.to_string(),
         ..Default::default()
@@ -37,32 +37,32 @@ pub(crate) fn note(ctx: &dyn StateContext, known: &ServiceRecord) {
     if is_isolated(ctx) {
         approval.routes = Vec::from_iter(routes(known.steering.plan.as_ref()));
     }
-    let tables = &mut *ctx.journal().lock();
+    let tables = &mut *ctx.journal.lock();
     let after = tables
         .approvals
         .get(&approval.service)
         .map_or(0, |before| before.time_ms + 2);
-    approval.time_ms = ctx.clock().now().as_millis().max(after);
+    approval.time_ms = ctx.clock.now().as_millis().max(after);
     commands::put(ctx, tables, approval);
 }
 
 /// Returns whether the plan in `known` follows an approval that the shared store still lacks.
-pub(super) fn is_pending_in(ctx: &dyn StateContext, known: &ServiceRecord) -> bool {
-    let approvals = &ctx.journal().lock().approvals;
+pub(super) fn is_pending_in(ctx: &StateContext, known: &ServiceRecord) -> bool {
+    let approvals = &ctx.journal.lock().approvals;
     approvals
         .get(known.name.as_str())
         .is_some_and(|approval| covers(approval, known.steering.plan.as_ref()))
 }
 
 /// Repeats pending approvals until the process shuts down.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let ctx = ctx.as_ref();
     let mut waiting = BTreeMap::new();
     while pause(ctx, journal::EVERY).await {
         let before = std::mem::take(&mut waiting);
         for mut approval in pending(ctx) {
             let is_active = repeat(ctx, &approval).await == Some(true);
-            if !*ctx.store_up().borrow() {
+            if !*ctx.store_up.borrow() {
                 continue;
             }
             let service = &approval.service;
@@ -81,13 +81,13 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
             // Advance the time by only 1 ms, so that any later approval wins the merge.
             approval.routes.clear();
             approval.time_ms += 1;
-            ctx.journal().lock().approvals.merge(approval);
+            ctx.journal.lock().approvals.merge(approval);
         }
     }
 }
 
-fn pending(ctx: &dyn StateContext) -> Vec<Approval> {
-    let approvals = &ctx.journal().lock().approvals;
+fn pending(ctx: &StateContext) -> Vec<Approval> {
+    let approvals = &ctx.journal.lock().approvals;
     approvals
         .all()
         .filter(|one| !one.routes.is_empty())
@@ -97,7 +97,7 @@ fn pending(ctx: &dyn StateContext) -> Vec<Approval> {
 
 /// Approves the service's proposal if `approval` covers it. Returns whether the active plan now
 /// follows the approval, or `None` if the service cannot be read.
-async fn repeat(ctx: &dyn DecisionContext, approval: &Approval) -> Option<bool> {
+async fn repeat(ctx: &DecisionContext, approval: &Approval) -> Option<bool> {
     let fleet = ctx.config()?;
     let (name, service) = fleet
         .file
@@ -114,7 +114,7 @@ async fn repeat(ctx: &dyn DecisionContext, approval: &Approval) -> Option<bool> 
             ctx,
             &settings,
             SteeringInput::Approve,
-            ctx.clock().now(),
+            ctx.clock.now(),
             None,
         );
         commit.await.ok()?;

@@ -147,22 +147,28 @@ impl State {
 
 /// Creates a new backup for agents whenever the fleet's decisions change, until the process shuts
 /// down.
-pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
+pub(crate) async fn run(ctx: Arc<RecoveryContext>) {
     fn changes<T: Clone + Send + Sync + 'static>(of: watch::Receiver<T>) -> BoxStream<'static, ()> {
         WatchStream::new(of).map(drop).boxed()
     }
     let mut all = select_all([
-        changes(ctx.fleet_identity().subscribe()),
-        changes(ctx.active_config().subscribe()),
-        changes(ctx.access().record.subscribe()),
-        changes(ctx.journal().decisions_changed.subscribe()),
+        changes(ctx.fleet_identity.subscribe()),
+        changes(ctx.active_config.subscribe()),
+        changes(ctx.auth.access.record.subscribe()),
+        changes(ctx.journal.decisions_changed.subscribe()),
     ]);
-    all.extend(ctx.access().pki.as_ref().map(|pki| changes(pki.changes())));
+    all.extend(
+        ctx.auth
+            .access
+            .pki
+            .as_ref()
+            .map(|pki| changes(pki.changes())),
+    );
     let sources = all.len();
     let mut all = all.ready_chunks(sources);
     while all.next().await.is_some() {
         // Create the first backup without delay, because reconnecting agents wait for it.
-        let is_first = ctx.backups().newest.borrow().is_none();
+        let is_first = ctx.backups.newest.borrow().is_none();
         if !is_first && !pause(ctx.as_ref(), DELAY).await {
             return;
         }
@@ -171,10 +177,10 @@ pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
 }
 
 /// Creates a backup of this replica's current decisions, and publishes it to all its agents.
-fn make(ctx: &dyn RecoveryContext) {
-    let mut state = ctx.backups().state.lock();
-    let identity = ctx.fleet_identity().borrow().clone();
-    let Some(identity) = identity.filter(|_| ctx.journal().lock().is_read) else {
+fn make(ctx: &RecoveryContext) {
+    let mut state = ctx.backups.state.lock();
+    let identity = ctx.fleet_identity.borrow().clone();
+    let Some(identity) = identity.filter(|_| ctx.journal.lock().is_read) else {
         return;
     };
     let mut backup = v1::Backup::default();
@@ -182,18 +188,18 @@ fn make(ctx: &dyn RecoveryContext) {
     state.left_out.clear();
     // Add the parts in reverse order, so that the configuration comes last. The configuration is
     // the largest part, so it is the first to be left out if the backup gets too large.
-    for kind in Kind::all(ctx.journal()).into_iter().rev() {
-        let part = kind.save(ctx);
+    for kind in Kind::all(&ctx.journal).into_iter().rev() {
+        let part = kind.save(&ctx.auth);
         if backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
             backup.parts.push(part);
         } else {
             state.left_out.push(kind);
         }
     }
-    signing::sign(ctx.access(), &mut backup);
+    signing::sign(&ctx.auth.access, &mut backup);
     state.remember(&backup);
     state.number(&backup);
-    ctx.backups().newest.send_if_modified(|newest| {
+    ctx.backups.newest.send_if_modified(|newest| {
         let is_same = |newest: &Arc<v1::Backup>| {
             (&newest.digest, &newest.certificate) == (&backup.digest, &backup.certificate)
         };
@@ -204,17 +210,17 @@ fn make(ctx: &dyn RecoveryContext) {
 }
 
 /// Verifies and merges a backup that an agent uploaded, and reports what was restored or lost.
-pub(super) async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: &v1::Backup) {
+pub(super) async fn restore(ctx: &RecoveryContext, agent: &AgentId, backup: &v1::Backup) {
     // Sync with the store first, so that changes that this replica has not read yet are not
     // mistaken for lost ones. If the store is unreachable, compare the backup with what this
     // replica already has.
     let _ = tokio::join!(
         config::refresh(ctx),
-        auth::sync(ctx),
+        auth::sync(&ctx.auth),
         journal::catch_up(ctx)
     );
     let is_named = ctx
-        .fleet_identity()
+        .fleet_identity
         .borrow()
         .as_ref()
         .is_some_and(|own| own.fleet == backup.fleet);
@@ -225,14 +231,14 @@ pub(super) async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: 
     }
     let lacking = |backup: &v1::Backup| {
         Vec::from_iter(
-            Kind::all(ctx.journal())
+            Kind::all(&ctx.journal)
                 .into_iter()
-                .filter(|kind| kind.lacks(ctx, backup)),
+                .filter(|kind| kind.lacks(&ctx.auth, backup)),
         )
     };
     let mut lost = lacking(backup);
-    let checked = if is_named || ctx.access().pki.is_some() {
-        signing::check(ctx.access(), backup)
+    let checked = if is_named || ctx.auth.access.pki.is_some() {
+        signing::check(&ctx.auth.access, backup)
     } else {
         Err(
             "the backup has another fleet's identity, and without --pki it cannot be verified as \
@@ -242,14 +248,14 @@ pub(super) async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: 
     };
     if checked.is_ok() {
         let checked = without_revoked_commands(ctx, backup).await;
-        for kind in Kind::all(ctx.journal()) {
-            kind.restore(ctx, &checked).await;
+        for kind in Kind::all(&ctx.journal) {
+            kind.restore(&ctx.auth, &checked).await;
         }
         revoked_commands::drop_revoked(ctx).await;
         journal::announce(ctx);
         overrides::reconcile(ctx).await;
         make(ctx);
-        ctx.backups().state.lock().remember(backup);
+        ctx.backups.state.lock().remember(backup);
         let remaining = lacking(&checked);
         let restored = Vec::from_iter(lost.extract_if(.., |kind| !remaining.contains(kind)));
         if !restored.is_empty() {
@@ -277,13 +283,13 @@ pub(super) async fn restore(ctx: &dyn RecoveryContext, agent: &AgentId, backup: 
 
 /// Merges a backup's commands and revocations, and returns the backup without the results of the
 /// commands that are dropped.
-async fn without_revoked_commands(ctx: &dyn RecoveryContext, backup: &v1::Backup) -> v1::Backup {
+async fn without_revoked_commands(ctx: &RecoveryContext, backup: &v1::Backup) -> v1::Backup {
     for kind in [Kind::Revocations, Kind::Journal(Command::KIND)] {
-        kind.restore(ctx, backup).await;
+        kind.restore(&ctx.auth, backup).await;
     }
     revoked_commands::mark(ctx);
     let mut backup = backup.clone();
-    let tables = &mut *ctx.journal().lock();
+    let tables = &mut *ctx.journal.lock();
     commands::note_replaced(tables);
     for part in &mut backup.parts {
         commands::undo_dropped_in(&tables.commands, part);

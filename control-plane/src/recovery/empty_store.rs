@@ -24,14 +24,14 @@ const EVERYTHING: &str = "everything";
 
 /// Reports data loss if the store started empty and no agent or replica has restored its contents.
 /// Clears the report if the contents are restored later.
-pub(crate) async fn run(ctx: Arc<dyn AuthContext>) {
-    let has_old_authority = ctx.access().pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
+pub(crate) async fn run(ctx: Arc<AuthContext>) {
+    let has_old_authority = ctx.access.pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
     let mut is_reported = false;
     while pause(ctx.as_ref(), journal::EVERY).await {
         // If the fleet's identity came from agents instead of being newly created, the fleet
         // existed before, so its store should not have been empty.
         let is_remembered = ctx
-            .fleet_identity()
+            .fleet_identity
             .borrow()
             .as_ref()
             .is_some_and(|identity| !identity.made);
@@ -55,7 +55,7 @@ pub(crate) async fn run(ctx: Arc<dyn AuthContext>) {
 ///
 /// - This replica did not write the first configuration.
 /// - The configuration history no longer starts with that write, which happens after any restore.
-fn age_of_new_history(ctx: &dyn StateContext) -> Option<Duration> {
-    let began = (*ctx.config_locks().history_began.lock())?;
-    (ctx.config()?.changes.last()?.applied == began).then(|| ctx.clock().now().since(began))
+fn age_of_new_history(ctx: &StateContext) -> Option<Duration> {
+    let began = (*ctx.config_locks.history_began.lock())?;
+    (ctx.config()?.changes.last()?.applied == began).then(|| ctx.clock.now().since(began))
 }

@@ -18,14 +18,14 @@ use crate::{
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// Begins and ends isolations until the process shuts down.
-pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
+pub(crate) async fn run(ctx: Arc<RecoveryContext>) {
     let ctx = ctx.as_ref();
     while pause(ctx, CHECK_EVERY).await {
         // A replica that has never read the store does not know the operators' drains and
         // overrides, and its decisions would cancel them.
         if store_calls::unavailable_for(ctx) < Some(store_calls::LOST_AFTER)
-            || !ctx.journal().lock().is_read
-            || !*ctx.settled().borrow()
+            || !ctx.journal.lock().is_read
+            || !*ctx.settled.borrow()
         {
             continue;
         }
@@ -38,28 +38,28 @@ pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
     }
 }
 
-pub(super) async fn isolate(ctx: &dyn RecoveryContext) -> Arc<Isolation> {
-    let now = ctx.clock().now();
+pub(super) async fn isolate(ctx: &RecoveryContext) -> Arc<Isolation> {
+    let now = ctx.clock.now();
     let unix = Duration::from_millis(now.as_millis());
-    let store = MemoryStore::starting_at(unix, EventsKept::default(), ctx.name().clone());
+    let store = MemoryStore::starting_at(unix, EventsKept::default(), ctx.name.clone());
     // A store in this process cannot fail.
     let _ = store.sync(last_decisions(ctx)).await;
-    let services = ctx.snapshots().services.all().into_iter();
+    let services = ctx.snapshots.services.all().into_iter();
     let isolation = Arc::new(Isolation {
         store,
         merging: Default::default(),
-        population: ctx.peers().population(),
+        population: ctx.peers.population(),
         demand: services
             .map(|(name, seen)| (name, seen.figures.origins.clone()))
             .collect(),
     });
-    ctx.isolation().send_replace(Some(isolation.clone()));
-    ctx.peers()
-        .learn_alone(ctx.name(), presence::own(ctx, now), now);
+    ctx.isolation.send_replace(Some(isolation.clone()));
+    ctx.peers
+        .learn_alone(&ctx.name, presence::own(ctx, now), now);
     evaluate_all(ctx);
     let text = format!(
         "replica {} cannot reach the store, and now decides for its own agents",
-        ctx.name()
+        &ctx.name
     );
     events::report_recovery(ctx, text).await;
     isolation
@@ -68,9 +68,9 @@ pub(super) async fn isolate(ctx: &dyn RecoveryContext) -> Arc<Isolation> {
 /// Builds the request that copies this replica's last decisions into an empty store. Decisions
 /// that were never committed get revision 1, because stores ignore revision 0. Another replica would
 /// otherwise not notice that an arriving agent holds a later epoch.
-fn last_decisions(ctx: &dyn RecoveryContext) -> SyncRequest {
+fn last_decisions(ctx: &RecoveryContext) -> SyncRequest {
     let mut request = SyncRequest::default();
-    for (name, seen) in ctx.snapshots().all() {
+    for (name, seen) in ctx.snapshots.all() {
         let mut breaker = seen.breaker.clone();
         breaker.version.revision = breaker.version.revision.max(1);
         request.held.push((
@@ -81,7 +81,7 @@ fn last_decisions(ctx: &dyn RecoveryContext) -> SyncRequest {
             },
         ));
     }
-    for (name, seen) in ctx.snapshots().services.all() {
+    for (name, seen) in ctx.snapshots.services.all() {
         let mut steering = seen.steering.clone();
         steering.version.revision = steering.version.revision.max(1);
         request.held_services.push((name, steering));
@@ -89,7 +89,7 @@ fn last_decisions(ctx: &dyn RecoveryContext) -> SyncRequest {
     request
 }
 
-async fn until_rejoined(ctx: &dyn RecoveryContext, isolation: &Isolation) {
+async fn until_rejoined(ctx: &RecoveryContext, isolation: &Isolation) {
     while pause(ctx, CHECK_EVERY).await {
         match rejoin::attempt(ctx, isolation).await {
             Ok(()) => {
@@ -101,31 +101,31 @@ async fn until_rejoined(ctx: &dyn RecoveryContext, isolation: &Isolation) {
     }
 }
 
-async fn copy_events(ctx: &dyn RecoveryContext, isolation: &Isolation) {
+async fn copy_events(ctx: &RecoveryContext, isolation: &Isolation) {
     for (about, news) in isolation.store.take_events() {
         events::append(ctx, about, news).await;
     }
     let text = format!(
         "replica {} has merged its decisions into the store",
-        ctx.name()
+        &ctx.name
     );
     events::report_recovery(ctx, text).await;
 }
 
 /// Acts on the in-process store's change notifications, because the coordinator follows only those
 /// of the shared store. Never returns.
-async fn forward_hints(ctx: &dyn RecoveryContext, mut hints: Hints) {
+async fn forward_hints(ctx: &RecoveryContext, mut hints: Hints) {
     loop {
         if hints.next().await == Hint::Everything {
             evaluate_all(ctx);
         }
-        ctx.new_events().send_modify(|news| *news += 1);
+        ctx.new_events.send_modify(|news| *news += 1);
     }
 }
 
-fn evaluate_all(ctx: &dyn RecoveryContext) {
+fn evaluate_all(ctx: &RecoveryContext) {
     if let Some(config) = ctx.config() {
-        let queue = ctx.evaluation_queue();
+        let queue = &ctx.evaluation_queue;
         queue.urge(config.backends().map(|(name, ..)| name.clone()));
         queue.urge_services(config.file.services.keys().cloned());
     }

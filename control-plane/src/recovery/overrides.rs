@@ -77,8 +77,8 @@ fn at_version(mut order: Order, version: Version) -> Order {
 }
 
 /// Saves to the journal an override or drain that an operator has just committed.
-pub(crate) fn note(ctx: &dyn StateContext, mut order: Order) {
-    let tables = &mut *ctx.journal().lock();
+pub(crate) fn note(ctx: &StateContext, mut order: Order) {
+    let tables = &mut *ctx.journal.lock();
     // When replicas merge two copies of a journal record, the later timestamp wins. So give this
     // record a later timestamp than the one it replaces, even if clocks disagree. Add 2 ms rather
     // than 1, because another replica may be advancing the old record by 1 ms while reconciling it.
@@ -86,14 +86,14 @@ pub(crate) fn note(ctx: &dyn StateContext, mut order: Order) {
         .orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
-    order.time_ms = ctx.clock().now().as_millis().max(after);
+    order.time_ms = ctx.clock.now().as_millis().max(after);
     commands::put(ctx, tables, order);
 }
 
 /// Runs an operator's API call, keeping the journal's copies of overrides and drains in sync.
 /// Before the call, the overrides and drains in the journal are applied to the committed state of
 /// their backends and services. After the call, new journal records are written to the store.
-pub(crate) async fn around<T>(ctx: &dyn DecisionContext, call: impl Future<Output = T>) -> T {
+pub(crate) async fn around<T>(ctx: &DecisionContext, call: impl Future<Output = T>) -> T {
     reconcile(ctx).await;
     let answer = call.await;
     // If this write fails, the next periodic journal exchange stores the changes.
@@ -103,7 +103,7 @@ pub(crate) async fn around<T>(ctx: &dyn DecisionContext, call: impl Future<Outpu
 
 /// Periodically reconciles the journal's overrides and drains with the committed records, until the
 /// process exits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     while pause(ctx.as_ref(), journal::EVERY).await {
         reconcile(ctx.as_ref()).await;
     }
@@ -112,7 +112,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 /// Makes the overrides and drains saved in the journal agree with the committed state of their
 /// backends and services. If the store is unreachable, the remaining differences are left for a
 /// later call.
-pub(crate) async fn reconcile(ctx: &dyn DecisionContext) {
+pub(crate) async fn reconcile(ctx: &DecisionContext) {
     for _ in 0..ATTEMPTS {
         if reconcile_once(ctx).await.is_none() {
             return;
@@ -123,12 +123,12 @@ pub(crate) async fn reconcile(ctx: &dyn DecisionContext) {
 /// Makes one attempt to bring the journal's overrides and drains into agreement with the committed
 /// state of their backends and services. Returns `None` if there was nothing to do or nothing can
 /// be done at the moment.
-async fn reconcile_once(ctx: &dyn DecisionContext) -> Option<()> {
+async fn reconcile_once(ctx: &DecisionContext) -> Option<()> {
     let fleet = ctx.config()?;
-    let orders = Vec::from_iter(ctx.journal().lock().orders.all().cloned());
+    let orders = Vec::from_iter(ctx.journal.lock().orders.all().cloned());
     let is_due = |order| {
         let place = TargetRecord::of(order, &fleet)?;
-        let agrees = |published| judge(order, &published, ctx.clock().now()) == Verdict::Agrees;
+        let agrees = |published| judge(order, &published, ctx.clock.now()) == Verdict::Agrees;
         (!place.published(ctx).is_some_and(agrees)).then(|| (order.key(), place))
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
@@ -139,13 +139,13 @@ async fn reconcile_once(ctx: &dyn DecisionContext) -> Option<()> {
     // replica either reads it here or fails its own compare-and-set.
     (is_isolated(ctx) || journal::catch_up(ctx).await).then_some(())?;
     for (key, place) in &due {
-        let order = ctx.journal().lock().orders.get(key).cloned()?;
+        let order = ctx.journal.lock().orders.get(key).cloned()?;
         if let Some(mut next) = records.reconcile(ctx, &fleet, place, &order).await {
             // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
             // later timestamp wins, so any later change by an operator takes precedence over this
             // automatic update.
             next.time_ms = order.time_ms + 1;
-            ctx.journal().lock().orders.merge(next);
+            ctx.journal.lock().orders.merge(next);
         }
     }
     Some(())
@@ -182,7 +182,7 @@ fn judge(order: &Order, committed: &Order, now: Timestamp) -> Verdict {
 
 /// Compares like [`judge`], except that an isolated replica always trusts the journal. No older
 /// control plane writes to its store, and another isolated replica may have chosen the same epoch.
-fn judge_here(ctx: &dyn StateContext, order: &Order, committed: &Order, now: Timestamp) -> Verdict {
+fn judge_here(ctx: &StateContext, order: &Order, committed: &Order, now: Timestamp) -> Verdict {
     match judge(order, committed, now) {
         Verdict::Follow if is_isolated(ctx) => Verdict::Restore,
         verdict => verdict,
@@ -190,11 +190,11 @@ fn judge_here(ctx: &dyn StateContext, order: &Order, committed: &Order, now: Tim
 }
 
 /// Returns whether the journal has an operator's command that the `committed` state lacks.
-pub(super) fn is_outdated(ctx: &dyn StateContext, committed: &Order) -> bool {
-    let orders = &ctx.journal().lock().orders;
+pub(super) fn is_outdated(ctx: &StateContext, committed: &Order) -> bool {
+    let orders = &ctx.journal.lock().orders;
     orders
         .get(&committed.key())
-        .is_some_and(|order| judge(order, committed, ctx.clock().now()) == Verdict::Restore)
+        .is_some_and(|order| judge(order, committed, ctx.clock.now()) == Verdict::Restore)
 }
 
 /// Returns a copy of the journal record `order` with its override or drain removed if that has
@@ -234,13 +234,13 @@ impl TargetRecord {
     }
 
     /// Returns the override or drain that this replica currently publishes to its agents.
-    fn published(&self, ctx: &dyn DecisionContext) -> Option<Order> {
+    fn published(&self, ctx: &DecisionContext) -> Option<Order> {
         match self {
             Self::Backend(name) => ctx
-                .published()
+                .published
                 .read(name, |breaker, _| of_breaker(name, breaker)),
             Self::Service(name, region) => {
-                Some(of_steering(name, region, &ctx.published().steering(name)?))
+                Some(of_steering(name, region, &ctx.published.steering(name)?))
             }
         }
     }
@@ -254,7 +254,7 @@ struct Records {
 }
 
 impl Records {
-    async fn read(ctx: &dyn StateContext, due: &[(String, TargetRecord)]) -> Option<Self> {
+    async fn read(ctx: &StateContext, due: &[(String, TargetRecord)]) -> Option<Self> {
         let mut request = SyncRequest::default();
         for (_, place) in due {
             match place {
@@ -283,7 +283,7 @@ impl Records {
     /// update.
     async fn reconcile(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         place: &TargetRecord,
         order: &Order,
@@ -291,13 +291,13 @@ impl Records {
         match place {
             TargetRecord::Backend(name) => {
                 let next = reconcile_override(ctx, fleet, self.backends.remove(name)?, order).await;
-                ctx.evaluation_queue().urge([name.clone()]);
+                ctx.evaluation_queue.urge([name.clone()]);
                 next
             }
             TargetRecord::Service(name, region) => {
                 let next =
                     reconcile_drain(ctx, fleet, self.services.remove(name)?, region, order).await;
-                ctx.evaluation_queue().urge_services([name.clone()]);
+                ctx.evaluation_queue.urge_services([name.clone()]);
                 next
             }
         }
@@ -305,13 +305,13 @@ impl Records {
 }
 
 async fn reconcile_override(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     mut known: BackendRecord,
     order: &Order,
 ) -> Option<Order> {
     let committed = of_breaker(&known.name, &known.breaker);
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     match judge_here(ctx, order, &committed, now) {
         Verdict::Agrees => None,
         Verdict::Follow => Some(committed),
@@ -341,14 +341,14 @@ async fn reconcile_override(
 }
 
 async fn reconcile_drain(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     mut known: ServiceRecord,
     region: &RegionName,
     order: &Order,
 ) -> Option<Order> {
     let committed = of_steering(&known.name, region, &known.steering);
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let service = fleet.file.services.get(&known.name)?;
     match judge_here(ctx, order, &committed, now) {
         Verdict::Agrees => None,
@@ -397,13 +397,13 @@ fn confirmed<R>(order: Order, commit: Commit<R>) -> Option<Order> {
 /// every other region of the service has a more recent drain, and none of the drains was confirmed
 /// with `--break-glass`.
 fn is_one_too_many(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     order: &Order,
     name: &ServiceName,
     service: &fleet_config::model::Service,
 ) -> bool {
-    let orders = &ctx.journal().lock().orders;
-    let now = ctx.clock().now();
+    let orders = &ctx.journal.lock().orders;
+    let now = ctx.clock.now();
     service.backends.keys().all(|region| {
         let other = orders.get(&key(&format!("{name}/{region}"), true));
         let later = other.filter(|other| other.time_ms >= order.time_ms);

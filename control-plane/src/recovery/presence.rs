@@ -7,12 +7,12 @@ use super::RecoveryContext;
 use crate::store::Presence;
 
 /// Describes this replica and its agents.
-pub(crate) fn own(ctx: &dyn RecoveryContext, now: Timestamp) -> Presence {
+pub(crate) fn own(ctx: &RecoveryContext, now: Timestamp) -> Presence {
     Presence {
         version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
-        agents: ctx.sessions().presence(now),
-        file: ctx.config_file().borrow().clone(),
-        authority: match &ctx.access().pki {
+        agents: ctx.sessions.presence(now),
+        file: ctx.config_file.borrow().clone(),
+        authority: match &ctx.auth.access.pki {
             Some(pki) => pki.current().authority(),
             None => String::new(),
         },

@@ -37,17 +37,17 @@ use crate::{
 const MISSING_AWAITED: Duration = Duration::from_mins(1);
 
 /// Drops or confirms provisional commands until the process shuts down.
-pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
+pub(crate) async fn run(ctx: Arc<RecoveryContext>) {
     let ctx = ctx.as_ref();
     let mut waiting = BTreeMap::new();
-    while ctx.access().pki.is_some() && pause(ctx, journal::EVERY).await {
+    while ctx.auth.access.pki.is_some() && pause(ctx, journal::EVERY).await {
         drop_revoked(ctx).await;
         let before = std::mem::take(&mut waiting);
-        if !ctx.journal().lock().is_read {
+        if !ctx.journal.lock().is_read {
             continue;
         }
         known_replicas::note_live(ctx);
-        if !*ctx.store_up().borrow() {
+        if !*ctx.store_up.borrow() {
             continue;
         }
         let wait = if known_replicas::missing(ctx).is_empty() {
@@ -62,22 +62,22 @@ pub(crate) async fn run(ctx: Arc<dyn RecoveryContext>) {
             waiting.insert(command.key(), since);
             since.elapsed() >= wait
         });
-        if !due.is_empty() && auth::sync(ctx).await.is_ok() {
+        if !due.is_empty() && auth::sync(&ctx.auth).await.is_ok() {
             drop_revoked(ctx).await;
             advance(ctx, &due, CommandState::Confirmed);
         }
     }
 }
 
-fn find(ctx: &dyn RecoveryContext, is_wanted: impl Fn(&Command) -> bool) -> Vec<Command> {
-    let commands = &ctx.journal().lock().commands;
+fn find(ctx: &RecoveryContext, is_wanted: impl Fn(&Command) -> bool) -> Vec<Command> {
+    let commands = &ctx.journal.lock().commands;
     let wanted = commands.all().filter(|one| is_wanted(one));
     wanted.cloned().collect()
 }
 
 /// Raises the state of `commands`. A command that already has a higher state keeps it.
-fn advance(ctx: &dyn RecoveryContext, commands: &[Command], state: CommandState) {
-    let table = &mut ctx.journal().lock().commands;
+fn advance(ctx: &RecoveryContext, commands: &[Command], state: CommandState) {
+    let table = &mut ctx.journal.lock().commands;
     for mut command in commands.iter().cloned() {
         command.set_state(state);
         table.merge(command);
@@ -86,14 +86,14 @@ fn advance(ctx: &dyn RecoveryContext, commands: &[Command], state: CommandState)
 
 /// Drops the provisional commands whose credentials are revoked, and undoes whatever remains of any
 /// dropped command. Returns sentences that describe the newly dropped commands.
-pub(crate) async fn drop_revoked(ctx: &dyn RecoveryContext) -> Vec<String> {
+pub(crate) async fn drop_revoked(ctx: &RecoveryContext) -> Vec<String> {
     let newly = mark(ctx);
     let dropped = find(ctx, is_dropped);
     if dropped.is_empty() {
         return Vec::new();
     }
     let is_isolated = is_isolated(ctx);
-    commands::undo_dropped(&mut ctx.journal().lock(), is_isolated);
+    commands::undo_dropped(&mut ctx.journal.lock(), is_isolated);
     journal::announce(ctx);
     overrides::reconcile(ctx).await;
     for command in dropped.iter().filter(|one| one.kind == STARTED_DRILL) {
@@ -104,7 +104,7 @@ pub(crate) async fn drop_revoked(ctx: &dyn RecoveryContext) -> Vec<String> {
         lost_decisions::report(ctx, &key, text).await;
     }
     // An isolated replica may die with its events, so another replica must still report these.
-    if *ctx.store_up().borrow() {
+    if *ctx.store_up.borrow() {
         advance(ctx, &unreported, CommandState::Reported);
     }
     describe(&newly).into_values().collect()
@@ -112,11 +112,11 @@ pub(crate) async fn drop_revoked(ctx: &dyn RecoveryContext) -> Vec<String> {
 
 /// Marks the provisional commands of revoked credentials as dropped, and returns them. Revokes the
 /// tokens that dropped commands created, which drops the commands of those tokens in turn.
-pub(super) fn mark(ctx: &dyn RecoveryContext) -> Vec<Command> {
+pub(super) fn mark(ctx: &RecoveryContext) -> Vec<Command> {
     let mut newly = Vec::new();
     loop {
         revoke_created_tokens(ctx);
-        let record = ctx.access().record.borrow().clone();
+        let record = ctx.auth.access.record.borrow().clone();
         let found = find(ctx, |command| {
             let is_revoked = |one| credentials::is_revoked(&record, one);
             command.state() == CommandState::Provisional
@@ -130,9 +130,9 @@ pub(super) fn mark(ctx: &dyn RecoveryContext) -> Vec<Command> {
     }
 }
 
-fn revoke_created_tokens(ctx: &dyn RecoveryContext) {
+fn revoke_created_tokens(ctx: &RecoveryContext) {
     let subject = |command: &Command| Subject::Token(&command.target).to_string();
-    let record = ctx.access().record.borrow().clone();
+    let record = ctx.auth.access.record.borrow().clone();
     let created = find(ctx, |one| {
         one.kind == CREATED_TOKEN && is_dropped(one) && record.revoked(&subject(one)).is_none()
     });
@@ -140,7 +140,7 @@ fn revoke_created_tokens(ctx: &dyn RecoveryContext) {
         return;
     }
     let at = SystemTime::now();
-    auth::change_here(ctx, |record| {
+    auth::change_here(&ctx.auth, |record| {
         for command in &created {
             let mut all = command.credentials.iter();
             let revoked = all.find(|one| credentials::is_revoked(record, one));
@@ -148,7 +148,7 @@ fn revoke_created_tokens(ctx: &dyn RecoveryContext) {
             let revocation = Revocation {
                 at,
                 until: at + REVOKED_FOR,
-                actor: ctx.name().to_string(),
+                actor: ctx.name.to_string(),
                 reason: format!("its creator {creator} was revoked"),
             };
             record.revocations.insert(subject(command), revocation);
@@ -158,9 +158,9 @@ fn revoke_created_tokens(ctx: &dyn RecoveryContext) {
 
 /// Stops the drill that `target` names as `SERVICE ID`, if it is running. After a failure, the next
 /// call of [`drop_revoked`] tries again.
-async fn stop_drill(ctx: &dyn RecoveryContext, target: &str) -> Option<()> {
+async fn stop_drill(ctx: &RecoveryContext, target: &str) -> Option<()> {
     let (service, id) = target.split_once(' ')?;
-    let seen = ctx.snapshots().services.get(service)?;
+    let seen = ctx.snapshots.services.get(service)?;
     seen.steering.running_drill().filter(|one| one.id == id)?;
     let fleet = ctx.config()?;
     let (name, service) = fleet.file.services.get_key_value(service)?;
@@ -173,10 +173,10 @@ async fn stop_drill(ctx: &dyn RecoveryContext, target: &str) -> Option<()> {
     let backend = drill.backend.clone();
     let (settings, unmeasured) = (config::settings(service), DrillObservation::default());
     let input = SteeringInput::EndDrill(DrillState::Stopped, &unmeasured);
-    let commit = known.try_commit(ctx, &settings, input, ctx.clock().now(), None);
+    let commit = known.try_commit(ctx, &settings, input, ctx.clock.now(), None);
     commit.await.ok()?;
-    ctx.evaluation_queue().urge([backend]);
-    ctx.evaluation_queue().urge_services([name.clone()]);
+    ctx.evaluation_queue.urge([backend]);
+    ctx.evaluation_queue.urge_services([name.clone()]);
     Some(())
 }
 

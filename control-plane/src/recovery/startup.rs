@@ -34,14 +34,14 @@ const RETRY: Duration = Duration::from_millis(250);
 
 /// Runs at startup, and lets the replica send decisions to agents as soon as the store's contents
 /// can be trusted.
-pub(crate) async fn run(ctx: &dyn DecisionContext) {
+pub(crate) async fn run(ctx: &DecisionContext) {
     let start = Instant::now();
     until_configured(ctx).await;
     loop {
         let waited = start.elapsed() >= WAIT_FOR_FIRST;
-        let first = ctx.agent_copies().gathering.first();
+        let first = ctx.agent_copies.gathering.first();
         let waited_for_others = first.is_some_and(|first| first.elapsed() >= WAIT_FOR_OTHERS);
-        let known = ctx.fleet_identity().borrow().clone();
+        let known = ctx.fleet_identity.borrow().clone();
         let identity = match known {
             None => adoption::identify(ctx, waited && waited_for_others).await,
             known => known,
@@ -52,12 +52,12 @@ pub(crate) async fn run(ctx: &dyn DecisionContext) {
         // Publish nothing yet if agents have sent their copies of earlier decisions, but this
         // replica does not yet know which fleet it belongs to. Wait for more agents to connect
         // instead.
-        let waiting = identity.is_none() && !ctx.agent_copies().gathering.votes().is_empty();
-        let settled = *ctx.settled().borrow();
+        let waiting = identity.is_none() && !ctx.agent_copies.gathering.votes().is_empty();
+        let settled = *ctx.settled.borrow();
         if (!settled || identity.is_some()) && !waiting && publish(ctx, waited).await {
-            ctx.settled().send_replace(true);
+            ctx.settled.send_replace(true);
             if let Some(identity) = identity {
-                ctx.fleet_identity().send_replace(Some(identity.clone()));
+                ctx.fleet_identity.send_replace(Some(identity.clone()));
                 // Restore earlier decisions from the agents' copies a second time, because more
                 // agents may have connected after the first call to `adopt`.
                 adoption::adopt(ctx, &identity).await;
@@ -75,9 +75,9 @@ pub(crate) async fn run(ctx: &dyn DecisionContext) {
 /// Waits until this replica has a configuration. The configuration may have to come from an agent's
 /// backup, which is accepted only once the fleet identity is known, so this function also
 /// determines the identity.
-async fn until_configured(ctx: &dyn StateContext) {
-    let mut fleet = ctx.active_config().subscribe();
-    let gathering = &ctx.agent_copies().gathering;
+async fn until_configured(ctx: &StateContext) {
+    let mut fleet = ctx.active_config.subscribe();
+    let gathering = &ctx.agent_copies.gathering;
     while timeout(RETRY, fleet.wait_for(Option::is_some))
         .await
         .is_err()
@@ -86,19 +86,19 @@ async fn until_configured(ctx: &dyn StateContext) {
             .first()
             .is_some_and(|first| first.elapsed() >= WAIT_FOR_FIRST);
         let is_named = gathering.votes().keys().any(|fleet| !fleet.is_empty());
-        let is_known = ctx.fleet_identity().borrow().is_some();
+        let is_known = ctx.fleet_identity.borrow().is_some();
         if is_named
             && !is_known
             && let Some(identity) = adoption::identify(ctx, waited).await
         {
-            ctx.fleet_identity().send_replace(Some(identity));
+            ctx.fleet_identity.send_replace(Some(identity));
         }
     }
 }
 
 /// Reads all records from the store and publishes them to agents. Returns `false` if the store is
 /// unreachable, or if it is empty and `believe_empty` is not set.
-async fn publish(ctx: &dyn DecisionContext, believe_empty: bool) -> bool {
+async fn publish(ctx: &DecisionContext, believe_empty: bool) -> bool {
     let Some(configured) = ctx.config() else {
         return false;
     };
@@ -122,7 +122,7 @@ async fn publish(ctx: &dyn DecisionContext, believe_empty: bool) -> bool {
 }
 
 /// Publishes the records in a reply of the store to agents and to the API.
-pub(super) fn announce(ctx: &dyn DecisionContext, configured: &ActiveConfig, reply: SyncReply) {
+pub(super) fn announce(ctx: &DecisionContext, configured: &ActiveConfig, reply: SyncReply) {
     for state in reply.backends {
         if let Some(policy) = configured.policy(&state.name) {
             BackendRecord::of(state).announce(ctx, policy);
@@ -136,8 +136,8 @@ pub(super) fn announce(ctx: &dyn DecisionContext, configured: &ActiveConfig, rep
 /// Writes the fleet identity back to a store that has lost it. If the store already holds a
 /// different identity, this replica adopts the store's identity, because the other replicas agreed
 /// on it while this replica was cut off from the store.
-pub(crate) async fn remember_identity(ctx: &dyn StateContext) {
-    let known = ctx.fleet_identity().borrow().clone();
+pub(crate) async fn remember_identity(ctx: &StateContext) {
+    let known = ctx.fleet_identity.borrow().clone();
     let Some(known) = known else { return };
     if let Some(stored) = adoption::identify(ctx, false).await
         && stored.fleet != known.fleet
@@ -148,6 +148,6 @@ pub(crate) async fn remember_identity(ctx: &dyn StateContext) {
             now,
             "the store has a different fleet identity; adopting it"
         );
-        ctx.fleet_identity().send_replace(Some(stored));
+        ctx.fleet_identity.send_replace(Some(stored));
     }
 }

@@ -128,28 +128,28 @@ fn push<T>(all: &mut VecDeque<T>, newest: T) {
 }
 
 /// Adds a point to every backend's graph at regular intervals, until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
+pub(crate) async fn run(ctx: Arc<ReportingContext>) {
     while pause(ctx.as_ref(), SPAN).await {
         // Add no graph points while the store is unreachable, because the backends' statistics are
         // not updated then.
         let Some(fleet) = ctx.config().filter(|_| is_deciding(ctx.as_ref())) else {
             continue;
         };
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let mut points = Vec::new();
-        for some in ctx.snapshots().all().chunks(AT_ONCE) {
+        for some in ctx.snapshots.all().chunks(AT_ONCE) {
             points.extend(some.iter().filter_map(|(name, seen)| {
                 let policy = fleet.policy(name)?;
                 Some((name.clone(), point(ctx.as_ref(), name, seen, policy, now)))
             }));
             tokio::task::yield_now().await;
         }
-        ctx.graphs().add(now, points);
+        ctx.graphs.add(now, points);
     }
 }
 
 fn point(
-    ctx: &dyn AggregationContext,
+    ctx: &AggregationContext,
     name: &BackendName,
     seen: &BackendSnapshot,
     policy: &BreakerPolicy,
@@ -157,7 +157,7 @@ fn point(
 ) -> Point {
     let traffic = snapshots::traffic(&seen.figures, now);
     let service = ctx
-        .snapshots()
+        .snapshots
         .services
         .get(name.service())
         .unwrap_or_default();
@@ -170,7 +170,7 @@ fn point(
         traffic.requests_per_second,
         traffic.requests_per_second * traffic.failure_rate.unwrap_or_default(),
         traffic.rejected_per_second + shed,
-        ctx.statistics().diversions.moved(name, now) + moved,
+        ctx.statistics.diversions.moved(name, now) + moved,
         if service.steering.drains.contains_key(name.region()) {
             0.0
         } else {

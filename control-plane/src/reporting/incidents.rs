@@ -90,16 +90,16 @@ impl Incidents {
 /// Follows the calls that make `service` fail or wait, as long as they lead to a service whose own
 /// clients are harmed. Returns the last such service.
 fn culprit(
-    ctx: &dyn ReportingContext,
+    ctx: &ReportingContext,
     fleet: &ActiveConfig,
     service: &ServiceName,
 ) -> Option<ServiceName> {
     let next = |caller: &str| {
-        let usual = calls::usual_latency(ctx.snapshots(), fleet, caller);
-        let suspects = ctx.traffic().read_calls(|calls| {
+        let usual = calls::usual_latency(&ctx.snapshots, fleet, caller);
+        let suspects = ctx.traffic.read_calls(|calls| {
             [calls.fails_for(caller), calls.waits_for(caller, usual)].map(Option::<&_>::cloned)
         });
-        let trackers = ctx.incidents().0.lock();
+        let trackers = ctx.incidents.0.lock();
         let is_harmed = |name: &ServiceName| trackers.get(name).is_some_and(Tracker::is_harmed);
         suspects.into_iter().flatten().find(is_harmed)
     };
@@ -107,8 +107,8 @@ fn culprit(
 }
 
 /// Updates the incidents until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
-    let trackers = &ctx.incidents().0;
+pub(crate) async fn run(ctx: Arc<ReportingContext>) {
+    let trackers = &ctx.incidents.0;
     let mut causes = BTreeMap::<ServiceName, Causes>::new();
     while pause(ctx.as_ref(), EVERY).await {
         // The statistics are stale while this replica makes no decisions.
@@ -120,13 +120,13 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
             .lock()
             .retain(|name, _| services.contains_key(name));
         causes.retain(|name, _| services.contains_key(name));
-        let mut totals = ctx.traffic().totals();
+        let mut totals = ctx.traffic.totals();
         for (name, service) in services {
             tokio::task::consume_budget().await;
             let totals = totals.remove(name.as_str()).unwrap_or_default();
             let known = causes.entry(name.clone()).or_default();
             let (found, news) = known.update(ctx.as_ref(), &fleet, (name, service), totals);
-            let now = ctx.clock().now();
+            let now = ctx.clock.now();
             let mut facts = Facts::of(ctx.as_ref(), &fleet, name, service, now).with_causes(found);
             if !service.trusted_callers.is_empty() {
                 facts.culprit = culprit(ctx.as_ref(), &fleet, name);

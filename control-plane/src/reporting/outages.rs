@@ -44,13 +44,13 @@ const EVERY: Duration = Duration::from_secs(1);
 pub(super) const JUST_AFTER: Duration = Duration::from_mins(2);
 
 /// Opens, updates and closes outage records until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
+pub(crate) async fn run(ctx: Arc<ReportingContext>) {
     let mut moves = moves::Tracker::default();
     while pause(ctx.as_ref(), EVERY).await {
         let Some(fleet) = ctx.config() else { continue };
-        let ongoing = ongoing_records(ctx.journal()).into_iter();
+        let ongoing = ongoing_records(&ctx.journal).into_iter();
         let mut names = BTreeSet::from_iter(ongoing.flat_map(|o| BackendName::parse(&o.backend)));
-        for (name, seen) in ctx.snapshots().all() {
+        for (name, seen) in ctx.snapshots.all() {
             if situation::may_be_in_trouble(&seen)
                 || situation::is_at_limit(ctx.as_ref(), &name)
                 || situation::is_overloaded(ctx.as_ref(), &name)
@@ -58,7 +58,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
                 names.insert(name);
             }
         }
-        for (_, service) in ctx.snapshots().services.all() {
+        for (_, service) in ctx.snapshots.services.all() {
             names.extend(
                 service
                     .steering
@@ -77,21 +77,21 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
 
 /// Updates a backend's outage record from its current state, opening or closing the record if
 /// necessary.
-pub(crate) fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName) {
+pub(crate) fn observe(ctx: &ReportingContext, fleet: &ActiveConfig, name: &BackendName) {
     // Skip the update while the store is unreachable, because the backend's statistics are then
     // stale. Also skip it until the journal (the stored history) has been read, because the journal
     // may already contain a record of this outage.
-    if !is_deciding(ctx) || !ctx.journal().lock().is_read {
+    if !is_deciding(ctx) || !ctx.journal.lock().is_read {
         return;
     }
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let Some(situation) = Situation::of(ctx, fleet, name, now) else {
         return;
     };
-    let trials = (ctx.name().as_str(), ctx.failed_trials().take(name));
-    let change = config::last_change(ctx.config_locks(), name.service());
-    let culprit = ctx.incidents().culprit(name.service());
-    let outages = &mut ctx.journal().lock().outages;
+    let trials = (ctx.name.as_str(), ctx.failed_trials.take(name));
+    let change = config::last_change(&ctx.config_locks, name.service());
+    let culprit = ctx.incidents.culprit(name.service());
+    let outages = &mut ctx.journal.lock().outages;
     let latest = latest(outages, name.as_str());
     for mut next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
         if let Some((revision, at)) = change.filter(|(_, at)| {
@@ -105,7 +105,7 @@ pub(crate) fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &B
             && next.end_ms == 0
             && next.drill_id.is_empty()
             && (next.caused_by.is_empty()
-                || ctx.incidents().culprit(&next.caused_by).as_ref() == Some(culprit))
+                || ctx.incidents.culprit(&next.caused_by).as_ref() == Some(culprit))
         {
             next.caused_by = culprit.to_string();
         }
@@ -147,9 +147,9 @@ pub(crate) fn ongoing_records(journal: &Journal) -> Vec<OutageRecord> {
 }
 
 /// Returns the ongoing outages as API messages, oldest first.
-pub(crate) fn ongoing(ctx: &dyn StateContext) -> Vec<v1::Outage> {
-    let now = ctx.clock().now();
-    ongoing_records(ctx.journal())
+pub(crate) fn ongoing(ctx: &StateContext) -> Vec<v1::Outage> {
+    let now = ctx.clock.now();
+    ongoing_records(&ctx.journal)
         .iter()
         .map(|outage| wire(outage, now))
         .collect()
@@ -157,13 +157,13 @@ pub(crate) fn ongoing(ctx: &dyn StateContext) -> Vec<v1::Outage> {
 
 /// Describes each ongoing outage in one sentence, starting with the one that affects the most
 /// requests. Backends that are already recovering are omitted.
-pub(crate) fn problems(ctx: &dyn AggregationContext) -> Vec<Problem> {
-    let mut outages = ongoing_records(ctx.journal());
-    let now = ctx.clock().now();
+pub(crate) fn problems(ctx: &AggregationContext) -> Vec<Problem> {
+    let mut outages = ongoing_records(&ctx.journal);
+    let now = ctx.clock.now();
     outages.retain(|outage| state(outage.state) != OutageState::Recovering);
     let hurt = |outage: &OutageRecord| {
         BackendName::parse(&outage.backend)
-            .map_or(0.0, |name| hurt_per_second(ctx.snapshots(), &name))
+            .map_or(0.0, |name| hurt_per_second(&ctx.snapshots, &name))
     };
     outages.sort_by_cached_key(|outage| std::cmp::Reverse((1e3 * hurt(outage)) as u64));
     let problem = |outage: OutageRecord| Problem {
@@ -187,12 +187,12 @@ fn hurt_per_second(snapshots: &Snapshots, name: &BackendName) -> f64 {
 
 /// Describes a backend's ongoing outage in one sentence, or returns `None` if the backend has no
 /// ongoing outage.
-pub(crate) fn sentence_about(ctx: &dyn StateContext, name: &BackendName) -> Option<String> {
-    let outages = &ctx.journal().lock().outages;
+pub(crate) fn sentence_about(ctx: &StateContext, name: &BackendName) -> Option<String> {
+    let outages = &ctx.journal.lock().outages;
     let latest = outages.of(name.as_str()).next_back();
     Some(describe::sentence(
         latest.filter(|outage| outage.end_ms == 0)?,
-        ctx.clock().now(),
+        ctx.clock.now(),
     ))
 }
 

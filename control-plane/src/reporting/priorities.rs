@@ -10,9 +10,9 @@ use crate::{
 
 /// Returns a service's requests per second by outcome and priority. Returns `None` if it has only one
 /// priority, or if Envoy or HAProxy may lose requests without counting them.
-pub(crate) fn rates(ctx: &dyn DecisionContext, service: &str, now: Timestamp) -> Option<Outcomes> {
-    let rates = ctx.traffic().priorities(service, now)?;
-    let agents = ctx.peers().agents().into_iter().map(|(_, agent)| agent);
+pub(crate) fn rates(ctx: &DecisionContext, service: &str, now: Timestamp) -> Option<Outcomes> {
+    let rates = ctx.traffic.priorities(service, now)?;
+    let agents = ctx.peers.agents().into_iter().map(|(_, agent)| agent);
     let mut agents = agents.filter(is_connected);
     agents
         .all(|agent| Kind::of(&agent.version).can().reads_fleet_file)

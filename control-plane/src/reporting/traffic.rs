@@ -30,7 +30,7 @@ const LESSER_PER_FAILURE: f64 = 10.0;
 
 /// Reads the rows as they are at one moment.
 pub(crate) struct Reader<'a> {
-    ctx: &'a dyn DecisionContext,
+    ctx: &'a DecisionContext,
     fleet: &'a ActiveConfig,
     now: Timestamp,
     labeller: Labeller,
@@ -40,11 +40,11 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(ctx: &'a dyn DecisionContext, fleet: &'a ActiveConfig) -> Self {
+    pub(crate) fn new(ctx: &'a DecisionContext, fleet: &'a ActiveConfig) -> Self {
         Self {
             ctx,
             fleet,
-            now: ctx.clock().now(),
+            now: ctx.clock.now(),
             labeller: Labeller::new(ctx),
             drains: endpoint_drains::in_force(ctx),
             unreporting: unreporting(ctx),
@@ -58,12 +58,8 @@ impl<'a> Reader<'a> {
 
     /// Returns the recent period of `table` that this replica has seen.
     fn period(&self, table: &Table) -> Period {
-        let (period, started) = (table.period(self.now), self.now - self.ctx.clock().uptime());
-        period.without(
-            self.ctx
-                .shared_resources()
-                .unseen_time(period.from, started),
-        )
+        let (period, started) = (table.period(self.now), self.now - self.ctx.clock.uptime());
+        period.without(self.ctx.shared_resources.unseen_time(period.from, started))
     }
 
     /// Says which requests the rows of tables with these periods include.
@@ -96,8 +92,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn unreporting(ctx: &dyn DecisionContext) -> Vec<String> {
-    let agents = ctx.peers().agents().into_iter();
+fn unreporting(ctx: &DecisionContext) -> Vec<String> {
+    let agents = ctx.peers.agents().into_iter();
     let agents = agents.filter(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file);
     agents.map(|(_, agent)| agent.agent.to_string()).collect()
 }

@@ -8,10 +8,10 @@ use crate::decisions::DecisionContext;
 
 /// Returns the rate of requests that match no route, summed over all replicas. Only admins see
 /// the example's path, because it may be that of a route which was removed by mistake.
-pub(crate) fn unrouted(ctx: &dyn DecisionContext, sight: &Sight) -> v1::Unrouted {
-    let mut all = ctx.route_usage().unrouted(ctx.clock().now());
+pub(crate) fn unrouted(ctx: &DecisionContext, sight: &Sight) -> v1::Unrouted {
+    let mut all = ctx.route_usage.unrouted(ctx.clock.now());
     for (_, theirs) in ctx
-        .shared_resources()
+        .shared_resources
         .of_others(|register| v1::Unrouted::decode(&*register.unrouted).ok())
     {
         all.requests_per_second += theirs.requests_per_second;
@@ -27,7 +27,7 @@ pub(crate) fn unrouted(ctx: &dyn DecisionContext, sight: &Sight) -> v1::Unrouted
 
 /// Returns a warning for `rampctl status` if more than 1% of requests match no route. Smaller
 /// amounts are normal, because scanners always request unknown paths.
-pub(crate) fn problem(ctx: &dyn DecisionContext, sight: &Sight) -> Option<String> {
+pub(crate) fn problem(ctx: &DecisionContext, sight: &Sight) -> Option<String> {
     let v1::Unrouted {
         requests_per_second: lost,
         example,
@@ -35,7 +35,7 @@ pub(crate) fn problem(ctx: &dyn DecisionContext, sight: &Sight) -> Option<String
     } = unrouted(ctx, sight);
     let all = lost
         + ctx
-            .snapshots()
+            .snapshots
             .services
             .all()
             .iter()

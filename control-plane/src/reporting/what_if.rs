@@ -92,7 +92,7 @@ impl WhatIf {
 }
 
 /// Samples the demand of all services and refreshes the predictions, until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
+pub(crate) async fn run(ctx: Arc<ReportingContext>) {
     let mut looks = 0_u64;
     let mut estimator = shadow::Estimator::default();
     while pause(ctx.as_ref(), EVERY).await {
@@ -100,7 +100,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
         // statistics are then not being updated.
         let Some(fleet) = ctx
             .config()
-            .filter(|_| is_deciding(ctx.as_ref()) && ctx.journal().lock().is_read)
+            .filter(|_| is_deciding(ctx.as_ref()) && ctx.journal.lock().is_read)
         else {
             continue;
         };
@@ -111,7 +111,7 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
         }
         estimator.end_look();
         if looks.is_multiple_of(LOOKS_PER_PREDICTION) {
-            ctx.what_if()
+            ctx.what_if
                 .0
                 .lock()
                 .demand
@@ -122,13 +122,13 @@ pub(crate) async fn run(ctx: Arc<dyn ReportingContext>) {
                     .file
                     .services
                     .keys()
-                    .filter(|name| !demand::peak(ctx.journal(), name).is_empty());
+                    .filter(|name| !demand::peak(&ctx.journal, name).is_empty());
                 let mut loss =
                     loss(ctx.as_ref(), &fleet, region, Vec::from_iter(used), false).await;
                 loss.services = Vec::new();
                 losses.insert(region.clone(), loss);
             }
-            ctx.what_if().0.lock().losses = losses;
+            ctx.what_if.0.lock().losses = losses;
         }
         looks += 1;
     }
@@ -146,7 +146,7 @@ pub(crate) fn regions(fleet: &ActiveConfig) -> BTreeSet<&RegionName> {
 /// Predicts the effect of losing `region` on each of the given `services`, and totals the results.
 /// Services that do not run in `region` are skipped.
 pub(crate) async fn loss(
-    ctx: &dyn ReportingContext,
+    ctx: &ReportingContext,
     fleet: &ActiveConfig,
     region: &RegionName,
     services: Vec<&ServiceName>,
@@ -168,19 +168,19 @@ pub(crate) async fn loss(
 /// Predicts the effect of losing `region` on one service. Returns `None` if the service does not
 /// run in that region.
 pub(crate) fn service_loss(
-    ctx: &dyn ReportingContext,
+    ctx: &ReportingContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     region: &str,
     question: Question,
 ) -> Option<v1::ServiceLoss> {
     let service = fleet.file.services.get(name)?;
-    let seen = ctx.snapshots().get(&service.backends.get(region)?.name);
+    let seen = ctx.snapshots.get(&service.backends.get(region)?.name);
     let mode = seen.map_or(service.breaker.mode, |seen| {
         seen.breaker.mode(&service.breaker)
     });
     let steering = &ctx
-        .snapshots()
+        .snapshots
         .services
         .get(name.as_str())
         .unwrap_or_default()
@@ -199,8 +199,8 @@ pub(crate) fn service_loss(
                 .then_some(Fate::NeedsApproval)
         }
     };
-    let now = ctx.what_if().demand(name);
-    let peak = Some(demand::peak(ctx.journal(), name))
+    let now = ctx.what_if.demand(name);
+    let peak = Some(demand::peak(&ctx.journal, name))
         .filter(|peak| demand::total(peak) > demand::total(&now));
     // A measured capacity may be outdated, so drains and outage records do not use it.
     let measured = service
@@ -208,7 +208,7 @@ pub(crate) fn service_loss(
         .iter()
         .filter(|_| question == Question::Loss);
     let measured = BTreeMap::from_iter(measured.filter_map(|(region, backend)| {
-        Some((region, ctx.concurrency_limits().capacity(&backend.name)?))
+        Some((region, ctx.concurrency_limits.capacity(&backend.name)?))
     }));
     let (regions, _) = write_regions::for_plan(ctx, fleet, name, 0.0);
     let writes = regions.map(|regions| Writes {
@@ -233,7 +233,7 @@ pub(crate) fn service_loss(
         ..Default::default()
     };
     let current = loss.now.insert(predict(&now));
-    ctx.standbys().annotate(current, service, region);
+    ctx.standbys.annotate(current, service, region);
     for (other, backend) in &service.backends {
         let is_used = current
             .destinations
@@ -249,51 +249,50 @@ pub(crate) fn service_loss(
 
 /// Returns whether a backend is slow, but still serves most of its requests. Agents use such a region
 /// if they have no other.
-fn serves_slowly(ctx: &dyn DecisionContext, name: &BackendName) -> bool {
-    let now = ctx.clock().now();
-    ctx.snapshots().get(name).is_some_and(|seen| {
+fn serves_slowly(ctx: &DecisionContext, name: &BackendName) -> bool {
+    let now = ctx.clock.now();
+    ctx.snapshots.get(name).is_some_and(|seen| {
         let lately = seen.figures.seen_since(now - SPAN).counts;
         let lost = lately.failures + lately.overloads + seen.figures.failures().abandoned;
-        2 * lost < lately.requests && ctx.snapshots().is_slow(name, &seen, now)
+        2 * lost < lately.requests && ctx.snapshots.is_slow(name, &seen, now)
     })
 }
 
 /// Builds the failover planner's input from a service's current state and the given demand. A
 /// region that is down, failing or unreachable gets no traffic, whatever the breaker's mode.
 fn input(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     service: &Service,
     demand: &Demand,
 ) -> PlanInput {
     let seen = ctx
-        .snapshots()
+        .snapshots
         .services
         .get(name.as_str())
         .unwrap_or_default();
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let regions = service.backends.iter().map(|(region, backend)| {
         let by_load = ctx
-            .shared_resources()
+            .shared_resources
             .load_limit(&backend.name)
             .map(|limit| limit.rate);
         let limit = ctx
-            .shared_resources()
+            .shared_resources
             .capacity(backend)
             .into_iter()
             .chain(by_load)
             .reduce(f64::min);
-        let admission =
-            ctx.snapshots()
-                .get(&backend.name)
-                .map_or(1.0, |seen| match seen.sign(now) {
-                    Sign::Down => 0.0,
-                    Sign::Failing if !serves_slowly(ctx, &backend.name) => 0.0,
-                    _ if ctx.standbys().is_unreachable(&backend.name) => 0.0,
-                    _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now)
-                        .admission(),
-                });
+        let admission = ctx
+            .snapshots
+            .get(&backend.name)
+            .map_or(1.0, |seen| match seen.sign(now) {
+                Sign::Down => 0.0,
+                Sign::Failing if !serves_slowly(ctx, &backend.name) => 0.0,
+                _ if ctx.standbys.is_unreachable(&backend.name) => 0.0,
+                _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now).admission(),
+            });
         let input = RegionInput {
             capacity: limit.or_else(|| seen.steering.learned.get(region).copied()),
             configured: limit.is_some(),

@@ -18,10 +18,9 @@ use tonic::{Request, Response, Status};
 use super::{Replica, connect, process::Process};
 use crate::{
     api::services::{operator::Operator, replicas::Replicas, write_regions::WriteRegions},
-    decisions::DecisionContext,
     plane::Plane,
     serve,
-    state::{StateContext, isolation, known_replicas},
+    state::{isolation, known_replicas},
     store::{ReplicaId, Store},
 };
 
@@ -62,7 +61,7 @@ impl WholeReplica {
     /// Does what a replica does between `SIGTERM` and its exit.
     pub async fn shut_down(&self) {
         let plane = &self.replica.plane;
-        plane.ending.send_replace(true);
+        plane.shutting_down.send_replace(true);
         serve::until_released(plane).await;
         known_replicas::leave(plane.as_ref()).await;
     }
@@ -81,8 +80,8 @@ impl WholeReplica {
         let describe = |name| {
             format!(
                 "{name}: {} ejected, {} moved",
-                plane.ejections().count(name),
-                plane.moved_kinds().of(name).len()
+                plane.ejections.count(name),
+                plane.moved_kinds.of(name).len()
             )
         };
         backends.map(|(name, ..)| describe(name)).collect()

@@ -148,7 +148,7 @@ macro_rules! for_each_kind {
 
 /// Starts the record of a change. Returns `None` if the store is reachable, or if the change was
 /// not requested with a credential.
-fn begin(ctx: &dyn StateContext, kind: &str, target: String, at: Timestamp) -> Option<Command> {
+fn begin(ctx: &StateContext, kind: &str, target: String, at: Timestamp) -> Option<Command> {
     store_calls::unavailable_for(ctx)?;
     let mut command = CALL.try_with(Command::clone).ok()?;
     kind.clone_into(&mut command.kind);
@@ -164,7 +164,7 @@ fn set_replaced<R: Replaceable>(command: &mut Command, replaced: R) {
 }
 
 /// Puts a record into the journal, and notes the command that it comes from.
-pub(crate) fn put<R: Replaceable>(ctx: &dyn StateContext, tables: &mut Tables, record: R) {
+pub(crate) fn put<R: Replaceable>(ctx: &StateContext, tables: &mut Tables, record: R) {
     let before = R::table(tables).get(&record.key()).cloned();
     note_change(ctx, tables, before, &record);
     R::table(tables).put(record);
@@ -172,7 +172,7 @@ pub(crate) fn put<R: Replaceable>(ctx: &dyn StateContext, tables: &mut Tables, r
 
 /// Notes that the current command replaces the record `before` with `after`.
 pub(crate) fn note_change<R: Replaceable>(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     tables: &mut Tables,
     before: Option<R>,
     after: &R,
@@ -190,14 +190,14 @@ pub(crate) fn note_change<R: Replaceable>(
 
 /// Notes a change of the current command that replaces no journal record. People who revoke
 /// themselves are not noted, because that is no misuse of a revoked credential.
-pub(crate) fn note(ctx: &dyn StateContext, kind: &str, target: String) {
-    if let Some(command) = begin(ctx, kind, target, ctx.clock().now())
+pub(crate) fn note(ctx: &StateContext, kind: &str, target: String) {
+    if let Some(command) = begin(ctx, kind, target, ctx.clock.now())
         && command
             .credentials
             .iter()
             .all(|own| own.subject != command.target)
     {
-        ctx.journal().lock().commands.put(command);
+        ctx.journal.lock().commands.put(command);
         journal::announce(ctx);
     }
 }

@@ -86,9 +86,9 @@ pub(crate) fn in_words(changes: &[String]) -> String {
 
 /// Returns a backend's `latency_target` in the active configuration.
 pub(crate) fn latency_target(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &BackendName,
 ) -> Option<std::time::Duration> {
-    let config = ctx.active_config().borrow();
+    let config = ctx.active_config.borrow();
     config.as_ref()?.policy(name)?.latency_target
 }

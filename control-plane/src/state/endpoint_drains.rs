@@ -18,16 +18,16 @@ use super::{
 };
 
 /// Returns the active endpoint drains, sorted by backend and endpoint.
-pub(crate) fn in_force(ctx: &dyn StateContext) -> Vec<v1::EndpointDrain> {
-    let now = ctx.clock().now();
-    let drains = &ctx.journal().lock().endpoint_drains;
+pub(crate) fn in_force(ctx: &StateContext) -> Vec<v1::EndpointDrain> {
+    let now = ctx.clock.now();
+    let drains = &ctx.journal.lock().endpoint_drains;
     let drains = drains.all().filter(|drain| time(drain.expire_time) > now);
     drains.cloned().collect()
 }
 
 /// Builds the message that lists the active endpoint drains for agents.
-pub(crate) fn for_agents(ctx: &dyn StateContext) -> v1::DrainedEndpoints {
-    let now = ctx.clock().now();
+pub(crate) fn for_agents(ctx: &StateContext) -> v1::DrainedEndpoints {
+    let now = ctx.clock.now();
     let mut message = v1::DrainedEndpoints::default();
     for drain in in_force(ctx) {
         let one = v1::DrainedEndpoint {
@@ -42,8 +42,8 @@ pub(crate) fn for_agents(ctx: &dyn StateContext) -> v1::DrainedEndpoints {
 
 /// Describes each drained endpoint of a backend in one sentence. Every sentence starts with a
 /// space, so the result can be appended to other text.
-pub(crate) fn sentences(ctx: &dyn StateContext, name: &BackendName) -> String {
-    let now = ctx.clock().now();
+pub(crate) fn sentences(ctx: &StateContext, name: &BackendName) -> String {
+    let now = ctx.clock.now();
     let drains = in_force(ctx).into_iter();
     let said = drains.filter(|d| d.backend == name.as_str()).map(|drain| {
         let left = now.until(time(drain.expire_time)).as_secs_f64();
@@ -57,22 +57,18 @@ pub(crate) fn sentences(ctx: &dyn StateContext, name: &BackendName) -> String {
 
 /// Sets or clears an endpoint drain in this replica's journal of shared records. The change reaches
 /// the store the next time that the journal is synced.
-pub(crate) fn put(ctx: &dyn StateContext, drain: &mut v1::EndpointDrain) {
-    let tables = &mut *ctx.journal().lock();
+pub(crate) fn put(ctx: &StateContext, drain: &mut v1::EndpointDrain) {
+    let tables = &mut *ctx.journal.lock();
     let before = tables.endpoint_drains.get(&drain.key()).map(Record::time);
     // When replicas merge two copies of a drain, the later timestamp wins. So give this update a
     // later timestamp than the copy it replaces, even if clocks disagree.
     let after = before.unwrap_or_default() + Duration::from_millis(1);
-    drain.update_time = Some(timestamp(ctx.clock().now().max(after)));
+    drain.update_time = Some(timestamp(ctx.clock.now().max(after)));
     commands::put(ctx, tables, drain.clone());
 }
 
 /// Logs and stores the event for an endpoint drain that was set, was cleared or has expired.
-pub(crate) async fn report(
-    ctx: &dyn StateContext,
-    drain: &v1::EndpointDrain,
-    caller: Option<&Caller>,
-) {
+pub(crate) async fn report(ctx: &StateContext, drain: &v1::EndpointDrain, caller: Option<&Caller>) {
     let Ok(name) = BackendName::parse(&drain.backend) else {
         return;
     };
@@ -107,13 +103,13 @@ pub(crate) async fn report(
 
 /// Clears expired endpoint drains and records an event for each. Only the replica whose name sorts
 /// first does this, to avoid duplicate events.
-pub(crate) async fn report_expired(ctx: &dyn StateContext) {
-    if !ctx.peers().is_first(ctx.name()) {
+pub(crate) async fn report_expired(ctx: &StateContext) {
+    if !ctx.peers.is_first(&ctx.name) {
         return;
     }
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let expired: Vec<_> = {
-        let tables = &mut *ctx.journal().lock();
+        let tables = &mut *ctx.journal.lock();
         let drains = tables.endpoint_drains.all().filter(|_| tables.is_read);
         let expired = drains.filter(|d| d.expire_time.is_some() && time(d.expire_time) <= now);
         let mut expired: Vec<_> = expired.cloned().collect();

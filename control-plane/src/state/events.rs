@@ -80,7 +80,7 @@ impl From<&Caller> for Caller {
 
 /// Builds an event about the configuration, truncating the summary if it is too long.
 pub(crate) fn of_config(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     kind: v1::EventKind,
     summary: String,
     source: &str,
@@ -101,7 +101,7 @@ pub(crate) fn of_config(
 
 /// Builds the encoded event which reports that the store has lost or changed its data, and has
 /// therefore started a new history (epoch).
-pub(crate) fn of_epoch(ctx: &dyn StateContext, epoch: u64) -> Bytes {
+pub(crate) fn of_epoch(ctx: &StateContext, epoch: u64) -> Bytes {
     let summary = format!(
         "the store lost or changed its data, so a new history (epoch {epoch}) started; the \
          decisions held by replicas and agents were written to the store again"
@@ -114,7 +114,7 @@ pub(crate) fn of_epoch(ctx: &dyn StateContext, epoch: u64) -> Bytes {
 /// events, and the last of them that is a fleet-wide state transition, which is kept in the
 /// backend's record.
 pub(crate) fn of_step(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &BackendName,
     next: &Breaker,
     happenings: &[BreakerEvent],
@@ -148,7 +148,7 @@ pub(crate) fn of_step(
 /// Builds the encoded events for one change to a service's failover plan, drains or drill.
 /// [`of_step`] does the same for a backend's breaker.
 pub(crate) fn of_steering(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &ServiceName,
     next: &Steering,
     happenings: &[SteeringEvent],
@@ -177,7 +177,7 @@ pub(crate) fn of_steering(
 /// Logs one line for each change to a service's failover plan, drains or drill. [`tell`] does the
 /// same for a backend's breaker.
 pub(crate) fn tell_steering(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &ServiceName,
     version: Version,
     happenings: &[SteeringEvent],
@@ -193,7 +193,7 @@ pub(crate) fn tell_steering(
 
 /// Logs that an operator's override of a breaker was restored from agents after the store lost it.
 /// Returns the encoded event that reports this.
-pub(crate) fn of_adopted(ctx: &dyn StateContext, name: &BackendName, over: &Override) -> Bytes {
+pub(crate) fn of_adopted(ctx: &StateContext, name: &BackendName, over: &Override) -> Bytes {
     let happening = BreakerEvent::OverrideSet(over.clone());
     let mut event = event::event(&happening, stamp(ctx, Some(name), None));
     let text = " (restored from agents after the store lost it)";
@@ -204,7 +204,7 @@ pub(crate) fn of_adopted(ctx: &dyn StateContext, name: &BackendName, over: &Over
 
 /// Logs a warning that the agents in `lost` disconnected unexpectedly. Returns the encoded event
 /// that reports this.
-pub(crate) fn of_lost(ctx: &dyn StateContext, lost: &[AgentPresence]) -> Bytes {
+pub(crate) fn of_lost(ctx: &StateContext, lost: &[AgentPresence]) -> Bytes {
     const NAMED: usize = 20;
     let named = lost.iter().take(NAMED);
     let named: Vec<_> = named
@@ -229,7 +229,7 @@ pub(crate) fn of_lost(ctx: &dyn StateContext, lost: &[AgentPresence]) -> Bytes {
 }
 
 /// Builds the encoded event for an agent that reports failures which no other agent confirms.
-pub(crate) fn of_suspect(ctx: &dyn StateContext, name: &BackendName, suspect: &Suspect) -> Bytes {
+pub(crate) fn of_suspect(ctx: &StateContext, name: &BackendName, suspect: &Suspect) -> Bytes {
     let event = event::suspect(suspect, stamp(ctx, Some(name), None));
     Bytes::from(event.encode_to_vec())
 }
@@ -237,7 +237,7 @@ pub(crate) fn of_suspect(ctx: &dyn StateContext, name: &BackendName, suspect: &S
 /// Builds an encoded event about a backend, for occurrences that do not change its stored breaker
 /// state, such as an endpoint becoming unhealthy.
 pub(crate) fn of_backend(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &BackendName,
     kind: v1::EventKind,
     summary: String,
@@ -249,7 +249,7 @@ pub(crate) fn of_backend(
 /// Logs one line for each thing that happened to a backend's breaker, and counts state transitions
 /// and failed trial requests.
 pub(crate) fn tell(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &BackendName,
     version: Version,
     happenings: &[BreakerEvent],
@@ -258,10 +258,10 @@ pub(crate) fn tell(
         let stamp = stamp(ctx, Some(name), Some(version));
         let wide = event::event(happening, stamp);
         if let BreakerEvent::Transition { to, .. } = happening {
-            ctx.metrics().transition(name, wide.scope(), *to);
+            ctx.metrics.transition(name, wide.scope(), *to);
         }
         if let BreakerEvent::TrialEnded(_, TrialOutcome::Failed) = happening {
-            ctx.failed_trials().add(name);
+            ctx.failed_trials.add(name);
         }
         tracing::info!(
             backend = %name, epoch = version.epoch, revision = version.revision,
@@ -272,17 +272,17 @@ pub(crate) fn tell(
 
 /// Returns the common fields (ID, time, actor) for an event that happens now.
 pub(crate) fn stamp<'a>(
-    ctx: &'a dyn StateContext,
+    ctx: &'a StateContext,
     backend: Option<&'a BackendName>,
     version: Option<Version>,
 ) -> Stamp<'a> {
-    let at = ctx.clock().now();
+    let at = ctx.clock.now();
     Stamp {
         id: id(at.as_millis()),
         at,
         backend,
         version,
-        actor: ctx.name().as_str(),
+        actor: ctx.name.as_str(),
     }
 }
 
@@ -309,7 +309,7 @@ pub(crate) fn hide_secrets(stored: &mut Bytes) {
 }
 
 /// Logs that decisions were lost or restored, and records that as an event.
-pub(crate) async fn report_recovery(ctx: &dyn StateContext, summary: String) {
+pub(crate) async fn report_recovery(ctx: &StateContext, summary: String) {
     tracing::warn!("{summary}");
     let event = stamp(ctx, None, None).event(v1::EventKind::EpochStarted, summary);
     append(ctx, About::Fleet, vec![event.encode_to_vec().into()]).await;
@@ -334,7 +334,7 @@ impl FailedTrials {
 
 /// Appends events to the store without changing any backend's or service's record. If the store
 /// is unreachable, the events are dropped and appear only in the log.
-pub(crate) async fn append(ctx: &dyn StateContext, about: impl Into<About>, events: Vec<Bytes>) {
+pub(crate) async fn append(ctx: &StateContext, about: impl Into<About>, events: Vec<Bytes>) {
     let about = about.into();
     let _ = store_calls::write_decision(ctx, "append", |store| store.append(about, events)).await;
 }
@@ -342,12 +342,12 @@ pub(crate) async fn append(ctx: &dyn StateContext, about: impl Into<About>, even
 /// Reads a page of events from the store. Such reads can be slow, so a timeout does not mark
 /// the store as unavailable.
 pub(crate) async fn read_page(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     query: EventQuery,
 ) -> Result<EventPage, StoreError> {
     let mut page = match isolation::current(ctx) {
         Some(isolation) => isolation.store.events(query).await?,
-        None => store_calls::measure(ctx.metrics(), "events", ctx.store().events(query)).await?,
+        None => store_calls::measure(&ctx.metrics, "events", ctx.store.events(query)).await?,
     };
     page.events.iter_mut().for_each(hide_secrets);
     Ok(page)

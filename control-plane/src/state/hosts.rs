@@ -31,7 +31,7 @@ const PROBLEMS_KEPT: usize = 5;
 /// Records that an agent connected from the address `peer`, and clears the stored details about the
 /// agent's machine. The agent sends new details after connecting, unless its version is too old to
 /// do so.
-pub(crate) fn connected(ctx: &dyn StateContext, agent: &AgentId, peer: Option<IpAddr>) {
+pub(crate) fn connected(ctx: &StateContext, agent: &AgentId, peer: Option<IpAddr>) {
     change(ctx, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
         (host.name, host.file_error, host.problems, host.notes) = Default::default();
@@ -40,7 +40,7 @@ pub(crate) fn connected(ctx: &dyn StateContext, agent: &AgentId, peer: Option<Ip
 }
 
 /// Stores the host name, commit and problems from an agent's host report.
-pub(crate) fn record(ctx: &dyn StateContext, agent: &AgentId, report: &v1::HostReport) {
+pub(crate) fn record(ctx: &StateContext, agent: &AgentId, report: &v1::HostReport) {
     change(ctx, agent, |host| {
         host.name = kept(&report.name, NAME_LIMIT);
         host.commit = kept(&report.commit, COMMIT_LIMIT);
@@ -51,7 +51,7 @@ pub(crate) fn record(ctx: &dyn StateContext, agent: &AgentId, report: &v1::HostR
 }
 
 /// Sets the notes that `rampctl agents` shows for an Envoy or HAProxy.
-pub(crate) fn set_notes(ctx: &dyn StateContext, agent: &AgentId, notes: &[String]) {
+pub(crate) fn set_notes(ctx: &StateContext, agent: &AgentId, notes: &[String]) {
     let notes = notes.iter().map(|note| kept(note, ERROR_LIMIT));
     change(ctx, agent, |host| host.notes = notes.collect());
 }
@@ -61,12 +61,12 @@ fn kept(text: &str, limit: usize) -> String {
 }
 
 /// Rewrites the host records of connected agents, so that they do not expire.
-pub(crate) fn refresh(ctx: &dyn StateContext) {
-    let now = ctx.clock().now();
-    for session in ctx.sessions().connected() {
+pub(crate) fn refresh(ctx: &StateContext) {
+    let now = ctx.clock.now();
+    for session in ctx.sessions.connected() {
         let agent = &session.who.agent;
         let written = ctx
-            .journal()
+            .journal
             .lock()
             .hosts
             .get(agent.as_str())
@@ -77,9 +77,9 @@ pub(crate) fn refresh(ctx: &dyn StateContext) {
     }
 }
 
-fn change(ctx: &dyn StateContext, agent: &AgentId, edit: impl FnOnce(&mut v1::Host)) {
-    let now = ctx.clock().now();
-    let hosts = &mut ctx.journal().lock().hosts;
+fn change(ctx: &StateContext, agent: &AgentId, edit: impl FnOnce(&mut v1::Host)) {
+    let now = ctx.clock.now();
+    let hosts = &mut ctx.journal.lock().hosts;
     let mut host = hosts.get(agent.as_str()).cloned().unwrap_or_default();
     agent.as_str().clone_into(&mut host.agent);
     host.create_time.get_or_insert(timestamp(now));
@@ -154,16 +154,7 @@ mod tests {
             String::new(),
         );
         let agent = AgentId::new("a").unwrap();
-        let commit = || {
-            plane
-                .journal()
-                .lock()
-                .hosts
-                .get("a")
-                .unwrap()
-                .commit
-                .clone()
-        };
+        let commit = || plane.journal.lock().hosts.get("a").unwrap().commit.clone();
         let report = v1::HostReport {
             commit: "9bbb8654ab".to_owned(),
             ..Default::default()

@@ -29,32 +29,32 @@ pub(crate) struct Isolation {
 }
 
 /// Returns the current isolation, or `None` if this replica uses the shared store.
-pub(crate) fn current(ctx: &dyn StateContext) -> Option<Arc<Isolation>> {
-    ctx.isolation().borrow().clone()
+pub(crate) fn current(ctx: &StateContext) -> Option<Arc<Isolation>> {
+    ctx.isolation.borrow().clone()
 }
 
-pub(crate) fn is_isolated(ctx: &dyn StateContext) -> bool {
-    ctx.isolation().borrow().is_some()
+pub(crate) fn is_isolated(ctx: &StateContext) -> bool {
+    ctx.isolation.borrow().is_some()
 }
 
 /// Returns whether this replica evaluates its agents' reports, with or without the shared store.
-pub(crate) fn is_deciding(ctx: &dyn StateContext) -> bool {
-    is_isolated(ctx) || *ctx.store_up().borrow()
+pub(crate) fn is_deciding(ctx: &StateContext) -> bool {
+    is_isolated(ctx) || *ctx.store_up.borrow()
 }
 
 /// Returns the number of agents at an isolated replica, and the number in the whole fleet.
-pub(crate) fn agent_counts(ctx: &dyn StateContext) -> Option<(u32, u32)> {
+pub(crate) fn agent_counts(ctx: &StateContext) -> Option<(u32, u32)> {
     let before: u32 = current(ctx)?.population.values().sum();
-    let own = ctx.sessions().connected().len() as u32;
+    let own = ctx.sessions.connected().len() as u32;
     Some((own, before.max(own)))
 }
 
 /// Returns the warning that operators see while this replica is isolated.
-pub(crate) fn warning(ctx: &dyn StateContext) -> Option<String> {
+pub(crate) fn warning(ctx: &StateContext) -> Option<String> {
     let (own, all) = agent_counts(ctx)?;
     Some(format!(
         "partial view: replica {} cannot reach the store, so it shows and controls only its own \
          agents ({own} of the {all} last known)",
-        ctx.name()
+        &ctx.name
     ))
 }

@@ -177,7 +177,7 @@ impl Tables {
 /// Writes this replica's journal changes to the store and reads those of other replicas. Returns
 /// whether more entries are waiting. Fails at an isolated replica, whose commands must not reach
 /// the store before they have been checked against the stored revocations.
-pub(crate) async fn exchange(ctx: &dyn StateContext) -> Result<bool, StoreError> {
+pub(crate) async fn exchange(ctx: &StateContext) -> Result<bool, StoreError> {
     if isolation::is_isolated(ctx) {
         let why = "this replica is isolated".to_owned();
         return Err(StoreError::Unavailable(why));
@@ -185,8 +185,8 @@ pub(crate) async fn exchange(ctx: &dyn StateContext) -> Result<bool, StoreError>
     exchange_unchecked(ctx).await
 }
 
-async fn exchange_unchecked(ctx: &dyn StateContext) -> Result<bool, StoreError> {
-    let journal = ctx.journal();
+async fn exchange_unchecked(ctx: &StateContext) -> Result<bool, StoreError> {
+    let journal = &ctx.journal;
     let mut position = journal.position.lock().await;
     let mut request = JournalRequest {
         journal: position.0.clone(),
@@ -197,7 +197,7 @@ async fn exchange_unchecked(ctx: &dyn StateContext) -> Result<bool, StoreError> 
     for table in journal.lock().all() {
         table.write(&mut request);
     }
-    let reply = store_calls::measure(ctx.metrics(), "journal", ctx.store().journal(request));
+    let reply = store_calls::measure(&ctx.metrics, "journal", ctx.store.journal(request));
     let reply = reply.await?;
     if reply.journal != position.0 && !position.0.is_empty() {
         // The store has lost data. Restore the configuration first, because journal records refer
@@ -211,7 +211,7 @@ async fn exchange_unchecked(ctx: &dyn StateContext) -> Result<bool, StoreError> 
 
 /// Passes the journal's changes on like [`exchange`]. An isolated replica passes them only to its
 /// agents, and writes them to the store when the isolation ends.
-pub(crate) async fn share(ctx: &dyn StateContext) -> Result<bool, StoreError> {
+pub(crate) async fn share(ctx: &StateContext) -> Result<bool, StoreError> {
     if isolation::is_isolated(ctx) {
         announce(ctx);
         return Ok(false);
@@ -221,13 +221,13 @@ pub(crate) async fn share(ctx: &dyn StateContext) -> Result<bool, StoreError> {
 
 /// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are
 /// left to write or read. Returns whether that point was reached.
-pub(crate) async fn catch_up(ctx: &dyn StateContext) -> bool {
+pub(crate) async fn catch_up(ctx: &StateContext) -> bool {
     !isolation::is_isolated(ctx) && catch_up_unchecked(ctx).await
 }
 
 /// Syncs like [`catch_up`], even at an isolated replica. The calling code must first drop the
 /// commands of revoked credentials.
-pub(crate) async fn catch_up_unchecked(ctx: &dyn StateContext) -> bool {
+pub(crate) async fn catch_up_unchecked(ctx: &StateContext) -> bool {
     for _ in 0..CATCH_UP {
         match exchange_unchecked(ctx).await {
             Ok(true) => {}
@@ -239,9 +239,9 @@ pub(crate) async fn catch_up_unchecked(ctx: &dyn StateContext) -> bool {
 
 /// Notifies the agents' streams of any change to endpoint drains, splits or backed-up decisions, so
 /// that they send the new lists.
-pub(crate) fn announce(ctx: &dyn StateContext) {
-    let journal = ctx.journal();
-    let mut tables = ctx.journal().lock();
+pub(crate) fn announce(ctx: &StateContext) {
+    let journal = &ctx.journal;
+    let mut tables = ctx.journal.lock();
     // Notify no agent until the whole journal has been read from the store. Agents treat each list
     // of endpoint drains or split rollbacks as complete, so a partial list would cancel those that
     // it omits.

@@ -13,7 +13,7 @@ pub(crate) fn sentences(journal: &Journal) -> Vec<String> {
 
 /// Reports that decisions were lost, with `text` as the description. Does nothing if a loss with
 /// the same `key` is already being reported.
-pub(crate) async fn report(ctx: &dyn StateContext, key: &str, text: String) {
+pub(crate) async fn report(ctx: &StateContext, key: &str, text: String) {
     if set(ctx, key, &text) {
         events::report_recovery(ctx, text).await;
     }
@@ -21,14 +21,14 @@ pub(crate) async fn report(ctx: &dyn StateContext, key: &str, text: String) {
 
 /// Records `text` as the description of the data loss `key`, which `rampctl status` then shows. An
 /// empty `text` clears the loss. Returns whether the loss was newly recorded or cleared.
-pub(crate) fn set(ctx: &dyn StateContext, key: &str, text: &str) -> bool {
-    let losses = &mut ctx.journal().lock().losses;
+pub(crate) fn set(ctx: &StateContext, key: &str, text: &str) -> bool {
+    let losses = &mut ctx.journal.lock().losses;
     let mut loss = losses.get(key).cloned().unwrap_or_default();
     let is_news = loss.text.is_empty() != text.is_empty();
     if is_news {
         loss.key = key.to_owned();
         loss.text = text.to_owned();
-        loss.time_ms = ctx.clock().now().as_millis().max(loss.time_ms + 1);
+        loss.time_ms = ctx.clock.now().as_millis().max(loss.time_ms + 1);
         losses.put(loss);
     }
     is_news

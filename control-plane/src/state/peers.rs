@@ -315,19 +315,18 @@ pub(crate) fn is_connected(agent: &AgentPresence) -> bool {
 
 /// Removes the agents that have connected to another replica from this replica's list of lost
 /// (unexpectedly disconnected) agents.
-pub(crate) fn forget_moved(ctx: &dyn StateContext) {
-    let known = ctx.peers().0.lock();
+pub(crate) fn forget_moved(ctx: &StateContext) {
+    let known = ctx.peers.0.lock();
     let agents = latest(&known.replicas, is_connected).into_iter();
-    let others = agents.filter(|(replica, _)| **replica != *ctx.name());
+    let others = agents.filter(|(replica, _)| **replica != ctx.name);
     let elsewhere: BTreeSet<AgentId> = others.map(|(_, a)| a.agent.clone()).collect();
     drop(known);
-    ctx.sessions()
-        .forget_moved(|agent| elsewhere.contains(agent));
+    ctx.sessions.forget_moved(|agent| elsewhere.contains(agent));
 }
 
 /// Records an event for agents that disconnected unexpectedly and have not reconnected.
-pub(crate) async fn report_lost(ctx: &dyn StateContext, now: Timestamp) {
-    let lost = ctx.sessions().newly_lost(now);
+pub(crate) async fn report_lost(ctx: &StateContext, now: Timestamp) {
+    let lost = ctx.sessions.newly_lost(now);
     if lost.is_empty() {
         return;
     }
@@ -338,10 +337,10 @@ pub(crate) async fn report_lost(ctx: &dyn StateContext, now: Timestamp) {
 /// Closes this replica's streams to agents that have moved to another replica. Also resolves
 /// duplicate IDs: if two agents connect to different replicas with the same ID, the later agent is
 /// disconnected.
-pub(crate) fn settle_moved(ctx: &dyn StateContext) {
-    for session in ctx.sessions().connected() {
-        let peers = ctx.peers().0.lock();
-        let others = peers.replicas.iter().filter(|(r, _)| *r != *ctx.name());
+pub(crate) fn settle_moved(ctx: &StateContext) {
+    for session in ctx.sessions.connected() {
+        let peers = ctx.peers.0.lock();
+        let others = peers.replicas.iter().filter(|(r, _)| *r != ctx.name);
         let mut same = others.filter_map(|(_, p)| listed(p, &session.who.agent));
         let other = same.find(|a| is_connected(a));
         let Some(other) = other else { continue };

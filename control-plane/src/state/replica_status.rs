@@ -14,9 +14,9 @@ const EVERY: Duration = Duration::from_millis(500);
 const RECOUNT_EVERY: Duration = Duration::from_secs(5);
 
 /// Keeps the published status current until the process shuts down.
-pub(crate) async fn run(ctx: Arc<dyn StateContext>) {
+pub(crate) async fn run(ctx: Arc<StateContext>) {
     let ctx = ctx.as_ref();
-    let mut isolation = ctx.isolation().subscribe();
+    let mut isolation = ctx.isolation.subscribe();
     let mut status = v1::ReplicaStatus::default();
     let mut counted = Instant::now();
     loop {
@@ -27,8 +27,8 @@ pub(crate) async fn run(ctx: Arc<dyn StateContext>) {
             counted = Instant::now();
             status.pops = pop_sizes(ctx);
         }
-        if **ctx.replica_status().borrow() != status {
-            ctx.replica_status().send_replace(Arc::new(status.clone()));
+        if **ctx.replica_status.borrow() != status {
+            ctx.replica_status.send_replace(Arc::new(status.clone()));
         }
         tokio::select! {
             biased;
@@ -38,9 +38,9 @@ pub(crate) async fn run(ctx: Arc<dyn StateContext>) {
     }
 }
 
-fn pop_sizes(ctx: &dyn StateContext) -> Vec<v1::PopSize> {
+fn pop_sizes(ctx: &StateContext) -> Vec<v1::PopSize> {
     let sizes = ctx
-        .peers()
+        .peers
         .population()
         .into_iter()
         .map(|(pop, agents)| v1::PopSize {

@@ -15,10 +15,10 @@ pub(crate) async fn until_set(flag: &watch::Sender<bool>) {
 
 /// Sleeps for `wait` and returns `true`. If the process starts shutting down, returns `false`
 /// immediately instead.
-pub(crate) async fn pause(ctx: &dyn StateContext, wait: Duration) -> bool {
+pub(crate) async fn pause(ctx: &StateContext, wait: Duration) -> bool {
     tokio::select! {
         biased;
-        () = until_set(ctx.shutting_down()) => false,
+        () = until_set(&ctx.shutting_down) => false,
         () = tokio::time::sleep(wait) => true,
     }
 }

@@ -53,20 +53,20 @@ impl Default for StoreHistory {
 /// request also carries any decisions that connecting agents have sent, so that the store can
 /// restore them.
 pub(crate) async fn sync(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     mut request: SyncRequest,
 ) -> Result<SyncReply, StoreError> {
     let start = Instant::now();
     let fleet = ctx.config();
     if let Some(fleet) = fleet {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         request
             .held
-            .extend(ctx.agent_copies().backend_records(&fleet, now));
-        let services = ctx.agent_copies().service_records(&fleet, now);
+            .extend(ctx.agent_copies.backend_records(&fleet, now));
+        let services = ctx.agent_copies.service_records(&fleet, now);
         request.held_services.extend(services);
     }
-    let ahead = ctx.agent_copies().ahead();
+    let ahead = ctx.agent_copies.ahead();
     request.outdo.extend(ahead.clone());
     let held = request.held.clone();
     let services = request.held_services.clone();
@@ -76,16 +76,16 @@ pub(crate) async fn sync(
         // An empty sync request writes nothing, so its success does not show that the store accepts
         // writes. Such a request therefore goes through `read`, which never marks the store as
         // available.
-        read(ctx, "sync", ctx.store().sync(request)).await?
+        read(ctx, "sync", ctx.store.sync(request)).await?
     } else {
-        let reply = write(ctx, "sync", ctx.store().sync(request)).await?;
-        ctx.clock().set(reply.now, start.elapsed());
+        let reply = write(ctx, "sync", ctx.store.sync(request)).await?;
+        ctx.clock.set(reply.now, start.elapsed());
         reply
     };
-    ctx.agent_copies().outdone(&ahead);
-    let restored = ctx.agent_copies().told(&held, &services).into_iter();
+    ctx.agent_copies.outdone(&ahead);
+    let restored = ctx.agent_copies.told(&held, &services).into_iter();
     join_all(restored.map(|(name, record)| report_adopted(ctx, name, record, &reply))).await;
-    log_unreadable(ctx.store_history(), &reply.corrupt);
+    log_unreadable(&ctx.store_history, &reply.corrupt);
     Ok(reply)
 }
 
@@ -107,7 +107,7 @@ fn log_unreadable(store_history: &StoreHistory, records: &[Corrupt]) {
 /// Writes an event if an operator's breaker override has been restored to the store from an
 /// agent's copy (`brought`), because the override's original event may have been lost.
 async fn report_adopted(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &BackendName,
     brought: &Record,
     reply: &SyncReply,
@@ -143,7 +143,7 @@ pub(crate) async fn measure<T>(
 /// Awaits a store call that writes, and marks the store as available or unavailable according
 /// to the result.
 pub(crate) async fn write<T>(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     call: &'static str,
     answer: Answer<'_, T>,
 ) -> Result<T, StoreError> {
@@ -156,7 +156,7 @@ pub(crate) async fn write<T>(
 
 /// Writes a decision or an event like [`write()`]. An isolated replica writes to its own store.
 pub(crate) async fn write_decision<T>(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     call: &'static str,
     make: impl FnOnce(&dyn Store) -> Answer<'_, T>,
 ) -> Result<T, StoreError> {
@@ -166,18 +166,18 @@ pub(crate) async fn write_decision<T>(
             return make(&isolation.store).await;
         }
     }
-    write(ctx, call, make(ctx.store())).await
+    write(ctx, call, make(&*ctx.store)).await
 }
 
 /// Awaits a store call that only reads, and marks the store as unavailable if the call shows it
 /// to be unreachable or unusable. Unlike with [`write`], success does not mark the store as
 /// available, because a store that is out of memory still serves reads while rejecting writes.
 pub(crate) async fn read<T>(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     call: &'static str,
     answer: Answer<'_, T>,
 ) -> Result<T, StoreError> {
-    let result = measure(ctx.metrics(), call, answer).await;
+    let result = measure(&ctx.metrics, call, answer).await;
     if let Err(error @ (StoreError::Unavailable(_) | StoreError::Wrong(_))) = &result {
         set_available(ctx, Some(error));
     }
@@ -186,59 +186,61 @@ pub(crate) async fn read<T>(
 
 /// Returns whether the store has just recovered from a long outage. After such an outage, the
 /// agents' local state may be more accurate than the stored records.
-pub(crate) fn has_just_recovered(ctx: &dyn StateContext) -> bool {
-    let (changed, lasted) = *ctx.store_history().changed.lock();
-    *ctx.store_up().borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
+pub(crate) fn has_just_recovered(ctx: &StateContext) -> bool {
+    let (changed, lasted) = *ctx.store_history.changed.lock();
+    *ctx.store_up.borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
 }
 
 /// Returns how long the store has been unavailable, or `None` if it is available.
-pub(crate) fn unavailable_for(ctx: &dyn StateContext) -> Option<Duration> {
-    let changed = || ctx.store_history().changed.lock().0;
-    let is_up = *ctx.store_up().borrow();
+pub(crate) fn unavailable_for(ctx: &StateContext) -> Option<Duration> {
+    let changed = || ctx.store_history.changed.lock().0;
+    let is_up = *ctx.store_up.borrow();
     (!is_up).then(|| changed().elapsed())
 }
 
 /// Returns an isolated replica to the shared store. `is_current` means that the store has received
 /// up-to-date decisions, so that the outage does not count for [`has_just_recovered`].
-pub(crate) fn end_isolation(ctx: &dyn StateContext, is_current: bool) {
+pub(crate) fn end_isolation(ctx: &StateContext, is_current: bool) {
     if is_current {
-        ctx.store_history().changed.lock().0 = Instant::now();
+        ctx.store_history.changed.lock().0 = Instant::now();
     }
-    *ctx.store_history().regained.lock() = Instant::now();
-    ctx.isolation().send_replace(None);
+    *ctx.store_history.regained.lock() = Instant::now();
+    ctx.isolation.send_replace(None);
     set_available(ctx, None);
 }
 
 /// Returns for how long this replica has been using the store, or `None` if it has lost the store. Failures
 /// that last less than [`LOST_AFTER`] do not count.
-pub(crate) fn used_for(ctx: &dyn StateContext) -> Option<Duration> {
+pub(crate) fn used_for(ctx: &StateContext) -> Option<Duration> {
     let is_lost = unavailable_for(ctx) >= Some(LOST_AFTER);
-    (!is_lost).then(|| ctx.store_history().regained.lock().elapsed())
+    (!is_lost).then(|| ctx.store_history.regained.lock().elapsed())
 }
 
-fn set_available(ctx: &dyn StateContext, error: Option<&StoreError>) {
+fn set_available(ctx: &StateContext, error: Option<&StoreError>) {
     let up = error.is_none();
     // The store counts as unavailable until an isolated replica has merged its decisions.
     if up && isolation::is_isolated(ctx) {
         return;
     }
     let changed = ctx
-        .store_up()
+        .store_up
         .send_if_modified(|was| std::mem::replace(was, up) != up);
     if !changed {
         return;
     }
-    let mut last = ctx.store_history().changed.lock();
+    let mut last = ctx.store_history.changed.lock();
     *last = (Instant::now(), last.0.elapsed());
     if up && last.1 >= LOST_AFTER {
-        *ctx.store_history().regained.lock() = last.0;
+        *ctx.store_history.regained.lock() = last.0;
     }
     drop(last);
-    ctx.announce_store_availability(up);
+    if let Some(parts) = ctx.follower() {
+        parts.announce_store_availability(up);
+    }
     match error {
-        None => tracing::info!(store = %ctx.store_name(), "the store is available again"),
+        None => tracing::info!(store = %&ctx.store_name, "the store is available again"),
         Some(error) => tracing::warn!(
-            store = %ctx.store_name(), %error,
+            store = %&ctx.store_name, %error,
             "the store is unavailable; the last decisions remain active"
         ),
     }

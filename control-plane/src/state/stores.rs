@@ -20,13 +20,13 @@ const TEXT_LIMIT: usize = 300;
 
 /// Returns the identity of this replica's store, and creates one if the store has none. Replicas
 /// that start together may each create one, in which case the oldest counts.
-pub(crate) fn own(ctx: &dyn StateContext) -> Option<v1::StoreIdentity> {
-    let fleet = ctx.fleet_identity().borrow().clone();
-    let mut tables = ctx.journal().lock();
+pub(crate) fn own(ctx: &StateContext) -> Option<v1::StoreIdentity> {
+    let fleet = ctx.fleet_identity.borrow().clone();
+    let mut tables = ctx.journal.lock();
     if tables.is_read && tables.store_identities.all().next().is_none() {
         let new = v1::StoreIdentity {
             id: uuid::Uuid::new_v4().simple().to_string(),
-            create_ms: ctx.clock().now().as_millis(),
+            create_ms: ctx.clock.now().as_millis(),
             ..Default::default()
         };
         tables.store_identities.put(new);
@@ -36,18 +36,18 @@ pub(crate) fn own(ctx: &dyn StateContext) -> Option<v1::StoreIdentity> {
         .all()
         .min_by_key(|one| one.create_ms)?
         .clone();
-    own.address = ctx.store_name().to_owned();
+    own.address = ctx.store_name.to_owned();
     own.fleet = fleet.map(|known| known.fleet.clone()).unwrap_or_default();
     Some(own)
 }
 
 /// Records an agent's report that the store `seen` is in use.
-pub(crate) fn record(ctx: &dyn StateContext, seen: &v1::StoreIdentity) {
+pub(crate) fn record(ctx: &StateContext, seen: &v1::StoreIdentity) {
     let Some(own) = own(ctx).filter(|own| own.id != seen.id) else {
         return;
     };
     let kept = |text: &str| escape(&String::from_iter(text.chars().take(TEXT_LIMIT))).into_owned();
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let other = OtherStore {
         id: kept(&seen.id),
         address: kept(&seen.address),
@@ -55,7 +55,7 @@ pub(crate) fn record(ctx: &dyn StateContext, seen: &v1::StoreIdentity) {
         time_ms: now.as_millis(),
     };
 
-    let table = &mut ctx.journal().lock().other_stores;
+    let table = &mut ctx.journal.lock().other_stores;
     let is_due = match table.get(&other.id) {
         Some(known) => now.since(known.time()) >= REWRITE_AFTER,
         None => table.all().count() < OtherStore::MOST,
@@ -66,9 +66,9 @@ pub(crate) fn record(ctx: &dyn StateContext, seen: &v1::StoreIdentity) {
 }
 
 /// Returns the other stores that agents have recently seen in use.
-pub(crate) fn others(ctx: &dyn StateContext) -> Vec<OtherStore> {
-    let now = ctx.clock().now();
-    let tables = ctx.journal().lock();
+pub(crate) fn others(ctx: &StateContext) -> Vec<OtherStore> {
+    let now = ctx.clock.now();
+    let tables = ctx.journal.lock();
     let others = tables.other_stores.all().filter(|other| {
         now.since(other.time()) < REPORTED_FOR && tables.store_identities.get(&other.id).is_none()
     });
@@ -76,7 +76,7 @@ pub(crate) fn others(ctx: &dyn StateContext) -> Vec<OtherStore> {
 }
 
 /// Returns the warning that operators see while another store is in use.
-pub(crate) fn warning(ctx: &dyn StateContext) -> Option<String> {
+pub(crate) fn warning(ctx: &StateContext) -> Option<String> {
     let other = others(ctx)
         .into_iter()
         .max_by_key(|other| other.is_successor)?;
@@ -88,7 +88,6 @@ pub(crate) fn warning(ctx: &dyn StateContext) -> Option<String> {
     Some(format!(
         "the fleet has two stores: this replica uses {}, and another uses {}; {effect} (see \
          \"Rescue the control plane\" in the runbook)",
-        ctx.store_name(),
-        other.address
+        &ctx.store_name, other.address
     ))
 }

@@ -175,13 +175,13 @@ impl Caller {
 
 /// The incoming messages of an Envoy stream, subject to size and rate limits.
 struct Inbound<S> {
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     messages: S,
     limit: RateLimit,
 }
 
 impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
-    fn new(ctx: &Arc<dyn StreamContext>, messages: S) -> Self {
+    fn new(ctx: &Arc<StreamContext>, messages: S) -> Self {
         Self {
             ctx: ctx.clone(),
             messages,
@@ -209,7 +209,7 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
                 ),
             },
         };
-        self.ctx.adapters().count(Kind::Envoy, result);
+        self.ctx.adapters.count(Kind::Envoy, result);
         message
     }
 }
@@ -217,7 +217,7 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
 /// Runs a stream handler in a task until it fails, the Envoy disconnects, or this replica shuts
 /// down.
 fn spawn<F>(
-    ctx: Arc<dyn StateContext>,
+    ctx: Arc<StateContext>,
     run: impl FnOnce(mpsc::Sender<Outbound>) -> F,
 ) -> ReceiverStream<Outbound>
 where
@@ -229,7 +229,7 @@ where
         let end = tokio::select! {
             biased;
             () = outbound.closed() => return,
-            () = until_set(ctx.shutting_down()) => Status::unavailable("this replica is shutting down"),
+            () = until_set(&ctx.shutting_down) => Status::unavailable("this replica is shutting down"),
             Err(status) = running => status,
         };
         // Send the final status to the Envoy. Ignore a full queue, because the Envoy is then not
@@ -249,7 +249,7 @@ fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Res
 /// Envoy's runtime discovery service or its load reporting service, in the form that tonic can
 /// route to.
 #[derive(Clone)]
-pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<dyn StreamContext>);
+pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<StreamContext>);
 
 impl<const IS_RUNTIME: bool> NamedService for EnvoyServer<IS_RUNTIME> {
     const NAME: &'static str = if IS_RUNTIME {
@@ -275,7 +275,7 @@ impl<const IS_RUNTIME: bool> tower::Service<http::Request<Body>> for EnvoyServer
 }
 
 fn answer(
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, Status> {
     grpc::check_encoding(request.headers())?;

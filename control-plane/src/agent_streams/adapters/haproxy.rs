@@ -119,7 +119,7 @@ impl FromStr for Sender {
 
 /// The HAProxys that send log lines or agent checks to this replica.
 pub(crate) struct HaProxys {
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     senders: Vec<Sender>,
     state: Mutex<State>,
 }
@@ -169,7 +169,7 @@ struct HaProxy {
 type Refused = (Message, String);
 
 impl HaProxys {
-    pub(crate) fn new(ctx: Arc<dyn StreamContext>, senders: Vec<Sender>) -> Self {
+    pub(crate) fn new(ctx: Arc<StreamContext>, senders: Vec<Sender>) -> Self {
         Self {
             ctx,
             senders,
@@ -237,9 +237,9 @@ impl HaProxys {
     /// a warning about a rejection, at most once every 10 seconds.
     fn count(&self, from: IpAddr, result: Result<(), Refused>) {
         let Err((message, why)) = result else {
-            return self.ctx.adapters().count(Kind::HaProxy, Message::Taken);
+            return self.ctx.adapters.count(Kind::HaProxy, Message::Taken);
         };
-        self.ctx.adapters().count(Kind::HaProxy, message);
+        self.ctx.adapters.count(Kind::HaProxy, message);
         // Do not log a warning about a server name that matches no backend, because
         // `rampctl agents` already lists such names.
         if message == Message::Unmapped {
@@ -320,15 +320,15 @@ impl HaProxys {
 }
 
 impl State {
-    fn sweep(&mut self, ctx: &dyn StateContext, fleet: &ActiveConfig) {
+    fn sweep(&mut self, ctx: &StateContext, fleet: &ActiveConfig) {
         self.all.retain(|_, named| {
             named.retain(|_, haproxy| haproxy.sweep(fleet));
             !named.is_empty()
         });
         self.count = self.all.values().map(BTreeMap::len).sum();
-        let others = ctx.peers().agents().into_iter();
+        let others = ctx.peers.agents().into_iter();
         let others = others.filter(|(replica, agent)| {
-            *replica != *ctx.name() && Kind::of(&agent.version) == Kind::HaProxy
+            *replica != ctx.name && Kind::of(&agent.version) == Kind::HaProxy
         });
         self.elsewhere = others.map(|(_, agent)| agent.agent).collect();
     }
@@ -364,7 +364,7 @@ impl HaProxy {
 
     /// Registers the HAProxy as an agent of this replica, unless it is already registered or was
     /// rejected recently.
-    fn join(&mut self, ctx: &Arc<dyn StreamContext>, from: IpAddr) {
+    fn join(&mut self, ctx: &Arc<StreamContext>, from: IpAddr) {
         if self.proxy.is_none() && self.refused.is_none_or(|at| at.elapsed() >= SILENCE) {
             self.proxy = Proxy::join(ctx, self.who.clone(), Some(from)).ok();
             self.refused = self.proxy.is_none().then(Instant::now);
@@ -374,7 +374,7 @@ impl HaProxy {
             }
         }
         if let Some(proxy) = &self.proxy {
-            proxy.session.hear(ctx.clock().now());
+            proxy.session.hear(ctx.clock.now());
         }
     }
 
@@ -401,7 +401,7 @@ impl HaProxy {
             .then(Instant::now)
             .or(self.redispatched);
         let is_new =
-            |proxy: &Proxy| !proxy.is_straggler(&backend, proxy.ctx.clock().now() - line.took);
+            |proxy: &Proxy| !proxy.is_straggler(&backend, proxy.ctx.clock.now() - line.took);
         if self.proxy.as_ref().is_some_and(is_new) {
             line.add_to(self.counts.entry(backend).or_default());
         }
@@ -413,7 +413,7 @@ impl HaProxy {
     /// service, so that HAProxy's own configuration applies.
     fn weight(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         backend: &BackendName,
         server: &str,
@@ -439,7 +439,7 @@ impl HaProxy {
         // learned from its agent checks, so some may still be missing. That does not matter if only
         // one region may be used.
         let is_early = confinement.map_or(is_new && steering.is_some(), |only| !only.is_known);
-        if !*ctx.settled().borrow() || is_early {
+        if !*ctx.settled.borrow() || is_early {
             return None;
         }
         if let Some(only) = confinement {
@@ -452,11 +452,7 @@ impl HaProxy {
             .filter(|_| self.has_logged)
             .map(|proxy| proxy.demand(Some(backend.service())));
         if let Some(steering) = &mut steering {
-            steering.offer_trials(
-                |_| true,
-                demand.unwrap_or(ASSUMED_DEMAND),
-                ctx.clock().now(),
-            );
+            steering.offer_trials(|_| true, demand.unwrap_or(ASSUMED_DEMAND), ctx.clock.now());
         }
         Some(steering.and_then(|steering| steering.weight(backend)))
     }
@@ -495,7 +491,7 @@ impl HaProxy {
         self.unmapped
             .retain(|server| lines::backend(&fleet.file, server).is_none());
         self.proxy.take_if(|proxy| {
-            proxy.session.is_silent(proxy.ctx.clock().now(), SILENCE)
+            proxy.session.is_silent(proxy.ctx.clock.now(), SILENCE)
                 || proxy.dismissal(fleet).is_some()
         });
         if let Some(proxy) = &mut self.proxy {

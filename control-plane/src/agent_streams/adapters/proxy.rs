@@ -59,7 +59,7 @@ const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::fr
 /// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
 /// the fleet.
 pub(super) struct Proxy {
-    pub(super) ctx: Arc<dyn StreamContext>,
+    pub(super) ctx: Arc<StreamContext>,
     pub(super) session: Arc<Session>,
     /// The channel on which this agent is granted trial leases, which permit a request that tests
     /// whether a backend has recovered. Its messages are discarded, because the same leases are
@@ -127,12 +127,12 @@ struct Trial {
 impl Proxy {
     /// Registers the proxy as an agent. Fails if a connected agent already has its name.
     pub(super) fn join(
-        ctx: &Arc<dyn StreamContext>,
+        ctx: &Arc<StreamContext>,
         who: AgentIdentity,
         peer: Option<IpAddr>,
     ) -> Result<Self, Duplicate> {
-        let now = ctx.clock().now();
-        if let Some(other) = ctx.peers().duplicate(ctx.name(), &who, now) {
+        let now = ctx.clock.now();
+        if let Some(other) = ctx.peers.duplicate(&ctx.name, &who, now) {
             return Err(other);
         }
         // Mark all decisions as acknowledged, so that the proxy always counts as in sync. Envoy and
@@ -141,7 +141,7 @@ impl Proxy {
             acknowledged: u64::MAX,
             ..DeliveryStatus::default()
         };
-        let (session, grants) = ctx.sessions().join(who, told, now)?;
+        let (session, grants) = ctx.sessions.join(who, told, now)?;
         let who = &session.who;
         hosts::connected(ctx.as_ref(), &who.agent, peer);
         tracing::info!(agent = %who.agent, pop = %who.pop, version = %who.version, "an agent connected");
@@ -155,7 +155,7 @@ impl Proxy {
             demand: BTreeMap::new(),
             steered: BTreeMap::new(),
             read: None,
-            write_regions: ctx.write_regions().changed.subscribe(),
+            write_regions: ctx.write_regions.changed.subscribe(),
             switches: BTreeMap::new(),
             notes: Vec::new(),
         })
@@ -197,7 +197,7 @@ impl Proxy {
 
     /// Returns the backends whose service was busy at this proxy and suddenly has no requests.
     pub(super) fn stopped(&self) -> impl Iterator<Item = &BackendName> {
-        let now = self.ctx.clock().now();
+        let now = self.ctx.clock.now();
         let stopped = self.backends.iter().filter(move |(name, used)| {
             used.was_busy
                 && STOPPED.contains(&now.since(used.wanted))
@@ -247,7 +247,7 @@ impl Proxy {
             .filter(|(revision, _)| *revision == fleet.revision);
         let (sequence, changed) = self
             .ctx
-            .published()
+            .published
             .changed_services(since.map_or(0, |(_, sequence)| sequence));
         self.read = Some((fleet.revision, sequence));
         if since.is_none() {
@@ -295,7 +295,7 @@ impl Proxy {
     /// Confirms each running switch for which the proxy has stopped sending requests, or whose
     /// service it does not serve. `has_stopped` is asked only about services that can be steered.
     pub(super) fn confirm_switches(&self, has_stopped: impl Fn(&ServiceName, u64) -> bool) {
-        let now = self.ctx.clock().now();
+        let now = self.ctx.clock.now();
         for (service, &term) in &self.switches {
             let is_own = |name: &BackendName| name.service() == service.as_str();
             let mut used = self.backends.iter().filter(|(name, _)| is_own(name));
@@ -307,7 +307,7 @@ impl Proxy {
             if is_confirmed {
                 let agent = &self.session.who.agent;
                 self.ctx
-                    .write_regions()
+                    .write_regions
                     .confirm(agent, service.as_str(), term);
             }
         }
@@ -315,7 +315,7 @@ impl Proxy {
 
     fn steer(&mut self, fleet: &ActiveConfig, service: ServiceName) {
         let who = &self.session.who;
-        let now = self.ctx.clock().now();
+        let now = self.ctx.clock.now();
         let has = |name: &BackendName| self.steerable.contains(name);
         let asker = TargetProxy {
             kind: self.session.kind,
@@ -356,7 +356,7 @@ impl Proxy {
                     is_over: false,
                 });
                 if trial.waits(demand, now) {
-                    let mut recent = self.ctx.proxy_outcomes().recent.lock();
+                    let mut recent = self.ctx.proxy_outcomes.recent.lock();
                     recent
                         .entry(name.clone())
                         .or_default()
@@ -372,7 +372,7 @@ impl Proxy {
                         && self.steerable.contains(name)
                         && demand >= BUSY;
                     trial.end(
-                        self.ctx.evaluation_queue(),
+                        &self.ctx.evaluation_queue,
                         name,
                         if has_vanished {
                             TrialOutcome::Failed
@@ -421,7 +421,7 @@ impl BackendUse {
     /// from `outcomes`, because they must not reopen the breaker of a recovered backend.
     fn record(
         &mut self,
-        ctx: &dyn AggregationContext,
+        ctx: &AggregationContext,
         name: &BackendName,
         outcomes: &mut Outcomes,
         now: Timestamp,
@@ -448,7 +448,7 @@ impl BackendUse {
             ended if 2 * outcomes.served > ended => TrialOutcome::Succeeded,
             _ => TrialOutcome::Failed,
         };
-        trial.end(ctx.evaluation_queue(), name, outcome);
+        trial.end(&ctx.evaluation_queue, name, outcome);
     }
 }
 

@@ -67,7 +67,7 @@ impl Confinement {
     /// Returns `None` if the service's requests may use every region. A proxy cannot tell reads from
     /// writes, so each request counts as a write.
     fn of(
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         (name, service): (&ServiceName, &Service),
         order: &[RegionName],
     ) -> Option<Self> {
@@ -78,7 +78,7 @@ impl Confinement {
         {
             return None;
         }
-        let is_known = ctx.write_regions().changed.borrow().is_some();
+        let is_known = ctx.write_regions.changed.borrow().is_some();
         // Ask this first, so that a switch that ends between two questions cannot release the requests
         // to the old region.
         let is_switching = write_regions::running_switch(ctx, name.as_str()).is_some();
@@ -124,12 +124,12 @@ impl Steering {
     /// `service` for the proxy `asker`. Returns `None` if no decision about the service affects
     /// that proxy.
     pub(super) fn of(
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         service: &ServiceName,
         asker: &TargetProxy<'_>,
     ) -> Option<Self> {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let backends = Vec::from_iter(
             fleet
                 .file
@@ -137,17 +137,17 @@ impl Steering {
                 .map(|backend| backend.name.clone()),
         );
         let names = Vec::from_iter(backends.iter().map(BackendName::region));
-        let steering = ctx.published().steering(service).unwrap_or_default();
+        let steering = ctx.published.steering(service).unwrap_or_default();
         let mut leases = Vec::new();
         let region = |(at, name): (usize, &BackendName)| {
             let recent = ctx
-                .proxy_outcomes()
+                .proxy_outcomes
                 .recent
                 .lock()
                 .get(name)
                 .copied()
                 .unwrap_or_default();
-            let region = ctx.published().read(name, |breaker, policy| {
+            let region = ctx.published.read(name, |breaker, policy| {
                 let held = breaker.circuits().flat_map(|(_, circuit)| circuit.leases());
                 leases.extend(held.filter(|lease| Some(&lease.agent) == asker.agent).map(
                     |lease| Lease {
@@ -265,14 +265,10 @@ fn has_limits(weights: &Weights) -> bool {
 /// Returns sentences for `rampctl explain` that state how many agents of each kind there are, and
 /// which weights Envoys and HAProxys get. Returns an empty string if the fleet has no Envoys or
 /// HAProxys.
-pub(crate) fn sentences(
-    ctx: &dyn DecisionContext,
-    fleet: &ActiveConfig,
-    name: &BackendName,
-) -> String {
+pub(crate) fn sentences(ctx: &DecisionContext, fleet: &ActiveConfig, name: &BackendName) -> String {
     let mut counts = BTreeMap::<Kind, usize>::new();
     let mut pops = BTreeMap::<PopId, Kind>::new();
-    for (_, agent) in ctx.peers().agents() {
+    for (_, agent) in ctx.peers.agents() {
         let kind = Kind::of(&agent.version);
         *counts.entry(kind).or_default() += 1;
         if !kind.can().reads_fleet_file {

@@ -36,12 +36,12 @@ impl Ingest {
     /// for an agent that does not time its requests.
     pub(crate) fn report(
         &mut self,
-        ctx: &Arc<dyn StreamContext>,
+        ctx: &Arc<StreamContext>,
         session: &Session,
         report: &v1::Report,
         waits: Option<&[v1::WaitsReport]>,
     ) {
-        let metrics = ctx.metrics();
+        let metrics = &ctx.metrics;
         if report.sequence != 0 && report.sequence <= self.sequence {
             metrics.reports_repeated.add(1);
             return;
@@ -53,10 +53,10 @@ impl Ingest {
         };
         let identity = &session.who;
         let known = |name: &BackendName| fleet.backend(name).is_some();
-        let now = ctx.clock().now();
-        ctx.concurrency_limits()
+        let now = ctx.clock.now();
+        ctx.concurrency_limits
             .record(&fleet, session, report, waits.unwrap_or_default(), now);
-        let figures = ctx.statistics();
+        let figures = &ctx.statistics;
         let reporter = Reporter {
             agent: &identity.agent,
             pop: &identity.pop,
@@ -83,54 +83,53 @@ impl Ingest {
         );
         Self::ask_others(ctx, &intake.overloaded, &fleet);
         if !intake.woken.is_empty() {
-            ctx.evaluation_queue()
-                .urge(std::mem::take(&mut intake.woken));
+            ctx.evaluation_queue.urge(std::mem::take(&mut intake.woken));
         }
         if !taken.woken.is_empty() {
-            ctx.evaluation_queue().urge_services(taken.woken);
+            ctx.evaluation_queue.urge_services(taken.woken);
         }
         if !intake.urgent.is_empty() {
             metrics.reports_urgent.add(1);
             // Evaluate a backend urgently only if its breaker is closed. An open or half-open
             // breaker changes state on the results of trial requests, which reach the coordinator
             // separately.
-            let board = ctx.snapshots();
+            let board = &ctx.snapshots;
             intake.urgent.retain(|name| {
                 let seen = board.get(name);
                 seen.is_none_or(|seen| seen.breaker.fleet.state() == StateName::Closed)
             });
-            ctx.evaluation_queue().urge(intake.urgent);
+            ctx.evaluation_queue.urge(intake.urgent);
         }
         if let Some(assignment) = session.probes.borrow().clone() {
             let probes = &figures.probes;
             let news = probes.add_reports(identity, &report.probes, &assignment, &fleet.file, now);
-            ctx.evaluation_queue().urge(news);
+            ctx.evaluation_queue.urge(news);
         }
         for (unknown, cut) in [(intake.unknown, intake.cut), (taken.unknown, taken.cut)] {
             metrics.unknown_backends.add(unknown.count);
-            self.log_unknown(ctx.rollouts(), session, unknown.first);
-            self.count_cuts(ctx.metrics(), session, &cut);
+            self.log_unknown(&ctx.rollouts, session, unknown.first);
+            self.count_cuts(&ctx.metrics, session, &cut);
         }
-        self.count_cuts(ctx.metrics(), session, &quotas);
+        self.count_cuts(&ctx.metrics, session, &quotas);
     }
 
     /// Asks the other agents that use the `overloaded` backends to report immediately, because
     /// setting a throttle requires their reports. Backends whose policy does not allow throttling
     /// are skipped.
-    fn ask_others(ctx: &Arc<dyn StreamContext>, overloaded: &[BackendName], fleet: &ActiveConfig) {
+    fn ask_others(ctx: &Arc<StreamContext>, overloaded: &[BackendName], fleet: &ActiveConfig) {
         let metered = |name: &&BackendName| {
             let policy = fleet.policy(name);
             policy.is_some_and(|policy| policy.overload_throttle)
         };
         let metered: Vec<_> = overloaded.iter().filter(metered).cloned().collect();
         if !metered.is_empty() {
-            report_requests::for_throttle(ctx.clone(), &metered);
+            report_requests::for_throttle(Arc::clone(&ctx), &metered);
         }
     }
 
     pub(crate) fn diversions(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         session: &Session,
         report: &v1::DiversionsReport,
     ) {
@@ -138,12 +137,12 @@ impl Ingest {
             return;
         };
         let who = &session.who;
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let known = |name: &BackendName| fleet.backend(name).is_some();
-        let diversions = &ctx.statistics().diversions;
+        let diversions = &ctx.statistics.diversions;
         let intake = diversions.record(&who.agent, &who.pop, report, known, now);
-        self.log_unknown(ctx.rollouts(), session, intake.unknown.first);
-        self.count_cuts(ctx.metrics(), session, &intake.cut);
+        self.log_unknown(&ctx.rollouts, session, intake.unknown.first);
+        self.count_cuts(&ctx.metrics, session, &intake.cut);
     }
 
     fn count_cuts(&mut self, metrics: &Metrics, session: &Session, cut: &Noted) {

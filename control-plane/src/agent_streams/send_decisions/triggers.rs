@@ -80,7 +80,7 @@ pub(super) type Triggers = SelectAll<Source>;
 /// Returns a combined stream of all the events, other than new decisions, that cause a message to
 /// be sent to this agent.
 pub(super) fn all(
-    ctx: &Arc<dyn StreamContext>,
+    ctx: &Arc<StreamContext>,
     session: &Arc<Session>,
     granted: mpsc::Receiver<TrialGrant>,
     heartbeats: mpsc::Receiver<u64>,
@@ -102,15 +102,15 @@ pub(super) fn all(
     let once_known = |changes: &watch::Sender<u64>| {
         WatchStream::new(changes.subscribe()).filter(|changes| std::future::ready(*changes > 0))
     };
-    let drained = once_known(&ctx.journal().drains_changed);
-    let rollbacks = once_known(&ctx.journal().splits_changed);
+    let drained = once_known(&ctx.journal.drains_changed);
+    let rollbacks = once_known(&ctx.journal.splits_changed);
     let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
     let mut all = Triggers::from_iter([
-        state(ctx.active_config()),
-        state(&ctx.rollouts().changed),
-        state(ctx.settled()),
-        state(ctx.fleet_identity()),
-        state(ctx.shutting_down()),
+        state(&ctx.active_config),
+        state(&ctx.rollouts.changed),
+        state(&ctx.settled),
+        state(&ctx.fleet_identity),
+        state(&ctx.shutting_down),
         state(&session.dismissed),
         probes.map(Trigger::Probes).boxed(),
         ReceiverStream::new(granted).map(Trigger::Trial).boxed(),
@@ -119,20 +119,20 @@ pub(super) fn all(
         allowances.boxed(),
         drained.map(|_| Trigger::DrainedEndpoints).boxed(),
         rollbacks.map(|_| Trigger::Rollbacks).boxed(),
-        WatchStream::new(ctx.replica_status().subscribe())
+        WatchStream::new(ctx.replica_status.subscribe())
             .map(|_| Trigger::ReplicaStatus)
             .boxed(),
-        WatchStream::new(ctx.ejections().watch())
+        WatchStream::new(ctx.ejections.watch())
             .map(|_| Trigger::Ejections)
             .boxed(),
-        WatchStream::from_changes(ctx.write_regions().changed.subscribe())
+        WatchStream::from_changes(ctx.write_regions.changed.subscribe())
             .map(|_| Trigger::WriteRegions)
             .boxed(),
         asks.boxed(),
         timer(ctx.clone(), session.clone()),
         end.into_stream().boxed(),
     ]);
-    if let Some(pki) = &ctx.access().pki {
+    if let Some(pki) = &ctx.auth.access.pki {
         let changes = WatchStream::from_changes(pki.changes());
         all.push(changes.map(|_| Trigger::Authority).boxed());
     }
@@ -147,11 +147,11 @@ fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
 /// Returns the periodic triggers for an agent's stream, at least one every [`QUIET`]. Each trigger
 /// either sends a heartbeat or starts a check for non-urgent decision changes. The first one sends
 /// a heartbeat, so that the round-trip time is measured early.
-fn timer(ctx: Arc<dyn StreamContext>, session: Arc<Session>) -> Source {
+fn timer(ctx: Arc<StreamContext>, session: Arc<Session>) -> Source {
     let start = (ctx, session, QUIET, None::<Instant>);
     let timer = unfold(start, |(ctx, session, wait, due)| async move {
         sleep(wait).await;
-        let silent = ctx.clock().now().since(session.heard());
+        let silent = ctx.clock.now().since(session.heard());
         let is_measured = due.is_some_and(|at| Instant::now() < at);
         let again = due.map_or(CONFIRMED, |_| MEASURED);
         let (trigger, wait, due) = if silent < QUIET && is_measured {

@@ -19,11 +19,10 @@ use tonic::{Status, body::Body};
 use super::picture::DashboardState;
 use crate::{
     api::{http::Lease, services::fleet::AGENTS_FIRST},
-    auth::{AuthContext, Known, until_ended},
-    decisions::DecisionContext,
+    auth::{Known, until_ended},
     grpc_errors,
     plane::Plane,
-    state::{StateContext, shutdown::until_set},
+    state::shutdown::until_set,
 };
 
 /// The maximum number of dashboards that can be open at once.
@@ -69,14 +68,14 @@ impl Feed {
         tokio::spawn(async move {
             tokio::select! {
                 () = running.run() => {}
-                () = until_set(running.plane.shutting_down()) => {}
+                () = until_set(&running.plane.shutting_down) => {}
             }
         });
         feed
     }
 
     async fn run(&self) {
-        let mut states = self.plane.published().watch();
+        let mut states = self.plane.published.watch();
         loop {
             if self.changes.receiver_count() == 0 {
                 self.opened.notified().await;
@@ -121,8 +120,8 @@ impl Feed {
         let plane = self.plane.clone();
         let end = async move {
             tokio::select! {
-                () = until_set(plane.shutting_down()) => {}
-                _ = until_ended(plane.access(), &who) => {}
+                () = until_set(&plane.shutting_down) => {}
+                _ = until_ended(&plane.auth.access, &who) => {}
             }
         };
         let all = stream::once(async move { whole }).chain(changes);

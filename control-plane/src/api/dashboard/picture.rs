@@ -19,14 +19,13 @@ use crate::{
         configs,
         fleet::{Overview, Reader},
     },
-    decisions::{DecisionContext, rollouts, splits, write_regions},
+    decisions::{rollouts, splits, write_regions},
     plane::Plane,
     reporting::{
-        ReportingContext,
         outages::{self, region},
         unrouted,
     },
-    state::{StateContext, endpoint_drains, events, journal::Record},
+    state::{endpoint_drains, events, journal::Record},
     store::EventQuery,
 };
 
@@ -81,7 +80,7 @@ impl DashboardState {
             reader: Reader::new(plane.clone()),
             known: BTreeMap::new(),
             events: Vec::new(),
-            news: plane.new_events().subscribe(),
+            news: plane.new_events.subscribe(),
             looked: None,
             fixed,
             whole: None,
@@ -151,7 +150,7 @@ impl DashboardState {
         compare("refused", "RefusedAgent", named(refused, caller));
         let outages = outages::ongoing(plane);
         compare("outages", "Outage", named(outages, |o| o.backend.clone()));
-        let incidents = named(plane.incidents().list(), |one| one.service.clone());
+        let incidents = named(plane.reporting.incidents.list(), |one| one.service.clone());
         compare("incidents", "Incident", incidents);
         let down = named(region_outages(plane), |outage| outage.region.clone());
         compare("regionOutages", "RegionOutage", down);
@@ -240,11 +239,11 @@ impl DashboardState {
 /// Returns, as JSON, how many endpoints of each backend are in the fleet file, unhealthy and
 /// ejected. Like the API's messages, the JSON omits zeros.
 fn endpoint_counts(plane: &Plane, backends: &[v1::Backend]) -> Vec<(String, Vec<u8>)> {
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let of = |backend: &v1::Backend| {
         let checked = backend.endpoint_status.iter();
         let name = BackendName::parse(&backend.name).ok()?;
-        let ejections = plane.ejections().listed(&name, now);
+        let ejections = plane.ejections.listed(&name, now);
         let counts = [
             ("listed", backend.endpoints.len()),
             ("unhealthy", checked.filter(|one| !one.healthy).count()),
@@ -259,7 +258,7 @@ fn endpoint_counts(plane: &Plane, backends: &[v1::Backend]) -> Vec<(String, Vec<
 /// Returns the idle backends. Only those with a fault keep their summary, which changes as time
 /// passes.
 fn standbys(plane: &Plane) -> Vec<v1::Standby> {
-    let mut all = plane.standbys().list();
+    let mut all = plane.standbys.list();
     for standby in &mut all {
         if standby.unreachable_endpoints.is_empty() {
             standby.summary.clear();
@@ -281,7 +280,7 @@ fn writes(plane: &Plane) -> Vec<v1::WriteRegionStatus> {
 /// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard
 /// updates small.
 fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
-    let mut ongoing = region::ongoing(plane.journal());
+    let mut ongoing = region::ongoing(&plane.journal);
     for outage in &mut ongoing {
         outage.update_time = None;
         outage.services.clear();
@@ -292,7 +291,7 @@ fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
 /// Returns the records that describe the hosts on which `agents` run. Timestamps are cleared, so
 /// that a new timestamp alone causes no dashboard update.
 fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
-    let hosts = &plane.journal().lock().hosts;
+    let hosts = &plane.journal.lock().hosts;
     let host = |agent: &v1::Agent| {
         let mut host = hosts.get(&agent.name)?.clone();
         host.create_time = None;
@@ -355,7 +354,7 @@ fn fields(name: &str, encoded: &[u8]) -> Map<String, Value> {
 
 /// Formats `fields` as a server-sent event, and adds the current time on the store's clock.
 fn message(mut fields: Map<String, Value>, plane: &Plane) -> Bytes {
-    fields.insert("time".to_owned(), plane.clock().now().as_millis().into());
+    fields.insert("time".to_owned(), plane.clock.now().as_millis().into());
     format!("data: {}\n\n", Value::Object(fields)).into()
 }
 

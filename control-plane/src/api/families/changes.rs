@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use fleet_config::secrets::Sight;
 use metrics_export::{Families, Labels};
 
-use crate::{decisions::rollouts, plane::Plane, reporting::unrouted, state::StateContext};
+use crate::{decisions::rollouts, plane::Plane, reporting::unrouted};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let open = rollouts::running(plane);
@@ -84,8 +84,8 @@ mod tests {
             let mut rollout = v1::Rollout::default();
             (rollout.id, rollout.reason) = ("7".to_owned(), format!("{why}{details}"));
             rollout.set_state(v1::RolloutState::TakenBack);
-            rollout.update_time = Some(timestamp(plane.clock().now()));
-            plane.journal().lock().rollouts.put(rollout);
+            rollout.update_time = Some(timestamp(plane.clock.now()));
+            plane.journal.lock().rollouts.put(rollout);
             let page = crate::api::families::all(&plane).to_string();
             assert!(page.contains(&format!(",why=\"{why}\"}} 1")), "{page}");
         }

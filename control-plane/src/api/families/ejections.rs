@@ -3,12 +3,12 @@
 use metrics_export::Families;
 
 use super::{BACKEND, of_region};
-use crate::{decisions::DecisionContext, plane::Plane, state::StateContext};
+use crate::plane::Plane;
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let mut counts = Vec::new();
     for (name, ..) in plane.config().iter().flat_map(|config| config.backends()) {
-        let count = plane.ejections().count(name);
+        let count = plane.ejections.count(name);
         if count > 0 {
             counts.push((of_region(name.service(), name.region()), count as f64));
         }

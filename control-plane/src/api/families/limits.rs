@@ -3,14 +3,14 @@
 use metrics_export::Families;
 
 use super::{BACKEND, of_region, with};
-use crate::{decisions::DecisionContext, plane::Plane, state::StateContext};
+use crate::plane::Plane;
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let mut limits = Vec::new();
     let mut phases = Vec::new();
     let mut workers = Vec::new();
     let mut latencies = Vec::new();
-    let learned = plane.concurrency_limits();
+    let learned = &plane.concurrency_limits;
     for (name, ..) in plane.config().iter().flat_map(|config| config.backends()) {
         if let Some(limit) = learned.get(name)
             && let Some((phase, estimate)) = learned.phase_and_workers(name)

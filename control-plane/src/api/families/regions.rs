@@ -3,14 +3,10 @@
 use metrics_export::{Families, Labels};
 use rampmeter_api::v1::{Fate, Survival};
 
-use crate::{
-    plane::Plane,
-    reporting::{ReportingContext, outages::region},
-    state::{StateContext, journal::time},
-};
+use crate::{plane::Plane, reporting::outages::region, state::journal::time};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
-    let mut outages = region::ongoing(plane.journal());
+    let mut outages = region::ongoing(&plane.journal);
     outages.retain(|outage| !outage.drill);
     let starts = outages.iter().map(|outage| {
         (
@@ -60,7 +56,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     all.gauge("rampmeter_control_region_outage_affects", help)
         .by(&["region", "service"], affected);
 
-    let losses = plane.what_if().losses();
+    let losses = plane.reporting.what_if.losses();
     let totals = losses.iter().flat_map(|(region, loss)| {
         [("now", &loss.now), ("peak", &loss.peak)]
             .into_iter()
@@ -120,7 +116,7 @@ mod tests {
             service.recovered = recovered;
             outage.services.push(service);
         }
-        plane.journal().lock().region_outages.put(outage);
+        plane.journal.lock().region_outages.put(outage);
         let mut all = Families::default();
         add(&plane, &mut all);
         let page = all.to_string();

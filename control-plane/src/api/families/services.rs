@@ -3,14 +3,10 @@
 use metrics_export::{Families, Labels};
 
 use super::{BACKEND, of_region};
-use crate::{
-    aggregation::{AggregationContext, snapshots::services::ServiceSnapshot},
-    decisions::DecisionContext,
-    plane::Plane,
-};
+use crate::{aggregation::snapshots::services::ServiceSnapshot, plane::Plane};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
-    let services = plane.snapshots().services.all();
+    let services = plane.snapshots.services.all();
     type Value = fn(&ServiceSnapshot) -> f64;
     let of_services: [(&str, &str, Value); 5] = [
         (
@@ -86,7 +82,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
 }
 
 fn add_autoscaling(plane: &Plane, all: &mut Families) {
-    let needs = plane.endpoints_needed().all();
+    let needs = plane.endpoints_needed.all();
     let each = || {
         let needs = needs.iter();
         needs.map(|(name, need)| (of_region(name.service(), name.region()), need))

@@ -12,10 +12,8 @@ use rampmeter_api::v1::{self, EndpointState as State};
 
 use super::{of_region, with};
 use crate::{
-    aggregation::AggregationContext,
     plane::Plane,
     reporting::traffic::{Reader, code},
-    state::StateContext,
 };
 
 /// The maximum number of a backend's endpoints that have their own series.
@@ -106,7 +104,7 @@ fn add_addresses(rows: &[v1::EndpointRow], all: &mut Families) {
 
 fn add_totals(plane: &Plane, reader: Option<&Reader<'_>>, all: &mut Families) {
     let (mut requests, mut failures) = (Vec::new(), Vec::new());
-    for (service, routes) in &plane.traffic().totals() {
+    for (service, routes) in &plane.traffic.totals() {
         let known = reader.map(|reader| reader.route_labels(service));
         let known = known.unwrap_or_default();
         for ((key, method), total) in routes {

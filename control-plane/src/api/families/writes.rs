@@ -4,7 +4,7 @@ use metrics_export::{Families, Labels};
 use rampmeter_api::v1::WriteState;
 
 use super::{BACKEND, of_region};
-use crate::{decisions::write_regions, plane::Plane, state::StateContext};
+use crate::{decisions::write_regions, plane::Plane};
 
 const STATES: [(&str, WriteState); 7] = [
     ("serving", WriteState::Serving),

@@ -26,10 +26,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     reporting::unrouted,
-    state::{
-        StateContext,
-        config::{self, ActiveConfig},
-    },
+    state::config::{self, ActiveConfig},
 };
 
 /// The maximum number of forbidden changes that the error message lists when a client lacks

@@ -13,12 +13,9 @@ use tonic::{Request, Response, Status};
 use super::operator::fields;
 use crate::{
     api::lookup,
-    decisions::DecisionContext,
     grpc_errors,
     plane::Plane,
-    state::{
-        StateContext, config::ActiveConfig, endpoint_drains, events::Caller, journal, peers::roster,
-    },
+    state::{config::ActiveConfig, endpoint_drains, events::Caller, journal, peers::roster},
 };
 
 /// The maximum number of endpoint drains that can be active at once. There is a limit because every
@@ -50,7 +47,7 @@ impl EndpointService for Endpoints {
         }
         for drain in &mut drains {
             check_others_remain(&fleet, drain, &in_force)?;
-            drain.expire_time = Some(timestamp(plane.clock().now() + lasting));
+            drain.expire_time = Some(timestamp(plane.clock.now() + lasting));
         }
         let mut response = v1::DrainEndpointResponse {
             warnings: self.put("DrainEndpoint", &mut drains, &caller).await,
@@ -108,7 +105,7 @@ impl EndpointService for Endpoints {
         _: Request<v1::ListStandbysRequest>,
     ) -> Result<Response<v1::ListStandbysResponse>, Status> {
         let response = v1::ListStandbysResponse {
-            standbys: self.0.standbys().list(),
+            standbys: self.0.standbys.list(),
         };
         Ok(Response::new(response))
     }
@@ -151,7 +148,7 @@ impl Endpoints {
         for drain in &*drains {
             endpoint_drains::report(plane.as_ref(), drain, Some(caller)).await;
         }
-        if plane.peers().has_others(plane.name()) {
+        if plane.peers.has_others(&plane.name) {
             tokio::time::sleep(journal::EVERY.mul_f64(1.5)).await;
         }
         Vec::new()
@@ -251,7 +248,7 @@ fn unreached(plane: &Plane) -> Option<String> {
 
 /// Returns a warning about the Envoys and HAProxys, which will keep using a drained endpoint.
 fn unable(plane: &Plane) -> Option<String> {
-    let mut agents = plane.peers().agents();
+    let mut agents = plane.peers.agents();
     agents.retain(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file);
     let names = grpc_errors::few("", agents.iter().map(|(_, agent)| agent.agent.as_str()));
     (!agents.is_empty()).then(|| format!("Envoys and HAProxys cannot drain an endpoint: {names}"))

@@ -26,12 +26,11 @@ use tonic::{Request, Response, Status};
 use super::operator::configs::sight;
 use super::paging;
 use crate::{
-    aggregation::AggregationContext,
     api::lookup,
     decisions::drills,
     grpc_errors,
     plane::Plane,
-    state::{StateContext, config::ActiveConfig, events},
+    state::{config::ActiveConfig, events},
     store::{EventCursor, EventQuery},
 };
 
@@ -62,7 +61,7 @@ impl Reader {
     /// Returns one drill (a failure injection exercise) for each service that has had any: the
     /// running drill, or else the most recent one.
     fn drills(&self, fleet: &ActiveConfig) -> Vec<Drill> {
-        let services = self.plane.snapshots().services.all().into_iter();
+        let services = self.plane.snapshots.services.all().into_iter();
         services
             .filter_map(|(_, seen)| drills::shown(self.plane.as_ref(), fleet, &seen))
             .collect()
@@ -105,7 +104,7 @@ impl FleetService for Reader {
         let services = fleet.file.services.iter();
         let services = services
             .map(|(name, service)| {
-                let seen = self.plane.snapshots().services.get(name.as_str());
+                let seen = self.plane.snapshots.services.get(name.as_str());
                 render::service(name, service, &seen.unwrap_or_default().figures, &sight)
             })
             .collect();

@@ -17,12 +17,12 @@ use crate::{
     grpc_errors,
     plane::Plane,
     reporting::{
-        ReportingContext, graphs,
+        graphs,
         outages::{self, describe, moves, region, region_report},
         what_if,
     },
     state::{
-        StateContext, events,
+        events,
         journal::{Record, time},
         store_calls,
     },
@@ -118,15 +118,15 @@ impl HistoryService for History {
         let plane = &self.0;
         let id = request.into_inner().id;
         let mut response = v1::GetOutageResponse::default();
-        let of_region = plane.journal().lock().region_outages.get(&id).cloned();
-        if let Some(outage) = of_region.or_else(|| region::latest(plane.journal(), &id)) {
-            let records = region::backend_outages(plane.journal(), &outage);
+        let of_region = plane.journal.lock().region_outages.get(&id).cloned();
+        if let Some(outage) = of_region.or_else(|| region::latest(&plane.journal, &id)) {
+            let records = region::backend_outages(&plane.journal, &outage);
             let actions = self.actions(&records).await;
             response.markdown = region_report::markdown(&outage, &records, actions.as_deref());
             return Ok(Response::new(response));
         }
         let found = {
-            let outages = &plane.journal().lock().outages;
+            let outages = &plane.journal.lock().outages;
             let latest = || outages.of(&id).next_back();
             outages.get(&id).or_else(latest).cloned()
         };
@@ -151,9 +151,9 @@ impl HistoryService for History {
             ));
         };
         let events = self.events(&record).await;
-        let now = plane.clock().now();
+        let now = plane.clock.now();
         response.markdown = describe::markdown(&record, events.as_deref(), now);
-        if let Some(v1::RegionOutage { summary, id, .. }) = region::around(plane.journal(), &record)
+        if let Some(v1::RegionOutage { summary, id, .. }) = region::around(&plane.journal, &record)
         {
             let lead = format!("\n\n**{summary}** (`rampctl outage {id}`).\n\n");
             response.markdown = response.markdown.replacen("\n\n", &lead, 1);
@@ -168,7 +168,7 @@ impl HistoryService for History {
         _: Request<v1::ListIncidentsRequest>,
     ) -> Result<Response<v1::ListIncidentsResponse>, Status> {
         let response = v1::ListIncidentsResponse {
-            incidents: self.0.incidents().list(),
+            incidents: self.0.reporting.incidents.list(),
         };
         Ok(Response::new(response))
     }
@@ -185,10 +185,10 @@ impl HistoryService for History {
             span.map_err(|error| Status::invalid_argument(error.to_string()))
         })?;
         let names = match request.backend.as_str() {
-            "" => plane.graphs().names(),
+            "" => plane.reporting.graphs.names(),
             name => vec![lookup::backend(&fleet, name)?],
         };
-        let since = plane.clock().now() - span;
+        let since = plane.clock.now() - span;
         let mut response = v1::ListGraphsResponse::default();
         let mut points = 0;
         for name in names
@@ -198,7 +198,10 @@ impl HistoryService for History {
             let graph = v1::Graph {
                 backend: name.to_string(),
                 configure_time: Some(timestamp(fleet.since(name))),
-                points: plane.graphs().points(name, since.max(fleet.since(name))),
+                points: plane
+                    .reporting
+                    .graphs
+                    .points(name, since.max(fleet.since(name))),
             };
             points += graph.points.len().max(1);
             response.graphs.push(graph);
@@ -220,14 +223,14 @@ impl History {
     /// Reports on the period of moved requests with this ID, or on the latest one of this backend.
     async fn move_report(&self, id: &str) -> Option<v1::GetOutageResponse> {
         let period = {
-            let periods = &self.0.journal().lock().move_periods;
+            let periods = &self.0.journal.lock().move_periods;
             periods
                 .get(id)
                 .or_else(|| periods.of(id).next_back())
                 .cloned()
         }?;
         let events = self.events(&moves::as_outage(&period)).await;
-        let now = self.0.clock().now();
+        let now = self.0.clock.now();
         let response = v1::GetOutageResponse {
             markdown: moves::words::markdown(&period, events.as_deref(), now),
             events: events.unwrap_or_default(),
@@ -292,7 +295,7 @@ impl History {
                 || !event.actor_reason.is_empty()
                 || is_about_endpoints(event)
         });
-        let config = store_calls::measure(self.0.metrics(), "config", self.0.store.config())
+        let config = store_calls::measure(&self.0.metrics, "config", self.0.store.config())
             .await
             .ok()?;
         let changes = config.into_iter().flat_map(|config| config.changes);

@@ -21,11 +21,11 @@ use tonic::{Request, Response, Status};
 use self::joining::Joined;
 use super::operator::fields;
 use crate::{
-    auth::{self, AuthContext, Known, Peer, Who, token_creators},
+    auth::{self, Known, Peer, Who, token_creators},
     grpc_errors,
     plane::Plane,
     state::{
-        StateContext, commands,
+        commands,
         events::{self, Caller},
     },
     store::{About, AccessRecord},
@@ -66,7 +66,7 @@ impl Identities {
         &self,
         sign: impl FnOnce(&Authority, &Roots) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let Some(pki) = &self.plane.access().pki else {
+        let Some(pki) = &self.plane.auth.access.pki else {
             let message = "this control plane has no CA: start it with --pki DIR";
             return Err(grpc_errors::precondition("NO_AUTHORITY", message));
         };
@@ -88,16 +88,16 @@ impl Identities {
             return Ok(());
         }
         let note = |record: &mut AccessRecord| token_creators::note(record, maker, id, until);
-        let stored = auth::change(self.plane.as_ref(), note).await;
+        let stored = auth::change(&self.plane.auth, note).await;
         match stored {
             // If the store could not be updated, keep the record on this replica. This is allowed
             // only if the replica has read the store before, because it could not otherwise know
             // whether the token's creator was revoked.
             Err(status)
                 if status.code() != tonic::Code::PermissionDenied
-                    && self.plane.access().has_synced() =>
+                    && self.plane.auth.access.has_synced() =>
             {
-                auth::change_here(self.plane.as_ref(), note)?;
+                auth::change_here(&self.plane.auth, note)?;
                 commands::note(self.plane.as_ref(), commands::CREATED_TOKEN, id.to_owned());
                 Ok(())
             }
@@ -117,12 +117,8 @@ impl Identities {
         };
         tracing::info!(target: "audit", "{summary}");
         let kind = v1::EventKind::AccessChanged;
-        let mut event = events::of_config(
-            self.plane.as_ref(),
-            kind,
-            summary,
-            self.plane.name().as_str(),
-        );
+        let mut event =
+            events::of_config(self.plane.as_ref(), kind, summary, self.plane.name.as_str());
         if let Some(caller) = caller {
             caller.sign(&mut event);
         }
@@ -181,7 +177,7 @@ impl IdentityService for Identities {
         let joined = self.join_checked(&request).await;
         if let (Err(status), Some(peer)) = (&joined, &peer) {
             let name: String = request.agent.chars().take(80).collect();
-            let refusals = &self.plane.access().refusals;
+            let refusals = &self.plane.auth.access.refusals;
             refusals.note(peer, "/Join", &name, status.message());
         }
         joined.map(Response::new)
@@ -214,7 +210,7 @@ impl IdentityService for Identities {
             let peer = request.extensions().get::<Peer>();
             let is_forwarded = network::is_forwarded(request.metadata().as_ref());
             let peer = peer.filter(|peer| !(is_forwarded && peer.is_local()));
-            let role = peer.and_then(|peer| self.plane.access().role_without_token(peer));
+            let role = peer.and_then(|peer| self.plane.auth.access.role_without_token(peer));
             return Ok(Response::new(v1::GetCallerResponse {
                 role: role.map_or_else(String::new, |role| role.to_string()),
                 ..v1::GetCallerResponse::default()
@@ -267,7 +263,7 @@ impl IdentityService for Identities {
             id: id.clone(),
             token: signed.to_string(),
             expire_time: Some(until.into()),
-            addresses: self.plane.access().addresses.clone(),
+            addresses: self.plane.auth.access.addresses.clone(),
         }))
     }
 
@@ -289,7 +285,7 @@ impl IdentityService for Identities {
         &self,
         _: Request<v1::ListRevocationsRequest>,
     ) -> Result<Response<v1::ListRevocationsResponse>, Status> {
-        let record = self.plane.access().record.borrow().clone();
+        let record = self.plane.auth.access.record.borrow().clone();
         let revocations = record.revocations.iter();
         let revocations = revocations.map(|(subject, revocation)| v1::Revocation {
             subject: subject.clone(),

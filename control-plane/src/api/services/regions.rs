@@ -18,7 +18,7 @@ use crate::{
         outages::region,
         what_if::{self, shadow},
     },
-    state::{StateContext, journal::shadow_records},
+    state::journal::shadow_records,
 };
 
 pub(super) struct Regions(pub(super) Arc<Plane>);
@@ -30,12 +30,12 @@ impl RegionService for Regions {
         _: Request<v1::ListRegionsRequest>,
     ) -> Result<Response<v1::ListRegionsResponse>, Status> {
         let fleet = self.0.config().ok_or_else(grpc_errors::no_config)?;
-        let mut losses = self.0.what_if.losses();
+        let mut losses = self.0.reporting.what_if.losses();
         let mut response = v1::ListRegionsResponse::default();
         for name in what_if::regions(&fleet) {
             let one = v1::Region {
                 name: name.to_string(),
-                outage: region::latest(self.0.journal(), name.as_str()),
+                outage: region::latest(&self.0.journal, name.as_str()),
                 loss: losses.remove(name).and_then(|loss| loss.now),
             };
             response.regions.push(one);
@@ -58,7 +58,7 @@ impl RegionService for Regions {
         services
             .retain(|name| !request.only_movable || fleet.file.services[*name].backends.len() > 1);
         let mut loss =
-            what_if::loss(self.0.as_ref(), &fleet, &region, services, request.drain).await;
+            what_if::loss(&self.0.reporting, &fleet, &region, services, request.drain).await;
         if !request.drain {
             loss.warnings
                 .extend(placement_warning(&self.0, region.as_str()));
@@ -103,7 +103,7 @@ fn placement_warning(plane: &Plane, lost: &str) -> Option<String> {
         others
             .iter()
             .map(|(_, region)| region.as_str())
-            .chain([plane.region()])
+            .chain([plane.region.as_str()])
     };
     if regions().all(|region| region == lost) {
         Some(format!(

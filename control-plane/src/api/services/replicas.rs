@@ -5,10 +5,7 @@ use std::sync::Arc;
 use rampmeter_api::v1::{self, replica_service_server::ReplicaService};
 use tonic::{Request, Response, Status};
 
-use crate::{
-    plane::Plane,
-    state::{StateContext, stores},
-};
+use crate::{plane::Plane, state::stores};
 
 pub(crate) struct Replicas(pub(crate) Arc<Plane>);
 
@@ -22,8 +19,8 @@ impl ReplicaService for Replicas {
             stores::record(self.0.as_ref(), seen);
         }
         let response = v1::SurveyResponse {
-            status: Some((**self.0.replica_status().borrow()).clone()),
-            store_available: *self.0.store_up().borrow(),
+            status: Some((**self.0.replica_status.borrow()).clone()),
+            store_available: *self.0.store_up.borrow(),
         };
         Ok(Response::new(response))
     }

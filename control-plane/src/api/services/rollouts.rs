@@ -9,10 +9,10 @@ use tonic::{Request, Response, Status};
 use super::operator::{configs::apply_status, fields};
 use crate::{
     auth::OnlyOwners,
-    decisions::{DecisionContext, rollouts},
+    decisions::rollouts,
     grpc_errors,
     plane::Plane,
-    state::{StateContext, commands, journal},
+    state::{commands, journal},
 };
 
 pub(super) struct Rollouts(pub(super) Arc<Plane>);
@@ -89,7 +89,7 @@ impl Rollouts {
         let asked = request.into_inner();
         let only = from.only.clone();
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
-        let _turn = plane.rollouts().turn.lock().await;
+        let _turn = plane.rollouts.turn.lock().await;
         // Fetch the latest rollout state from the store. Continue even if the store is unreachable,
         // because this replica's own agents can still apply the operator's change.
         let is_shared = journal::catch_up(plane.as_ref()).await;
@@ -132,7 +132,7 @@ impl Rollouts {
             }
         };
         if matches!(state, RolloutState::Paused | RolloutState::Running) {
-            commands::note_change(ctx, &mut ctx.journal().lock(), Some(before), &rollout);
+            commands::note_change(ctx, &mut ctx.journal.lock(), Some(before), &rollout);
         } else {
             commands::note(ctx, commands::IRREVERSIBLE, before.id);
         }

@@ -4,7 +4,7 @@ use fleet_config::{ServiceListing, secrets::Sight};
 use rampmeter_api::v1;
 use tonic::Status;
 
-use crate::{api::lookup, grpc_errors, plane::Plane, state::StateContext};
+use crate::{api::lookup, grpc_errors, plane::Plane};
 
 pub(super) fn of_service(
     plane: &Plane,

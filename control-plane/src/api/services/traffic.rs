@@ -11,7 +11,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     reporting::traffic::{Reader, Row},
-    state::{StateContext, config::ActiveConfig},
+    state::config::ActiveConfig,
 };
 
 /// The maximum length of a filter in bytes, because each of its words is looked up in every row.
@@ -68,7 +68,7 @@ impl TrafficService for Traffic {
         let priorities = crate::reporting::priorities::rates(
             self.0.as_ref(),
             &request.service,
-            crate::state::StateContext::clock(self.0.as_ref()).now(),
+            self.0.clock.now(),
         );
         response.priorities = priorities.map(|rates| rates.wire(std::convert::identity));
         (response.routes, response.next_page_token) =

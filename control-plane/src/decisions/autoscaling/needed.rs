@@ -107,7 +107,7 @@ impl EndpointsNeeded {
 }
 
 /// Keeps the roster and the results up to date until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let mut sampler = Sampler::default();
     while pause(ctx.as_ref(), EVERY).await {
         sampler.sample(ctx.as_ref());
@@ -124,7 +124,7 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn sample(&mut self, ctx: &dyn DecisionContext) {
+    fn sample(&mut self, ctx: &DecisionContext) {
         let Some(fleet) = ctx.config() else { return };
         roster::update(ctx, |agent| self.last_demand(ctx, &fleet, agent));
         let is_autoscaled = |service: &Service| {
@@ -145,16 +145,16 @@ impl Sampler {
                 self.add_needs(ctx, &fleet, (name, service), &gaps, &mut needs);
             }
         }
-        *ctx.endpoints_needed().0.lock() = needs;
+        *ctx.endpoints_needed.0.lock() = needs;
     }
 
     fn follow_agents<'a>(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         services: impl Iterator<Item = &'a ServiceName>,
     ) {
-        let now = ctx.clock().now();
-        let sessions = ctx.sessions().connected();
+        let now = ctx.clock.now();
+        let sessions = ctx.sessions.connected();
         let is_fresh: HashMap<_, _> = sessions
             .iter()
             .map(|session| (&session.who.agent, !session.is_silent(now, FRESH)))
@@ -167,7 +167,7 @@ impl Sampler {
                 }
                 is_fresh.contains_key(agent) && *mean > NEGLIGIBLE
             });
-            for (agent, rate) in ctx.statistics().services.demand_by_agent(name) {
+            for (agent, rate) in ctx.statistics.services.demand_by_agent(name) {
                 if is_fresh.get(&agent) == Some(&true) {
                     *means.entry(agent).or_insert(KEPT * rate) += (1.0 - KEPT) * rate;
                 }
@@ -178,7 +178,7 @@ impl Sampler {
     /// Returns what a lost agent last contributed to the demand for each autoscaled backend.
     fn last_demand(
         &self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         agent: &AgentPresence,
     ) -> Vec<LastDemand> {
@@ -187,7 +187,7 @@ impl Sampler {
             let (Some(rate), Some(service), Some(seen)) = (
                 means.get(&agent.agent),
                 fleet.file.services.get(name),
-                ctx.snapshots().services.get(name.as_str()),
+                ctx.snapshots.services.get(name.as_str()),
             ) else {
                 continue;
             };
@@ -210,14 +210,14 @@ impl Sampler {
     }
 
     /// Returns the reason, if any, why the demand of all backends is unknown.
-    fn fleet_doubt(&mut self, ctx: &dyn DecisionContext) -> Option<Doubt> {
-        let now = ctx.clock().now();
-        let services = ctx.snapshots().services.all();
+    fn fleet_doubt(&mut self, ctx: &DecisionContext) -> Option<Doubt> {
+        let now = ctx.clock.now();
+        let services = ctx.snapshots.services.all();
         let is_idle = services
             .iter()
             .all(|(_, seen)| seen.figures.demand().total() <= 0.0);
         self.idle_since = is_idle.then(|| self.idle_since.unwrap_or(now));
-        let had_requests = ctx.journal().lock().peaks.all().next().is_some();
+        let had_requests = ctx.journal.lock().peaks.all().next().is_some();
         let may_be_bypassed = |since| had_requests && now.since(since) < BYPASS_SUSPECTED_FOR;
         if has_partial_view(ctx) {
             Some(Doubt::PartialView)
@@ -232,13 +232,13 @@ impl Sampler {
 
     fn add_needs(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         (name, service): (&ServiceName, &Service),
         gaps: &Gaps,
         needs: &mut BTreeMap<BackendName, Need>,
     ) {
-        let Some(seen) = ctx.snapshots().services.get(name.as_str()) else {
+        let Some(seen) = ctx.snapshots.services.get(name.as_str()) else {
             return;
         };
         let unseen = gaps.unseen.iter().flat_map(|pop| fleet.order(pop, name));
@@ -270,12 +270,12 @@ impl Sampler {
 }
 
 /// Returns whether agents may be reporting to replicas whose statistics this replica lacks.
-fn has_partial_view(ctx: &dyn StateContext) -> bool {
-    let is_read = ctx.journal().lock().is_read;
+fn has_partial_view(ctx: &StateContext) -> bool {
+    let is_read = ctx.journal.lock().is_read;
     let lacks_others = isolation::is_isolated(ctx) || roster::is_starting(ctx);
     !is_read
         || !isolation::is_deciding(ctx)
-        || (lacks_others && ctx.peers().has_others(ctx.name()))
+        || (lacks_others && ctx.peers.has_others(&ctx.name))
         || !stores::others(ctx).is_empty()
 }
 

@@ -251,13 +251,13 @@ impl Pool {
     /// Recomputes the backend's concurrency limit and cap.
     pub(super) fn decide(
         &mut self,
-        ctx: &dyn AggregationContext,
+        ctx: &AggregationContext,
         name: &BackendName,
         coverage: &Coverage,
         now: Timestamp,
     ) {
         self.decided = now;
-        let hot = hot_reports(ctx.sessions().count());
+        let hot = hot_reports(ctx.sessions.count());
         self.own = self.users.sum(hot, self.limit.is_some(), now);
         let fleet = self.peers.add_to(&self.own, coverage, now);
         if fleet.has_lost_requests {
@@ -282,13 +282,13 @@ impl Pool {
         terms.is_capped = self.cap.is_some();
         terms.in_drill = self.limit.is_some() && has_drill(ctx, name);
         terms.target = config::latency_target(ctx, name).map(|target| target.as_secs_f64());
-        terms.patience = ctx.snapshots().queue(name).patience;
+        terms.patience = ctx.snapshots.queue(name).patience;
         terms.unix = seconds(now);
-        let seen = ctx.snapshots().get(name);
+        let seen = ctx.snapshots.get(name);
         terms.is_down = seen.is_some_and(|seen| seen.breaker.fleet.state() != StateName::Closed);
         let leader = self
             .peers
-            .leader((ctx.name(), &self.own), coverage, now)
+            .leader((&ctx.name, &self.own), coverage, now)
             .cloned();
         self.set_limit(terms, leader.as_ref(), now);
         let heaviest = measured.heaviest().filter(|(_, share)| *share > 0.5);
@@ -376,8 +376,8 @@ impl Pool {
     }
 }
 
-fn has_drill(ctx: &dyn AggregationContext, name: &BackendName) -> bool {
-    let service = ctx.snapshots().services.get(name.service());
+fn has_drill(ctx: &AggregationContext, name: &BackendName) -> bool {
+    let service = ctx.snapshots.services.get(name.service());
     service.is_some_and(|seen| {
         let drill = seen.steering.drill.as_ref();
         drill.is_some_and(|drill| drill.state == DrillState::Running)

@@ -32,7 +32,7 @@ const NAMED: usize = 5;
 /// Sets the candidate configuration, which is evaluated but not enforced, and replaces any previous
 /// candidate. Fails unless revision `expected` is active; pass 0 to skip that check.
 pub(crate) async fn set_candidate(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     yaml: &str,
     source: &str,
     caller: impl Into<Caller>,
@@ -65,7 +65,7 @@ pub(crate) async fn set_candidate(
     if !validate_only {
         let record = store::Candidate {
             yaml: text.to_string(),
-            applied: ctx.clock().now(),
+            applied: ctx.clock.now(),
             source: source.to_owned(),
         };
         let summary = format!(
@@ -108,10 +108,7 @@ pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
 }
 
 /// Removes the candidate configuration.
-pub(crate) async fn drop_candidate(
-    ctx: &dyn StateContext,
-    caller: &Caller,
-) -> Result<(), ApplyError> {
+pub(crate) async fn drop_candidate(ctx: &StateContext, caller: &Caller) -> Result<(), ApplyError> {
     refresh(ctx).await?;
     let live = ctx.config().ok_or(ApplyError::NothingLive)?;
     let candidate = live.candidate.as_ref().ok_or(ApplyError::NoCandidate)?;
@@ -130,7 +127,7 @@ pub(crate) async fn drop_candidate(
 /// not change, so nothing is sent to agents. If several calls run concurrently, the last one wins.
 /// If a new fleet file is applied at the same moment, this call fails with a conflict.
 async fn put(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     live: &Arc<ActiveConfig>,
     candidate: Option<CandidateConfig>,
     event: v1::Event,
@@ -138,7 +135,7 @@ async fn put(
     let next = Arc::new(live.with_candidate(candidate));
     let record = ConfigRecord::from(&*next);
     let news = vec![Bytes::from(event.encode_to_vec())];
-    let put = ctx.store().put_config(live.revision, record, news);
+    let put = ctx.store.put_config(live.revision, record, news);
     match store_calls::write(ctx, "put_config", put).await? {
         PutConfig::Done => {
             sync::stored(ctx, Some(live), next).await;

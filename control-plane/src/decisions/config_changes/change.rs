@@ -122,12 +122,12 @@ impl Change {
     /// again.
     pub(super) async fn process(
         self: &Arc<Self>,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         ticket: &Ticket<'_>,
     ) -> Result<Changed, ChangeError> {
         // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
         // their own lock, so they never delay real changes.
-        let _turn = ctx.config_locks().changes[usize::from(self.is_dry_run)]
+        let _turn = ctx.config_locks.changes[usize::from(self.is_dry_run)]
             .lock()
             .await;
         let own = self.clone();
@@ -170,7 +170,7 @@ impl Change {
 
     async fn attempt(
         self: &Arc<Self>,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         files: &Arc<Files>,
         ticket: &Ticket<'_>,
     ) -> Result<Changed, ChangeError> {
@@ -233,7 +233,7 @@ impl Change {
             Some(live) => {
                 self.guard_services(ctx, live, &mut next, applied).await?;
                 let routes =
-                    route_usage::by_route(ctx, live, &ctx.shared_resources().other_replicas());
+                    route_usage::by_route(ctx, live, &ctx.shared_resources.other_replicas());
                 let (old, new, own) = (live.file.clone(), next.file.clone(), self.clone());
                 off_runtime(size, move || {
                     let describe = |sight: &Sight| {
@@ -369,7 +369,7 @@ impl Change {
     /// being rejected, but the service stays in the configuration.
     async fn guard_services(
         &self,
-        ctx: &dyn AggregationContext,
+        ctx: &AggregationContext,
         live: &Arc<ActiveConfig>,
         next: &mut Revision,
         applied: &mut Applied,
@@ -401,14 +401,14 @@ impl Change {
 }
 
 /// Returns whether an Envoy is connected to any replica.
-fn has_envoys(ctx: &dyn StateContext) -> bool {
+fn has_envoys(ctx: &StateContext) -> bool {
     let is_envoy = |version: &str| Kind::of(version) == Kind::Envoy;
-    ctx.sessions()
+    ctx.sessions
         .connected()
         .iter()
         .any(|session| is_envoy(&session.who.version))
         || ctx
-            .peers()
+            .peers
             .agents()
             .iter()
             .any(|(_, agent)| is_envoy(&agent.version))

@@ -38,9 +38,9 @@ pub(crate) struct Revision {
 
 /// Returns the words that follow "was applied" in the event for a configuration change: "by ACTOR"
 /// for an operator's change, or "from SOURCE on REPLICA" for a file on disk.
-pub(super) fn by(ctx: &dyn StateContext, source: &str, caller: &Caller) -> String {
+pub(super) fn by(ctx: &StateContext, source: &str, caller: &Caller) -> String {
     match (caller.actor.as_str(), caller.reason.as_str()) {
-        ("", _) => format!("from {source} on {}", *ctx.name()),
+        ("", _) => format!("from {source} on {}", ctx.name),
         (actor, "") => format!("by {actor}"),
         (actor, reason) => format!("by {actor} ({reason})"),
     }
@@ -55,7 +55,7 @@ impl Revision {
     /// new revision number. Fails if another change was committed first.
     pub(crate) async fn commit(
         self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         in_force: Option<&Arc<ActiveConfig>>,
         warnings: &[String],
     ) -> Result<u64, ApplyError> {
@@ -79,9 +79,9 @@ impl Revision {
             Arc::new(ActiveConfig::of(copy, self.file))
         })
         .await;
-        let put =
-            ctx.store()
-                .put_config(expected, record, vec![Bytes::from(event.encode_to_vec())]);
+        let put = ctx
+            .store
+            .put_config(expected, record, vec![Bytes::from(event.encode_to_vec())]);
         if let PutConfig::Lost(other) = store_calls::write(ctx, "put_config", put).await? {
             return Err(ApplyError::Conflict {
                 current: other.map_or(0, |other| other.revision),
@@ -89,7 +89,7 @@ impl Revision {
             });
         }
         if current.is_none() {
-            *ctx.config_locks().history_began.lock() = Some(next.applied);
+            *ctx.config_locks.history_began.lock() = Some(next.applied);
         }
         sync::stored(ctx, in_force, next).await;
         Ok(expected + 1)
@@ -100,7 +100,7 @@ impl Revision {
     /// summary says so.
     fn summary(
         &self,
-        ctx: &dyn StateContext,
+        ctx: &StateContext,
         current: Option<&ActiveConfig>,
         next: &ConfigRecord,
     ) -> String {
@@ -127,7 +127,7 @@ impl Revision {
         )
     }
 
-    fn record(&self, ctx: &dyn StateContext, current: Option<&ActiveConfig>) -> ConfigRecord {
+    fn record(&self, ctx: &StateContext, current: Option<&ActiveConfig>) -> ConfigRecord {
         let Self {
             text,
             source,
@@ -136,7 +136,7 @@ impl Revision {
             ..
         } = self;
         let revision = current.map_or(0, |f| f.revision) + 1;
-        let applied = ctx.clock().now();
+        let applied = ctx.clock.now();
         let mut change = history::change(
             revision,
             text,
@@ -146,7 +146,7 @@ impl Revision {
             self.changes.clone(),
         );
         if self.is_on_disk() {
-            change.replica = ctx.name().to_string();
+            change.replica = ctx.name.to_string();
             if current.is_none() && (file.rollout.is_some() || !file.owners.is_empty()) {
                 merge::PROVISIONAL.clone_into(&mut change.reason);
             }

@@ -124,7 +124,7 @@ impl ConfigFile {
 
     async fn apply(
         &self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         at_start: bool,
         expected: u64,
     ) -> Result<Changed, ChangeError> {
@@ -168,7 +168,7 @@ fn check(files: &[File]) -> Result<(Fleet, String), ConfigErrors> {
 
 /// Keeps the active configuration up to date from the store and from `file`, if given, until the
 /// process shuts down.
-pub(crate) async fn watch(ctx: &dyn DecisionContext, file: Option<ConfigFile>) {
+pub(crate) async fn watch(ctx: &DecisionContext, file: Option<ConfigFile>) {
     let mut file = file.map(WatchedFile::new);
     if let Some(file) = &mut file {
         file.take(ctx).await;
@@ -258,14 +258,14 @@ impl WatchedFile {
         }
     }
 
-    async fn look(&mut self, ctx: &dyn DecisionContext) {
+    async fn look(&mut self, ctx: &DecisionContext) {
         let found = read(&self.file.path);
         let whole = self.seen == found;
         self.seen = found;
         if whole {
             self.take(ctx).await;
         }
-        ctx.config_rejected().send_replace(!self.refused.is_empty());
+        ctx.config_rejected.send_replace(!self.refused.is_empty());
         let mut problem = None;
         if let Some(fleet) = ctx.config() {
             // Report an error from start-up only now, because the event names the active revision.
@@ -279,13 +279,13 @@ impl WatchedFile {
             // restart.
             if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
                 // Ignore a failed write, because the next check of the file tries again.
-                let (digest, now) = (&self.file.digest, ctx.clock().now());
+                let (digest, now) = (&self.file.digest, ctx.clock.now());
                 let _ = sync::edit_disk_files(ctx, |files| files.add(digest, now)).await;
             }
             self.remember_agreement(ctx, &fleet).await;
             problem = self.problem(ctx, &fleet).await;
         }
-        ctx.config_file().send_replace(FileStanding {
+        ctx.config_file.send_replace(FileStanding {
             path: self.file.path.display().to_string(),
             problem: problem.unwrap_or_default(),
         });
@@ -293,19 +293,19 @@ impl WatchedFile {
 
     /// Records in the store that the file has all manual changes so far, so that a replica that starts
     /// with a later version of the file may apply it.
-    async fn remember_agreement(&mut self, ctx: &dyn StateContext, fleet: &Arc<ActiveConfig>) {
+    async fn remember_agreement(&mut self, ctx: &StateContext, fleet: &Arc<ActiveConfig>) {
         if manual_changes::last(fleet, manual_changes::last_from_disk(fleet)).is_some()
             && let Some(fingerprint) = self.agreement(fleet).await
             && !manual_changes::is_agreed(fleet, &fingerprint)
         {
-            let now = ctx.clock().now().max(manual_changes::last_from_disk(fleet));
+            let now = ctx.clock.now().max(manual_changes::last_from_disk(fleet));
             // Ignore a failed write, because the next check of the file tries again.
             let _ = sync::edit_disk_files(ctx, |files| files.set_agreed(&fingerprint, now)).await;
         }
     }
 
     /// Returns whether the file's content was accepted, and was not rolled back by its own rollout.
-    fn was_accepted(&self, ctx: &dyn DecisionContext) -> bool {
+    fn was_accepted(&self, ctx: &DecisionContext) -> bool {
         let rollout = rollouts::of_input(ctx, &self.file.digest);
         self.settled
             && !self.file.digest.is_empty()
@@ -316,7 +316,7 @@ impl WatchedFile {
     /// would.
     async fn undoes_manual_changes(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         live: &Arc<ActiveConfig>,
     ) -> bool {
         if self.undoes == Some(live.revision) {
@@ -340,7 +340,7 @@ impl WatchedFile {
     /// Handles the case where this replica wrote its file to an empty store, and a configuration
     /// restored from a backup then replaced it. The file is applied again as a normal change,
     /// unless it has been active before.
-    fn follow_backup(&mut self, ctx: &dyn StateContext, fleet: &Arc<ActiveConfig>) {
+    fn follow_backup(&mut self, ctx: &StateContext, fleet: &Arc<ActiveConfig>) {
         if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
             let mut earlier = ConfigRecord::from(&**fleet);
             earlier.digests.retain(|entry| disk_files::is_list(entry));
@@ -353,7 +353,7 @@ impl WatchedFile {
     }
 
     /// Applies the file that was last read from disk, or reports why it is not applied.
-    async fn take(&mut self, ctx: &dyn DecisionContext) {
+    async fn take(&mut self, ctx: &DecisionContext) {
         match &self.seen {
             Err(error) => return self.refuse(ctx, error.clone()).await,
             Ok(files) if *files != self.file.files => {
@@ -456,7 +456,7 @@ impl WatchedFile {
     /// Returns whether to apply the file again to finish removing services. That is the case if a
     /// service that was kept because of its traffic can now be removed, and the configuration has
     /// not changed since the service was kept.
-    fn may_have_all(&self, ctx: &dyn AggregationContext) -> bool {
+    fn may_have_all(&self, ctx: &AggregationContext) -> bool {
         let (revision, kept) = &self.kept;
         let fleet = ctx.config().filter(|fleet| fleet.revision == *revision);
         fleet.is_some_and(|fleet| kept.may_one_go(ctx, &fleet.file))
@@ -465,7 +465,7 @@ impl WatchedFile {
     /// Returns whether the file must be skipped because the fleet had already applied it before
     /// this replica started, or before the file reached this disk. If another configuration has
     /// replaced the file since, this also logs a warning and records an event.
-    async fn is_old(&mut self, ctx: &dyn DecisionContext) -> bool {
+    async fn is_old(&mut self, ctx: &DecisionContext) -> bool {
         // If the store is unreachable, use the configuration that this replica already has.
         let _ = refresh(ctx).await;
         let Some(fleet) = ctx.config() else {
@@ -517,11 +517,7 @@ impl WatchedFile {
 
     /// Explains why the file on disk is not the active configuration, in a phrase that follows the
     /// file's name. Returns `None` if there is no problem to report.
-    async fn problem(
-        &mut self,
-        ctx: &dyn StateContext,
-        fleet: &Arc<ActiveConfig>,
-    ) -> Option<String> {
+    async fn problem(&mut self, ctx: &StateContext, fleet: &Arc<ActiveConfig>) -> Option<String> {
         let (revision, kept) = &self.kept;
         if !self.refused.is_empty() {
             return Some("was rejected: `rampctl events` shows why".to_owned());
@@ -577,7 +573,7 @@ impl WatchedFile {
         agreed
     }
 
-    async fn refuse(&mut self, ctx: &dyn DecisionContext, errors: String) {
+    async fn refuse(&mut self, ctx: &DecisionContext, errors: String) {
         if errors == self.refused {
             return;
         }
@@ -590,7 +586,7 @@ impl WatchedFile {
     }
 
     /// Records an event about a file that was rejected or only partly applied.
-    async fn report(&self, ctx: &dyn StateContext, summary: String) {
+    async fn report(&self, ctx: &StateContext, summary: String) {
         let source = self.file.source();
         let event = events::of_config(ctx, v1::EventKind::ConfigRefused, summary, &source);
         let news = vec![Bytes::from(event.encode_to_vec())];

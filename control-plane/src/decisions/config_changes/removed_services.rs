@@ -25,7 +25,7 @@ impl InUse {
     /// configuration, `next`. A service that is only renamed and keeps all its routes is not
     /// included.
     pub(super) fn dropped(
-        ctx: &dyn AggregationContext,
+        ctx: &AggregationContext,
         live: &model::Fleet,
         next: &model::Fleet,
     ) -> Self {
@@ -51,7 +51,7 @@ impl InUse {
 
     /// Returns whether any of these services can now be removed, because it has no traffic or is
     /// fully drained.
-    pub(super) fn may_one_go(&self, ctx: &dyn AggregationContext, live: &model::Fleet) -> bool {
+    pub(super) fn may_one_go(&self, ctx: &AggregationContext, live: &model::Fleet) -> bool {
         let is_used = |name: &ServiceName| {
             let service = live.services.get(name);
             service.is_some_and(|service| wanted(ctx, name, service).is_some())
@@ -100,9 +100,9 @@ impl fmt::Display for InUse {
 
 /// Returns a service's demand in requests per second over the last ten seconds. Returns `None` if
 /// the service can be removed safely, because it has no traffic or all its regions are drained.
-fn wanted(ctx: &dyn AggregationContext, name: &ServiceName, service: &Service) -> Option<f64> {
+fn wanted(ctx: &AggregationContext, name: &ServiceName, service: &Service) -> Option<f64> {
     let seen = ctx
-        .snapshots()
+        .snapshots
         .services
         .get(name.as_str())
         .unwrap_or_default();
@@ -114,9 +114,9 @@ fn wanted(ctx: &dyn AggregationContext, name: &ServiceName, service: &Service) -
 
 /// Returns whether the service had requests within the last day, and too many reports are missing
 /// to tell that they have stopped.
-fn may_have_unreported_traffic(ctx: &dyn StateContext, name: &ServiceName) -> bool {
+fn may_have_unreported_traffic(ctx: &StateContext, name: &ServiceName) -> bool {
     let had_requests = {
-        let tables = ctx.journal().lock();
+        let tables = ctx.journal.lock();
         !tables.is_read || tables.peaks.of(name.as_str()).next().is_some()
     };
     had_requests && (roster::is_starting(ctx) || roster::is_a_pop_mostly_missing(ctx))

@@ -16,7 +16,7 @@ const NAMED: usize = 20;
 /// Rejects the new configuration, `next`, if it starts to require a feature that a running control
 /// plane is too old to enforce.
 pub(super) fn check(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     live: Option<&Arc<ActiveConfig>>,
     next: &Fleet,
 ) -> Result<(), ConfigErrors> {
@@ -24,7 +24,7 @@ pub(super) fn check(
     let needs = needs(next);
     match needs
         .difference(&before)
-        .find_map(|(feature, _)| old_replicas(ctx.peers(), feature))
+        .find_map(|(feature, _)| old_replicas(&ctx.peers, feature))
     {
         Some(why) => Err(features::refusal(format!(
             "{why}, then apply the file again"
@@ -35,12 +35,12 @@ pub(super) fn check(
 
 /// Returns warnings about processes that are too old for the features that `fleet` requires: one
 /// warning per feature that some agents lack, and one more if any control plane is too old.
-pub(crate) fn unmet(ctx: &dyn StateContext, fleet: &Fleet) -> Vec<String> {
+pub(crate) fn unmet(ctx: &StateContext, fleet: &Fleet) -> Vec<String> {
     let users = users(fleet);
     let needed = BTreeSet::from_iter(needs(fleet).into_iter().map(|(feature, _)| feature));
     let old = needed
         .iter()
-        .find_map(|feature| old_replicas(ctx.peers(), feature));
+        .find_map(|feature| old_replicas(&ctx.peers, feature));
     if users.is_empty() {
         return Vec::from_iter(old);
     }
@@ -66,7 +66,7 @@ pub(crate) fn unmet(ctx: &dyn StateContext, fleet: &Fleet) -> Vec<String> {
 /// Returns one warning for each key of `fleet` that connected agents ignore. If `owners` is given,
 /// only their services count, because a team cannot change the services of others.
 pub(crate) fn ignored_keys(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     fleet: &Fleet,
     owners: Option<&BTreeSet<String>>,
 ) -> Vec<String> {
@@ -103,12 +103,12 @@ pub(crate) fn ignored_keys(
 }
 
 /// Returns the version of each connected agent.
-fn agent_versions(ctx: &dyn StateContext) -> BTreeMap<AgentId, String> {
-    let all = ctx.peers().agents();
+fn agent_versions(ctx: &StateContext) -> BTreeMap<AgentId, String> {
+    let all = ctx.peers.agents();
     let all = all.iter().map(|(_, agent)| (&agent.agent, &agent.version));
     // Add the agents that are connected to this replica now, because the agent lists that replicas
     // share may be out of date.
-    let own = ctx.sessions().connected();
+    let own = ctx.sessions.connected();
     let own = own
         .iter()
         .map(|session| (&session.who.agent, &session.who.version));

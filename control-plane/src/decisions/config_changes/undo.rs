@@ -59,7 +59,7 @@ fn without(live: &str, [before, after]: [String; 2]) -> Option<Undone> {
 /// Commits a revision that undoes a rollout. `change` holds the fleet files before and after that
 /// rollout. A service that the rollout added is kept if it has traffic by now.
 pub(crate) async fn roll_back(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     live: &Arc<ActiveConfig>,
     change: [String; 2],
     rollout: &str,
@@ -109,13 +109,13 @@ pub(crate) struct LastChange {
 
 /// Searches the stored revisions for the most recent one that changed only the services of `teams`.
 pub(crate) async fn last_change_of(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     live: &Arc<ActiveConfig>,
     teams: &BTreeSet<String>,
 ) -> Result<Option<LastChange>, StoreError> {
     let (mut after, mut after_yaml) = (live.file.clone(), live.yaml.clone());
     for revision in (2..=live.revision).rev().take(live.changes.len()) {
-        let read = ctx.store().earlier_config(revision - 1);
+        let read = ctx.store.earlier_config(revision - 1);
         let record = store_calls::read(ctx, "earlier_config", read).await?;
         let Some(record) = record.filter(|record| !live.contradicts(record)) else {
             break;

@@ -33,14 +33,14 @@ pub(crate) struct Patience {
 
 impl Change {
     /// Applies the configuration change when its turn comes.
-    pub(crate) async fn make(self, ctx: &dyn DecisionContext) -> Result<Changed, ChangeError> {
+    pub(crate) async fn make(self, ctx: &DecisionContext) -> Result<Changed, ChangeError> {
         let polls = self.patience.queue_key != 0;
         // Leave most of the client's time for processing the change.
         let turn_by = self.patience.timeout.map(|timeout| {
             let longest = if polls { STATUS_WITHIN } else { timeout };
             Instant::now() + longest.min(timeout / 3)
         });
-        let queue = &ctx.rollouts().queues[usize::from(self.is_dry_run)];
+        let queue = &ctx.rollouts.queues[usize::from(self.is_dry_run)];
         let ticket = match queue.enter(ctx, self.applicant()) {
             Ok(ticket) => ticket,
             Err(wait) => {

@@ -16,18 +16,18 @@ use crate::{
 /// Returns all warnings about replacing the active configuration, `live`, with the new one, `next`.
 /// Each warning is one sentence.
 pub(super) fn all(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     live: Option<&Arc<ActiveConfig>>,
     next: &Fleet,
     confirmations: &Confirmations,
 ) -> Vec<String> {
-    let agents = ctx.peers().agents();
+    let agents = ctx.peers.agents();
     let mut warnings = stranded(&agents, next);
     warnings.extend(required_features::unmet(ctx, next));
     if let Some(live) = live.map(|live| &*live.file) {
         warnings.extend(over_quota(ctx, live, next, confirmations));
-        warnings.extend(undrained(ctx.snapshots(), live, next));
-        warnings.extend(too_small(ctx.snapshots(), live, next));
+        warnings.extend(undrained(&ctx.snapshots, live, next));
+        warnings.extend(too_small(&ctx.snapshots, live, next));
     }
     warnings
 }
@@ -108,7 +108,7 @@ fn too_small(snapshots: &Snapshots, live: &Fleet, next: &Fleet) -> Vec<String> {
 /// checked only if the key that identifies clients stays the same, because per-client rates are
 /// measured only for the key in use.
 fn over_quota(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     live: &Fleet,
     next: &Fleet,
     confirmations: &Confirmations,
@@ -118,7 +118,7 @@ fn over_quota(
         let quota = service.quota.as_ref()?;
         let before = before.filter(|before| before.key == quota.key);
         let seen = ctx
-            .snapshots()
+            .snapshots
             .services
             .get(name.as_str())
             .filter(|_| before.is_none_or(|before| quota.rate < before.rate))?;
@@ -127,7 +127,7 @@ fn over_quota(
                 "clients send",
                 seen.figures.demand().total() + seen.figures.rates.over_quota,
             ),
-            Some(_) => ("one client sends", before.and(ctx.quotas().busiest(name))?),
+            Some(_) => ("one client sends", before.and(ctx.quotas.busiest(name))?),
         };
         let is_intended = confirmations.cover(Effect::Quota, name.as_str());
         (quota.rate < wanted && !is_intended).then(|| {

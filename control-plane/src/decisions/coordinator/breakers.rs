@@ -38,7 +38,7 @@ impl Coordinator {
         let mut record = BackendRecord::of(state);
         let others = alternatives::of(ctx.as_ref(), fleet, name, &record.breaker);
         let memory = self.memory.entry(name.clone()).or_default();
-        let mut now = ctx.clock().now();
+        let mut now = ctx.clock.now();
         let configured = policy(fleet, name);
         let policy = &*memory.controller.policy_for(
             configured,
@@ -59,15 +59,15 @@ impl Coordinator {
             has_new_endpoints,
             is_wanted: figures.demand_milli > 0,
         };
-        let waits = ctx.statistics().take_waits(name);
+        let waits = ctx.statistics.take_waits(name);
         let mut observed = figures.observations(jitter());
         observed.waits = Some(&waits);
         observed.latency_target = configured.latency_target;
         observed.served_share = ctx
-            .concurrency_limits()
+            .concurrency_limits
             .get(name)
             .map_or(1.0, |limit| limit.share);
-        observed.needs_share = ctx.concurrency_limits().needs_share(name, now);
+        observed.needs_share = ctx.concurrency_limits.needs_share(name, now);
         observed.elsewhere = others.elsewhere;
         observed.fails_for_callee = downstream::fails_for_callee(ctx.as_ref(), fleet, name);
         observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
@@ -78,7 +78,7 @@ impl Coordinator {
         let mut look = memory.controller.look(&observed, policy);
         while let Some(decision) = look.next(&record.breaker, &around, now) {
             if decision.wants_reports {
-                report_requests::for_verdict(ctx.clone(), name);
+                report_requests::for_verdict(std::sync::Arc::clone(ctx), name);
             }
             match record
                 .try_commit(ctx.as_ref(), policy, decision.input, now)
@@ -96,7 +96,7 @@ impl Coordinator {
                 // and the next iteration decides again on that basis.
                 Attempt::Lost => {}
             }
-            now = ctx.clock().now();
+            now = ctx.clock.now();
         }
         let conclusion = look.finish(&record.breaker, now);
         memory
@@ -108,17 +108,17 @@ impl Coordinator {
         let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
-        ctx.snapshots().show_queue(name, memory.queue);
-        ctx.snapshots()
+        ctx.snapshots.show_queue(name, memory.queue);
+        ctx.snapshots
             .show_kept_closed_by(name, conclusion.kept_closed_by);
         let mut evidence = conclusion.verdict.evidence;
         if !evidence.suspects.is_empty() {
-            let is_down = ctx.snapshots().is_region_down(name.region(), now)
-                || ctx.snapshots().get(name).is_some_and(|seen| seen.is_down());
+            let is_down = ctx.snapshots.is_region_down(name.region(), now)
+                || ctx.snapshots.get(name).is_some_and(|seen| seen.is_down());
             evidence.clear_confirmed_suspects(&record.breaker, is_down);
         }
         report_suspects(ctx.as_ref(), &record, recent, &evidence, now).await;
-        ctx.candidates()
+        ctx.candidates
             .evaluate(ctx.as_ref(), &record.breaker, name, &figures);
         if conclusion.is_about_to_open {
             self.due.hurry(name, Instant::now());
@@ -130,7 +130,7 @@ impl Coordinator {
             figures,
             wake_at: conclusion.wake_at,
         };
-        ctx.snapshots().show(name, seen);
+        ctx.snapshots.show(name, seen);
         // Evaluate more often while traffic fails over to this region, because it may become
         // overloaded at any moment.
         Ok(if others.elsewhere.sends_callers {
@@ -147,11 +147,11 @@ impl Coordinator {
     /// Returns whether this replica sets a backend's throttle. The throttle is derived from the
     /// concurrency limit while there is one, so the limit's leader then sets both.
     fn meters(&self, state: &BackendState) -> bool {
-        let leads = self.ctx.concurrency_limits().leads(&state.name);
+        let leads = self.ctx.concurrency_limits.leads(&state.name);
         leads.unwrap_or_else(|| {
             let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
             let own = (
-                self.ctx.name(),
+                &self.ctx.name,
                 own.map_or(0.0, |view| view.demand_milli as f64),
             );
             let others = state
@@ -168,7 +168,7 @@ impl Coordinator {
         let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
         let others = state.others.iter().map(|(_, view)| view.clone());
         let mut figures: ReplicaView = own.into_iter().chain(others).sum();
-        let (known, reporting) = self.ctx.peers().coverage(self.ctx.clock().now());
+        let (known, reporting) = self.ctx.peers.coverage(self.ctx.clock.now());
         figures.fleet.agents_known = known;
         figures.fleet.agents_reporting = reporting;
         self.count_agents(&mut figures);
@@ -178,7 +178,7 @@ impl Coordinator {
 
 /// Sends agents the trial leases (permissions to send a trial request) that a committed breaker
 /// change has just granted them.
-fn send_leases(ctx: &dyn StateContext, name: &BackendName, happenings: &[BreakerEvent]) {
+fn send_leases(ctx: &StateContext, name: &BackendName, happenings: &[BreakerEvent]) {
     for happening in happenings {
         if let BreakerEvent::TrialGranted(lease) = happening {
             send_lease(ctx, name, lease);
@@ -186,14 +186,14 @@ fn send_leases(ctx: &dyn StateContext, name: &BackendName, happenings: &[Breaker
     }
 }
 
-fn send_lease(ctx: &dyn StateContext, name: &BackendName, lease: &TrialLease) {
-    ctx.metrics().trials.add(1);
+fn send_lease(ctx: &StateContext, name: &BackendName, lease: &TrialLease) {
+    ctx.metrics.trials.add(1);
     let grant = TrialGrant {
         backend: name.clone(),
         lease: lease.id.clone(),
         expires: lease.expires,
     };
-    let session = ctx.sessions().get(&lease.agent);
+    let session = ctx.sessions.get(&lease.agent);
     let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
     if !sent {
         // No retry is needed, because the undelivered trial lease (permission to send a trial
@@ -206,7 +206,7 @@ fn send_lease(ctx: &dyn StateContext, name: &BackendName, lease: &TrialLease) {
 /// is written separately, because the breaker's state did not change and so there is no commit to
 /// carry it.
 async fn report_suppressed(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     record: &BackendRecord,
     recent: &mut RecentEvents,
     happenings: &[BreakerEvent],
@@ -214,7 +214,7 @@ async fn report_suppressed(
 ) {
     // Every replica sees that the breaker was kept from opening, but only the replica whose name
     // sorts first records the event.
-    if happenings.is_empty() || !ctx.peers().is_first(ctx.name()) || !recent.shadowed(now) {
+    if happenings.is_empty() || !ctx.peers.is_first(&ctx.name) || !recent.shadowed(now) {
         return;
     }
     let (news, _) = events::of_step(ctx, &record.name, &record.breaker, happenings, None);
@@ -225,7 +225,7 @@ async fn report_suppressed(
 /// Records an event for each agent that reports failures of a backend which no other agent
 /// confirms.
 async fn report_suspects(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     record: &BackendRecord,
     recent: &mut RecentEvents,
     evidence: &Evidence,
@@ -234,7 +234,7 @@ async fn report_suspects(
     let mut new = recent.new_suspects(evidence, now);
     // Keep only the agents that are connected to this replica, because the other replicas record
     // the events about their own agents.
-    new.retain(|suspect| ctx.sessions().get(&suspect.agent).is_some());
+    new.retain(|suspect| ctx.sessions.get(&suspect.agent).is_some());
     if new.is_empty() {
         return;
     }

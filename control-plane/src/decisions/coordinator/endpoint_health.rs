@@ -47,9 +47,9 @@ impl Coordinator {
         }
         // Update the API's cache (the snapshots) before notifying agents, so that the API never shows
         // older endpoint health than the agents have.
-        self.ctx.snapshots().show_figures(name, figures);
+        self.ctx.snapshots.show_figures(name, figures);
         self.ctx
-            .published()
+            .published
             .publish_health(name, health_checks::wire(name, &health));
         let mut news = Vec::new();
         for endpoint in health_checks::configured(&fleet.file, name) {
@@ -79,18 +79,12 @@ impl Coordinator {
         let others = state.others.iter().filter(|(_, view)| probes(view));
         let probing = others
             .map(|(name, _)| name)
-            .chain(own.map(|_| self.ctx.name()));
-        let live = || {
-            self.ctx
-                .peers()
-                .replicas()
-                .into_iter()
-                .map(|(name, _)| name)
-        };
+            .chain(own.map(|_| &self.ctx.name));
+        let live = || self.ctx.peers.replicas().into_iter().map(|(name, _)| name);
         // If no agent checks the endpoint any more, the event is recorded by the running replica
         // whose name sorts first.
         let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
-        first.is_none_or(|first| first == *self.ctx.name())
+        first.is_none_or(|first| first == self.ctx.name)
     }
 }
 

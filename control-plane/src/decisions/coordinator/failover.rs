@@ -82,7 +82,7 @@ impl Coordinator {
         };
         if service.quota.is_some() {
             let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
-            self.ctx.quotas().learn(&state.name, quotas);
+            self.ctx.quotas.learn(&state.name, quotas);
         }
         // Scale down each other replica's statistics by the share of its agents that have since
         // moved to this replica. Otherwise those agents would be counted twice.
@@ -104,7 +104,7 @@ impl Coordinator {
             Some(held) => {
                 held.known = known;
                 held.others = others;
-                held.floor.follow_replicas(replicas, self.ctx.clock().now());
+                held.floor.follow_replicas(replicas, self.ctx.clock.now());
             }
             None => {
                 self.services
@@ -117,7 +117,7 @@ impl Coordinator {
     /// breaker has changed since the plan was made.
     pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
         let (name, held) = self.services.get_key_value(backend.service())?;
-        let seen = self.ctx.snapshots().get(backend)?;
+        let seen = self.ctx.snapshots.get(backend)?;
         let decided = held.breakers.get(backend.region());
         (decided != Some(&seen.breaker.version)).then(|| name.clone())
     }
@@ -134,7 +134,7 @@ impl Coordinator {
     /// they have just moved to this replica, or their replica has not yet returned to the store.
     fn may_miss_agents(&self) -> bool {
         let (_, moved) = &self.moved;
-        self.ctx.peers().has_missing()
+        self.ctx.peers.has_missing()
             || moved.values().any(|share| *share > 0.0)
             || store_calls::has_just_recovered(self.ctx.as_ref())
     }
@@ -149,7 +149,7 @@ impl Coordinator {
         // Compute no failover plan until agents have had time to reconnect at start-up. Agents keep
         // copies of operators' region drains and may restore them if the store has lost its data.
         // The first plan must respect those drains.
-        if !*self.ctx.settled().borrow() {
+        if !*self.ctx.settled.borrow() {
             return Ok(HOT);
         }
         // Compute no failover plan while the stored breaker state of any of the service's backends
@@ -172,7 +172,7 @@ impl Coordinator {
             return Ok(SPACING);
         };
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
-        ctx.snapshots().services.show_figures(name, figures.clone());
+        ctx.snapshots.services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
         // Return failed-over traffic to its own region at once, rather than gradually, if any
         // region is overloaded. Do the same just after a store outage, because agents may already
@@ -187,7 +187,7 @@ impl Coordinator {
         let regions = Regions::read(ctx.as_ref(), service);
         let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
         held.learn(&regions);
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         if may_miss_agents && Mechanism::DemandFloor.decides() {
             held.floor.hold(now);
         }
@@ -203,7 +203,7 @@ impl Coordinator {
             // Only the replica whose name sorts first commits the region capacities that it has
             // learned from traffic. Each replica has observed a different period, so several
             // replicas would keep overwriting each other's values.
-            learned: if ctx.peers().is_first(ctx.name()) {
+            learned: if ctx.peers.is_first(&ctx.name) {
                 held.learned()
             } else {
                 BTreeMap::new()
@@ -215,11 +215,11 @@ impl Coordinator {
                 .running_drill()
                 .map(|drill| drills::observe(ctx.as_ref(), fleet, drill, &figures)),
         };
-        ctx.standbys()
+        ctx.standbys
             .leave_out(&mut observed, service, &held.known.steering, now);
-        regions.raise_autoscaled(ctx.peers(), &mut observed, &held.known.steering, &settings);
+        regions.raise_autoscaled(&ctx.peers, &mut observed, &held.known.steering, &settings);
         let is_excess =
-            regions.could_queue_excess(ctx.peers(), &observed, &held.known.steering, &settings);
+            regions.could_queue_excess(&ctx.peers, &observed, &held.known.steering, &settings);
         held.bursts.apply(
             &mut observed.demand,
             is_excess && Exception::Burst.decides(),
@@ -240,8 +240,8 @@ impl Coordinator {
                 self.due.at(backend.name.clone(), next);
             }
         } else if let Some(drill) = &steering.drill {
-            let seen = ctx.snapshots().get(&drill.backend);
-            let now = ctx.clock().now();
+            let seen = ctx.snapshots.get(&drill.backend);
+            let now = ctx.clock.now();
             if seen.is_some_and(|seen| drills::left_behind(drill, &seen.breaker, now)) {
                 self.due.urge(drill.backend.clone(), Instant::now());
             }
@@ -277,12 +277,12 @@ impl ServiceSteering {
     /// another replica committed first on every attempt.
     async fn decide(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         settings: &SteeringSettings,
         observed: &Observed,
     ) -> Result<Option<SteeringStep>, StoreError> {
         for _ in 0..ATTEMPTS {
-            let now = ctx.clock().now();
+            let now = ctx.clock.now();
             let input = SteeringInput::Tick(observed);
             match self
                 .known
@@ -300,7 +300,7 @@ impl ServiceSteering {
     /// their drains, and stops a failover drill that targets one of them.
     async fn forget_gone_regions(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         service: &Service,
         figures: &ServiceView,
@@ -312,7 +312,7 @@ impl ServiceSteering {
         let gone = drains.filter(|region| !service.backends.contains_key(*region));
         for region in gone.cloned().collect::<Vec<_>>() {
             let input = SteeringInput::Drain(region, None);
-            let now = ctx.clock().now();
+            let now = ctx.clock.now();
             // If another replica commits first, the drain is cleared at the service's next
             // evaluation instead.
             self.known
@@ -324,7 +324,7 @@ impl ServiceSteering {
         if let Some(drill) = drill.filter(gone) {
             let seen = drills::observe(ctx, fleet, drill, figures);
             let input = SteeringInput::EndDrill(DrillState::Stopped, &seen);
-            let now = ctx.clock().now();
+            let now = ctx.clock.now();
             self.known
                 .try_commit(ctx, settings, input, now, None)
                 .await?;
@@ -367,7 +367,7 @@ impl ServiceSteering {
 /// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
 /// share from 0 to 1 for each group of POPs with the same region order.
 fn cut_off(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     population: &Population,
@@ -375,10 +375,10 @@ fn cut_off(
     let mut shares = BTreeMap::new();
     let service = fleet.file.services.get(name);
     for (region, backend) in service.iter().flat_map(|service| &service.backends) {
-        let Some(seen) = ctx.snapshots().get(&backend.name) else {
+        let Some(seen) = ctx.snapshots.get(&backend.name) else {
             continue;
         };
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let pops = &seen.breaker.pops;
         let shut = |pop: &PopId| pops.get(pop).is_some_and(|own| own.admission(now) <= 0.0);
         if seen.breaker.fleet.admission(now) <= 0.0 || !pops.keys().any(shut) {
@@ -410,14 +410,14 @@ fn cut_off(
 
 /// Returns this replica's statistics for a service, or `None` if it has had no activity.
 fn own_view(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &ServiceName,
     fleet: &ActiveConfig,
 ) -> Option<ServiceView> {
     let order = |pop: &PopId| fleet.order(pop, name);
-    let figures = ctx.statistics();
-    let now = ctx.clock().now();
-    let seen = ctx.snapshots().services.get(name.as_str());
+    let figures = &ctx.statistics;
+    let now = ctx.clock.now();
+    let seen = ctx.snapshots.services.get(name.as_str());
     let drill = seen.as_ref().and_then(|seen| seen.steering.running_drill());
     let id = drill.map(|drill| drill.id.as_str());
     let view = figures.services.view(name, order, id, now);
@@ -430,7 +430,7 @@ fn own_view(
     });
     let service = fleet.file.services.get(name);
     let throttle = service.and_then(|service| service.quota.as_ref());
-    let quotas = throttle.map(|throttle| ctx.quotas().register(name, throttle.rate));
+    let quotas = throttle.map(|throttle| ctx.quotas.register(name, throttle.rate));
     match quotas.filter(|quotas| !quotas.is_empty()) {
         None => view,
         Some(quotas) => Some(ServiceView {

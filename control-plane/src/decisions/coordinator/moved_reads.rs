@@ -25,7 +25,7 @@ impl MovedReads {
     /// Sends `avoidance`, or its end, if it has changed or is due again.
     pub(super) fn tell(
         &mut self,
-        ctx: &dyn StateContext,
+        ctx: &StateContext,
         name: &BackendName,
         avoidance: Option<Avoidance>,
         now: Timestamp,
@@ -48,7 +48,7 @@ impl MovedReads {
             message.valid_for = Some(duration(VALID_FOR));
             message.staying = avoidance.staying as f32;
         }
-        for session in ctx.sessions().connected() {
+        for session in ctx.sessions.connected() {
             session.allowances.put_moved_reads(message.clone());
         }
     }

@@ -59,17 +59,17 @@ impl Watched {
 }
 
 /// Decides on the ejections of all backends until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let ctx = ctx.as_ref();
     let mut all = BTreeMap::<BackendName, Watched>::new();
     loop {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let fleet = ctx.config();
         let service = |name: &BackendName| Some(fleet.as_ref()?.backend(name)?.0);
-        for name in ctx.traffic().take_changed() {
+        for name in ctx.traffic.take_changed() {
             all.entry(name).or_default().evaluate_by(now);
         }
-        for name in ctx.ejections().confirm(|name| service(name).is_some(), now) {
+        for name in ctx.ejections.confirm(|name| service(name).is_some(), now) {
             all.entry(name).or_default().evaluate_by(now + WATCHFUL);
         }
         all.retain(|name, one| {
@@ -90,13 +90,13 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
             }
         }
         let next = all.values().filter_map(|one| one.due).min();
-        let wait = next.map_or(IDLE, |next| ctx.clock().now().until(next));
+        let wait = next.map_or(IDLE, |next| ctx.clock.now().until(next));
         if !pause(ctx, SPACING).await {
             return;
         }
         tokio::select! {
             biased;
-            () = ctx.traffic().changed() => {}
+            () = ctx.traffic.changed() => {}
             _ = pause(ctx, wait.saturating_sub(SPACING)) => {}
         }
     }
@@ -104,21 +104,21 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 
 /// Evaluates one backend and publishes any change. Returns the events to record.
 fn evaluate(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &BackendName,
     service: &Service,
     watched: &mut Watched,
 ) -> Vec<(EventKind, String)> {
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let (before, leads) = {
-        let state = ctx.ejections().state.lock();
+        let state = ctx.ejections.state.lock();
         let before = state.backends.get(name).cloned();
         (before.unwrap_or_default(), now >= state.follows_until)
     };
     let mut decided = before.clone();
     let mut apply = |table: &Table| {
         let members = before.ejections.members(table, now);
-        let seen = ctx.snapshots().get(name);
+        let seen = ctx.snapshots.get(name);
         let peers = Peers {
             table,
             members: &members,
@@ -137,7 +137,7 @@ fn evaluate(
             Vec::new()
         }
     };
-    let changes = ctx.traffic().read(name, &mut apply);
+    let changes = ctx.traffic.read(name, &mut apply);
     let changes = changes.unwrap_or_else(|| apply(&Table::default()));
     if decided == before {
         return Vec::new();
@@ -151,16 +151,16 @@ fn evaluate(
     });
     let news = news.collect();
     decided.changed = now.max(before.changed + Duration::from_millis(1));
-    let all = ctx.ejections();
+    let all = &ctx.ejections;
     all.publish(&mut all.state.lock(), name.clone(), decided, now);
-    ctx.shared_resources().hurry();
+    ctx.shared_resources.hurry();
     news
 }
 
 /// Asks this replica's agents for their successes if there is a suspect, and schedules the next
 /// evaluation.
 fn inquire(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &BackendName,
     decided: &Decided,
     peers: &Peers<'_>,
@@ -169,15 +169,15 @@ fn inquire(
     let now = peers.now;
     let suspects = decided.ejections.suspects(peers);
     let wait = || {
-        let sessions = ctx.sessions().connected();
+        let sessions = ctx.sessions.connected();
         let round_trip = sessions.iter().map(|session| session.round_trip()).max();
-        let via_replica = VIA_REPLICA * u32::from(ctx.peers().has_others(ctx.name()));
+        let via_replica = VIA_REPLICA * u32::from(ctx.peers.has_others(&ctx.name));
         LONGEST_WAIT.min(ANSWERED_WITHIN + round_trip.unwrap_or_default() + via_replica)
     };
     // A backend's only endpoint is asked about once, to learn whether it has siblings.
     let may_ask = peers.table.endpoints().nth(1).is_some() || watched.inquiry.is_idle(now);
     if may_ask && watched.inquiry.ask(&suspects, wait, now) {
-        ctx.ejections().ask(name, now);
+        ctx.ejections.ask(name, now);
     }
     let records = peers.table.endpoints().flat_map(|(_, entry)| entry.pops());
     let faults: usize = records.map(|(_, record)| record.faults().len()).sum();
@@ -191,7 +191,7 @@ fn inquire(
 }
 
 fn decide(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &BackendName,
     decided: &mut Decided,
     peers: &Peers<'_>,
@@ -217,12 +217,12 @@ fn decide(
 
 /// Returns the agents that could send a trial request: all of this replica's that have traffic, and
 /// the busiest of the others.
-fn candidates(ctx: &dyn DecisionContext, name: &BackendName) -> Vec<TrialCandidate> {
-    let mut all = ctx.statistics().candidates(name, ctx.clock().now());
-    if let Some(seen) = ctx.snapshots().get(name) {
+fn candidates(ctx: &DecisionContext, name: &BackendName) -> Vec<TrialCandidate> {
+    let mut all = ctx.statistics.candidates(name, ctx.clock.now());
+    if let Some(seen) = ctx.snapshots.get(name) {
         all.extend(seen.figures.candidates.iter().cloned());
     }
-    let known = ctx.peers().agents().into_iter().map(|(_, agent)| agent);
+    let known = ctx.peers.agents().into_iter().map(|(_, agent)| agent);
     let unable = known.filter(|agent| !Kind::of(&agent.version).can().reads_fleet_file);
     let unable = BTreeSet::from_iter(unable.map(|agent| agent.agent));
     all.retain(|one| !unable.contains(&one.agent));
@@ -230,17 +230,17 @@ fn candidates(ctx: &dyn DecisionContext, name: &BackendName) -> Vec<TrialCandida
 }
 
 /// Returns whether `address` means the same server to every agent.
-pub(super) fn is_one_server(ctx: &dyn DecisionContext, address: SocketAddr) -> bool {
+pub(super) fn is_one_server(ctx: &DecisionContext, address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback() || is_one_machine(ctx)
 }
 
 /// Returns whether all agents run on one machine, so that a loopback address means one server.
-fn is_one_machine(ctx: &dyn DecisionContext) -> bool {
-    let everywhere = ctx.peers().agents().into_iter().map(|(_, agent)| agent);
+fn is_one_machine(ctx: &DecisionContext) -> bool {
+    let everywhere = ctx.peers.agents().into_iter().map(|(_, agent)| agent);
     let everywhere = everywhere
         .filter(is_connected)
         .map(|one| (one.agent, one.address));
-    let here = ctx.sessions().connected().into_iter();
+    let here = ctx.sessions.connected().into_iter();
     let here = here.map(|one| (one.who.agent.clone(), one.who.address.clone()));
     let addresses = BTreeMap::from_iter(everywhere.chain(here)).into_values();
     fit_one_machine(&Vec::from_iter(

@@ -29,19 +29,19 @@ pub(crate) struct Faulty {
 
 /// Returns a backend's faulty endpoints.
 pub(crate) fn faulty(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &BackendName,
     service: &Service,
     now: Timestamp,
 ) -> Vec<Faulty> {
-    let decided = ctx.ejections().state.lock().backends.get(name).cloned();
+    let decided = ctx.ejections.state.lock().backends.get(name).cloned();
     let decided = decided.unwrap_or_default();
     let read = |table: &Table| {
         let mut all = ejected(&decided, table);
         all.extend(spared(ctx, &decided, table, service, now));
         all
     };
-    let found = ctx.traffic().read(name, read);
+    let found = ctx.traffic.read(name, read);
     found.unwrap_or_else(|| read(&Table::default()))
 }
 
@@ -63,7 +63,7 @@ fn ejected(decided: &Decided, table: &Table) -> Vec<Faulty> {
 }
 
 fn spared(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     decided: &Decided,
     table: &Table,
     service: &Service,
@@ -115,14 +115,14 @@ const fn peers<'a>(
 
 /// Returns the endpoints that have many faults but stay in use, with their addresses.
 pub(crate) fn near_misses(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &BackendName,
     service: &Service,
     now: Timestamp,
 ) -> Vec<(SocketAddr, NearMiss)> {
-    let decided = ctx.ejections().state.lock().backends.get(name).cloned();
+    let decided = ctx.ejections.state.lock().backends.get(name).cloned();
     let ejections = decided.unwrap_or_default().ejections;
-    let found = ctx.traffic().read(name, |table| {
+    let found = ctx.traffic.read(name, |table| {
         let members = ejections.members(table, now);
         // Nobody expects the ejection of a backend's only endpoint.
         let has_siblings = table.endpoints().nth(1).is_some();
@@ -138,8 +138,8 @@ pub(crate) fn near_misses(
 
 /// Returns whether an endpoint has served a request after its last fault, and after it was last found
 /// to be an outlier.
-pub(crate) fn has_recovered(ctx: &dyn DecisionContext, name: &BackendName, one: &Outlier) -> bool {
-    let recovered = ctx.traffic().read(name, |table| {
+pub(crate) fn has_recovered(ctx: &DecisionContext, name: &BackendName, one: &Outlier) -> bool {
+    let recovered = ctx.traffic.read(name, |table| {
         let entry = table.get(Subject::Endpoint(one.key));
         let records = || entry.into_iter().flat_map(Entry::pops).map(|(_, one)| one);
         let faults = records().filter_map(|record| record.faults().last());

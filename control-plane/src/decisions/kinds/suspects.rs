@@ -48,7 +48,7 @@ impl Suspects {
 
 /// Logs each suspect, and records its event on one replica.
 pub(super) async fn record(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     suspects: Vec<(BackendName, u32)>,
 ) {
@@ -60,7 +60,7 @@ pub(super) async fn record(
             requests.as_deref().unwrap_or("requests")
         );
         tracing::warn!(backend = %name, "{summary}");
-        if ctx.ejections().leads(ctx.clock().now()) {
+        if ctx.ejections.leads(ctx.clock.now()) {
             let event = events::of_backend(ctx, &name, v1::EventKind::SuspectRequest, summary);
             events::append(ctx, name, vec![event]).await;
         }

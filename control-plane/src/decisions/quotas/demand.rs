@@ -153,7 +153,7 @@ fn most_wanted(
 
 /// Returns a service's quota usage across all replicas for the status API, busiest key first.
 pub(crate) fn status(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     service: &ServiceName,
 ) -> Vec<v1::QuotaStatus> {
@@ -162,7 +162,7 @@ pub(crate) fn status(
         return Vec::new();
     };
     let mut keys = BTreeMap::<u64, QuotaView>::new();
-    let quotas = ctx.quotas().demand.lock();
+    let quotas = ctx.quotas.demand.lock();
     if let Some(of_service) = quotas.get(service) {
         let others = of_service.others.iter().flat_map(BTreeMap::values);
         for (key, view) in [&of_service.own].into_iter().chain(others).flatten() {
@@ -196,8 +196,8 @@ pub(super) fn hex(key: u64) -> String {
 }
 
 /// Adds this replica's quota metrics to `all` for export.
-pub(crate) fn add_metrics(ctx: &dyn DecisionContext, all: &mut Families) {
-    let quotas = ctx.quotas().demand.lock();
+pub(crate) fn add_metrics(ctx: &DecisionContext, all: &mut Families) {
+    let quotas = ctx.quotas.demand.lock();
     type Value = fn(&ServiceDemand) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
         (

@@ -118,7 +118,7 @@ impl QuotaRejections {
 /// Builds the event for a quota that has started or stopped rejecting requests. `total` is the
 /// demand summed over the fleet.
 pub(crate) fn of_quota(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     service: &ServiceName,
     key: u64,
     rate: f64,

@@ -81,7 +81,7 @@ const EVENTS: usize = 20;
 
 /// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
 /// the process exits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let mut granting = Granting {
         ctx: ctx.clone(),
         services: BTreeMap::new(),
@@ -92,15 +92,15 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
         let every = granting.interval();
         tokio::select! {
             biased;
-            () = until_set(ctx.shutting_down()) => return,
+            () = until_set(&ctx.shutting_down) => return,
             () = tokio::time::sleep(every) => {}
-            () = ctx.sessions().moved.notified() => tokio::time::sleep(SPACING).await,
+            () = ctx.sessions.moved.notified() => tokio::time::sleep(SPACING).await,
         }
     }
 }
 
 struct Granting {
-    ctx: Arc<dyn DecisionContext>,
+    ctx: Arc<DecisionContext>,
     services: BTreeMap<ServiceName, ServiceGrants>,
     late: LateAgents,
 }
@@ -192,10 +192,10 @@ impl Granting {
             service.is_some_and(|s| s.quota.is_some())
         };
         self.services.retain(|name, _| has_quota(name));
-        ctx.quotas().retain(has_quota);
-        ctx.statistics().quotas.retain(has_quota);
+        ctx.quotas.retain(has_quota);
+        ctx.statistics.quotas.retain(has_quota);
         for (agent, leases) in outbox {
-            ctx.metrics().quota_grants.add(leases.len() as u64);
+            ctx.metrics.quota_grants.add(leases.len() as u64);
             if let Some(session) = crew.own.get(&agent) {
                 session.quotas.put(leases);
             }
@@ -216,19 +216,19 @@ impl Granting {
     ) {
         let ctx = &self.ctx;
         let of_service = self.services.entry(name.clone()).or_default();
-        for (key, spent) in ctx.quotas().spent.take_restored(name) {
+        for (key, spent) in ctx.quotas.spent.take_restored(name) {
             let bucket = &mut of_service.keys.entry(key).or_default().bucket;
             bucket.spent = bucket.spent.max(spent);
         }
         let last_message = |agent: &AgentId| crew.own.get(agent).map(|s| s.heard().min(crew.now));
-        let mut demand = ctx.statistics().quotas.demand(name, last_message);
+        let mut demand = ctx.statistics.quotas.demand(name, last_message);
         let mut counts = of_service.count_own(&demand, quota, &self.late, crew.now);
         let own = counts.iter().map(|(key, own)| (*key, *own, quota.rate));
-        for (key, more) in ctx.shared_resources().exchange_quotas(name, own) {
+        for (key, more) in ctx.shared_resources.exchange_quotas(name, own) {
             *counts.entry(key).or_default() += more;
         }
         of_service.add_idle(&mut demand, quota, crew);
-        let others = ctx.quotas().others(name);
+        let others = ctx.quotas.others(name);
         let asked = others.is_some() || !crew.accompanied;
         let others = others.unwrap_or_default();
         let mut views = BTreeMap::new();
@@ -249,7 +249,7 @@ impl Granting {
                 others,
                 asked,
             };
-            let elsewhere = pass.uncounted(|replica| ctx.shared_resources().is_shared_by(replica));
+            let elsewhere = pass.uncounted(|replica| ctx.shared_resources.is_shared_by(replica));
             // Add estimates for the requests that nobody has counted: those at replicas that share
             // no exact counts, and those at agents that are cut off. A cut-off agent sends no
             // reports, so assume that it uses the rate reserved for it.
@@ -266,7 +266,7 @@ impl Granting {
             // been written. Only the replica whose name sorts first writes the events.
             let total = sum(others.iter().map(|(_, v)| v).chain([&found.view]));
             let looked = of_quota.refusals.look(total, crew.now);
-            let due = looked.filter(|_| is_first(ctx.name(), others));
+            let due = looked.filter(|_| is_first(&ctx.name, others));
             if let Some((rates, due)) = due.filter(|_| of_service.has_room_for_event(crew.now)) {
                 news.push((name.clone(), log_event(ctx.as_ref(), &pass, rates, due)));
             }
@@ -279,12 +279,12 @@ impl Granting {
                 || !of_quota.bucket.is_full()
                 || !of_quota.refusals.is_over(crew.now)
         });
-        ctx.quotas().show(name, views, granted, reserved);
+        ctx.quotas.show(name, views, granted, reserved);
         let spent = of_service
             .keys
             .iter()
             .map(|(key, of_quota)| (*key, of_quota.bucket.spent));
-        ctx.quotas().spent.show(name, quota.rate, spent, crew.now);
+        ctx.quotas.spent.show(name, quota.rate, spent, crew.now);
     }
 }
 
@@ -594,12 +594,7 @@ fn is_first(me: &ReplicaId, others: &[(ReplicaId, QuotaView)]) -> bool {
     others.iter().all(|(replica, _)| me < replica)
 }
 
-fn log_event(
-    ctx: &dyn DecisionContext,
-    pass: &Pass<'_>,
-    total: QuotaView,
-    news: QuotaEvent,
-) -> Bytes {
+fn log_event(ctx: &DecisionContext, pass: &Pass<'_>, total: QuotaView, news: QuotaEvent) -> Bytes {
     let (service, key) = pass.quota;
     let event = exhaustion::of_quota(ctx, service, key, pass.rate, total, news);
     tracing::info!(

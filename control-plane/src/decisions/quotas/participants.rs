@@ -28,15 +28,15 @@ pub(super) struct Participants {
 }
 
 impl Participants {
-    pub(super) fn of(ctx: &dyn DecisionContext) -> Self {
-        let now = ctx.clock().now();
-        let peers = ctx.peers().last_known_agents().into_iter();
+    pub(super) fn of(ctx: &DecisionContext) -> Self {
+        let now = ctx.clock.now();
+        let peers = ctx.peers.last_known_agents().into_iter();
         let elsewhere = peers.filter(|(replica, agent)| {
-            *replica != *ctx.name() && Kind::of(&agent.version).can().reads_fleet_file
+            *replica != ctx.name && Kind::of(&agent.version).can().reads_fleet_file
         });
         let elsewhere: BTreeSet<_> = elsewhere.map(|(_, agent)| agent.agent).collect();
         let own = ctx
-            .sessions()
+            .sessions
             .may_send(now)
             .into_iter()
             .filter(|s| s.kind.can().reads_fleet_file);
@@ -49,8 +49,8 @@ impl Participants {
         Self {
             now,
             known: u32::try_from(known).unwrap_or(u32::MAX),
-            accompanied: ctx.peers().has_others(ctx.name()),
-            is_apart: ctx.shared_resources().is_apart(),
+            accompanied: ctx.peers.has_others(&ctx.name),
+            is_apart: ctx.shared_resources.is_apart(),
             own,
         }
     }

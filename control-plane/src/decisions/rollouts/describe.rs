@@ -140,12 +140,12 @@ fn headline(rollout: &Rollout) -> String {
     format!("rollout {id} {what}")
 }
 
-pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> Rollout {
+pub(super) fn with_summary(ctx: &DecisionContext, mut rollout: Rollout) -> Rollout {
     fleet_config::secrets::hide_in_summary(&mut rollout.changes);
     fleet_config::secrets::hide_in_summary(&mut rollout.reason);
     rollout.summary = sentence(&rollout);
     if rollout.is_open() || rollout.is_watched() {
-        ctx.rollouts().add_counts(&mut rollout);
+        ctx.rollouts.add_counts(&mut rollout);
     }
     let mut rollout = for_clients(rollout);
     // With these, a viewer could test guesses for a file's secrets.
@@ -156,9 +156,9 @@ pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> R
         .unwrap_or_default();
     if rollout.state() == RolloutState::Running
         && rollout.stage > 0
-        && ctx.clock().now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
+        && ctx.clock.now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
     {
-        rollout.summary += if *ctx.store_up().borrow() {
+        rollout.summary += if *ctx.store_up.borrow() {
             "; more requests are needed for a clear result"
         } else {
             ", and is waiting for the store to become available"
@@ -172,8 +172,8 @@ pub(super) fn with_summary(ctx: &dyn DecisionContext, mut rollout: Rollout) -> R
 }
 
 /// Returns all rollouts with their summaries, newest first.
-pub(crate) fn shown(ctx: &dyn DecisionContext) -> Vec<Rollout> {
-    super::all(ctx.journal(), |_| true)
+pub(crate) fn shown(ctx: &DecisionContext) -> Vec<Rollout> {
+    super::all(&ctx.journal, |_| true)
         .into_iter()
         .rev()
         .map(|one| with_summary(ctx, one))
@@ -181,7 +181,7 @@ pub(crate) fn shown(ctx: &dyn DecisionContext) -> Vec<Rollout> {
 }
 
 /// Returns the rollouts that are running or paused in any stage, oldest first, as clients see them.
-pub(crate) fn running(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+pub(crate) fn running(ctx: &DecisionContext) -> Vec<Rollout> {
     let running = super::unfinished(ctx)
         .into_iter()
         .filter(|one| !is_in_background(one));
@@ -189,17 +189,17 @@ pub(crate) fn running(ctx: &dyn DecisionContext) -> Vec<Rollout> {
 }
 
 /// Returns the finished rollouts whose changes are still watched, as clients see them.
-pub(crate) fn watched(ctx: &dyn DecisionContext) -> Vec<Rollout> {
-    let watched = super::all(ctx.journal(), is_in_background).into_iter();
+pub(crate) fn watched(ctx: &DecisionContext) -> Vec<Rollout> {
+    let watched = super::all(&ctx.journal, is_in_background).into_iter();
     watched.map(|one| with_summary(ctx, one)).collect()
 }
 
-pub(crate) fn lately_taken_back(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+pub(crate) fn lately_taken_back(ctx: &DecisionContext) -> Vec<Rollout> {
     lately(ctx, RolloutState::TakenBack, LATELY)
 }
 
 /// Returns the rollouts that have recently succeeded and are no longer watched.
-pub(crate) fn lately_finished(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+pub(crate) fn lately_finished(ctx: &DecisionContext) -> Vec<Rollout> {
     let mut done = lately(ctx, RolloutState::Done, RESULT_SHOWN_FOR);
     done.retain(|one| !is_in_background(one));
     done
@@ -207,13 +207,13 @@ pub(crate) fn lately_finished(ctx: &dyn DecisionContext) -> Vec<Rollout> {
 
 /// Returns the rollouts that reached `state` within `period`, unless their owners have started
 /// another rollout since.
-fn lately(ctx: &dyn DecisionContext, state: RolloutState, period: Duration) -> Vec<Rollout> {
-    let recent = super::all(ctx.journal(), |one| {
+fn lately(ctx: &DecisionContext, state: RolloutState, period: Duration) -> Vec<Rollout> {
+    let recent = super::all(&ctx.journal, |one| {
         let updated = one
             .watch
             .as_ref()
             .map_or(one.time(), |watch| time(watch.update_time));
-        ctx.clock().now().since(updated) < period
+        ctx.clock.now().since(updated) < period
     });
     let recent = Vec::from_iter(recent.into_iter().map(|one| with_summary(ctx, one)));
     let found = recent.iter().filter(|one| {
@@ -227,6 +227,6 @@ fn lately(ctx: &dyn DecisionContext, state: RolloutState, period: Duration) -> V
 
 /// Returns the rollouts that an operator should know about: those in progress and those recently
 /// rolled back.
-pub(crate) fn problems(ctx: &dyn DecisionContext) -> Vec<Rollout> {
+pub(crate) fn problems(ctx: &DecisionContext) -> Vec<Rollout> {
     [running(ctx), lately_taken_back(ctx)].concat()
 }

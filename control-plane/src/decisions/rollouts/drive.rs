@@ -61,7 +61,7 @@ const FEW_REQUESTS: f64 = 3.0;
 
 /// This replica's evaluation of one rollout.
 struct Driver {
-    ctx: Arc<dyn DecisionContext>,
+    ctx: Arc<DecisionContext>,
     /// The time at which this replica started.
     started: Instant,
     /// The stage under evaluation, and the time at which this replica first saw that stage.
@@ -80,9 +80,9 @@ struct Results {
 }
 
 /// Advances or rolls back rollouts until the process exits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
-    let mut decisions = ctx.journal().decisions_changed.subscribe();
-    let mut configs = ctx.active_config().subscribe();
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
+    let mut decisions = ctx.journal.decisions_changed.subscribe();
+    let mut configs = ctx.active_config.subscribe();
     let started = Instant::now();
     let mut drivers = BTreeMap::<String, Driver>::new();
     loop {
@@ -91,13 +91,13 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
             goes_on = pause(ctx.as_ref(), EVERY) => if !goes_on { return },
             _ = decisions.changed() => {}
             _ = configs.changed() => {}
-            () = ctx.rollouts().file_wanted.notified() => {}
+            () = ctx.rollouts.file_wanted.notified() => {}
         }
-        let _turn = ctx.rollouts().turn.lock().await;
+        let _turn = ctx.rollouts.turn.lock().await;
         let is_shared =
             !unfinished(ctx.as_ref()).is_empty() && journal::catch_up(ctx.as_ref()).await;
-        ctx.rollouts().follow(ctx.as_ref()).await;
-        remove_files(ctx.journal());
+        ctx.rollouts.follow(ctx.as_ref()).await;
+        remove_files(&ctx.journal);
         let rollouts = unfinished(ctx.as_ref());
         drivers.retain(|id, _| rollouts.iter().any(|one| one.id == *id));
         for rollout in rollouts {
@@ -110,7 +110,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
                 watch: Watch::default(),
             });
             // An earlier rollout's turn may have fetched a newer copy of this record.
-            let is_current = ctx.journal().lock().rollouts.get(&rollout.id) == Some(&rollout);
+            let is_current = ctx.journal.lock().rollouts.get(&rollout.id) == Some(&rollout);
             if let Some(live) = ctx.config().filter(|_| is_current) {
                 driver.turn(rollout, &live, is_shared).await;
             }
@@ -133,16 +133,16 @@ fn remove_files(journal: &Journal) {
 }
 
 /// Combines this replica's reports for a rollout with those of the other replicas.
-fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Option<Results> {
-    let own = ctx.rollouts().gather(ctx, rollout)?;
-    ctx.shared_resources().hurry();
-    let others = ctx.shared_resources().of_others(|usage| {
+fn collect(ctx: &DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Option<Results> {
+    let own = ctx.rollouts.gather(ctx, rollout)?;
+    ctx.shared_resources.hurry();
+    let others = ctx.shared_resources.of_others(|usage| {
         let encoded = usage.rollouts.iter().chain([&usage.stage]);
         encoded
             .flat_map(|bytes| v1::StageRegister::decode(&bytes[..]))
             .find(|theirs| theirs.rollout == rollout.id)
     });
-    let is_leader = others.iter().all(|(replica, _)| *replica > *ctx.name());
+    let is_leader = others.iter().all(|(replica, _)| *replica > ctx.name);
     let mut evidence = Evidence::default();
     let mut candidates = Vec::new();
     let registers = others.into_iter().map(|(_, theirs)| theirs).chain([own]);
@@ -167,13 +167,13 @@ fn collect(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> O
 
 /// Sets how each service is evaluated in a stage before the commit.
 fn set_criteria(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     rollout: &v1::Rollout,
     scope: &Scope,
     evidence: &mut Evidence,
 ) {
     let mut pops = <[BTreeSet<PopId>; 2]>::default();
-    for (_, agent) in ctx.peers().agents() {
+    for (_, agent) in ctx.peers.agents() {
         if takes_part(&agent.version) {
             pops[usize::from(is_tested_by(rollout, &agent.agent, &agent.pop))].insert(agent.pop);
         }
@@ -189,12 +189,12 @@ fn set_criteria(
 
 /// Returns the ID of an older rollout that overlaps this one. Two such rollouts exist only if
 /// different replicas started them at the same time.
-fn older_rival(ctx: &dyn DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Option<String> {
-    let ids = all(ctx.journal(), v1::Rollout::is_open)
+fn older_rival(ctx: &DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Option<String> {
+    let ids = all(&ctx.journal, v1::Rollout::is_open)
         .into_iter()
         .map(|one| one.id);
     ids.take_while(|id| *id != rollout.id).find(|id| {
-        ctx.rollouts()
+        ctx.rollouts
             .plan(id)
             .is_ok_and(|plan| overlap(&plan.scope.reach, &scope.reach))
     })
@@ -208,7 +208,7 @@ impl Driver {
             self.since = Instant::now();
             self.evaluator.begin_stage();
         }
-        let plan = match ctx.rollouts().plan(&rollout.id) {
+        let plan = match ctx.rollouts.plan(&rollout.id) {
             Ok(plan) => plan,
             Err(why) if is_shared => return self.end_without_plan(rollout, live, why).await,
             Err(_) => return,
@@ -236,12 +236,12 @@ impl Driver {
     /// Returns the reason to roll the change back, if there is one.
     fn verdict(&mut self, plan: &Plan, evidence: &mut Evidence) -> Option<String> {
         plan.intent.apply_to(evidence);
-        let why = self.evaluator.verdict(evidence, self.ctx.clock().now())?;
+        let why = self.evaluator.verdict(evidence, self.ctx.clock.now())?;
         Some(plan.intent.explain(why, evidence, &self.evaluator))
     }
 
     fn report_delay(&self) -> Duration {
-        REPORTED_WITHIN * (1 + u32::from(self.ctx.peers().has_others(self.ctx.name())))
+        REPORTED_WITHIN * (1 + u32::from(self.ctx.peers.has_others(&self.ctx.name)))
     }
 
     async fn evaluate_stage(
@@ -259,15 +259,15 @@ impl Driver {
         } = results;
         set_criteria(ctx, &rollout, &plan.scope, &mut evidence);
         let sum = evidence.sum(|name, _| name != UNAFFECTED);
-        ctx.rollouts().show(&rollout, sum.staged, sum.others);
+        ctx.rollouts.show(&rollout, sum.staged, sum.others);
         let verdict = self.verdict(plan, &mut evidence);
         // Rollouts advance one at a time, so that an agent's rejection of a combined file can be
         // traced to the change that was added last.
         if !evidence.refusal.is_empty() {
-            ctx.rollouts().expect_change();
+            ctx.rollouts.expect_change();
         }
         let has_heard =
-            self.since.elapsed().min(ctx.rollouts().unchanged_for()) >= self.report_delay();
+            self.since.elapsed().min(ctx.rollouts.unchanged_for()) >= self.report_delay();
         if let Some(rival) = older_rival(ctx, &rollout, &plan.scope).filter(|_| is_shared) {
             set_state(
                 ctx,
@@ -301,12 +301,12 @@ impl Driver {
             // The rollout's fleet file has just become active. Wait, so that the replica that
             // applied the file can mark the rollout as done. This replica steps in only after the
             // wait, in case that replica has died.
-            NoPlan::Applied if ctx.clock().now().since(live.applied) < 2 * REPORTED_WITHIN => {
+            NoPlan::Applied if ctx.clock.now().since(live.applied) < 2 * REPORTED_WITHIN => {
                 return;
             }
             NoPlan::Applied => {
                 let has_passed = ctx
-                    .journal()
+                    .journal
                     .lock()
                     .staged_files
                     .get(&rollout.id)
@@ -336,10 +336,10 @@ impl Driver {
         let ctx = &*self.ctx;
         if candidates.is_empty() {
             let may_come = self.started.elapsed() < CONNECTED_WITHIN
-                || !ctx.peers().missing().is_empty()
+                || !ctx.peers.missing().is_empty()
                 || (self.since.elapsed() < CONNECTED_WITHIN
                     && ctx
-                        .peers()
+                        .peers
                         .agents()
                         .iter()
                         .any(|(_, agent)| takes_part(&agent.version)));
@@ -376,7 +376,7 @@ impl Driver {
                     || self.evaluator.finding(name) == Finding::Suspicious)
         });
         let stage_times = if needs_requests { MOST_STAGE_TIMES } else { 1 };
-        let lasted = ctx.clock().now().since(time(rollout.stage_start_time));
+        let lasted = ctx.clock.now().since(time(rollout.stage_start_time));
         if lasted < stage_times * plan.scope.settings().stage_time {
             return;
         }
@@ -392,7 +392,7 @@ impl Driver {
             return;
         }
         let Some(live) = ctx.config() else { return };
-        let traffic = route_usage::by_route(ctx, &live, &ctx.shared_resources().other_replicas());
+        let traffic = route_usage::by_route(ctx, &live, &ctx.shared_resources.other_replicas());
         let has_traffic = |key| traffic.contains_key(&key);
         let mut parts = unchecked::after_stages(plan, evidence, &self.evaluator, has_traffic);
         parts.extend(endpoints.untested);
@@ -404,7 +404,7 @@ impl Driver {
 
     async fn next_stage(&self, mut rollout: v1::Rollout) {
         rollout.stage += 1;
-        rollout.stage_start_time = Some(timestamp(self.ctx.clock().now()));
+        rollout.stage_start_time = Some(timestamp(self.ctx.clock.now()));
         store(
             self.ctx.as_ref(),
             &rollout,

@@ -61,10 +61,10 @@ pub(super) struct NewEndpoints {
 }
 
 /// Returns the ID and the changes of each rollout that is not committed yet and edits endpoints.
-pub(crate) fn in_stages(ctx: &dyn DecisionContext) -> Vec<(String, Arc<Changes>)> {
-    let open = all(ctx.journal(), v1::Rollout::is_open).into_iter();
+pub(crate) fn in_stages(ctx: &DecisionContext) -> Vec<(String, Arc<Changes>)> {
+    let open = all(&ctx.journal, v1::Rollout::is_open).into_iter();
     let changes = open.filter_map(|rollout| {
-        let plan = ctx.rollouts().plan(&rollout.id).ok()?;
+        let plan = ctx.rollouts.plan(&rollout.id).ok()?;
         let changes = plan.scope.endpoints.clone();
         (!changes.backends.is_empty()).then_some((rollout.id, changes))
     });
@@ -73,16 +73,16 @@ pub(crate) fn in_stages(ctx: &dyn DecisionContext) -> Vec<(String, Arc<Changes>)
 
 /// Evaluates the new endpoints of a rollout whose last stage has lasted its time.
 pub(super) fn evaluate(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     rollout: &v1::Rollout,
     scope: &Scope,
 ) -> NewEndpoints {
-    let since = |start| ctx.clock().now().since(time(start));
+    let since = |start| ctx.clock.now().since(time(start));
     let may_extend =
         since(rollout.stage_start_time) < MOST_STAGE_TIMES * scope.settings().stage_time;
     let lasted = since(rollout.start_time);
     scope.endpoints.evaluate(
-        |check| ctx.standbys().verdict(check.message.id),
+        |check| ctx.standbys.verdict(check.message.id),
         |name| standbys::is_busy(ctx, name),
         lasted < RESULTS_WITHIN,
         lasted < STARTS_WITHIN && may_extend,

@@ -78,13 +78,13 @@ pub(super) fn staged_file(
 
 /// Returns the revision that commits a rollout on top of `live`.
 pub(super) async fn revision(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     rollout: &v1::Rollout,
     live: &ActiveConfig,
 ) -> Result<Revision, NoPlan> {
-    let file = staged_file(ctx.journal(), rollout, live)?;
+    let file = staged_file(&ctx.journal, rollout, live)?;
     let draft = Plan::of(ctx, rollout, live).await?.draft;
-    let documents = ctx.rollouts().documents.clone();
+    let documents = ctx.rollouts.documents.clone();
     let written = config::off_runtime(file.yaml.len(), move || {
         let draft = draft?;
         let text = draft.text().map(str::to_owned);
@@ -114,24 +114,24 @@ pub(super) async fn revision(
 impl Plan {
     /// Returns the plan of a rollout while `live` is the active configuration.
     pub(super) async fn of(
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         rollout: &v1::Rollout,
         live: &ActiveConfig,
     ) -> Result<Self, NoPlan> {
-        let file = staged_file(ctx.journal(), rollout, live)?;
+        let file = staged_file(&ctx.journal, rollout, live)?;
         Self::on_top_of(ctx, rollout, file, &live.yaml).await
     }
 
     /// Returns the plan that a rollout has if `live_yaml` is the active configuration.
     pub(super) async fn on_top_of(
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         rollout: &v1::Rollout,
         mut file: v1::StagedFile,
         live_yaml: &str,
     ) -> Result<Self, NoPlan> {
-        let earlier = ctx.rollouts().plan(&rollout.id).ok();
+        let earlier = ctx.rollouts.plan(&rollout.id).ok();
         let earlier = earlier.and_then(|plan| Some(plan.draft.as_ref()?.submitted.clone()));
-        let documents = ctx.rollouts().documents.clone();
+        let documents = ctx.rollouts.documents.clone();
         let (rollout, live_yaml) = (rollout.clone(), live_yaml.to_owned());
         config::off_runtime(file.yaml.len().max(live_yaml.len()), move || {
             let last_stage =

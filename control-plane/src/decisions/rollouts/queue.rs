@@ -98,7 +98,7 @@ impl Entry {
 
 /// One call's hold on a position in the queue. Dropping the ticket gives up the position.
 pub(crate) struct Ticket<'c> {
-    ctx: &'c dyn DecisionContext,
+    ctx: &'c DecisionContext,
     queue: &'c Queue,
     key: String,
     store_by: Option<Instant>,
@@ -115,12 +115,12 @@ enum Phase {
     Storing,
 }
 
-fn running(ctx: &dyn DecisionContext) -> Vec<Running> {
-    let running = super::all(ctx.journal(), |one| {
+fn running(ctx: &DecisionContext) -> Vec<Running> {
+    let running = super::all(&ctx.journal, |one| {
         one.is_open() || (one.is_watched() && !is_in_background(one))
     });
     let running = running.into_iter().map(|one| Running {
-        reach: (ctx.rollouts().plan(&one.id).ok()).map(|plan| plan.scope.reach.clone()),
+        reach: (ctx.rollouts.plan(&one.id).ok()).map(|plan| plan.scope.reach.clone()),
         is_paused: one.state() == RolloutState::Paused,
         id: one.id,
         input_digest: one.input_digest,
@@ -129,9 +129,9 @@ fn running(ctx: &dyn DecisionContext) -> Vec<Running> {
 }
 
 /// Returns the changes at other replicas that arrived before the time `own`.
-fn earlier_elsewhere(ctx: &dyn DecisionContext, own: Timestamp) -> Vec<(Timestamp, Claim)> {
+fn earlier_elsewhere(ctx: &DecisionContext, own: Timestamp) -> Vec<(Timestamp, Claim)> {
     let shared = ctx
-        .shared_resources()
+        .shared_resources
         .of_others(|usage| Some(usage.queued_changes.clone()));
     let mut earlier = Vec::new();
     for (replica, encoded) in shared {
@@ -140,7 +140,7 @@ fn earlier_elsewhere(ctx: &dyn DecisionContext, own: Timestamp) -> Vec<(Timestam
             .flat_map(|bytes| v1::QueuedChange::decode(&bytes[..]))
         {
             let since = Timestamp::from_millis(change.since_ms);
-            if (since, &replica) >= (own, ctx.name()) {
+            if (since, &replica) >= (own, &ctx.name) {
                 continue;
             }
             let mut reach = Reach {
@@ -200,7 +200,7 @@ impl Queue {
     /// Adds a change to the queue, or returns to the position that it already has.
     pub(crate) fn enter<'c>(
         &'c self,
-        ctx: &'c dyn DecisionContext,
+        ctx: &'c DecisionContext,
         applicant: Applicant,
     ) -> Result<Ticket<'c>, Wait> {
         let (key, store_by) = (applicant.key.clone(), applicant.store_by);
@@ -214,7 +214,7 @@ impl Queue {
             let at = entries.partition_point(|one| one.applicant.is_urgent >= applicant.is_urgent);
             let entry = Entry {
                 applicant,
-                since: ctx.clock().now(),
+                since: ctx.clock.now(),
                 claim: Claim::default(),
                 calls: 1,
                 seen: Instant::now(),
@@ -236,7 +236,7 @@ impl Queue {
     }
 
     /// Updates the queue from the rollouts that are running now.
-    pub(super) fn follow(&self, ctx: &dyn DecisionContext) {
+    pub(super) fn follow(&self, ctx: &DecisionContext) {
         let running = running(ctx);
         sweep(&mut self.entries.lock(), &running);
     }

@@ -113,11 +113,11 @@ impl Reports {
     /// Adds up the reports, and returns the totals as a message to share with other replicas.
     pub(super) fn sum(
         &mut self,
-        ctx: &dyn StateContext,
+        ctx: &StateContext,
         rollout: &v1::Rollout,
         scope: &Scope,
     ) -> v1::StageRegister {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let mut connected = None;
         let mut candidates = Vec::new();
         for Agent {
@@ -130,9 +130,9 @@ impl Reports {
             // replica.
             report.has_vanished = session.is_gone()
                 && now.since(session.heard()) > RETURNS_WITHIN
-                && *ctx.store_up().borrow()
+                && *ctx.store_up.borrow()
                 && connected
-                    .get_or_insert_with(|| ctx.peers().agents())
+                    .get_or_insert_with(|| ctx.peers.agents())
                     .iter()
                     .all(|(_, agent)| agent.instance != session.who.instance);
             if rollout.stage == 0 && !session.is_gone() {

@@ -25,8 +25,8 @@ pub(super) struct Settled {
 }
 
 impl Settled {
-    pub(super) fn read(ctx: &dyn StateContext, id: &str) -> Self {
-        let tables = ctx.journal().lock();
+    pub(super) fn read(ctx: &StateContext, id: &str) -> Self {
+        let tables = ctx.journal.lock();
         let settled = tables.staged_files.get(id).map(|file| Self {
             passed: file.verified.clone(),
             in_outage: file.in_outage.clone(),

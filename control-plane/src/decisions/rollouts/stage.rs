@@ -261,12 +261,12 @@ impl Rollouts {
 
     /// Updates this replica's stages from the shared rollout records, and notifies the agents'
     /// streams of any change. The calling code must hold [`Self::turn`].
-    pub(super) async fn follow(&self, ctx: &dyn DecisionContext) {
+    pub(super) async fn follow(&self, ctx: &DecisionContext) {
         let Some(live) = ctx.config() else { return };
         let mut planned = Vec::new();
         let mut stalled = BTreeMap::new();
         let is_unfinished = |one: &v1::Rollout| one.is_open() || one.is_watched();
-        for rollout in super::all(ctx.journal(), |one| {
+        for rollout in super::all(&ctx.journal, |one| {
             is_unfinished(one) || live.revision < one.revision
         }) {
             let reusable = self.state.lock().reusable(&rollout, &live);
@@ -334,7 +334,7 @@ impl Rollouts {
     /// such message sent to the agent.
     pub(crate) fn news(
         &self,
-        ctx: &dyn StateContext,
+        ctx: &StateContext,
         session: &Arc<Session>,
         base: u64,
         told: &mut v1::Stage,
@@ -349,7 +349,7 @@ impl Rollouts {
         let is_sampled = || {
             session
                 .number
-                .is_multiple_of(ctx.sessions().count().div_ceil(COMPARED) as u64)
+                .is_multiple_of(ctx.sessions.count().div_ceil(COMPARED) as u64)
         };
         if let Some(first) = state.stages.first()
             && state.base == base
@@ -373,10 +373,10 @@ impl Rollouts {
             // breakers would get no reports at all.
             part.is_isolated = part.has_file
                 && ctx
-                    .peers()
-                    .coverage(ctx.clock().now())
+                    .peers
+                    .coverage(ctx.clock.now())
                     .0
-                    .max(ctx.sessions().count() as u32)
+                    .max(ctx.sessions.count() as u32)
                     > 1;
         }
         if *told == part {
@@ -452,7 +452,7 @@ impl Rollouts {
     /// Sums the reports of this replica's agents for a rollout's current stage.
     pub(super) fn gather(
         &self,
-        ctx: &dyn StateContext,
+        ctx: &StateContext,
         rollout: &v1::Rollout,
     ) -> Option<v1::StageRegister> {
         let mut state = self.state.lock();

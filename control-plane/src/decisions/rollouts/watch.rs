@@ -57,8 +57,8 @@ pub(super) struct Watch {
 }
 
 /// Returns the record of a watch that begins now.
-pub(super) fn begin(ctx: &dyn StateContext, settings: model::Rollout) -> v1::RolloutWatch {
-    let now = ctx.clock().now();
+pub(super) fn begin(ctx: &StateContext, settings: model::Rollout) -> v1::RolloutWatch {
+    let now = ctx.clock.now();
     let mut watch = v1::RolloutWatch::default();
     watch.set_state(WatchState::FinalStage);
     watch.update_time = Some(timestamp(now));
@@ -73,7 +73,7 @@ impl Watch {
     /// before the commit.
     pub(super) fn prepare(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         rollout: &v1::Rollout,
         plan: &Plan,
         live: &ActiveConfig,
@@ -129,7 +129,7 @@ impl Watch {
             }
         }
         let sum = evidence.sum(|_, _| true);
-        ctx.rollouts().show(rollout, sum.staged, sum.before);
+        ctx.rollouts.show(rollout, sum.staged, sum.before);
         evidence
             .services
             .extend(reported.services.remove_entry(UNAFFECTED));
@@ -140,18 +140,18 @@ impl Watch {
 /// Returns whether a service has lost backends for a reason other than the change, so that its
 /// requests could be rejected or moved under the old limits too.
 fn is_disrupted(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &str,
     service: &Service,
     changes: LimitChanges,
 ) -> bool {
-    let steering = ctx.snapshots().services.get(name);
+    let steering = ctx.snapshots.services.get(name);
     let mut lost = service.backends.iter().map(|(region, backend)| {
         let is_drained = steering
             .as_ref()
             .is_some_and(|seen| seen.steering.drains.contains_key(region));
         is_drained
-            || ctx.snapshots().get(&backend.name).is_some_and(|seen| {
+            || ctx.snapshots.get(&backend.name).is_some_and(|seen| {
                 let is_down = seen.is_down()
                     || seen
                         .breaker
@@ -169,11 +169,11 @@ fn is_disrupted(
     }
 }
 
-fn fails_health_checks(ctx: &dyn DecisionContext, fleet: &model::Fleet, service: &str) -> bool {
+fn fails_health_checks(ctx: &DecisionContext, fleet: &model::Fleet, service: &str) -> bool {
     let backends = &fleet.service(service).backends;
     !backends.is_empty()
         && backends.values().all(|backend| {
-            ctx.snapshots().get(&backend.name).is_some_and(|seen| {
+            ctx.snapshots.get(&backend.name).is_some_and(|seen| {
                 let unhealthy = health_checks::unhealthy(fleet, &backend.name, &seen.figures);
                 health_checks::is_hopeless(fleet, &backend.name, &unhealthy, None)
             })
@@ -199,16 +199,16 @@ fn displaced(watched: &[v1::Rollout]) -> Option<&v1::Rollout> {
 /// Stops watching the services that have had enough requests, at most once per stage time. Ends the
 /// watch when no service is left or its time is up.
 pub(super) async fn advance(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     mut rollout: v1::Rollout,
     plan: &Plan,
     evidence: &Evidence,
     evaluator: &StageEvaluator,
 ) {
     let settings = plan.scope.settings();
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let lasted = now.since(rollout.time());
-    let background = all(ctx.journal(), is_in_background);
+    let background = all(&ctx.journal, is_in_background);
     let is_displaced = displaced(&background).is_some_and(|one| one.id == rollout.id);
     let Some(watch) = &mut rollout.watch else {
         return;
@@ -261,7 +261,7 @@ pub(super) fn unrecorded_rollback(rollout: &v1::Rollout, live: &ActiveConfig) ->
 }
 
 /// Undoes a harmful change.
-pub(super) async fn roll_back(ctx: &dyn DecisionContext, mut rollout: v1::Rollout, why: String) {
+pub(super) async fn roll_back(ctx: &DecisionContext, mut rollout: v1::Rollout, why: String) {
     let caller = Caller {
         actor: ACTOR.to_owned(),
         reason: shorten(&why, LONGEST),
@@ -284,7 +284,7 @@ pub(super) async fn roll_back(ctx: &dyn DecisionContext, mut rollout: v1::Rollou
 
 /// Undoes a watched change at an operator's request. The calling code must hold the rollouts' lock.
 pub(crate) async fn abort_watched(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     rollout: v1::Rollout,
     why: String,
     caller: &Caller,
@@ -295,7 +295,7 @@ pub(crate) async fn abort_watched(
 
 /// Stops watching a change at an operator's request. The calling code must hold the rollouts' lock.
 pub(crate) async fn accept_watched(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     mut rollout: v1::Rollout,
     why: String,
     caller: &Caller,
@@ -305,7 +305,7 @@ pub(crate) async fn accept_watched(
 }
 
 /// Ends a watch whose fleet files were lost together with the store's data.
-pub(super) async fn give_up(ctx: &dyn DecisionContext, mut rollout: v1::Rollout) {
+pub(super) async fn give_up(ctx: &DecisionContext, mut rollout: v1::Rollout) {
     let why = "the previous configuration was lost, so the change is no longer watched".to_owned();
     note_early_end(&mut rollout, "the previous configuration was lost");
     record(ctx, rollout, WatchState::Ended, why, None).await;
@@ -321,7 +321,7 @@ fn note_early_end(rollout: &mut v1::Rollout, reason: &str) {
 }
 
 async fn undo_change(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     rollout: &v1::Rollout,
     caller: Caller,
 ) -> Result<(), ApplyError> {
@@ -329,7 +329,7 @@ async fn undo_change(
     if unrecorded_rollback(rollout, &live).is_some() {
         return Ok(());
     }
-    let file = staged_file(ctx.journal(), rollout, &live).map_err(|_| ApplyError::Conflict {
+    let file = staged_file(&ctx.journal, rollout, &live).map_err(|_| ApplyError::Conflict {
         current: live.revision,
         expected: rollout.revision,
     })?;
@@ -338,18 +338,18 @@ async fn undo_change(
 
 /// Changes the state of a watch, stores the rollout and records an event.
 async fn record(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     mut rollout: v1::Rollout,
     state: WatchState,
     why: String,
     caller: Option<&Caller>,
 ) -> v1::Rollout {
-    ctx.rollouts().add_counts(&mut rollout);
+    ctx.rollouts.add_counts(&mut rollout);
     let watch = rollout.watch.get_or_insert_default();
     watch.set_state(state);
     watch.reason = shorten(&why, LONGEST);
     let after_last_update = time(watch.update_time) + Duration::from_millis(1);
-    watch.update_time = Some(timestamp(ctx.clock().now().max(after_last_update)));
+    watch.update_time = Some(timestamp(ctx.clock.now().max(after_last_update)));
     store(ctx, &rollout, describe::sentence(&rollout), caller).await;
     describe::with_summary(ctx, rollout)
 }

@@ -41,11 +41,11 @@ pub(crate) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 /// Exchanges usage data with other replicas and updates each agent's share of the fleet-wide
 /// limits, until the process shuts down. Then releases this replica's share of the concurrency
 /// limits.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let mut configured = Configured::default();
-    let mut hints = ctx.store().usage_hints();
+    let mut hints = ctx.store.usage_hints();
     let mut wakes_others = false;
-    while !*ctx.shutting_down().borrow() {
+    while !*ctx.shutting_down.borrow() {
         let wait = match ctx.config() {
             Some(fleet) => {
                 configured.follow(&fleet);
@@ -62,7 +62,7 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
             tokio::time::sleep(HURRIED).await;
             tokio::select! {
                 biased;
-                () = ctx.shared_resources().hurry.notified() => true,
+                () = ctx.shared_resources.hurry.notified() => true,
                 _ = hints.next(), if is_slow => false,
             }
         };
@@ -72,10 +72,10 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
             _ = pause(ctx.as_ref(), wait) => false,
         };
     }
-    if !configured.limits.is_empty() || ctx.concurrency_limits().is_hot() {
+    if !configured.limits.is_empty() || ctx.concurrency_limits.is_hot() {
         pass(ctx.as_ref(), &configured, false).await;
     }
-    ctx.shared_resources().has_left.send_replace(true);
+    ctx.shared_resources.has_left.send_replace(true);
 }
 
 /// The settings from the fleet file that the usage exchange between replicas needs. They are cached
@@ -116,37 +116,35 @@ impl Configured {
 
 /// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
 /// one. With `wakes_others`, they are told to read this replica's snapshot at once.
-async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: bool) -> Duration {
-    let now = ctx.clock().now();
+async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool) -> Duration {
+    let now = ctx.clock.now();
     let sessions = if configured.limits.is_empty() {
         Vec::new()
     } else {
-        ctx.sessions().may_send(now)
+        ctx.sessions.may_send(now)
     };
     let round = slots::Round {
-        me: ctx.name(),
+        me: &ctx.name,
         sessions: &sessions,
-        agents_known: ctx
-            .shared_resources()
-            .agents_known(ctx.peers().coverage(now).0),
-        is_apart: ctx.shared_resources().is_apart(),
+        agents_known: ctx.shared_resources.agents_known(ctx.peers.coverage(now).0),
+        is_apart: ctx.shared_resources.is_apart(),
         now,
     };
     let mut own = UsageRegister::default();
-    ctx.rollouts().share(&mut own);
+    ctx.rollouts.share(&mut own);
     own.split_changes = splits::urgent_changes(ctx);
     let splits = configured.splits.iter().filter_map(|name| {
-        let record = splits::get(ctx.journal(), name);
+        let record = splits::get(&ctx.journal, name);
         (!record.rolled_back).then(|| (name.clone(), record.time()))
     });
     let running = splits.collect();
     {
-        let state = &mut *ctx.shared_resources().state.lock();
+        let state = &mut *ctx.shared_resources.state.lock();
         state.splits.follow(running);
         own.splits = state.splits.register(now);
         let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
         own.endpoints = state.endpoints.register(is_wanted, now);
-        own.slots = if *ctx.shutting_down().borrow() {
+        own.slots = if *ctx.shutting_down.borrow() {
             state.slots.release()
         } else {
             state.slots.claim(&configured.limits, &round, &state.others)
@@ -160,24 +158,24 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: 
         || !configured.splits.is_empty()
         || own != UsageRegister::default();
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
-    own.unrouted = ctx.route_usage().unrouted(now).encode_to_vec();
-    own.region = ctx.region().to_owned();
-    let (fleet, baselines) = (ctx.config(), &ctx.shared_resources().baselines);
+    own.unrouted = ctx.route_usage.unrouted(now).encode_to_vec();
+    own.region = ctx.region.to_owned();
+    let (fleet, baselines) = (ctx.config(), &ctx.shared_resources.baselines);
     if let Some(fleet) = &fleet {
         own.latency = baselines.lock().register(&fleet.file, now);
     }
-    let has_agents = ctx.sessions().count() > 0;
-    own.ejections = ctx.ejections().register(has_agents);
-    let has_others = ctx.peers().has_others(ctx.name());
-    ctx.concurrency_limits().share(ctx, has_others, &mut own);
-    own.attempts = ctx.traffic().register(has_others, now);
-    let (write_regions, is_switching) = ctx.write_regions().register();
+    let has_agents = ctx.sessions.count() > 0;
+    own.ejections = ctx.ejections.register(has_agents);
+    let has_others = ctx.peers.has_others(&ctx.name);
+    ctx.concurrency_limits.share(ctx, has_others, &mut own);
+    own.attempts = ctx.traffic.register(has_others, now);
+    let (write_regions, is_switching) = ctx.write_regions.register();
     own.write_regions = write_regions;
     let others = if has_others {
-        own.connections = ctx.standbys().register(now);
-        let shared = store_calls::read(ctx, "usage", ctx.store().share_usage(own));
+        own.connections = ctx.standbys.register(now);
+        let shared = store_calls::read(ctx, "usage", ctx.store.share_usage(own));
         // A lost hint only delays the other replicas.
-        let hint = OptionFuture::from(wakes_others.then(|| ctx.store().hint_usage()));
+        let hint = OptionFuture::from(wakes_others.then(|| ctx.store.hint_usage()));
         join(shared, hint).await.0.ok()
     } else {
         Some(Vec::new())
@@ -186,28 +184,28 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: 
         splits::learn(ctx, &register.split_changes);
     }
     if let Some(others) = &others {
-        ctx.ejections().learn(ctx.name(), has_agents, others, now);
-        ctx.write_regions().learn(others);
+        ctx.ejections.learn(&ctx.name, has_agents, others, now);
+        ctx.write_regions.learn(others);
         if let Some(fleet) = &fleet {
-            ctx.concurrency_limits().learn(ctx, fleet, others);
+            ctx.concurrency_limits.learn(ctx, fleet, others);
             baselines.lock().learn(&fleet.file, others, now);
         }
         if let Some(fleet) = ctx.config() {
-            ctx.traffic().learn(&fleet, others, ctx.clock().now());
+            ctx.traffic.learn(&fleet, others, ctx.clock.now());
         }
     }
-    let is_urgent = has_others && ctx.traffic().is_urgent(now);
-    let is_quick = is_quick || is_urgent || is_switching || ctx.concurrency_limits().is_hot();
+    let is_urgent = has_others && ctx.traffic.is_urgent(now);
+    let is_quick = is_quick || is_urgent || is_switching || ctx.concurrency_limits.is_hot();
     if has_others && others.is_some() {
-        ctx.shared_resources().note_gap(ctx, now);
+        ctx.shared_resources.note_gap(ctx, now);
     }
-    let state = &mut *ctx.shared_resources().state.lock();
+    let state = &mut *ctx.shared_resources.state.lock();
     let is_read = others.is_some();
     state.learn(others, now);
     state.slots.grant(&round, is_read.then_some(&state.others));
     state.callers.learn(&state.others);
-    let changed = state.loads.learn(ctx.name(), &state.others, now);
-    ctx.evaluation_queue().urge_services(changed);
+    let changed = state.loads.learn(&ctx.name, &state.others, now);
+    ctx.evaluation_queue.urge_services(changed);
     match (is_quick, is_busy) {
         (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
         (false, true) => BUSY,
@@ -217,15 +215,15 @@ async fn pass(ctx: &dyn DecisionContext, configured: &Configured, wakes_others: 
 
 /// Recomputes each backend's capacity from its ready endpoints, and requests a new failover plan
 /// for services whose capacity changed.
-fn follow_endpoints(ctx: &dyn DecisionContext, configured: &Configured) {
+fn follow_endpoints(ctx: &DecisionContext, configured: &Configured) {
     let mut capacities = BTreeMap::new();
     for (name, (each, listed)) in &configured.per_endpoint {
-        let state = &mut *ctx.shared_resources().state.lock();
+        let state = &mut *ctx.shared_resources.state.lock();
         let ready = listed.or_else(|| state.endpoints.ready(name, &state.others));
         capacities.extend(ready.map(|ready| (name.clone(), each * f64::from(ready))));
     }
     let before = std::mem::replace(
-        &mut *ctx.shared_resources().capacities.lock(),
+        &mut *ctx.shared_resources.capacities.lock(),
         capacities.clone(),
     );
     let changed = capacities
@@ -234,21 +232,21 @@ fn follow_endpoints(ctx: &dyn DecisionContext, configured: &Configured) {
     let services =
         Vec::from_iter(changed.filter_map(|(name, _)| ServiceName::new(name.service()).ok()));
     if !services.is_empty() {
-        ctx.evaluation_queue().urge_services(services);
+        ctx.evaluation_queue.urge_services(services);
     }
 }
 
 /// Rolls back every traffic split whose target service performs clearly worse than the original
 /// service.
-async fn judge_splits(ctx: &dyn DecisionContext) {
+async fn judge_splits(ctx: &DecisionContext) {
     let verdicts = {
-        let state = ctx.shared_resources().state.lock();
+        let state = ctx.shared_resources.state.lock();
         state
             .splits
-            .judge(ctx.name(), &state.others, ctx.clock().now())
+            .judge(&ctx.name, &state.others, ctx.clock.now())
     };
     for (name, verdict) in verdicts {
-        if !splits::get(ctx.journal(), &name).rolled_back {
+        if !splits::get(&ctx.journal, &name).rolled_back {
             let split = splits::change(ctx, &name, true, verdict.to_string(), None);
             splits::report(ctx, &name, &split, None).await;
         }

@@ -45,13 +45,13 @@ pub(super) struct Assignment {
 
 impl Assignment {
     /// Assigns the checks of each fleet file to agents in the POPs that may use the check's region.
-    pub(super) fn of(ctx: &dyn StateContext, wanted: &[(&Fleet, Vec<&Check>)]) -> Self {
+    pub(super) fn of(ctx: &StateContext, wanted: &[(&Fleet, Vec<&Check>)]) -> Self {
         let mut assignment = Self::default();
         if wanted.iter().all(|(_, checks)| checks.is_empty()) {
             return assignment;
         }
         let able = health_checks::live(ctx, |version| Kind::of(version).can().probes);
-        let population = ctx.peers().population();
+        let population = ctx.peers.population();
         for (fleet, checks) in wanted {
             let choose = |region: &str| {
                 let callers = fleet.pops.iter().filter_map(|(name, pop)| {

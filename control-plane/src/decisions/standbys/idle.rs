@@ -52,10 +52,10 @@ impl Activity {
     /// Returns the idle backends, and the checks that the active fleet file needs.
     pub(super) fn survey(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &Fleet,
     ) -> (BTreeMap<BackendName, IdleBackend>, Vec<Check>) {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let drains = endpoint_drains::in_force(ctx);
         let drained = BTreeSet::from_iter(drains.iter().map(|one| (&*one.backend, &*one.endpoint)));
         let (mut idle, mut wanted) = (BTreeMap::new(), Vec::new());
@@ -101,25 +101,25 @@ impl Activity {
 }
 
 /// Returns whether a backend has served a request too recently to be idle.
-pub(crate) fn is_busy(ctx: &dyn DecisionContext, name: &BackendName) -> bool {
-    last_reported(ctx, name).is_some_and(|at| ctx.clock().now().since(at) < IDLE_AFTER)
+pub(crate) fn is_busy(ctx: &DecisionContext, name: &BackendName) -> bool {
+    last_reported(ctx, name).is_some_and(|at| ctx.clock.now().since(at) < IDLE_AFTER)
 }
 
 /// Returns the time of a backend's last served request in the fleet's recent statistics.
-fn last_reported(ctx: &dyn DecisionContext, name: &BackendName) -> Option<Timestamp> {
-    let seen = ctx.snapshots().get(name)?;
+fn last_reported(ctx: &DecisionContext, name: &BackendName) -> Option<Timestamp> {
+    let seen = ctx.snapshots.get(name)?;
     let pops = seen.figures.fleet.pops.iter();
     pops.filter_map(|pop| pop.total.last_served()).max()
 }
 
 /// Returns the later of `own` and the journal's record, and updates the record if that is due.
 fn share(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     name: &BackendName,
     own: Option<Timestamp>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let records = &mut ctx.journal().lock().last_served;
+    let records = &mut ctx.journal.lock().last_served;
     let stored = records.get(name.as_str()).map(Record::time);
     if let Some(own) = own.filter(|_| own > stored)
         && (now.since(own) >= STORED_AFTER
@@ -134,10 +134,10 @@ fn share(
 
 /// Returns whether a backend's breaker is not closed or its region is drained. Operators already know
 /// about such a backend, and it should be left alone.
-fn is_kept_from_traffic(ctx: &dyn DecisionContext, name: &BackendName, now: Timestamp) -> bool {
+fn is_kept_from_traffic(ctx: &DecisionContext, name: &BackendName, now: Timestamp) -> bool {
     let (backend, service) = (
-        ctx.snapshots().get(name),
-        ctx.snapshots().services.get(name.service()),
+        ctx.snapshots.get(name),
+        ctx.snapshots.services.get(name.service()),
     );
     backend.is_some_and(|seen| seen.breaker.fleet.state() != StateName::Closed)
         || service.is_some_and(|seen| seen.steering.is_drained(name.region(), now))

@@ -18,7 +18,7 @@ pub(super) struct Checkers {
 impl Checkers {
     pub(super) fn follow(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
     ) -> Arc<BTreeMap<AgentId, Vec<String>>> {
         let checked = with_write_region(fleet).filter(|(_, service)| service.role_check.is_some());
@@ -26,7 +26,7 @@ impl Checkers {
         if checked.is_empty() {
             return Arc::default();
         }
-        let mut sessions = ctx.sessions().connected();
+        let mut sessions = ctx.sessions.connected();
         sessions.retain(|one| {
             let level = features::level_of(&one.who.version);
             one.kind == Kind::Gateway && !features::lacks(level, "write_region")

@@ -24,16 +24,13 @@ const LOST_FOR: Duration = Duration::from_secs(10);
 
 /// Returns the first agents of the fleet that a running switch waits for, or `None` if they have not
 /// been counted yet.
-pub(super) fn unconfirmed(
-    ctx: &dyn DecisionContext,
-    record: &v1::WriteRegion,
-) -> Option<Vec<String>> {
+pub(super) fn unconfirmed(ctx: &DecisionContext, record: &v1::WriteRegion) -> Option<Vec<String>> {
     let key = (record.service.clone(), record.running_switch()?.term());
-    (ctx.write_regions().state.lock().unconfirmed.get(&key)).cloned()
+    (ctx.write_regions.state.lock().unconfirmed.get(&key)).cloned()
 }
 
 /// Returns the first agents that may be sending writes, but are not this replica's.
-pub(super) fn elsewhere(ctx: &dyn DecisionContext) -> Vec<String> {
+pub(super) fn elsewhere(ctx: &DecisionContext) -> Vec<String> {
     let agents = KnownAgents::of(ctx);
     let all = agents
         .of_others
@@ -46,12 +43,12 @@ pub(super) fn elsewhere(ctx: &dyn DecisionContext) -> Vec<String> {
 
 /// Updates what the other replicas read, and which agents each running switch waits for.
 pub(super) fn share(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     published: &Published,
     changed: &[&String],
     claims: Vec<v1::RoleClaims>,
 ) {
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let running = published
         .decisions
         .values()
@@ -59,7 +56,7 @@ pub(super) fn share(
     let running = BTreeSet::from_iter(running);
     let agents = (!running.is_empty()).then(|| KnownAgents::of(ctx));
     let agents = agents.unwrap_or_default();
-    let state = &mut *ctx.write_regions().state.lock();
+    let state = &mut *ctx.write_regions.state.lock();
     state.confirmed.retain(|key, _| running.contains(key));
     state.begun_isolated.retain(|key| running.contains(key));
     state.callers.retain(|key, _| running.contains(key));
@@ -102,7 +99,7 @@ pub(super) fn share(
         claims,
     };
     if std::mem::replace(&mut state.own, own) != state.own {
-        ctx.shared_resources().hurry();
+        ctx.shared_resources.hurry();
     }
 }
 
@@ -118,12 +115,12 @@ struct KnownAgents {
 }
 
 impl KnownAgents {
-    fn of(ctx: &dyn DecisionContext) -> Self {
-        let now = ctx.clock().now();
+    fn of(ctx: &DecisionContext) -> Self {
+        let now = ctx.clock.now();
         let mut of_others = BTreeMap::new();
         let mut connected = BTreeSet::new();
-        for (replica, presence) in ctx.peers().replicas() {
-            if replica != *ctx.name() {
+        for (replica, presence) in ctx.peers.replicas() {
+            if replica != ctx.name {
                 let agents = presence
                     .agents
                     .iter()
@@ -133,14 +130,14 @@ impl KnownAgents {
                 of_others.insert(replica.to_string(), names);
             }
         }
-        let mut own = ctx.sessions().presence(now);
+        let mut own = ctx.sessions.presence(now);
         own.retain(|one| {
             // The roster lists no agent that was lost in its first seconds.
-            let is_unlisted = || (ctx.journal().lock().roster.get(one.agent.as_str())).is_none();
+            let is_unlisted = || (ctx.journal.lock().roster.get(one.agent.as_str())).is_none();
             peers::is_connected(one) || now.since(one.heard) < LOST_FOR || is_unlisted()
         });
         let own = Vec::from_iter(own.iter().map(|one| one.agent.to_string()));
-        let orphans = ctx.peers().missing().into_iter().map(|one| one.to_string());
+        let orphans = ctx.peers.missing().into_iter().map(|one| one.to_string());
         let missing = roster::missing(ctx).into_iter().map(|entry| entry.agent);
         let missing = orphans.chain(missing);
         let missing = missing.filter(|one| !connected.contains(one) && !own.contains(one));

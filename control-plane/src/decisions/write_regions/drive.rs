@@ -43,23 +43,23 @@ const SPACING: Duration = Duration::from_millis(5);
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 /// Runs until the process shuts down.
-pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
+pub(crate) async fn run(ctx: Arc<DecisionContext>) {
     let ctx = ctx.as_ref();
-    let mut configs = ctx.active_config().subscribe();
-    let mut decisions = ctx.journal().decisions_changed.subscribe();
+    let mut configs = ctx.active_config.subscribe();
+    let mut decisions = ctx.journal.decisions_changed.subscribe();
     let mut checkers = Checkers::default();
-    until_set(ctx.settled()).await;
+    until_set(&ctx.settled).await;
     loop {
         let mut is_switching = false;
         if let Some(fleet) = ctx.config() {
-            let _deciding = ctx.write_regions().deciding.lock().await;
+            let _deciding = ctx.write_regions.deciding.lock().await;
             is_switching = pass(ctx, &fleet, &mut checkers).await;
         }
         let news = async {
             tokio::time::sleep(SPACING).await;
             tokio::select! {
                 biased;
-                () = ctx.write_regions().wake.notified() => {}
+                () = ctx.write_regions.wake.notified() => {}
                 _ = configs.changed() => {}
                 _ = decisions.changed() => {}
             }
@@ -73,31 +73,31 @@ pub(crate) async fn run(ctx: Arc<dyn DecisionContext>) {
 }
 
 /// Makes every decision that is due. Returns whether a switch is running.
-async fn pass(ctx: &dyn DecisionContext, fleet: &ActiveConfig, checkers: &mut Checkers) -> bool {
-    if !ctx.journal().lock().is_read {
+async fn pass(ctx: &DecisionContext, fleet: &ActiveConfig, checkers: &mut Checkers) -> bool {
+    if !ctx.journal.lock().is_read {
         if with_write_region(fleet).next().is_none() {
             let nothing = |known: &mut Option<_>| known.replace(Arc::default()).is_none();
-            ctx.write_regions().changed.send_if_modified(nothing);
+            ctx.write_regions.changed.send_if_modified(nothing);
             return false;
         }
         if !journal::catch_up(ctx).await {
             return false;
         }
     }
-    let others = ctx.write_regions().state.lock().others.clone();
+    let others = ctx.write_regions.state.lock().others.clone();
     for change in others.into_iter().flat_map(|(_, other)| other.changes) {
-        ctx.journal().lock().write_regions.merge(change);
+        ctx.journal.lock().write_regions.merge(change);
     }
     for (name, _) in with_write_region(fleet) {
-        if (ctx.journal().lock().write_regions.get(name.as_str())).is_none() {
+        if (ctx.journal.lock().write_regions.get(name.as_str())).is_none() {
             let first = record_of(ctx, fleet, name);
-            ctx.journal().lock().write_regions.merge(first);
+            ctx.journal.lock().write_regions.merge(first);
         }
     }
     publish_with(ctx, fleet, checkers.follow(ctx, fleet)).await;
 
     let (mut at_once, mut stored_first) = (Vec::new(), Vec::new());
-    let published = ctx.write_regions().published();
+    let published = ctx.write_regions.published();
     for record in published.decisions.values() {
         let claims = published.claims.get(&record.service);
         if let Some(next) = follow_role(ctx, fleet, record, claims) {
@@ -115,31 +115,26 @@ async fn pass(ctx: &dyn DecisionContext, fleet: &ActiveConfig, checkers: &mut Ch
     }
     if !(at_once.is_empty() && stored_first.is_empty()) {
         for record in at_once {
-            ctx.journal().lock().write_regions.merge(record);
+            ctx.journal.lock().write_regions.merge(record);
         }
         publish(ctx, fleet).await;
         // A failure is logged, and the next pass decides again.
         let _ = store_unless_changed(ctx, &published, stored_first).await;
         publish(ctx, fleet).await;
     }
-    !ctx.write_regions().state.lock().own.switches.is_empty()
+    !ctx.write_regions.state.lock().own.switches.is_empty()
 }
 
 /// Returns a service's record, or the first one if the journal has none.
 pub(super) fn record_of(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
 ) -> v1::WriteRegion {
-    let known = ctx
-        .journal()
-        .lock()
-        .write_regions
-        .get(name.as_str())
-        .cloned();
+    let known = ctx.journal.lock().write_regions.get(name.as_str()).cloned();
     known.unwrap_or_else(|| {
-        let (service, now) = (fleet.file.service(name.as_str()), ctx.clock().now());
-        let seen = ctx.snapshots().services.get(name.as_str());
+        let (service, now) = (fleet.file.service(name.as_str()), ctx.clock.now());
+        let seen = ctx.snapshots.services.get(name.as_str());
         let steering = &seen.unwrap_or_default().steering;
         let first = placement::first(service, &fleet.orders(name), steering, now);
         let cause = WriteMoveCause::FleetFile;
@@ -151,21 +146,21 @@ pub(super) fn record_of(
     })
 }
 
-fn age(ctx: &dyn DecisionContext, switch: &v1::WriteSwitch) -> Duration {
+fn age(ctx: &DecisionContext, switch: &v1::WriteSwitch) -> Duration {
     let begun = switch.target.as_ref().and_then(|target| target.create_time);
-    ctx.clock().now().since(time(begun))
+    ctx.clock.now().since(time(begun))
 }
 
 /// Begins a switch to the only region that has the role. A running switch is left to finish, unless
 /// it is overdue or waits for another region.
 fn follow_role(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     record: &v1::WriteRegion,
     claims: Option<&v1::RoleClaims>,
 ) -> Option<v1::WriteRegion> {
     let claims =
-        claims.filter(|all| roles::agree(all, &ctx.write_regions().state.lock().own.claims))?;
+        claims.filter(|all| roles::agree(all, &ctx.write_regions.state.lock().own.claims))?;
     let (name, service) = service_of(fleet, record)?;
     let orders = fleet.orders(name);
     let to = moves::following_role(service, record.placement.as_ref()?, &orders, claims)?;
@@ -186,7 +181,7 @@ fn follow_role(
 /// Begins a switch if `failover.primary` has changed, or the write region has left the fleet file.
 /// A rollback or a role check overrules the key, so its new value is then only noted.
 fn follow_file(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     record: &v1::WriteRegion,
 ) -> Option<v1::WriteRegion> {
@@ -198,7 +193,7 @@ fn follow_file(
         tried.filter(|one| one.term > placed.term && one.cause() == WriteMoveCause::FleetFile);
     let seen = tried.unwrap_or(placed);
     // Only a newer file counts, or replicas with different revisions would move the writes in turn.
-    if fleet.applied <= time(seen.config_time) || !ctx.peers().is_first(ctx.name()) {
+    if fleet.applied <= time(seen.config_time) || !ctx.peers.is_first(&ctx.name) {
         return None;
     }
     let declared = placement::at(service.primary.as_ref());
@@ -233,7 +228,7 @@ const fn automatic(cause: WriteMoveCause, force: bool) -> Request<'static> {
 
 /// Returns how far a record's running switch has come.
 pub(super) fn stage(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     record: &v1::WriteRegion,
     unconfirmed: &[String],
@@ -241,7 +236,7 @@ pub(super) fn stage(
     let switch = record.running_switch()?;
     let checked = service_of(fleet, record).filter(|(_, service)| service.role_check.is_some());
     let has_role = checked.zip(switch.target.as_ref()).map(|((name, _), to)| {
-        let published = ctx.write_regions().published();
+        let published = ctx.write_regions.published();
         let (claims, orders) = (published.claims.get(&record.service), fleet.orders(name));
         let mut regions = placement::regions(to, &orders).into_iter();
         regions.all(|region| claims.is_some_and(|claims| claims.has(region)))
@@ -256,7 +251,7 @@ pub(super) fn stage(
 
 /// Returns the record after its switch has ended, if it has and this replica may say so.
 fn end(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     record: &v1::WriteRegion,
 ) -> Option<v1::WriteRegion> {
@@ -266,11 +261,11 @@ fn end(
     let may_end = if switch::follows_role(running) {
         true
     } else if is_isolated(ctx) {
-        (ctx.write_regions().state.lock().begun_isolated).contains(&key)
+        (ctx.write_regions.state.lock().begun_isolated).contains(&key)
     } else {
-        let is_gone = !(ctx.peers().names().iter()).any(|one| one.as_str() == running.replica);
-        let takes_over = is_overdue || (is_gone && ctx.peers().is_first(ctx.name()));
-        running.replica == ctx.name().as_str() || takes_over
+        let is_gone = !(ctx.peers.names().iter()).any(|one| one.as_str() == running.replica);
+        let takes_over = is_overdue || (is_gone && ctx.peers.is_first(&ctx.name));
+        running.replica == ctx.name.as_str() || takes_over
     };
     may_end.then_some(())?;
     let unconfirmed = unconfirmed(ctx, record)?;
@@ -285,20 +280,20 @@ fn end(
         .as_mut()
         .filter(|_| !switch::follows_role(running))
     {
-        switch.replica = ctx.name().to_string();
+        switch.replica = ctx.name.to_string();
     }
     Some(ended)
 }
 
 /// Stores `records`, except those whose service another replica has decided on since `seen`.
 async fn store_unless_changed(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     seen: &Published,
     mut records: Vec<v1::WriteRegion>,
 ) -> Result<(), StoreError> {
     if !records.is_empty() {
         journal::catch_up(ctx).await;
-        let table = &ctx.journal().lock().write_regions;
+        let table = &ctx.journal.lock().write_regions;
         records.retain(|one| table.get(&one.service) == seen.decisions.get(&one.service));
     }
     store(ctx, records).await
@@ -306,7 +301,7 @@ async fn store_unless_changed(
 
 /// Writes `records` to the store, and takes them back if that fails.
 pub(super) async fn store(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     records: Vec<v1::WriteRegion>,
 ) -> Result<(), StoreError> {
     if records.is_empty() {
@@ -314,7 +309,7 @@ pub(super) async fn store(
     }
     let mut before = Vec::new();
     for record in records {
-        let table = &mut ctx.journal().lock().write_regions;
+        let table = &mut ctx.journal.lock().write_regions;
         let (service, old) = (record.service.clone(), table.get(&record.service).cloned());
         table.merge(record);
         before.extend(old.zip(table.get(&service).cloned()));
@@ -322,7 +317,7 @@ pub(super) async fn store(
     if is_isolated(ctx) || journal::catch_up(ctx).await {
         return Ok(());
     }
-    let table = &mut ctx.journal().lock().write_regions;
+    let table = &mut ctx.journal.lock().write_regions;
     for (old, new) in before {
         if table.get(&new.service) == Some(&new) {
             table.put_here(old);

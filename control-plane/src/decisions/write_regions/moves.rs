@@ -67,9 +67,9 @@ pub(crate) fn to_region(
 }
 
 /// Reads the moves that other replicas have just made, on which a drain's own move depends.
-pub(crate) async fn catch_up(ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
+pub(crate) async fn catch_up(ctx: &DecisionContext, fleet: &ActiveConfig) {
     if with_write_region(fleet).next().is_some() && !is_isolated(ctx) {
-        let _deciding = ctx.write_regions().deciding.lock().await;
+        let _deciding = ctx.write_regions.deciding.lock().await;
         if journal::catch_up(ctx).await {
             publish(ctx, fleet).await;
         }
@@ -79,14 +79,14 @@ pub(crate) async fn catch_up(ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
 /// Returns the change that takes a service's writes out of a region that has been drained. A running
 /// switch counts as complete. `is_extended` says that the region was drained already.
 pub(crate) fn after_drain(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     (region, is_extended): (&RegionName, bool),
 ) -> Option<Change> {
     let service = fleet.file.service(name.as_str());
     let (placed, orders) = (current(ctx, name, service)?, fleet.orders(name));
-    let published = ctx.write_regions().published();
+    let published = ctx.write_regions.published();
     let running = published.decisions.get(name.as_str())?.running_switch();
     let coming = running.and_then(|switch| switch.target.as_ref());
     let mut from = coming.unwrap_or(&placed).clone();
@@ -111,7 +111,7 @@ pub(crate) fn after_drain(
 
 /// Returns the change that brings back the writes which the drain of `region` has moved.
 pub(crate) fn after_undrain(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     region: &RegionName,
@@ -125,14 +125,14 @@ pub(crate) fn after_undrain(
 /// Returns the change that an operator should approve. With a role check there is one only in
 /// failover mode `manual`, because the writes otherwise follow the role.
 pub(crate) fn proposal(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
 ) -> Option<Change> {
     let service = fleet.file.service(name.as_str());
     let (from, orders) = (current(ctx, name, service)?, fleet.orders(name));
     let mut to = if service.role_check.is_some() {
-        let published = ctx.write_regions().published();
+        let published = ctx.write_regions.published();
         let claims = published.claims.get(name.as_str());
         let claims = claims.filter(|_| service.moves_only_by_approval())?;
         following_role(service, &from, &orders, claims)?
@@ -160,11 +160,11 @@ pub(super) fn following_role(
 
 /// Returns the placement that agents follow.
 pub(super) fn current(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &ServiceName,
     service: &Service,
 ) -> Option<v1::WritePlacement> {
-    let published = ctx.write_regions().published();
+    let published = ctx.write_regions.published();
     let decision = published.decisions.get(name.as_str());
     decision
         .filter(|_| service.has_write_region())?
@@ -175,7 +175,7 @@ pub(super) fn current(
 /// Returns whether agents reject the writes of a write region, because its breaker is open or it
 /// fails its health checks.
 pub(super) fn is_down(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     service: &Service,
     region: &str,
@@ -192,32 +192,32 @@ pub(super) fn is_down(
 }
 
 fn can_take_writes(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     service: &Service,
     region: &RegionName,
 ) -> bool {
     service.backends.get(region).is_some_and(|backend| {
-        let seen = ctx.snapshots().services.get(backend.name.service());
-        let now = ctx.clock().now();
+        let seen = ctx.snapshots.services.get(backend.name.service());
+        let now = ctx.clock.now();
         !(is_shut(ctx, service, backend)
             || is_unhealthy(ctx, fleet, backend)
-            || ctx.standbys().is_unreachable(&backend.name)
+            || ctx.standbys.is_unreachable(&backend.name)
             || seen.is_some_and(|seen| seen.steering.is_drained(region.as_str(), now)))
     })
 }
 
-fn is_shut(ctx: &dyn DecisionContext, service: &Service, backend: &Backend) -> bool {
-    ctx.snapshots().get(&backend.name).is_some_and(|seen| {
-        let (evidence, now) = (seen.evidence.as_ref(), ctx.clock().now());
+fn is_shut(ctx: &DecisionContext, service: &Service, backend: &Backend) -> bool {
+    ctx.snapshots.get(&backend.name).is_some_and(|seen| {
+        let (evidence, now) = (seen.evidence.as_ref(), ctx.clock.now());
         Availability::for_plan(&seen.breaker, evidence, &service.breaker, now).admission() <= 0.0
     })
 }
 
-fn is_unhealthy(ctx: &dyn DecisionContext, fleet: &ActiveConfig, backend: &Backend) -> bool {
+fn is_unhealthy(ctx: &DecisionContext, fleet: &ActiveConfig, backend: &Backend) -> bool {
     let name = &backend.name;
-    ctx.shared_resources().capacity(backend) == Some(0.0)
-        || ctx.snapshots().get(name).is_some_and(|seen| {
+    ctx.shared_resources.capacity(backend) == Some(0.0)
+        || ctx.snapshots.get(name).is_some_and(|seen| {
             let checks = health_checks::unhealthy(&fleet.file, name, &seen.figures);
             health_checks::is_hopeless(&fleet.file, name, &checks, None)
         })
@@ -227,13 +227,13 @@ fn is_unhealthy(ctx: &dyn DecisionContext, fleet: &ActiveConfig, backend: &Backe
 /// so the placement then applies at once, and ends any running switch. An isolated replica cannot
 /// know that, because it may have missed a move.
 pub(super) fn switched(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     record: &v1::WriteRegion,
     Change { service: name, to }: Change,
     request: &Request<'_>,
 ) -> v1::WriteRegion {
-    let (service, now) = (fleet.file.service(name.as_str()), ctx.clock().now());
+    let (service, now) = (fleet.file.service(name.as_str()), ctx.clock.now());
     let last_switch = record.switch.as_ref().map_or(0, v1::WriteSwitch::term);
     let next = record.term().max(last_switch) + 1;
     // Replicas that see the same role or file begin the same switch. An operator's switch outranks
@@ -252,7 +252,7 @@ pub(super) fn switched(
         if let Some(mut switch) = record.running_switch().cloned() {
             switch.cancelled = true;
             switch.outcome = format!("the writes of {name} stay, because the switch was cancelled");
-            switch.replica = ctx.name().to_string();
+            switch.replica = ctx.name.to_string();
             record.switch = Some(switch);
         }
         record.placement = Some(target);
@@ -267,10 +267,10 @@ pub(super) fn switched(
         target: Some(target),
         timeout: Some(duration(timeout)),
         force: request.force,
-        replica: ctx.name().to_string(),
+        replica: ctx.name.to_string(),
         ..v1::WriteSwitch::default()
     });
-    let state = &mut *ctx.write_regions().state.lock();
+    let state = &mut *ctx.write_regions.state.lock();
     let key = (name.to_string(), term);
     state
         .begun_isolated
@@ -302,7 +302,7 @@ pub(super) fn stamped(
 /// because it is isolated. They may follow a move that it has missed, and cannot confirm its own.
 /// A role check fences them, so its service does not count.
 pub(crate) fn out_of_reach<'a>(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     services: impl IntoIterator<Item = &'a ServiceName>,
 ) -> Vec<String> {
@@ -316,12 +316,12 @@ pub(crate) fn out_of_reach<'a>(
 
 /// Begins an operator's switches, all at once.
 pub(crate) async fn begin(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     changes: Vec<Change>,
     request: &Request<'_>,
 ) -> Result<(), StoreError> {
-    let _deciding = ctx.write_regions().deciding.lock().await;
+    let _deciding = ctx.write_regions.deciding.lock().await;
     journal::catch_up(ctx).await;
     let records = changes.into_iter().map(|change| {
         let name = change.service.to_string();
@@ -332,13 +332,13 @@ pub(crate) async fn begin(
     let records = records.collect();
     let stored = drive::store(ctx, records).await;
     publish(ctx, fleet).await;
-    ctx.write_regions().wake.notify_one();
+    ctx.write_regions.wake.notify_one();
     stored
 }
 
 /// Waits until a service's switch has ended, or waits only for the role check.
 pub(crate) async fn until_settled(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     begun: Instant,

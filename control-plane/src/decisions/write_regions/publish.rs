@@ -13,18 +13,18 @@ use crate::{
 };
 
 /// Tells this replica's agents and the other replicas what has changed.
-pub(super) async fn publish(ctx: &dyn DecisionContext, fleet: &ActiveConfig) {
-    let checkers = ctx.write_regions().published().checkers.clone();
+pub(super) async fn publish(ctx: &DecisionContext, fleet: &ActiveConfig) {
+    let checkers = ctx.write_regions.published().checkers.clone();
     publish_with(ctx, fleet, checkers).await;
 }
 
 pub(super) async fn publish_with(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     checkers: Arc<BTreeMap<AgentId, Vec<String>>>,
 ) {
-    let before = ctx.write_regions().changed.borrow().clone();
-    let all = Vec::from_iter(ctx.journal().lock().write_regions.all().cloned());
+    let before = ctx.write_regions.changed.borrow().clone();
+    let all = Vec::from_iter(ctx.journal.lock().write_regions.all().cloned());
     let decisions = BTreeMap::from_iter(all.iter().map(|one| (one.service.clone(), one.clone())));
     let results = own_results(ctx, &checkers);
     let claims = claims(ctx, fleet, &decisions, &results);
@@ -53,7 +53,7 @@ pub(super) async fn publish_with(
     if before.as_ref() != Some(&published) {
         let changed = changed.iter().flat_map(|service| ServiceName::new(service));
         let changed = Vec::from_iter(changed);
-        ctx.write_regions()
+        ctx.write_regions
             .changed
             .send_replace(Some(published.clone()));
         journal::announce(ctx);
@@ -61,7 +61,7 @@ pub(super) async fn publish_with(
             .iter()
             .filter_map(|name| fleet.file.services.get(name));
         let backends = services.flat_map(|service| service.backends.values());
-        let queue = ctx.evaluation_queue();
+        let queue = &ctx.evaluation_queue;
         queue.urge(backends.map(|backend| backend.name.clone()));
         queue.urge_services(changed);
     }
@@ -75,14 +75,14 @@ pub(super) async fn publish_with(
 
 /// Returns the latest results of this replica's checking agents.
 fn own_results(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     checkers: &BTreeMap<AgentId, Vec<String>>,
 ) -> Vec<v1::RoleClaims> {
-    let results = &mut ctx.write_regions().state.lock().results;
+    let results = &mut ctx.write_regions.state.lock().results;
     results.retain(|agent, (number, claims)| {
         let checked = checkers.get(agent).map_or(&[][..], Vec::as_slice);
         claims.retain(|one| checked.contains(&one.service));
-        let session = ctx.sessions().get(agent);
+        let session = ctx.sessions.get(agent);
         !claims.is_empty() && session.is_some_and(|session| session.number == *number)
     });
     results.values().flat_map(|(_, all)| all).cloned().collect()
@@ -90,12 +90,12 @@ fn own_results(
 
 /// Combines the results of all replicas' agents.
 fn claims(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     decisions: &BTreeMap<String, v1::WriteRegion>,
     own: &[v1::RoleClaims],
 ) -> BTreeMap<String, v1::RoleClaims> {
-    let state = ctx.write_regions().state.lock();
+    let state = ctx.write_regions.state.lock();
     let others = state.others.iter().flat_map(|(_, other)| &other.claims);
     let mut by_service = BTreeMap::<&str, Vec<_>>::new();
     for result in own.iter().chain(others) {
@@ -116,14 +116,14 @@ fn claims(
 
 /// Returns the events for the switches that this replica has ended since `before`.
 fn ended_here(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     before: Option<&Published>,
     published: &Published,
 ) -> Vec<(ServiceName, v1::Event)> {
     let ended = published.decisions.values().filter_map(|record| {
         let was_running = before?.decisions.get(&record.service)?.running_switch()?;
         let switch = record.switch.as_ref()?;
-        let is_ours = switch.replica == ctx.name().as_str() && switch.term() == was_running.term();
+        let is_ours = switch.replica == ctx.name.as_str() && switch.term() == was_running.term();
         (is_ours && !switch.outcome.is_empty()).then_some(())?;
         let kind = if switch.cancelled {
             v1::EventKind::WritesStayed
@@ -143,7 +143,7 @@ fn ended_here(
         );
         let mut event = events::stamp(ctx, None, None).event(kind, summary);
         event.service.clone_from(&record.service);
-        let callers = &mut ctx.write_regions().state.lock().callers;
+        let callers = &mut ctx.write_regions.state.lock().callers;
         if let Some(caller) = callers.remove(&(record.service.clone(), switch.term())) {
             caller.sign(&mut event);
         }

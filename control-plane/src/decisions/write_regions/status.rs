@@ -18,13 +18,13 @@ use crate::{
 
 /// Returns where a service's writes go, or `None` if it has no write region.
 pub(crate) fn status(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
 ) -> Option<v1::WriteRegionStatus> {
     let service = fleet.file.services.get(name);
     let service = service.filter(|service| service.has_write_region())?;
-    let published = ctx.write_regions().published();
+    let published = ctx.write_regions.published();
     let declared = placement::at(service.primary.as_ref());
     let decision = published.decisions.get(name.as_str());
     let placed = decision.and_then(|one| one.placement.as_ref());
@@ -114,8 +114,8 @@ pub(crate) fn status(
 
 /// Describes each change of `failover.primary` that the writes have not followed. Nobody waits for
 /// such a switch, and it is not repeated.
-pub(crate) fn failed_changes(ctx: &dyn DecisionContext, fleet: &ActiveConfig) -> Vec<String> {
-    let published = ctx.write_regions().published();
+pub(crate) fn failed_changes(ctx: &DecisionContext, fleet: &ActiveConfig) -> Vec<String> {
+    let published = ctx.write_regions.published();
     let failed = published.decisions.values().filter_map(|record| {
         let (_, service) = service_of(fleet, record)?;
         let switch = record.switch.as_ref()?;
@@ -135,7 +135,7 @@ pub(super) fn list(regions: BTreeSet<&str>) -> String {
 /// Returns the write regions that a service's plan must respect, and those that an approval would
 /// lead to. `demand` is the service's requests per second.
 pub(crate) fn for_plan(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     demand: f64,
@@ -168,14 +168,10 @@ pub(crate) fn for_plan(
 }
 
 /// Estimates the rate of a service's writes from the demand for its write `regions`.
-fn writes_per_second(
-    ctx: &dyn DecisionContext,
-    service: &Service,
-    regions: &BTreeSet<&str>,
-) -> f64 {
+fn writes_per_second(ctx: &DecisionContext, service: &Service, regions: &BTreeSet<&str>) -> f64 {
     let backends = regions.iter().filter_map(|one| service.backends.get(*one));
     let rates = backends.filter_map(|backend| {
-        let seen = ctx.snapshots().get(&backend.name)?;
+        let seen = ctx.snapshots.get(&backend.name)?;
         let demand = seen.figures.demand_milli as f64 / 1e3;
         Some(demand * (1.0 - share_of_reads(&seen)?))
     });

@@ -54,7 +54,7 @@ impl Kind {
 
     /// Encodes this replica's decisions of this kind as one part of a backup. Replicas with the
     /// same state produce the same bytes.
-    pub(super) fn save(self, ctx: &dyn AuthContext) -> v1::BackupPart {
+    pub(super) fn save(self, ctx: &AuthContext) -> v1::BackupPart {
         let mut part = v1::BackupPart::default();
         self.name().clone_into(&mut part.kind);
         part.records = match self {
@@ -65,35 +65,35 @@ impl Kind {
                 })
             })),
             Self::Journal(kind) => {
-                in_table(ctx.journal(), kind, |table| table.save(ctx.clock().now()))
+                in_table(&ctx.journal, kind, |table| table.save(ctx.clock.now()))
             }
-            Self::Revocations => vec![codec::encode_access(&own_revocations(ctx.access()))],
+            Self::Revocations => vec![codec::encode_access(&own_revocations(&ctx.access))],
         };
         part
     }
 
     /// Returns whether `backup` has decisions of this kind that this replica lacks.
-    pub(super) fn lacks(self, ctx: &dyn AuthContext, backup: &v1::Backup) -> bool {
+    pub(super) fn lacks(self, ctx: &AuthContext, backup: &v1::Backup) -> bool {
         match self {
             Self::Config => config_of(backup).is_some_and(|copy| config::lacks(ctx, &copy)),
-            Self::Journal(kind) => in_table(ctx.journal(), kind, |table| {
-                table.lacks(self.records(backup), ctx.clock().now())
+            Self::Journal(kind) => in_table(&ctx.journal, kind, |table| {
+                table.lacks(self.records(backup), ctx.clock.now())
             }),
-            Self::Revocations => own_revocations(ctx.access()).merge(&revocations_of(backup)),
+            Self::Revocations => own_revocations(&ctx.access).merge(&revocations_of(backup)),
         }
     }
 
     /// Merges the decisions of this kind from `backup` into this replica's state. They are then
     /// written to the store like any change made on this replica.
-    pub(super) async fn restore(self, ctx: &dyn AuthContext, backup: &v1::Backup) {
+    pub(super) async fn restore(self, ctx: &AuthContext, backup: &v1::Backup) {
         match self {
             Self::Config => {
                 if let Some(copy) = config_of(backup) {
                     config::restore(ctx, &copy).await;
                 }
             }
-            Self::Journal(kind) => in_table(ctx.journal(), kind, |table| {
-                table.restore(self.records(backup), ctx.clock().now());
+            Self::Journal(kind) => in_table(&ctx.journal, kind, |table| {
+                table.restore(self.records(backup), ctx.clock.now());
             }),
             Self::Revocations => auth::restore(ctx, &revocations_of(backup)).await,
         }

@@ -42,8 +42,8 @@ impl Backups {
 }
 
 /// Sends the current decisions to the agents, and returns whether one of them confirms in time.
-pub(crate) async fn secure(ctx: &dyn RecoveryContext) -> bool {
-    let backups = ctx.backups();
+pub(crate) async fn secure(ctx: &RecoveryContext) -> bool {
+    let backups = &ctx.backups;
     if backups.newest.receiver_count() == 0 {
         return false;
     }
@@ -64,7 +64,7 @@ pub(crate) async fn secure(ctx: &dyn RecoveryContext) -> bool {
         // During a rolling upgrade, no agent may be able to confirm yet.
         let confirms =
             |session: &Arc<Session>| features::level_of(&session.who.version) >= RECEIPT_LEVEL;
-        if !ctx.sessions().connected().iter().any(confirms) {
+        if !ctx.sessions.connected().iter().any(confirms) {
             return Some(());
         }
         received

@@ -48,7 +48,7 @@ impl Exchange {
     /// announced in its `Hello`, and is `None` if the agent keeps no backups. If the agent uploads
     /// its backup, the task that reads the agent's messages delivers it through `answer`.
     pub(crate) fn new(
-        ctx: Arc<dyn RecoveryContext>,
+        ctx: Arc<RecoveryContext>,
         agent: &AgentId,
         digest: Option<Vec<u8>>,
         answer: oneshot::Receiver<Box<v1::Backup>>,
@@ -60,8 +60,8 @@ impl Exchange {
         let Some(digest) = digest else {
             return at_once(stream::empty().boxed());
         };
-        if let Some(held) = ctx.backups().known(&digest) {
-            return at_once(updates(ctx.backups(), held));
+        if let Some(held) = ctx.backups.known(&digest) {
+            return at_once(updates(&ctx.backups, held));
         }
 
         let agent = agent.clone();
@@ -79,9 +79,9 @@ impl Exchange {
                 super::restore(ctx.as_ref(), &agent, &backup).await;
             }
             let _ = sender.send(Step::Release).await;
-            let held = ctx.backups().known(&digest).unwrap_or_default();
+            let held = ctx.backups.known(&digest).unwrap_or_default();
             // Sending fails only if the stream has ended.
-            let _ = merged.send(updates(ctx.backups(), held));
+            let _ = merged.send(updates(&ctx.backups, held));
         });
         let updates = merging.map(stream::iter).flatten_stream().flatten();
         let at_last = sleep(HELD_BACK).map(|()| Step::Release).into_stream();
@@ -95,12 +95,12 @@ impl Exchange {
 /// Requests the agent's backup, and returns it with the permit that limits concurrent uploads.
 /// Returns `None` if the backup has become known in the meantime, or the stream has ended.
 async fn ask<'a>(
-    ctx: &'a dyn RecoveryContext,
+    ctx: &'a RecoveryContext,
     digest: &[u8],
     steps: &mpsc::Sender<Step>,
     answer: oneshot::Receiver<Box<v1::Backup>>,
 ) -> Option<(Box<v1::Backup>, Option<SemaphorePermit<'a>>)> {
-    let backups = ctx.backups();
+    let backups = &ctx.backups;
     backups
         .newest
         .subscribe()

@@ -22,7 +22,7 @@ use crate::{
     decisions::{commit::ServiceRecord, config_changes},
     plane::Plane,
     recovery::empty_store,
-    state::{StateContext, config, events, journal, lost_decisions, sessions, store_calls},
+    state::{config, events, journal, lost_decisions, sessions, store_calls},
     store::{
         EventQuery, EventsKept, Identity, ReplicaId, Revocation, SyncRequest, memory::MemoryStore,
     },
@@ -47,8 +47,16 @@ async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
         listen: [127, 0, 0, 1].into(),
         is_insecure: false,
     });
-    let plane = Plane::new(name, Arc::new(store), String::new()).with(access.unwrap());
-    plane.access.record.send_replace(Arc::default());
+    let plane = Plane::configured(
+        name,
+        Arc::new(store),
+        String::new(),
+        crate::plane::Settings {
+            access: access.unwrap(),
+            ..Default::default()
+        },
+    );
+    plane.auth.access.record.send_replace(Arc::default());
     plane
         .clock
         .set(Timestamp::default() + start, Duration::ZERO);
@@ -56,7 +64,7 @@ async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
         fleet: fleet.to_owned(),
         made: false,
     };
-    plane.identity.send_replace(Some(identity.into()));
+    plane.fleet_identity.send_replace(Some(identity.into()));
     config_changes::apply(&plane, FILE, "file", "", 0, false)
         .await
         .unwrap();
@@ -89,7 +97,7 @@ fn revoke(plane: &Plane) {
         actor: String::new(),
         reason: String::new(),
     };
-    plane.access.record.send_modify(|record| {
+    plane.auth.access.record.send_modify(|record| {
         Arc::make_mut(record)
             .revocations
             .insert("person/ana".to_owned(), revocation);
@@ -97,7 +105,13 @@ fn revoke(plane: &Plane) {
 }
 
 fn has_revoked(plane: &Plane) -> bool {
-    plane.access.record.borrow().revoked("person/ana").is_some()
+    plane
+        .auth
+        .access
+        .record
+        .borrow()
+        .revoked("person/ana")
+        .is_some()
 }
 
 async fn drain(plane: &Arc<Plane>, region: &str) {
@@ -159,7 +173,7 @@ async fn a_backup_that_no_replica_signed_restores_nothing_and_is_reported() {
     revoke(&before);
     let stranger = replica(&TempDir::new().unwrap(), "f", 1).await;
     let mut changed = empty;
-    changed.parts[0].records = Kind::Revocations.save(before.as_ref()).records;
+    changed.parts[0].records = Kind::Revocations.save(&before.auth).records;
     let signed_by = |access| {
         let mut backup = changed.clone();
         signing::sign(access, &mut backup);
@@ -169,17 +183,14 @@ async fn a_backup_that_no_replica_signed_restores_nothing_and_is_reported() {
     for (backup, counts) in [
         (changed.clone(), false),
         (signed_by(&nobody), false),
-        (signed_by(&stranger.access), false),
-        (signed_by(&before.access), true),
+        (signed_by(&stranger.auth.access), false),
+        (signed_by(&before.auth.access), true),
     ] {
         let after = replica(&pki, "f", 2).await;
         restore(after.as_ref(), &agent(), &backup).await;
         assert_eq!(has_revoked(&after), counts);
         assert_eq!(after.backups.known(&backup.digest).is_some(), counts);
-        assert_eq!(
-            lost_decisions::sentences(after.journal()).is_empty(),
-            counts
-        );
+        assert_eq!(lost_decisions::sentences(&after.journal).is_empty(), counts);
         assert_eq!(
             has_event(&after, "has lost changes to revocations").await,
             !counts
@@ -196,7 +207,7 @@ async fn another_identity_takes_a_backup_only_if_its_store_began_anew_with_that_
         let other = replica(&pki, "g", minute).await;
         restore(other.as_ref(), &agent(), &backup_of(&before)).await;
         assert_eq!(has_revoked(&other), takes);
-        assert!(lost_decisions::sentences(other.journal()).is_empty());
+        assert!(lost_decisions::sentences(&other.journal).is_empty());
     }
 }
 
@@ -233,19 +244,19 @@ async fn a_drain_of_the_last_region_is_reported_and_not_restored() {
     drain(&after, "west").await;
     restore(after.as_ref(), &agent(), &backup_of(&before)).await;
     assert_eq!(drained(&after).await, "west");
-    assert!(lost_decisions::sentences(after.journal())[0].contains("s/east"));
+    assert!(lost_decisions::sentences(&after.journal)[0].contains("s/east"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_emptied_store_is_reported_until_somebody_restores_it() {
     let (_pki, before, after) = before_and_after().await;
-    tokio::spawn(empty_store::run(after.clone()));
+    tokio::spawn(empty_store::run(after.auth.clone()));
     sleep(2 * empty_store::RESTORED_WITHIN).await;
-    assert_eq!(lost_decisions::sentences(after.journal()).len(), 1);
+    assert_eq!(lost_decisions::sentences(&after.journal).len(), 1);
     assert!(has_event(&after, "the store was empty").await);
     restore(after.as_ref(), &agent(), &backup_of(&before)).await;
     sleep(2 * journal::EVERY).await;
-    assert!(lost_decisions::sentences(after.journal()).is_empty());
+    assert!(lost_decisions::sentences(&after.journal).is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,8 +264,14 @@ async fn an_agent_keeps_its_backup_until_that_is_merged_and_the_next_is_not_aske
     let (_pki, before, after) = before_and_after().await;
     revoke(&before);
     let held = backup_of(&before);
-    let connect =
-        |answer| Exchange::new(after.clone(), &agent(), Some(held.digest.clone()), answer);
+    let connect = |answer| {
+        Exchange::new(
+            Arc::clone(&after),
+            &agent(),
+            Some(held.digest.clone()),
+            answer,
+        )
+    };
     let next = async |exchange: &mut Exchange| match exchange.steps.next().await.unwrap() {
         Step::Send(message) => Some(v1::ConnectResponse::decode(message).unwrap()),
         Step::Release => None,
@@ -280,11 +297,11 @@ async fn an_agent_keeps_its_backup_until_that_is_merged_and_the_next_is_not_aske
 async fn a_configuration_without_room_is_left_out_and_named() {
     let (_pki, plane, _) = before_and_after().await;
     plane
-        .active_config()
+        .active_config
         .send_modify(|fleet| Arc::make_mut(fleet.as_mut().unwrap()).yaml = " ".repeat(MOST_BYTES));
     assert_eq!(
         backup_of(&plane).parts.len(),
-        Kind::all(plane.journal()).len() - 1
+        Kind::all(&plane.journal).len() - 1
     );
     assert!(
         plane
@@ -298,12 +315,12 @@ async fn a_configuration_without_room_is_left_out_and_named() {
 #[tokio::test]
 async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
     let (pki, plane, _) = before_and_after().await;
-    assert_eq!(durability::check(plane.as_ref()).await, None);
+    assert_eq!(durability::check(&plane.auth).await, None);
     drop(pki);
-    assert!(durability::check(plane.as_ref()).await.is_some());
-    assert_eq!(durability::problem(plane.as_ref()), None);
+    assert!(durability::check(&plane.auth).await.is_some());
+    assert_eq!(durability::problem(&plane.auth), None);
     revoke(&plane);
-    assert!(durability::problem(plane.as_ref()).is_some());
+    assert!(durability::problem(&plane.auth).is_some());
 
     let current = fleet_config::features::version_with_level("0.1.0");
     for (version, keeps_backup) in [("haproxy", false), (&current, true)] {
@@ -315,11 +332,11 @@ async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
             address: String::new(),
         };
         plane
-            .agents
+            .sessions
             .join(who, Default::default(), plane.clock.now())
             .unwrap();
         assert_eq!(
-            durability::problem(plane.as_ref()).is_none(),
+            durability::problem(&plane.auth).is_none(),
             keeps_backup,
             "{version}"
         );

@@ -22,12 +22,12 @@ const BATCH: usize = 32;
 
 /// Ends the isolation, or fails if the shared store is still unusable.
 pub(in crate::recovery) async fn attempt(
-    ctx: &dyn RecoveryContext,
+    ctx: &RecoveryContext,
     isolation: &Isolation,
 ) -> Result<(), StoreError> {
     // Merge the revocations before the heartbeat, from which the others conclude that they have
     // this replica's. A list that nobody can read must not keep the replica isolated.
-    match auth::sync(ctx).await {
+    match auth::sync(&ctx.auth).await {
         Ok(()) | Err(StoreError::Corrupt(_)) => {}
         Err(error) => return Err(error),
     }
@@ -60,10 +60,10 @@ pub(in crate::recovery) async fn attempt(
     }
     let mut merged = Vec::new();
     for request in writes {
-        merged.push(store_calls::write(ctx, "sync", ctx.store().sync(request)).await?);
+        merged.push(store_calls::write(ctx, "sync", ctx.store.sync(request)).await?);
     }
-    let now = ctx.clock().now();
-    let heartbeat = ctx.store().heartbeat(presence::own(ctx, now));
+    let now = ctx.clock.now();
+    let heartbeat = ctx.store.heartbeat(presence::own(ctx, now));
     let replicas = store_calls::write(ctx, "heartbeat", heartbeat).await?;
     // A connecting agent may have raised the epoch, and agents would then ignore the store's.
     if isolation.store.epoch() != merge.epoch {
@@ -74,25 +74,22 @@ pub(in crate::recovery) async fn attempt(
         startup::announce(ctx, &fleet, reply);
     }
     store_calls::end_isolation(ctx, leads);
-    ctx.peers().learn(replicas, now);
+    ctx.peers.learn(replicas, now);
     Ok(())
 }
 
 /// Returns whether this replica has more agents than all replicas that use the shared store.
-async fn has_more_agents(ctx: &dyn RecoveryContext) -> Result<bool, StoreError> {
+async fn has_more_agents(ctx: &RecoveryContext) -> Result<bool, StoreError> {
     // List no agents yet, so that two returning replicas do not both yield to the other.
-    let mut presence = presence::own(ctx, ctx.clock().now());
+    let mut presence = presence::own(ctx, ctx.clock.now());
     presence.agents = Vec::new();
-    let replicas = store_calls::write(ctx, "heartbeat", ctx.store().heartbeat(presence)).await?;
+    let replicas = store_calls::write(ctx, "heartbeat", ctx.store.heartbeat(presence)).await?;
     let listed = replicas.iter().flat_map(|(_, replica)| &replica.agents);
-    Ok(
-        ctx.sessions().connected().len()
-            > listed.filter(|agent| peers::is_connected(agent)).count(),
-    )
+    Ok(ctx.sessions.connected().len() > listed.filter(|agent| peers::is_connected(agent)).count())
 }
 
 struct Merge<'a> {
-    ctx: &'a dyn StateContext,
+    ctx: &'a StateContext,
     isolation: &'a Isolation,
     /// The epoch of the decisions that this replica's agents hold.
     epoch: u64,
@@ -117,8 +114,7 @@ impl Merge<'_> {
                     .map(|backend| backend.name.clone()),
             );
         }
-        let stored =
-            store_calls::read(self.ctx, "sync", self.ctx.store().sync(read.clone())).await?;
+        let stored = store_calls::read(self.ctx, "sync", self.ctx.store.sync(read.clone())).await?;
         let own = self.isolation.store.sync(read.clone()).await?;
 
         let mut write = read;

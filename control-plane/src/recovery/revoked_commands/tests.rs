@@ -31,7 +31,7 @@ use crate::{
         isolation::{isolate, rejoin},
         startup,
     },
-    state::{StateContext, endpoint_drains, isolation},
+    state::{endpoint_drains, isolation},
     store::{Identity, ReplicaId, memory::MemoryStore},
 };
 
@@ -67,17 +67,25 @@ impl Fleet {
                 is_insecure: false,
             });
             let name = ReplicaId::new(name);
-            let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
-            let plane = Arc::new(plane.with(access.unwrap()));
+            let plane = Plane::configured(
+                name.clone(),
+                Arc::new(store.join(name)),
+                String::new(),
+                crate::plane::Settings {
+                    access: access.unwrap(),
+                    ..Default::default()
+                },
+            );
+            let plane = Arc::new(plane);
             let identity = Identity {
                 fleet: "f".to_owned(),
                 made: false,
             };
-            plane.identity.send_replace(Some(identity.into()));
+            plane.fleet_identity.send_replace(Some(identity.into()));
             config_changes::apply(plane.as_ref(), FILE, "file", "", 0, false)
                 .await
                 .unwrap();
-            auth::sync(plane.as_ref()).await.unwrap();
+            auth::sync(&plane.auth).await.unwrap();
             assert!(journal::catch_up(plane.as_ref()).await);
             startup::run(plane.as_ref()).await;
             plane
@@ -91,7 +99,7 @@ impl Fleet {
 
     async fn isolate(&self) {
         assert!(journal::catch_up(self.cut_off.as_ref()).await);
-        self.cut_off.store_up().send_replace(false);
+        self.cut_off.store_up.send_replace(false);
         isolate(self.cut_off.as_ref()).await;
         later().await;
     }
@@ -110,7 +118,7 @@ impl Fleet {
         for plane in [&self.healthy, &self.cut_off, &self.healthy] {
             later().await;
             if journal::catch_up(plane.as_ref()).await {
-                auth::sync(plane.as_ref()).await.unwrap();
+                auth::sync(&plane.auth).await.unwrap();
                 drop_revoked(plane.as_ref()).await;
                 overrides::reconcile(plane.as_ref()).await;
                 journal::catch_up(plane.as_ref()).await;
@@ -137,7 +145,7 @@ struct Person {
 impl Person {
     fn at(plane: &Arc<Plane>, name: &'static str) -> Self {
         let until = SystemTime::now() + Duration::from_hours(1);
-        let pki = plane.access.pki.as_ref().unwrap().current();
+        let pki = plane.auth.access.pki.as_ref().unwrap().current();
         let token = PersonToken::new(name, Role::Admin, until);
         let token = token.sign(pki.authority.as_ref().unwrap()).unwrap();
         Self::with_token(plane, name, &token.to_string())
@@ -245,8 +253,8 @@ fn revoke(record: &mut crate::store::AccessRecord, subject: &str) {
 }
 
 async fn revoke_in_store(plane: &Plane, subject: &str) {
-    auth::change_here(plane, |record| revoke(record, subject));
-    auth::sync(plane).await.unwrap();
+    auth::change_here(&plane.auth, |record| revoke(record, subject));
+    auth::sync(&plane.auth).await.unwrap();
 }
 
 /// Returns the authors of the active override, region drain, endpoint drain and rollback.
@@ -320,7 +328,7 @@ async fn meet(meeting: Meeting, others: Others) {
         Meeting::Rejoin => fleet.rejoin().await,
         Meeting::Backup => fleet.carry_backup().await,
         Meeting::RevokedAtTheIsolatedReplica => {
-            auth::change_here(cut_off, |record| revoke(record, "person/eve"));
+            auth::change_here(&cut_off.auth, |record| revoke(record, "person/eve"));
             assert_eq!(drop_revoked(cut_off).await.len(), 1);
             assert!(!authors(cut_off).await.contains(&"eve".to_owned()));
             fleet.carry_backup().await;
@@ -338,7 +346,7 @@ async fn meet(meeting: Meeting, others: Others) {
     }
     let case = format!("{meeting:?}, {others:?}");
     assert_eq!(authors(healthy).await, expected, "{case}");
-    let losses = lost_decisions::sentences(healthy.journal());
+    let losses = lost_decisions::sentences(&healthy.journal);
     assert!(losses[0].contains("OverrideBackend (s/west"), "{losses:?}");
 
     if isolation::is_isolated(cut_off) {
@@ -438,7 +446,7 @@ async fn the_breaker_that_a_dropped_override_opened_is_forgotten_at_the_merge() 
     revoke_in_store(&fleet.healthy, "person/eve").await;
     fleet.rejoin().await;
     let name = BackendName::parse("s/east").unwrap();
-    let seen = fleet.cut_off.board.get(&name).unwrap();
+    let seen = fleet.cut_off.snapshots.get(&name).unwrap();
     assert_matches!(seen.breaker.fleet, Circuit::Closed { .. });
 }
 
@@ -510,7 +518,7 @@ async fn a_command_is_confirmed_when_no_replica_is_missing_or_after_a_minute() {
             known_replicas::missing(plane.as_ref()).len(),
             usize::from(is_missing)
         );
-        let task = tokio::spawn(run(plane.clone()));
+        let task = tokio::spawn(run(Arc::clone(&plane)));
         sleep(Duration::from_secs(waited)).await;
         revoke_in_store(&plane, "person/eve").await;
         later().await;

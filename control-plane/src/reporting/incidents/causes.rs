@@ -76,14 +76,14 @@ impl Causes {
     /// first, and the events to record.
     pub(super) fn update(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         (name, service): (&ServiceName, &Service),
         totals: BTreeMap<Key, Total>,
     ) -> (Vec<Cause>, Vec<Bytes>) {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         if !self.is_resumed {
-            let journal = ctx.journal().lock();
+            let journal = ctx.journal.lock();
             self.is_resumed = journal.is_read;
             if let Some(record) = journal.changed_statuses.get(name.as_str()) {
                 self.routes.resume(record, now);
@@ -92,14 +92,14 @@ impl Causes {
         (self.routes.routes).retain(|(key, _), _| *key == 0 || fleet.route_keys.contains(key));
         self.routes.update(totals, now);
         self.routes.accept(|change| {
-            let journal = ctx.journal().lock();
+            let journal = ctx.journal.lock();
             let mut rollouts = journal.rollouts.all();
             rollouts.any(|rollout| confirms(rollout, name.as_str(), change, now))
         });
         let changes = self.routes.changes();
         let mut causes = statuses::causes(ctx, fleet, (name, service), &changes);
         let mut events = Vec::new();
-        if self.is_resumed && ctx.ejections().leads(now) {
+        if self.is_resumed && ctx.ejections.leads(now) {
             events = statuses::record(ctx, name, &changes, &causes);
         }
         self.endpoints

@@ -38,17 +38,17 @@ impl Endpoints {
     /// Returns the causes among a backend's endpoints.
     pub(super) fn causes(
         &mut self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         name: &BackendName,
         service: &Service,
     ) -> Vec<Cause> {
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let has_recovered = |one: &Faulty| ejections::has_recovered(ctx, name, &one.outlier);
         let found = ejections::faulty(ctx, name, service, now);
         let faulty = self.update(found, has_recovered, now);
         let fails_checks = service.health_check.is_some()
-            && ctx.snapshots().get(name).is_some_and(|seen| {
+            && ctx.snapshots.get(name).is_some_and(|seen| {
                 let mut views = seen.figures.endpoints.iter();
                 views.any(|view| view.unhealthy > 0)
             });

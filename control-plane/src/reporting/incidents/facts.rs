@@ -94,13 +94,13 @@ impl State {
 
 impl Facts {
     pub(super) fn of(
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         name: &ServiceName,
         service: &Service,
         now: Timestamp,
     ) -> Self {
-        let snapshots = ctx.snapshots();
+        let snapshots = &ctx.snapshots;
         let snapshot = snapshots.services.get(name.as_str()).unwrap_or_default();
         let rates = snapshot.figures.rates;
         let is_losing = rates.refused > 0.0 || rates.failed > NOTABLE * rates.succeeded;
@@ -111,7 +111,7 @@ impl Facts {
             let is_used =
                 !snapshot.figures.is_idle() && !matches!(state, State::Down | State::TakenOut);
             let is_throttled = seen.breaker.is_metered_for_slowness();
-            let is_full = is_used && (is_throttled || ctx.concurrency_limits().is_reached(name));
+            let is_full = is_used && (is_throttled || ctx.concurrency_limits.is_reached(name));
             Some(BackendFacts {
                 name: name.clone(),
                 state,
@@ -120,7 +120,7 @@ impl Facts {
                 is_in_demand: snapshots.queue(name).is_in_demand,
             })
         });
-        let at_limit = names().map(|name| ctx.statistics().diversions.refused_at_limit(name, now));
+        let at_limit = names().map(|name| ctx.statistics.diversions.refused_at_limit(name, now));
         Self {
             rates,
             priorities: is_losing
@@ -129,7 +129,7 @@ impl Facts {
             backends: backends.collect(),
             awaits_approval: snapshot.steering.proposed.is_some(),
             is_at_limit: rates.refused > 0.0 && at_limit.sum::<f64>() > rates.refused / 2.0,
-            last_change: config::last_change(ctx.config_locks(), name.as_str()),
+            last_change: config::last_change(&ctx.config_locks, name.as_str()),
             causes: Vec::new(),
             culprit: None,
             writes: write_regions::status(ctx, fleet, name).map(|status| Writes {

@@ -65,7 +65,7 @@ impl Routes {
     /// Returns the routes that fail or have been moved, the worst first.
     pub(super) fn causes(
         &self,
-        ctx: &dyn DecisionContext,
+        ctx: &DecisionContext,
         fleet: &ActiveConfig,
         (name, service): (&ServiceName, &Service),
     ) -> Vec<Cause> {
@@ -73,10 +73,10 @@ impl Routes {
             .routes
             .iter()
             .map(|(key, route)| (*key, route.failures));
-        let failing = BTreeMap::from_iter(RouteFailures::failing(all, ctx.clock().now()));
+        let failing = BTreeMap::from_iter(RouteFailures::failing(all, ctx.clock.now()));
         let mut moved = BTreeMap::<u32, Moved<'_>>::new();
         for backend in service.backends.values() {
-            for one in ctx.moved_kinds().of(&backend.name) {
+            for one in ctx.moved_kinds.of(&backend.name) {
                 let group = moved.entry(one.group).or_default();
                 group.from.insert(&backend.name);
                 group.is_whole |= one.kind == u64::from(one.group);
@@ -104,11 +104,11 @@ impl Routes {
 
 /// Names a backend from which agents keep failing requests away, although the fleet has moved none. The
 /// agents' own moves hide the failures, so the fleet may never see enough of them.
-fn moved_by_agents(ctx: &dyn DecisionContext, name: &BackendName) -> Option<Cause> {
-    let diversions = ctx.statistics().diversions.of(name, ctx.clock().now());
+fn moved_by_agents(ctx: &DecisionContext, name: &BackendName) -> Option<Cause> {
+    let diversions = ctx.statistics.diversions.of(name, ctx.clock.now());
     let is_moving =
         |one: &DiversionView| one.reason == DiversionReason::FailingUrl && one.moved_milli > 0;
-    if !diversions.iter().any(is_moving) || !ctx.moved_kinds().of(name).is_empty() {
+    if !diversions.iter().any(is_moving) || !ctx.moved_kinds.of(name).is_empty() {
         return None;
     }
     let mut cause = Cause {
@@ -144,14 +144,14 @@ fn difference(total: &Total, read: &Total) -> Responses {
 }
 
 /// Returns whether all of a route's latest failures are known to come from the same client.
-fn is_one_client(ctx: &dyn DecisionContext, service: &ServiceName, (route, method): Key) -> bool {
+fn is_one_client(ctx: &DecisionContext, service: &ServiceName, (route, method): Key) -> bool {
     let clients = |table: &Table| {
         let entry = table.get(Subject::Route(route, method));
         let records = entry.into_iter().flat_map(Entry::pops);
         let faults = records.flat_map(|(_, record)| record.faults());
         BTreeSet::from_iter(faults.map(|fault| fault.client)).len()
     };
-    ctx.traffic().read_service(service.as_str(), clients) == Some(1)
+    ctx.traffic.read_service(service.as_str(), clients) == Some(1)
 }
 
 /// Names a route and method in `cause`, and returns words such as "GET requests on the route …".

@@ -92,14 +92,14 @@ pub(super) fn stored(service: &str, changes: &[Found], now: Timestamp) -> Change
 
 /// Brings the journal's record up to date, and returns the events that say what has changed in it.
 pub(super) fn record(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     name: &ServiceName,
     changes: &[Found],
     causes: &[Cause],
 ) -> Vec<Bytes> {
-    let next = stored(name.as_str(), changes, ctx.clock().now());
+    let next = stored(name.as_str(), changes, ctx.clock.now());
     let texts = {
-        let table = &mut ctx.journal().lock().changed_statuses;
+        let table = &mut ctx.journal.lock().changed_statuses;
         let before = table.get(name.as_str()).cloned().unwrap_or_default();
         let identity = |one: &ChangedStatus| (one.route, one.method.clone(), one.status);
         if (before.changes.iter().map(identity)).eq(next.changes.iter().map(identity)) {
@@ -186,11 +186,11 @@ pub(super) enum Source {
 /// One endpoint's responses with some status code, and all its responses.
 pub(super) type Counted = (BackendName, String, [f64; 2]);
 
-fn count(ctx: &dyn DecisionContext, service: &Service, change: &StatusChange) -> Vec<Counted> {
-    let now = ctx.clock().now();
+fn count(ctx: &DecisionContext, service: &Service, change: &StatusChange) -> Vec<Counted> {
+    let now = ctx.clock.now();
     let from = (change.since + SETTLED_AFTER).clamp(now - COMPARED, now);
     let backends = service.backends.values().filter_map(|backend| {
-        ctx.traffic().read(&backend.name, |table: &Table| {
+        ctx.traffic.read(&backend.name, |table: &Table| {
             Vec::from_iter(table.endpoints().map(|(_, entry)| {
                 let summary = entry.summary(from);
                 let mut statuses = summary.statuses().iter();
@@ -231,12 +231,12 @@ pub(super) fn source(endpoints: &[Counted]) -> Source {
 }
 
 pub(super) fn causes(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     (name, service): (&ServiceName, &Service),
     changes: &[Found],
 ) -> Vec<Cause> {
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let causes = most_precise(changes).into_iter().map(|(key, change)| {
         let mut cause = Cause {
             effect: Effect::Severe,

@@ -48,14 +48,14 @@ pub(super) struct Tracker {
 
 impl Tracker {
     /// Updates the periods from the fleet's current statistics, and appends their events.
-    pub(super) async fn observe(&mut self, ctx: &dyn ReportingContext) {
-        if !is_deciding(ctx) || !ctx.peers().is_first(ctx.name()) || !ctx.journal().lock().is_read {
+    pub(super) async fn observe(&mut self, ctx: &ReportingContext) {
+        if !is_deciding(ctx) || !ctx.peers.is_first(&ctx.name) || !ctx.journal.lock().is_read {
             self.held_back.clear();
             return;
         }
-        let now = ctx.clock().now();
+        let now = ctx.clock.now();
         let moving = moving(ctx, now);
-        let news = self.update(&mut ctx.journal().lock(), moving, now);
+        let news = self.update(&mut ctx.journal.lock(), moving, now);
         for (name, summary) in news {
             tracing::info!(backend = %name, "{summary}");
             let event = events::of_backend(ctx, &name, EventKind::RequestsMoved, summary);
@@ -122,9 +122,9 @@ impl Tracker {
 }
 
 /// Returns the requests that agents and failover plans are moving away from each backend.
-fn moving(ctx: &dyn ReportingContext, now: Timestamp) -> BTreeMap<BackendName, Moving> {
+fn moving(ctx: &ReportingContext, now: Timestamp) -> BTreeMap<BackendName, Moving> {
     let mut all = BTreeMap::<_, Moving>::new();
-    let diverted = ctx.statistics().diversions.all(now).into_iter();
+    let diverted = ctx.statistics.diversions.all(now).into_iter();
     for view in diverted.filter(|view| view.moved_milli > 0) {
         all.entry(view.backend).or_default().add_diverted(
             view.reason,
@@ -132,7 +132,7 @@ fn moving(ctx: &dyn ReportingContext, now: Timestamp) -> BTreeMap<BackendName, M
             now,
         );
     }
-    for (service, seen) in ctx.snapshots().services.all() {
+    for (service, seen) in ctx.snapshots.services.all() {
         let plan = seen.steering.plan.as_ref().filter(|plan| !plan.all_home());
         for region in plan.iter().flat_map(|plan| plan.regions.keys()) {
             let (per_second, _) = seen.moved_and_shed(region.as_str());

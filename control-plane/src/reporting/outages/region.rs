@@ -41,19 +41,19 @@ const STORED_EVERY_MS: u64 = 10_000;
 const SHEDS_FROM: f64 = 0.05;
 
 /// Opens, updates and closes the outage records of all regions.
-pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
-    if !is_deciding(ctx) || !ctx.journal().lock().is_read {
+pub(super) async fn observe(ctx: &ReportingContext, fleet: &ActiveConfig) {
+    if !is_deciding(ctx) || !ctx.journal.lock().is_read {
         return;
     }
-    let backends = ctx.snapshots().all();
-    let now = ctx.clock().now();
+    let backends = ctx.snapshots.all();
+    let now = ctx.clock.now();
     let troubled = backends
         .iter()
         .filter(|(_, seen)| seen.is_down())
         .map(|(name, _)| name.region().to_owned());
     for region in BTreeSet::from_iter(
         troubled.chain(
-            ongoing(ctx.journal())
+            ongoing(&ctx.journal)
                 .into_iter()
                 .map(|outage| outage.region),
         ),
@@ -64,7 +64,7 @@ pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
                 .filter(|(name, _)| name.region() == region)
                 .map(|(name, seen)| (name, seen.sign(now))),
         );
-        let before = latest(ctx.journal(), &region);
+        let before = latest(&ctx.journal, &region);
         let mut outage = if is_down(signs.iter().map(|(_, sign)| *sign)) {
             advance(ctx, fleet, before.clone(), &region, &signs).await
         } else {
@@ -88,7 +88,7 @@ pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
         describe(&mut outage, now);
         let notable =
             |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
-        let outages = &mut ctx.journal().lock().region_outages;
+        let outages = &mut ctx.journal.lock().region_outages;
         if before.is_some_and(|before| notable(&before) == notable(&outage)) {
             outages.put_here(outage);
         } else {
@@ -100,14 +100,14 @@ pub(super) async fn observe(ctx: &dyn ReportingContext, fleet: &ActiveConfig) {
 /// Returns the updated outage record of a region that is down. Continues the `latest` outage if it
 /// is ongoing or ended recently, and otherwise opens a new one.
 async fn advance(
-    ctx: &dyn ReportingContext,
+    ctx: &ReportingContext,
     fleet: &ActiveConfig,
     latest: Option<RegionOutage>,
     region: &str,
     signs: &[(&BackendName, Sign)],
 ) -> RegionOutage {
-    let now = ctx.clock().now();
-    let mut records = super::ongoing_records(ctx.journal());
+    let now = ctx.clock.now();
+    let mut records = super::ongoing_records(&ctx.journal);
     records.retain(|record| {
         record
             .backend
@@ -179,7 +179,7 @@ async fn advance(
 
 /// Determines what happens to the traffic of a backend that is down or failing. For example, the
 /// traffic may be moved to another region, or shed (rejected).
-fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, sign: Sign) -> Fate {
+fn fate(ctx: &ReportingContext, fleet: &ActiveConfig, name: &BackendName, sign: Sign) -> Fate {
     let service = fleet.file.services.get_key_value(name.service());
     let planned = service.and_then(|(service, _)| {
         what_if::service_loss(
@@ -192,7 +192,7 @@ fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, si
         .now
     });
     let rates = ctx
-        .snapshots()
+        .snapshots
         .services
         .get(name.service())
         .map(|seen| seen.figures.rates)
@@ -206,7 +206,7 @@ fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, si
                 .values()
                 .filter(|other| other.name != *name);
             others.any(|other| {
-                ctx.snapshots()
+                ctx.snapshots
                     .get(&other.name)
                     .is_some_and(|seen| !seen.is_down() && seen.figures.demand_milli > 0)
             })
@@ -217,8 +217,8 @@ fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, si
         Fate::Nowhere if !is_served_elsewhere => Fate::Nowhere,
         fate @ (Fate::Shed | Fate::NeedsApproval | Fate::Stays) => fate,
         _ if sign == Sign::Failing
-            && ctx.statistics().diversions.moved(name, ctx.clock().now()) <= rates.failed
-            && hurt_per_second(ctx.snapshots(), name) > 0.0 =>
+            && ctx.statistics.diversions.moved(name, ctx.clock.now()) <= rates.failed
+            && hurt_per_second(&ctx.snapshots, name) > 0.0 =>
         {
             Fate::Stays
         }
@@ -228,16 +228,16 @@ fn fate(ctx: &dyn ReportingContext, fleet: &ActiveConfig, name: &BackendName, si
 }
 
 fn count(
-    ctx: &dyn AggregationContext,
+    ctx: &AggregationContext,
     name: &BackendName,
     began: Timestamp,
     service: &mut AffectedService,
 ) {
-    service.hurt_per_second = hurt_per_second(ctx.snapshots(), name);
+    service.hurt_per_second = hurt_per_second(&ctx.snapshots, name);
     service.failed_requests = 0;
     service.refused_requests = 0;
     for record in ctx
-        .journal()
+        .journal
         .lock()
         .outages
         .of(name.as_str())

@@ -69,36 +69,35 @@ pub(super) fn may_be_in_trouble(seen: &BackendSnapshot) -> bool {
 
 /// Returns whether agents reject a significant share of the service's requests, and at least one
 /// per second, because of a limit set in the fleet file.
-pub(super) fn is_at_limit(ctx: &dyn AggregationContext, name: &BackendName) -> bool {
-    ctx.snapshots()
+pub(super) fn is_at_limit(ctx: &AggregationContext, name: &BackendName) -> bool {
+    ctx.snapshots
         .services
         .get(name.service())
         .is_some_and(|service| {
             let least = (REFUSED_AT_LIMIT * service.figures.demand().total()).max(1.0);
             service.figures.rates.refused >= least
                 && ctx
-                    .statistics()
+                    .statistics
                     .diversions
-                    .refused_at_limit(name, ctx.clock().now())
+                    .refused_at_limit(name, ctx.clock.now())
                     >= least
         })
 }
 
 /// Returns whether the learned limit or the bulkhead costs the backend's clients requests.
-pub(super) fn is_overloaded(ctx: &dyn ReportingContext, name: &BackendName) -> bool {
+pub(super) fn is_overloaded(ctx: &ReportingContext, name: &BackendName) -> bool {
     let is_rejecting = || {
-        let service = ctx.snapshots().services.get(name.service());
+        let service = ctx.snapshots.services.get(name.service());
         service.is_some_and(|service| service.figures.rates.refused > 0.0)
     };
-    ctx.incidents().is_overloaded(name)
-        || (ctx.concurrency_limits().is_capped(name) && is_rejecting())
+    ctx.incidents.is_overloaded(name) || (ctx.concurrency_limits.is_capped(name) && is_rejecting())
 }
 
 impl Situation {
     /// Returns a backend's current state, or `None` if this replica has not evaluated the backend
     /// yet. A backend that was removed from the fleet file counts as healthy.
     pub(super) fn of(
-        ctx: &dyn ReportingContext,
+        ctx: &ReportingContext,
         fleet: &ActiveConfig,
         name: &BackendName,
         now: Timestamp,
@@ -107,11 +106,11 @@ impl Situation {
             return Some(Self::default());
         };
         let seen = ctx
-            .snapshots()
+            .snapshots
             .get(name)
             .filter(|seen| seen.evidence.is_some())?;
         let service = ctx
-            .snapshots()
+            .snapshots
             .services
             .get(name.service())
             .unwrap_or_default();
@@ -159,7 +158,7 @@ impl Situation {
         let worst = states
             .into_iter()
             .find_map(|(state, since)| Some((state, since?)));
-        let slow_since = ctx.incidents().slow_since(name);
+        let slow_since = ctx.incidents.slow_since(name);
         let since = match (worst, slow_since) {
             (Some((OutageState::Throttled, since)), Some(slow)) => {
                 since.min(slow.max(now - LONGEST_ONSET))
@@ -188,7 +187,7 @@ impl Situation {
             drill: drill.map(|drill| [drill.id.clone(), drill.actor.clone(), drill.reason.clone()]),
             failed: rates.failed,
             refused: rates.refused,
-            moved: planned_away + ctx.statistics().diversions.moved(name, now),
+            moved: planned_away + ctx.statistics.diversions.moved(name, now),
             is_returning: planned_away > 0.01 && !is_held_away,
             is_failing: is_unhealthy || is_rejecting || are_many_bad(&seen, now),
             priorities: (rates.failed + rates.refused > 0.0)

@@ -104,7 +104,7 @@ impl Reader<'_> {
 
     /// Calls `read` with a backend's table, which is empty if no agent has reported anything.
     fn read<T>(&self, name: &BackendName, read: impl Fn(&Table) -> T) -> T {
-        let found = self.ctx.traffic().read(name, &read);
+        let found = self.ctx.traffic.read(name, &read);
         found.unwrap_or_else(|| read(&Table::default()))
     }
 
@@ -138,7 +138,7 @@ impl Reader<'_> {
 
     /// Returns the conditions of the ejected and returning endpoints, by address.
     fn ejections(&self, name: &BackendName) -> BTreeMap<String, Condition> {
-        let listed = self.ctx.ejections().listed(name, self.now).into_iter();
+        let listed = self.ctx.ejections.listed(name, self.now).into_iter();
         let conditions = listed.map(|one| {
             let state = if one.is_out {
                 State::Ejected
@@ -153,11 +153,11 @@ impl Reader<'_> {
     /// Returns the conditions of the drained and unhealthy endpoints, by URL.
     fn drained_or_unhealthy(&self, name: &BackendName) -> BTreeMap<String, Condition> {
         let mut all = BTreeMap::new();
-        for (url, error) in self.ctx.standbys().endpoint_errors(name) {
+        for (url, error) in self.ctx.standbys.endpoint_errors(name) {
             let detail = format!("because it accepts no connections: {error}");
             all.insert(url, (State::Unhealthy, detail, None));
         }
-        if let Some(seen) = self.ctx.snapshots().get(name) {
+        if let Some(seen) = self.ctx.snapshots.get(name) {
             for (url, unhealthy) in health_checks::unhealthy(&self.fleet.file, name, &seen.figures)
             {
                 let views = seen.figures.endpoints.iter();

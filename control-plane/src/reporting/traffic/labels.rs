@@ -20,8 +20,8 @@ const ID_BYTES: usize = 6;
 pub(super) struct Labeller(Option<hmac::Key>);
 
 impl Labeller {
-    pub(super) fn new(ctx: &dyn StateContext) -> Self {
-        let identity = ctx.fleet_identity().borrow().clone();
+    pub(super) fn new(ctx: &StateContext) -> Self {
+        let identity = ctx.fleet_identity.borrow().clone();
         Self(identity.map(|of| hmac::Key::new(hmac::HMAC_SHA256, of.fleet.as_bytes())))
     }
 

@@ -72,7 +72,7 @@ impl Reader<'_> {
 
     /// Calls `read` with a service's table, which is empty if no agent has reported anything.
     fn read_service<T>(&self, service: &str, read: impl Fn(&Table) -> T) -> T {
-        let found = self.ctx.traffic().read_service(service, &read);
+        let found = self.ctx.traffic.read_service(service, &read);
         found.unwrap_or_else(|| read(&Table::default()))
     }
 }

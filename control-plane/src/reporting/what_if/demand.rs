@@ -65,11 +65,11 @@ impl MeanDemand {
 
 /// Adds a service's current demand to its moving average, and stores the average as the new peak if
 /// it clearly exceeds the stored peak.
-pub(super) fn observe(ctx: &dyn ReportingContext, name: &ServiceName) {
-    let Some(seen) = ctx.snapshots().services.get(name.as_str()) else {
+pub(super) fn observe(ctx: &ReportingContext, name: &ServiceName) {
+    let Some(seen) = ctx.snapshots.services.get(name.as_str()) else {
         return;
     };
-    let mut state = ctx.what_if().0.lock();
+    let mut state = ctx.what_if.0.lock();
     if seen.figures.origins.is_empty() && !state.demand.contains_key(name) {
         return;
     }
@@ -77,7 +77,7 @@ pub(super) fn observe(ctx: &dyn ReportingContext, name: &ServiceName) {
     mean.add(&seen.figures.origins);
     let mut peak = Peak {
         service: name.to_string(),
-        time_ms: ctx.clock().now().as_millis(),
+        time_ms: ctx.clock.now().as_millis(),
         ..Default::default()
     };
     for (order, sum) in &mean.sums {
@@ -91,7 +91,7 @@ pub(super) fn observe(ctx: &dyn ReportingContext, name: &ServiceName) {
         peak.origins.push(origin);
     }
     drop(state);
-    let peaks = &mut ctx.journal().lock().peaks;
+    let peaks = &mut ctx.journal.lock().peaks;
     if height(&peak) > HIGHER * peaks.get(&peak.key()).map_or(NONE, height) {
         peaks.put(peak);
     }

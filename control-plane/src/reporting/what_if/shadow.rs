@@ -53,21 +53,21 @@ impl Estimator {
     /// Samples one service, and adds the result to its records.
     pub(super) fn observe(
         &mut self,
-        ctx: &dyn ReportingContext,
+        ctx: &ReportingContext,
         fleet: &ActiveConfig,
         name: &ServiceName,
         service: &Service,
     ) {
         let backends = service.backends.values();
-        let backends = backends.filter_map(|one| Some((one, ctx.snapshots().get(&one.name)?)));
+        let backends = backends.filter_map(|one| Some((one, ctx.snapshots.get(&one.name)?)));
         let backends = Vec::from_iter(backends);
         let is_shadow =
             |seen: &BackendSnapshot| seen.breaker.mode(&service.breaker) == Mode::Shadow;
         if !backends.iter().any(|(_, seen)| is_shadow(seen)) {
             return;
         }
-        let now = ctx.clock().now();
-        let of_service = ctx.snapshots().services.get(name.as_str());
+        let now = ctx.clock.now();
+        let of_service = ctx.snapshots.services.get(name.as_str());
         let figures = &of_service.unwrap_or_default().figures;
         let samples = backends.iter().map(|(backend, seen)| {
             sample(ctx, fleet, (name, service, figures), (backend, seen), now)
@@ -75,7 +75,7 @@ impl Estimator {
         let samples = Vec::from_iter(samples);
         let mut second = Second::measure(figures.rates, &samples, now);
 
-        let journal = &mut *ctx.journal().lock();
+        let journal = &mut *ctx.journal.lock();
         let incidents = &mut journal.shadow_incidents;
         for ((backend, seen), sample) in backends.iter().zip(&samples) {
             if !is_shadow(seen) {
@@ -99,7 +99,7 @@ impl Estimator {
 }
 
 fn sample(
-    ctx: &dyn ReportingContext,
+    ctx: &ReportingContext,
     fleet: &ActiveConfig,
     (name, service, of_service): (&ServiceName, &Service, &ServiceView),
     (backend, seen): (&Backend, &BackendSnapshot),
@@ -145,9 +145,9 @@ fn sample(
         }),
         failures: figures.failures(),
         disconnects: figures.client_gone_milli as f64 / 1000.0 * SPAN.as_secs_f64(),
-        is_slow: ctx.snapshots().queue(&backend.name).is_slow(),
+        is_slow: ctx.snapshots.queue(&backend.name).is_slow(),
         restriction,
-        capacity: ctx.shared_resources().capacity(backend),
+        capacity: ctx.shared_resources.capacity(backend),
         room: 0.0,
         has_limit: service.breaker.overload_throttle,
         queue_timeout: service
@@ -171,14 +171,14 @@ fn sample(
 
 /// Builds the report for the period `span` up to now.
 pub(crate) fn report(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     fleet: &ActiveConfig,
     span: Duration,
 ) -> v1::GetShadowReportResponse {
     let services = fleet.file.services.iter();
     let in_shadow = services.filter(|(_, service)| service.breaker.mode == Mode::Shadow);
     let names = in_shadow.map(|(name, _)| name.as_str());
-    report::build(&ctx.journal().lock(), names, span, ctx.clock().now())
+    report::build(&ctx.journal.lock(), names, span, ctx.clock.now())
 }
 
 #[cfg(test)]

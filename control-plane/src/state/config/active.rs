@@ -228,7 +228,7 @@ mod tests {
     use crate::{
         decisions::config_changes::{apply, set_candidate},
         plane::Plane,
-        state::{StateContext, config},
+        state::config,
         store::{ReplicaId, memory::MemoryStore},
     };
 

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
     use crate::{
         plane::Plane,
-        state::{StateContext, config::refresh},
+        state::config::refresh,
         store::{PutConfig, ReplicaId, Store, memory::MemoryStore},
     };
 

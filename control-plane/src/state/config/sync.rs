@@ -28,10 +28,10 @@ const ATTEMPTS: usize = 20;
 
 /// Syncs the configuration with the store. This replica adopts a configuration that another replica
 /// has applied, or writes its own configuration back if the store has lost it.
-pub(crate) async fn refresh(ctx: &dyn StateContext) -> Result<(), StoreError> {
+pub(crate) async fn refresh(ctx: &StateContext) -> Result<(), StoreError> {
     for _ in 0..ATTEMPTS {
         let before = ctx.config();
-        let stored = store_calls::read(ctx, "config", ctx.store().config()).await?;
+        let stored = store_calls::read(ctx, "config", ctx.store.config()).await?;
         let next = match (&stored, before.as_deref()) {
             (None, None) => return Ok(()),
             (Some(stored), Some(own)) if is_known(own, stored) => return Ok(()),
@@ -58,9 +58,9 @@ pub(crate) async fn refresh(ctx: &dyn StateContext) -> Result<(), StoreError> {
 
 /// Reads the last fleet file that two diverged copies of the configuration shared, which is needed
 /// to merge them. Returns `None` if the store no longer has that file.
-async fn common_file(ctx: &dyn StateContext, fork: &Fork) -> Result<Option<String>, StoreError> {
+async fn common_file(ctx: &StateContext, fork: &Fork) -> Result<Option<String>, StoreError> {
     for revision in fork.base_revisions() {
-        let kept = ctx.store().earlier_config(revision);
+        let kept = ctx.store.earlier_config(revision);
         match store_calls::read(ctx, "earlier_config", kept).await {
             Ok(Some(record)) if fork.is_base(&record.yaml) => return Ok(Some(record.yaml)),
             Ok(_) | Err(StoreError::Corrupt(_)) => {}
@@ -72,9 +72,9 @@ async fn common_file(ctx: &dyn StateContext, fork: &Fork) -> Result<Option<Strin
 
 /// Merges two diverged copies of the configuration. Changes that cannot be merged are reported
 /// before the result is stored, because afterwards nothing shows that the copies diverged.
-async fn join(ctx: &dyn StateContext, fork: Fork, base: Option<String>) -> ConfigRecord {
+async fn join(ctx: &StateContext, fork: Fork, base: Option<String>) -> ConfigRecord {
     let key = fork.key();
-    let now = ctx.clock().now();
+    let now = ctx.clock.now();
     let joined = off_runtime(fork.size(), move || fork.join(base.as_deref(), now)).await;
     if let Some(loss) = joined.loss {
         lost_decisions::report(ctx, &key, loss).await;
@@ -85,23 +85,23 @@ async fn join(ctx: &dyn StateContext, fork: Fork, base: Option<String>) -> Confi
 /// Changes the stored list of the files that replicas have applied from their disks. This creates no new
 /// revision.
 pub(crate) async fn edit_disk_files(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     edit: impl FnOnce(&mut DiskFiles),
 ) -> Result<(), StoreError> {
-    let Some(mut record) = store_calls::read(ctx, "config", ctx.store().config()).await? else {
+    let Some(mut record) = store_calls::read(ctx, "config", ctx.store.config()).await? else {
         return Ok(());
     };
     let mut files = DiskFiles::read(&record.digests);
     edit(&mut files);
     record.digests = history::with_disk_files(&record.digests, &files);
-    let put = ctx.store().put_config(record.revision, record, Vec::new());
+    let put = ctx.store.put_config(record.revision, record, Vec::new());
     store_calls::write(ctx, "put_config", put).await?;
     refresh(ctx).await
 }
 
 /// Returns whether the configuration `copy` from a backup is more recent than the active one, or
 /// has changes that the active one lacks.
-pub(crate) fn lacks(ctx: &dyn StateContext, copy: &ConfigRecord) -> bool {
+pub(crate) fn lacks(ctx: &StateContext, copy: &ConfigRecord) -> bool {
     ctx.config().is_none_or(|own| {
         let own = ConfigRecord::from(&*own);
         merge(&own, copy, disks(ctx)).yaml != own.yaml
@@ -112,7 +112,7 @@ pub(crate) fn lacks(ctx: &dyn StateContext, copy: &ConfigRecord) -> bool {
 /// Merges `copy`, the configuration from an agent's backup, into the active configuration. The
 /// result is activated even while the store is unreachable. That is safe because `copy` had been
 /// committed to a store before it was backed up.
-pub(crate) async fn restore(ctx: &dyn StateContext, copy: &ConfigRecord) {
+pub(crate) async fn restore(ctx: &StateContext, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
         let before = ctx.config();
         let next = match before.as_deref() {
@@ -140,13 +140,13 @@ pub(crate) async fn restore(ctx: &dyn StateContext, copy: &ConfigRecord) {
 
 /// Returns whether the configuration `copy` belongs to this replica's fleet, judging by its history
 /// rather than by its fleet identity. [`merge::is_same_fleet`] has the rules.
-pub(crate) fn is_same_fleet(ctx: &dyn StateContext, copy: &ConfigRecord) -> bool {
+pub(crate) fn is_same_fleet(ctx: &StateContext, copy: &ConfigRecord) -> bool {
     ctx.config()
-        .is_some_and(|own| merge::is_same_fleet(&(&*own).into(), copy, ctx.clock().now()))
+        .is_some_and(|own| merge::is_same_fleet(&(&*own).into(), copy, ctx.clock.now()))
 }
 
-pub(crate) fn disks(ctx: &dyn StateContext) -> Disks {
-    match ctx.store_name() {
+pub(crate) fn disks(ctx: &StateContext) -> Disks {
+    match ctx.store_name.as_str() {
         "memory" => Disks::One,
         _ => Disks::Several,
     }
@@ -156,14 +156,14 @@ pub(crate) fn disks(ctx: &dyn StateContext) -> Disks {
 /// Returns false if another task has replaced the configuration `before` in the meantime, so that
 /// the caller can try again.
 async fn take(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     before: Option<&Arc<ActiveConfig>>,
     record: ConfigRecord,
 ) -> bool {
     if before.is_some_and(|own| is_known(own, &record)) {
         return true;
     }
-    let _only_reader = ctx.config_locks().reading.lock().await;
+    let _only_reader = ctx.config_locks.reading.lock().await;
     if !is_active(ctx, before) {
         return false;
     }
@@ -188,7 +188,7 @@ async fn take(
 /// task has replaced the previous configuration, `before`, in the meantime, this syncs with the
 /// store instead.
 pub(crate) async fn stored(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     before: Option<&Arc<ActiveConfig>>,
     next: Arc<ActiveConfig>,
 ) {
@@ -210,12 +210,12 @@ fn is_known(fleet: &ActiveConfig, record: &ConfigRecord) -> bool {
 /// Writes the configuration `next` to a store whose own copy, `stored`, is missing or out of date.
 /// Returns false if another replica wrote first.
 async fn repair(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     stored: Option<ConfigRecord>,
     next: &ConfigRecord,
 ) -> Result<bool, StoreError> {
     let expected = stored.as_ref().map_or(0, |stored| stored.revision);
-    let put = ctx.store().put_config(expected, next.clone(), Vec::new());
+    let put = ctx.store.put_config(expected, next.clone(), Vec::new());
     let is_done = store_calls::write(ctx, "put_config", put).await? == PutConfig::Done;
     if is_done && stored.is_none_or(|stored| stored.yaml != next.yaml) {
         let revision = next.revision;
@@ -233,11 +233,11 @@ async fn repair(
 /// Replaces the active configuration `before` with `next`. Does nothing and returns false if
 /// another task has already replaced `before`.
 fn replace(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     before: Option<&Arc<ActiveConfig>>,
     next: Arc<ActiveConfig>,
 ) -> bool {
-    let mut affected = ctx.config_locks().replacing.lock();
+    let mut affected = ctx.config_locks.replacing.lock();
     if !is_active(ctx, before) {
         return false;
     }
@@ -254,7 +254,7 @@ fn replace(
     true
 }
 
-fn is_active(ctx: &dyn StateContext, fleet: Option<&Arc<ActiveConfig>>) -> bool {
+fn is_active(ctx: &StateContext, fleet: Option<&Arc<ActiveConfig>>) -> bool {
     ctx.config().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
 }
 
@@ -266,7 +266,7 @@ pub(crate) fn last_change(config_locks: &ConfigLocks, service: &str) -> Option<(
 }
 
 /// Makes `config` the active configuration.
-fn activate(ctx: &dyn StateContext, config: Arc<ActiveConfig>) {
+fn activate(ctx: &StateContext, config: Arc<ActiveConfig>) {
     for warning in &config.file.warnings {
         tracing::warn!(source = %config.source, "{warning}");
     }
@@ -276,7 +276,9 @@ fn activate(ctx: &dyn StateContext, config: Arc<ActiveConfig>) {
         backends = config.backends().count(),
         "activated a configuration"
     );
-    ctx.switch_config(config);
+    if let Some(parts) = ctx.follower() {
+        parts.switch_config(config);
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,10 @@ use rampmeter_api::{convert::timestamp, v1};
 use super::{AnyTable, Record, exchange};
 use crate::{
     plane::Plane,
-    store::{JournalRequest, ReplicaId, Store, memory::MemoryStore},
+    store::{
+        JournalRequest, ReplicaId, Store,
+        memory::{MemoryStore, failover::StoreCopy},
+    },
 };
 
 fn plane(store: &MemoryStore, name: &str) -> Plane {
@@ -59,17 +62,17 @@ async fn replicas_agree_on_the_latest_copy_and_the_store_keeps_one_entry() {
 }
 
 #[tokio::test]
-async fn a_new_replica_reads_thousands_and_an_empty_store_gets_them_again() {
+async fn a_new_replica_reads_thousands_and_an_emptied_store_gets_them_again() {
     let store = MemoryStore::new(ReplicaId::new("store"));
-    let mut a = plane(&store, "a");
+    let empty = StoreCopy::of(&store);
+    let a = plane(&store, "a");
     for n in 0..1500 {
         a.journal.lock().hosts.put(host(&n.to_string(), "", 1));
     }
     settle(&[&a]).await;
-    let empty = MemoryStore::new(ReplicaId::new("a"));
-    a.store = Arc::new(empty.clone());
+    empty.promote(&store);
     settle(&[&a]).await;
-    let b = plane(&empty, "b");
+    let b = plane(&store, "b");
     exchange(&b).await.unwrap();
     assert_eq!(*b.journal.drains_changed.borrow(), 0, "not read to its end");
     settle(&[&b]).await;

@@ -59,16 +59,13 @@ impl Record for RosterEntry {
 
 /// Brings the roster up to date. `last_demand` returns the demand of an agent that this replica has
 /// just lost.
-pub(crate) fn update(
-    ctx: &dyn StateContext,
-    last_demand: impl Fn(&AgentPresence) -> Vec<LastDemand>,
-) {
-    let now = ctx.clock().now();
-    let own = ctx.sessions().presence(now);
-    let mut others = ctx.peers().agents();
-    others.retain(|(replica, _)| replica != ctx.name());
-    let has_read_presence = !ctx.peers().0.lock().replicas.is_empty();
-    let mut tables = ctx.journal().lock();
+pub(crate) fn update(ctx: &StateContext, last_demand: impl Fn(&AgentPresence) -> Vec<LastDemand>) {
+    let now = ctx.clock.now();
+    let own = ctx.sessions.presence(now);
+    let mut others = ctx.peers.agents();
+    others.retain(|(replica, _)| replica != &ctx.name);
+    let has_read_presence = !ctx.peers.0.lock().replicas.is_empty();
+    let mut tables = ctx.journal.lock();
     if tables.is_read && has_read_presence {
         let others = others.iter().map(|(_, agent)| agent);
         advance(&mut tables.roster, &own, others, last_demand, now);
@@ -144,42 +141,42 @@ fn with_state(entry: &RosterEntry, state: RosterState, now: Timestamp) -> Roster
 }
 
 /// Records that an agent was stopped on purpose.
-pub(crate) fn note_goodbye(ctx: &dyn StateContext, agent: &AgentId) {
-    let now = ctx.clock().now();
-    let roster = &mut ctx.journal().lock().roster;
+pub(crate) fn note_goodbye(ctx: &StateContext, agent: &AgentId) {
+    let now = ctx.clock.now();
+    let roster = &mut ctx.journal.lock().roster;
     if let Some(entry) = roster.get(agent.as_str()) {
         roster.put(with_state(entry, RosterState::Left, now));
     }
 }
 
 /// Returns whether this replica is too new to know the fleet's demand.
-pub(crate) fn is_starting(ctx: &dyn StateContext) -> bool {
-    ctx.clock().uptime() < STARTS_WITHIN
+pub(crate) fn is_starting(ctx: &StateContext) -> bool {
+    ctx.clock.uptime() < STARTS_WITHIN
 }
 
 /// Returns whether at least half of the agents of any POP are missing.
-pub(crate) fn is_a_pop_mostly_missing(ctx: &dyn StateContext) -> bool {
+pub(crate) fn is_a_pop_mostly_missing(ctx: &StateContext) -> bool {
     let mut counts = BTreeMap::<PopId, u32>::new();
     for pop in missing(ctx).iter().flat_map(|entry| PopId::new(&entry.pop)) {
         *counts.entry(pop).or_default() += 1;
     }
-    let connected = ctx.peers().population();
+    let connected = ctx.peers.population();
     let mut counts = counts.into_iter();
     counts.any(|(pop, missing)| missing >= connected.get(&pop).copied().unwrap_or_default())
 }
 
 /// Returns whether the statistics include the demand of at least one agent.
-pub(crate) fn is_any_counted(ctx: &dyn StateContext) -> bool {
-    let now = ctx.clock().now();
-    let known = ctx.peers().0.lock();
+pub(crate) fn is_any_counted(ctx: &StateContext) -> bool {
+    let now = ctx.clock.now();
+    let known = ctx.peers.0.lock();
     let mut agents = known.replicas.iter().flat_map(|(_, list)| &list.agents);
     agents.any(|agent| is_connected(agent) && is_counted(agent) && now.since(agent.heard) < SILENCE)
 }
 
 /// Returns the agents that may be serving requests without reporting them. An agent is left out once
 /// it has been replaced, or its POP has left the fleet file.
-pub(crate) fn missing(ctx: &dyn StateContext) -> Vec<RosterEntry> {
-    let mut missing = unreplaced(&ctx.journal().lock().roster);
+pub(crate) fn missing(ctx: &StateContext) -> Vec<RosterEntry> {
+    let mut missing = unreplaced(&ctx.journal.lock().roster);
     let fleet = ctx.config();
     let pops = fleet.as_ref().map(|fleet| &fleet.file.pops);
     missing.retain(|entry| pops.is_some_and(|pops| pops.contains_key(entry.pop.as_str())));

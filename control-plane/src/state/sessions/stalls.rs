@@ -25,11 +25,11 @@ struct Times {
 }
 
 /// Notes regularly that the process is running. Never returns.
-pub(crate) async fn watch(ctx: &dyn StateContext) {
-    ctx.sessions().stalls.0.lock().running = Some(Instant::now());
+pub(crate) async fn watch(ctx: &StateContext) {
+    ctx.sessions.stalls.0.lock().running = Some(Instant::now());
     loop {
         sleep(EVERY).await;
-        ctx.sessions().excuse_stall(ctx.clock().now());
+        ctx.sessions.excuse_stall(ctx.clock.now());
     }
 }
 

@@ -80,12 +80,12 @@ const PROBLEMS_NAMED: usize = 5;
 const PAIRED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) fn serve(
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     caller: Caller,
     messages: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
 ) -> ReceiverStream<Outbound> {
     let mut inbound = Inbound::new(&ctx, messages);
-    spawn(ctx.clone(), |outbound| async move {
+    spawn(Arc::clone(&ctx), |outbound| async move {
         let mut id = String::new();
         let Err(end) = match Envoy::join(&ctx, &caller, &mut inbound, outbound, &mut id).await {
             Ok(envoy) => envoy.run(&caller, inbound).await,
@@ -102,7 +102,8 @@ pub(crate) fn serve(
             .as_ref()
             .filter(|_| is_refused.contains(&end.code()))
         {
-            ctx.access()
+            ctx.auth
+                .access
                 .refusals
                 .note(peer, STREAM_LOAD_STATS, &id, end.message());
         }
@@ -134,14 +135,14 @@ impl Envoy {
     /// Waits for the Envoy's first message, and registers the Envoy as an agent. Any request counts
     /// in that message are ignored, because they predate the stream.
     async fn join(
-        ctx: &Arc<dyn StreamContext>,
+        ctx: &Arc<StreamContext>,
         caller: &Caller,
         inbound: &mut Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
         outbound: mpsc::Sender<Outbound>,
         id: &mut String,
     ) -> Result<Self, Status> {
         let first = timeout(SILENCE, inbound.next::<LoadStatsRequest>()).await;
-        let node = node::decode(ctx.adapters(), first.map_err(|_| silent())??.node)?;
+        let node = node::decode(&ctx.adapters, first.map_err(|_| silent())??.node)?;
         *id = node.id.chars().take(80).collect();
         let fleet = ctx
             .config()
@@ -149,7 +150,7 @@ impl Envoy {
         let mut envoy = Self {
             proxy: node::join(ctx, &fleet, &node, caller)?,
             paired: ctx
-                .adapters()
+                .adapters
                 .envoys
                 .pair(&node.id, caller.connection(), Role::Reports),
             outbound,
@@ -174,10 +175,10 @@ impl Envoy {
     ) -> Result<!, Status> {
         let ctx = self.proxy.ctx.clone();
         let proof = Vec::from_iter(node::proof(caller, &self.proxy.session.who));
-        let revoked = auth::until_ended(ctx.access(), &proof);
+        let revoked = auth::until_ended(&ctx.auth.access, &proof);
         tokio::pin!(revoked);
-        let mut decided = ctx.published().watch();
-        let mut switched = ctx.write_regions().changed.subscribe();
+        let mut decided = ctx.published.watch();
+        let mut switched = ctx.write_regions.changed.subscribe();
         let mut heard = Instant::now();
         loop {
             let is_steady = self.proxy.steered.values().all(Steering::is_steady);
@@ -211,7 +212,7 @@ impl Envoy {
     }
 
     fn record(&mut self, fleet: &ActiveConfig, stats: &[ClusterStats]) {
-        self.proxy.session.hear(self.proxy.ctx.clock().now());
+        self.proxy.session.hear(self.proxy.ctx.clock.now());
         let is_new = self.revision.replace(fleet.revision) != Some(fleet.revision);
         if is_new {
             self.clusters = Clusters::default();
@@ -292,7 +293,7 @@ impl Envoy {
     }
 
     fn steer(&mut self, fleet: &ActiveConfig) -> Result<(), Status> {
-        if self.revision.is_none() || !*self.proxy.ctx.settled().borrow() {
+        if self.revision.is_none() || !*self.proxy.ctx.settled.borrow() {
             return Ok(());
         }
         self.proxy.refresh(fleet);
@@ -344,7 +345,7 @@ impl Envoy {
         if self.proxy.awaits_trial() && self.paired.0.has(Role::Runtime) {
             return TRIAL_EVERY;
         }
-        let envoys = &self.proxy.ctx.adapters().envoys;
+        let envoys = &self.proxy.ctx.adapters.envoys;
         let reporting = u32::try_from(envoys.reporting.load(Relaxed)).unwrap_or(u32::MAX);
         let shortest = (Duration::from_secs(1) * reporting / REPORTS_A_SECOND).min(LONGEST);
         let shortest = shortest.max(envoys.report_interval.unwrap_or(REPORT_EVERY));
@@ -383,7 +384,7 @@ impl Drop for Envoy {
     fn drop(&mut self) {
         self.proxy
             .ctx
-            .adapters()
+            .adapters
             .envoys
             .reporting
             .fetch_sub(1, Relaxed);

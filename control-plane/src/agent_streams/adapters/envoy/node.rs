@@ -42,13 +42,13 @@ pub(super) fn decode(adapters: &Adapters, bytes: Bytes) -> Result<Node, Status> 
 /// use, a hash is appended, because many fleets give all their Envoys the same node ID or an empty
 /// one.
 pub(super) fn join(
-    ctx: &Arc<dyn StreamContext>,
+    ctx: &Arc<StreamContext>,
     fleet: &ActiveConfig,
     node: &Node,
     caller: &Caller,
 ) -> Result<Proxy, Status> {
     let pop = pop(fleet, node, caller)
-        .inspect_err(|_| ctx.adapters().count(Kind::Envoy, Message::Forbidden))?;
+        .inspect_err(|_| ctx.adapters.count(Kind::Envoy, Message::Forbidden))?;
     let instance = caller
         .connection()
         .map_or_else(|| node.id.clone(), |at| at.to_string());

@@ -31,16 +31,18 @@ use crate::{
 const SENT_PER_TTL: u32 = 3;
 
 pub(crate) fn serve(
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     caller: Caller,
     messages: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
 ) -> ReceiverStream<Outbound> {
     let inbound = Inbound::new(&ctx, messages);
-    spawn(ctx.clone(), |outbound| run(ctx, caller, inbound, outbound))
+    spawn(Arc::clone(&ctx), |outbound| {
+        run(ctx, caller, inbound, outbound)
+    })
 }
 
 async fn run(
-    ctx: Arc<dyn StreamContext>,
+    ctx: Arc<StreamContext>,
     caller: Caller,
     mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
     outbound: mpsc::Sender<Outbound>,
@@ -54,14 +56,14 @@ async fn run(
             "must name exactly one runtime layer",
         ));
     };
-    let id = node::decode(ctx.adapters(), first.node)?.id;
+    let id = node::decode(&ctx.adapters, first.node)?.id;
     let paired = ctx
-        .adapters()
+        .adapters
         .envoys
         .pair(&id, caller.connection(), Role::Runtime);
     let mut layer = paired.0.layer.subscribe();
     let proof = Vec::from_iter(caller.known);
-    let revoked = auth::until_ended(ctx.access(), &proof);
+    let revoked = auth::until_ended(&ctx.auth.access, &proof);
     tokio::pin!(revoked);
     for version in 1_u64.. {
         let current = layer.borrow_and_update().clone();

@@ -24,7 +24,7 @@ const CHECK_WITHIN: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the HAProxy ports forever. Returns immediately if neither port is open.
-pub(crate) async fn run(ctx: Arc<dyn StreamContext>, options: HaProxyOptions) {
+pub(crate) async fn run(ctx: Arc<StreamContext>, options: HaProxyOptions) {
     let HaProxyOptions {
         checks,
         log,

@@ -39,7 +39,7 @@ impl Proxy {
         mut counts: BTreeMap<BackendName, Outcomes>,
         span: Span,
     ) {
-        let now = self.ctx.clock().now();
+        let now = self.ctx.clock.now();
         // Include recently used backends in the report even if they had no requests in this period.
         // Without an entry, the control plane would assume that a backend's last few seconds of
         // traffic have yet to be reported.
@@ -90,7 +90,7 @@ impl Proxy {
         span: Span,
         reports: &mut Reports,
     ) -> u64 {
-        let now = self.ctx.clock().now();
+        let now = self.ctx.clock.now();
         let mut order = Vec::from_iter(
             fleet
                 .file
@@ -149,7 +149,7 @@ impl Proxy {
                 used.wanted = now;
                 used.was_busy = is_busy;
             }
-            let mut recent = self.ctx.proxy_outcomes().recent.lock();
+            let mut recent = self.ctx.proxy_outcomes.recent.lock();
             recent
                 .entry(name.clone())
                 .or_default()
@@ -201,7 +201,7 @@ impl Proxy {
                 ..v1::BackendReport::default()
             });
         }
-        self.ctx.adapters().count_requests(service, &of_service);
+        self.ctx.adapters.count_requests(service, &of_service);
         reports
             .outcomes
             .services

@@ -14,7 +14,7 @@ use crate::{
 /// Returns a service's fleet-wide demand and capacity. Returns `None` if any region has unlimited
 /// capacity, because the service then never sheds load.
 pub(super) fn known(
-    ctx: &dyn DecisionContext,
+    ctx: &DecisionContext,
     fleet: &ActiveConfig,
     name: &ServiceName,
     now: Timestamp,
@@ -22,12 +22,12 @@ pub(super) fn known(
     let service = fleet.file.services.get(name)?;
     // Look up the service's state lazily, because it is only needed if the service has a capacity
     // limit, and most services have none.
-    let seen = LazyCell::new(|| ctx.snapshots().services.get(name.as_str()));
+    let seen = LazyCell::new(|| ctx.snapshots.services.get(name.as_str()));
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {
-        let by_load = || Some(ctx.shared_resources().load_limit(&backend.name)?.rate);
-        let of_region = ctx.shared_resources().capacity(backend).or_else(by_load)?;
-        let breaker = ctx.snapshots().get(&backend.name);
+        let by_load = || Some(ctx.shared_resources.load_limit(&backend.name)?.rate);
+        let of_region = ctx.shared_resources.capacity(backend).or_else(by_load)?;
+        let breaker = ctx.snapshots.get(&backend.name);
         let availability = breaker.map_or(Availability::admitting(1.0), |seen| {
             Availability::for_plan(&seen.breaker, None, &service.breaker, now)
         });
@@ -40,6 +40,6 @@ pub(super) fn known(
         fits: capacity * config::settings(service).target_utilization,
         wanted: seen.figures.demand().total(),
         planned: plan.map_or(0.0, |plan| plan.demand()),
-        agents: ctx.peers().coverage(now).1,
+        agents: ctx.peers.coverage(now).1,
     })
 }

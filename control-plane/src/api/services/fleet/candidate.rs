@@ -6,17 +6,12 @@ use fleet_rules::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
-    aggregation::AggregationContext,
     decisions::{
-        DecisionContext,
         candidate::{CandidateBreaker, Episode, policies},
         config_changes,
     },
     plane::Plane,
-    state::{
-        StateContext,
-        config::{ActiveConfig, CandidateConfig},
-    },
+    state::config::{ActiveConfig, CandidateConfig},
 };
 
 pub(super) fn render(
@@ -31,7 +26,7 @@ pub(super) fn render(
             ..v1::GetCandidateResponse::default()
         };
     };
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let wanted = |name: &&BackendName| service.is_empty() || name.service() == service;
     let names = fleet.backends().map(|(name, ..)| name);
     let differing: Vec<_> = names
@@ -60,10 +55,10 @@ fn backend(
     name: &BackendName,
     now: Timestamp,
 ) -> v1::CandidateBackend {
-    let live = plane.snapshots().get(name);
+    let live = plane.snapshots.get(name);
     let live = live.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
     let beside = match policies(fleet, name) {
-        Some((set, _)) => plane.candidates().get(set, name),
+        Some((set, _)) => plane.candidates.get(set, name),
         None => None,
     };
     let state = beside.as_ref().map(|beside| beside.state().into());

@@ -6,10 +6,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use fleet_rules::{BackendName, PopId};
 use rampmeter_api::v1::DiversionReason;
 
-use crate::{
-    aggregation::AggregationContext, plane::Plane, reporting::outages::moves::words::why,
-    state::StateContext, store::DiversionView,
-};
+use crate::{plane::Plane, reporting::outages::moves::words::why, store::DiversionView};
 
 /// The maximum number of sentences about moved or rejected requests in one API response. The
 /// sentences that cover the most requests are kept.
@@ -23,8 +20,8 @@ const NAMED_POPS: usize = 5;
 /// failover plan. Returns one sentence, with a leading space, for each backend and reason, or an
 /// empty string if there are no such requests.
 pub(super) fn of<'a>(plane: &Plane, backends: impl IntoIterator<Item = &'a BackendName>) -> String {
-    let diversions = &plane.statistics().diversions;
-    let now = plane.clock().now();
+    let diversions = &plane.statistics.diversions;
+    let now = plane.clock.now();
     let views = backends
         .into_iter()
         .flat_map(|name| diversions.of(name, now));

@@ -21,12 +21,11 @@ use self::{health::health, next_step::next};
 use super::{decode, diversions, kept_writes, render, services};
 use crate::{
     agent_streams::adapters::weights,
-    aggregation::{AggregationContext, snapshots::BackendSnapshot},
-    decisions::DecisionContext,
+    aggregation::snapshots::BackendSnapshot,
     grpc_errors,
     plane::Plane,
-    reporting::{ReportingContext, outages},
-    state::{StateContext, config::ActiveConfig, endpoint_drains, events},
+    reporting::outages,
+    state::{config::ActiveConfig, endpoint_drains, events},
     store::EventQuery,
 };
 
@@ -39,26 +38,26 @@ pub(super) async fn explain(
     name: &BackendName,
 ) -> Result<v1::ExplainBackendResponse, Status> {
     let configured = fleet.policy(name).ok_or_else(grpc_errors::no_config)?;
-    let now = plane.clock().now();
-    let seen = plane.snapshots().get(name);
-    let in_force = configured.during_outage(plane.published().is_alone(name), Duration::MAX);
+    let now = plane.clock.now();
+    let seen = plane.snapshots.get(name);
+    let in_force = configured.during_outage(plane.published.is_alone(name), Duration::MAX);
     let policy = &*in_force;
     let fresh = Breaker::new(0, fleet.applied);
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let diverted = diversions::of(plane, [name]);
     let is_slow = seen
         .as_ref()
-        .is_some_and(|s| plane.snapshots().is_slow(name, s, now));
+        .is_some_and(|s| plane.snapshots.is_slow(name, s, now));
     let mut evidence = seen
         .as_ref()
         .and_then(|s| s.evidence.as_ref())
         .map(v1::Evidence::from);
-    let is_left = plane.snapshots().queue(name).leaving > 0.1;
+    let is_left = plane.snapshots.queue(name).leaving > 0.1;
     let is_troubled = is_slow || is_left || !diverted.is_empty() || !breaker.is_unrestricted();
     if let Some(evidence) = &mut evidence
         && evidence.summary == explain::NO_TROUBLE
     {
-        if plane.peers().population().is_empty() {
+        if plane.peers.population().is_empty() {
             "no agent is connected, so there is no data about the backend's requests"
                 .clone_into(&mut evidence.summary);
         } else if is_troubled || is_refusing(plane, name) {
@@ -89,7 +88,7 @@ pub(super) async fn explain(
         );
     }
     let (next, next_time) = next(breaker, policy, health.hopeless, now);
-    outages::observe(plane, fleet, name);
+    outages::observe(&plane.reporting, fleet, name);
     let backend = render::backend(plane, fleet, name);
     let outage = outages::sentence_about(plane, name);
     let outage_summary = outage.map_or_else(String::new, |outage| format!("{outage}. "));
@@ -112,15 +111,15 @@ pub(super) async fn explain(
         breaker,
         breaker.mode(policy),
     ));
-    let limit = plane.concurrency_limits().explain(fleet, name);
+    let limit = plane.concurrency_limits.explain(fleet, name);
     if let Some(limit) = &limit {
-        let waits = explain::waits(&plane.snapshots().queue(name));
+        let waits = explain::waits(&plane.snapshots.queue(name));
         text.push_str(&format!(" The backend is slow: {waits}; it {limit}."));
     } else if is_slow || breaker.is_metered_for_slowness() {
-        let queue = explain::queue(&plane.snapshots().queue(name));
+        let queue = explain::queue(&plane.snapshots.queue(name));
         text.push_str(&format!(" The backend is slow: {queue}."));
     }
-    if let Some(cap) = plane.concurrency_limits().explain_cap(fleet, name) {
+    if let Some(cap) = plane.concurrency_limits.explain_cap(fleet, name) {
         text.push_str(&format!(" The backend has a bulkhead: {cap}."));
     }
     text.push_str(&diverted);
@@ -140,21 +139,21 @@ pub(super) async fn explain(
     text.push_str(&would_have_refused(breaker, policy, wanted, now));
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
-    text.push_str(&plane.ejections().explain(name, now));
-    let causes = plane.incidents().explain(name);
+    text.push_str(&plane.ejections.explain(name, now));
+    let causes = plane.reporting.incidents.explain(name);
     text.push_str(&causes);
     if breaker.admission(policy, None, now) > 0.0 {
         text.push_str(&exceptions::of_endpoints(plane, fleet, name, &causes, now));
     }
     text.push_str(&endpoint_drains::sentences(plane, name));
     text.push_str(&weights::sentences(plane, fleet, name));
-    if let Some(capacity) = plane.concurrency_limits().explain_capacity(name) {
+    if let Some(capacity) = plane.concurrency_limits.explain_capacity(name) {
         text.push_str(&format!(" {capacity}"));
     }
     Ok(v1::ExplainBackendResponse {
         summary: text,
         outage_summary,
-        limit_summary: plane.concurrency_limits().summary(name).unwrap_or_default(),
+        limit_summary: plane.concurrency_limits.summary(name).unwrap_or_default(),
         backend,
         last_transition,
         evidence,
@@ -169,7 +168,7 @@ pub(super) async fn explain(
 
 /// Returns whether any requests to the backend's service are being rejected.
 fn is_refusing(plane: &Plane, name: &BackendName) -> bool {
-    let service = plane.snapshots().services.get(name.service());
+    let service = plane.snapshots.services.get(name.service());
     service.is_some_and(|seen| seen.figures.rates.refused > 0.0)
 }
 

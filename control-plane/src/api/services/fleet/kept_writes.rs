@@ -6,12 +6,7 @@ use fleet_rules::{
 };
 use rampmeter_api::v1::{DiversionReason, WriteState};
 
-use crate::{
-    aggregation::AggregationContext,
-    decisions::write_regions,
-    plane::Plane,
-    state::{StateContext, config::ActiveConfig},
-};
+use crate::{decisions::write_regions, plane::Plane, state::config::ActiveConfig};
 
 /// Returns sentences with a leading space, or an empty string if the backend is not a write region.
 pub(super) fn sentence(
@@ -57,7 +52,7 @@ fn kept(setting: Interchangeable, harm: &str) -> String {
 
 /// Returns whether the learned limit or a throttle makes requests wait, or has just rejected some.
 fn is_holding_back(plane: &Plane, name: &BackendName) -> bool {
-    let diversions = plane.statistics().diversions.of(name, plane.clock().now());
+    let diversions = plane.statistics.diversions.of(name, plane.clock.now());
     let is_rejecting = diversions.iter().any(|view| {
         view.refused_milli > 0
             && matches!(
@@ -65,7 +60,7 @@ fn is_holding_back(plane: &Plane, name: &BackendName) -> bool {
                 DiversionReason::LearnedLimit | DiversionReason::Throttle
             )
     });
-    is_rejecting || plane.snapshots().queue(name).held >= 1.0
+    is_rejecting || plane.snapshots.queue(name).held >= 1.0
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use fleet_config::secrets::Sight;
 use rampmeter_api::v1;
 
 use super::{Reader, render, services};
-use crate::state::StateContext;
 
 /// The state of the whole fleet: its summary, services, backends and agents.
 #[derive(Debug, Default)]

@@ -9,22 +9,17 @@ use rampmeter_api::v1::{self, ProblemKind, WriteState};
 
 use super::render;
 use crate::{
-    aggregation::AggregationContext,
     api::notices,
-    auth::{AuthContext, durability},
-    decisions::{
-        DecisionContext, config_changes::required_features, rollouts, splits, write_regions,
-    },
+    auth::durability,
+    decisions::{config_changes::required_features, rollouts, splits, write_regions},
     plane::Plane,
-    recovery::RecoveryContext,
     reporting::{
-        ReportingContext,
         outages::{self, region},
         unrouted,
     },
     state::{
-        StateContext, config::ActiveConfig, journal::Record, lost_decisions, peers::roster,
-        problem::Problem, sessions::SILENCE,
+        config::ActiveConfig, journal::Record, lost_decisions, peers::roster, problem::Problem,
+        sessions::SILENCE,
     },
 };
 
@@ -80,15 +75,15 @@ pub(super) fn all(
     let mut all = Problems::default();
     all.add(PartialView, notices::warnings(plane), "");
     // The `rampctl` of 727ad14d recognises a region outage by the start and the end of this text.
-    let regions = region::ongoing(plane.journal()).into_iter();
+    let regions = region::ongoing(&plane.journal).into_iter();
     let regions = regions.map(|outage| format!("{}: `rampctl regions`", outage.summary));
     all.add(RegionOutage, regions, "regions are down");
     let what = "services have affected clients or a fault: `rampctl top`";
-    all.add(Incident, plane.incidents().problems(), what);
+    all.add(Incident, plane.reporting.incidents.problems(), what);
     let what = "backends have an outage: `rampctl outages`";
     all.add(Outage, outages::problems(plane), what);
     let what = "decisions were lost: `rampctl events`";
-    all.add(Other, lost_decisions::sentences(plane.journal()), what);
+    all.add(Other, lost_decisions::sentences(&plane.journal), what);
     all.add(Other, unrouted::problem(plane, sight), "");
     let rolled_back = rollouts::problems(plane).into_iter();
     let rolled_back = rolled_back.map(|one| format!("{}: `rampctl rollout`", one.summary));
@@ -103,13 +98,13 @@ pub(super) fn all(
         all.add(Other, ignored, "keys are ignored by older agents");
     }
     let what = "splits are rolled back: `rampctl split list`";
-    all.add(Rollback, splits::sentences(plane.journal(), None), what);
+    all.add(Rollback, splits::sentences(&plane.journal, None), what);
     let what = "problems are reported by agents";
     all.add(Other, of_agents(plane, agents), what);
     all.add(Other, missing(plane, agents), "");
-    all.add(Other, plane.endpoints_needed().problem(), "");
+    all.add(Other, plane.endpoints_needed.problem(), "");
     let what = "idle backends have unreachable endpoints";
-    all.add(IdleBackend, plane.standbys().problems(), what);
+    all.add(IdleBackend, plane.standbys.problems(), what);
     all.add(Incident, slow(plane), "backends are slow");
     all.add(Other, foreign(plane), "control planes use a different CA");
     all.add(Other, waiting(plane), "plans are waiting for approval");
@@ -125,8 +120,8 @@ pub(super) fn all(
     let what = "agents rejected their host file";
     all.add(Other, host_files(plane, agents), what);
     all.add(Other, files(plane), "fleet files are not active");
-    all.add(Other, durability::problem(plane), "");
-    all.add(Other, plane.backups().problem(), "");
+    all.add(Other, durability::problem(&plane.auth), "");
+    all.add(Other, plane.backups.problem(), "");
     all
 }
 
@@ -140,14 +135,14 @@ fn is_recent(agent: &v1::Agent) -> bool {
 /// Reports the missing agents that are not `listed` as connected or lost, because their replica has
 /// disappeared or restarted.
 fn missing(plane: &Plane, listed: &[v1::Agent]) -> Vec<String> {
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let listed = BTreeSet::from_iter(listed.iter().map(|agent| agent.name.as_str()));
     let unlisted = roster::missing(plane).into_iter().filter(|entry| {
         let ago = now.since(entry.time());
         ago >= SILENCE && ago.as_secs() < LOST_FOR as u64 && !listed.contains(entry.agent.as_str())
     });
     let mut agents = BTreeSet::from_iter(unlisted.map(|entry| entry.agent));
-    agents.extend(plane.peers().missing().iter().map(ToString::to_string));
+    agents.extend(plane.peers.missing().iter().map(ToString::to_string));
     let names: Vec<_> = agents.iter().take(NAMED).map(String::as_str).collect();
     let more = if agents.len() > NAMED { ", …" } else { "" };
     let text = format!(
@@ -163,15 +158,15 @@ fn slow(plane: &Plane) -> Vec<String> {
     let Some(fleet) = plane.config() else {
         return Vec::new();
     };
-    let board = plane.snapshots();
-    let now = plane.clock().now();
+    let board = &plane.snapshots;
+    let now = plane.clock.now();
     let all = board.all().into_iter();
     let said = all.filter_map(|(name, seen)| {
         let limit = plane
-            .concurrency_limits()
+            .concurrency_limits
             .explain(&fleet, &name)
             .map(|limit| format!("it {limit}"))
-            .or_else(|| plane.concurrency_limits().explain_cap(&fleet, &name));
+            .or_else(|| plane.concurrency_limits.explain_cap(&fleet, &name));
         let how = limit.or_else(|| {
             board
                 .is_slow(&name, &seen, now)
@@ -183,7 +178,7 @@ fn slow(plane: &Plane) -> Vec<String> {
 }
 
 fn refusing(plane: &Plane) -> Vec<String> {
-    let services = plane.snapshots().services.all().into_iter();
+    let services = plane.snapshots.services.all().into_iter();
     let refusing = services.filter_map(|(name, seen)| {
         let rates = &seen.figures.rates;
         let refused = rates.refused + rates.over_quota;
@@ -201,23 +196,23 @@ fn refusing(plane: &Plane) -> Vec<String> {
 /// Returns a problem for each replica whose CA this replica does not trust, because this replica
 /// would reject agents with a certificate from that CA.
 fn foreign(plane: &Plane) -> Vec<String> {
-    let Some(pki) = &plane.access().pki else {
+    let Some(pki) = &plane.auth.access.pki else {
         return Vec::new();
     };
     let trusted = pki.current().roots.fingerprints();
-    let replicas = plane.peers().replicas().into_iter();
+    let replicas = plane.peers.replicas().into_iter();
     let foreign = replicas.filter(|(_, p)| !trusted.contains(&p.authority));
     let foreign = foreign.map(|(replica, _)| {
         format!(
             "{replica} uses a different CA from {}: copy the --pki directory from one to the other",
-            *plane.name()
+            plane.name
         )
     });
     foreign.collect()
 }
 
 fn waiting(plane: &Plane) -> Vec<String> {
-    let services = plane.snapshots().services.all().into_iter();
+    let services = plane.snapshots.services.all().into_iter();
     // The incident of a service whose writes wait already gives the command that moves them.
     let has_incident = |name: &ServiceName| {
         let status = plane
@@ -241,7 +236,7 @@ fn empty_pops(fleet: Option<&ActiveConfig>, agents: &[v1::Agent]) -> Vec<String>
 }
 
 fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
-    let hosts = &plane.journal().lock().hosts;
+    let hosts = &plane.journal.lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);
     let hosts = connected.filter_map(|agent| hosts.get(&agent.name));
     let refusing = hosts.filter(|host| !host.file_error.is_empty());
@@ -254,7 +249,7 @@ fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
 /// Reports the problems that keep agents from fully applying the fleet file. If several agents have
 /// the same problem, it is listed once.
 fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
-    let hosts = &plane.journal().lock().hosts;
+    let hosts = &plane.journal.lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);
     let mut problems = BTreeMap::<_, (&str, usize)>::new();
     for host in connected.filter_map(|agent| hosts.get(&agent.name)) {

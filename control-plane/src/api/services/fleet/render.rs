@@ -12,15 +12,11 @@ use rampmeter_api::{
 
 use super::{problems, services};
 use crate::{
-    aggregation::{
-        AggregationContext,
-        snapshots::{self, BackendSnapshot},
-    },
-    auth::AuthContext,
-    decisions::{DecisionContext, health_checks},
+    aggregation::snapshots::{self, BackendSnapshot},
+    decisions::health_checks,
     plane::Plane,
     reporting::outages,
-    state::{StateContext, config::ActiveConfig, hosts, peers},
+    state::{config::ActiveConfig, hosts, peers},
     store::{FileStanding, ReplicaId, ReplicaView, ServiceView},
 };
 
@@ -31,8 +27,8 @@ pub(super) fn backend(
     name: &BackendName,
 ) -> Option<v1::Backend> {
     let (service, configured) = fleet.backend(name)?;
-    let now = plane.clock().now();
-    let seen = plane.snapshots().get(name);
+    let now = plane.clock.now();
+    let seen = plane.snapshots.get(name);
     let fresh = fleet_rules::Breaker::new(0, fleet.since(name));
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let mut backend = convert::backend::backend(name, breaker, &service.breaker, now);
@@ -41,9 +37,9 @@ pub(super) fn backend(
     if backend.state_time.is_none_or(|t| t.seconds == 0) {
         backend.state_time = Some(timestamp(fleet.since(name)));
     }
-    let measured = || Some(plane.concurrency_limits().capacity(name)?.rate);
+    let measured = || Some(plane.concurrency_limits.capacity(name)?.rate);
     let capacity = plane
-        .shared_resources()
+        .shared_resources
         .capacity(configured)
         .or_else(measured);
     backend.capacity_per_second = services::capacity(plane, name, capacity);
@@ -96,22 +92,22 @@ pub(super) fn service(
 }
 
 pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let own = plane
-        .sessions()
+        .sessions
         .presence(now)
         .into_iter()
         .filter(peers::is_connected);
-    let mut agents: Vec<_> = own.map(|agent| (plane.name().clone(), agent)).collect();
-    let others = plane.peers().agents().into_iter();
-    agents.extend(others.filter(|(replica, _)| *replica != *plane.name()));
-    agents.extend(plane.peers().lost(now));
+    let mut agents: Vec<_> = own.map(|agent| (plane.name.clone(), agent)).collect();
+    let others = plane.peers.agents().into_iter();
+    agents.extend(others.filter(|(replica, _)| *replica != plane.name));
+    agents.extend(plane.peers.lost(now));
     // An agent can be listed more than once. The sort is stable, so deduplication keeps the entry
     // that was added first, which prefers this replica's own information.
     agents.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent));
     agents.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
-    let mut suspects = plane.snapshots().suspects();
-    let hosts = &plane.journal().lock().hosts;
+    let mut suspects = plane.snapshots.suspects();
+    let hosts = &plane.journal.lock().hosts;
     let replaced = hosts::replaced(agents.iter().map(|(_, agent)| agent), hosts);
     agents.retain(|(_, agent)| !replaced.contains(&agent.agent));
     let rendered = agents.into_iter().map(|(replica, agent)| {
@@ -149,8 +145,8 @@ pub(super) fn fleet_with(
     let fleet = plane.config();
     let problems = problems::all(plane, fleet.as_deref(), &all, sight);
     let agents: Vec<_> = all.into_iter().filter(|agent| !agent.lost).collect();
-    let board = plane.snapshots().all();
-    let services = plane.snapshots().services.all();
+    let board = plane.snapshots.all();
+    let services = plane.snapshots.services.all();
     let steered = services.iter().map(|(_, seen)| &seen.steering);
     let count = |test: fn(&BackendSnapshot) -> bool| {
         u32::try_from(board.iter().filter(|(_, s)| test(s)).count()).unwrap_or(u32::MAX)
@@ -179,8 +175,8 @@ pub(super) fn fleet_with(
         replicas: replicas(plane, &agents),
         pops: pops.collect(),
         config_revision: fleet.as_ref().map_or(0, |f| f.revision),
-        store: plane.store_name().to_owned(),
-        store_available: *plane.store_up().borrow(),
+        store: plane.store_name.to_owned(),
+        store_available: *plane.store_up.borrow(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         backends_drained: steered.clone().map(|s| s.drains.len() as u32).sum(),
         backends_overridden: count(|s| s.breaker.over.is_some()),
@@ -191,13 +187,13 @@ pub(super) fn fleet_with(
 }
 
 fn replicas(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Replica> {
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let rendered = files(plane).into_iter().map(|(name, file)| {
         let served = agents.iter().filter(|a| a.replica == name.as_str()).count();
         v1::Replica {
             agents: served as u32,
-            last_heard: Some(duration(now.since(plane.peers().heard(
-                plane.name(),
+            last_heard: Some(duration(now.since(plane.peers.heard(
+                &plane.name,
                 &name,
                 now,
             )))),
@@ -211,16 +207,17 @@ fn replicas(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Replica> {
 
 /// Returns the status of each live replica's fleet file, keyed by replica name.
 pub(super) fn files(plane: &Plane) -> BTreeMap<ReplicaId, FileStanding> {
-    let replicas = plane.peers().replicas().into_iter();
+    let replicas = plane.peers.replicas().into_iter();
     let mut files: BTreeMap<_, _> = replicas.map(|(name, of)| (name, of.file)).collect();
-    files.insert(plane.name().clone(), plane.config_file().borrow().clone());
+    files.insert(plane.name.clone(), plane.config_file.borrow().clone());
     files
 }
 
 /// Returns the clients that this replica rejected when they tried to connect as agents.
 pub(super) fn refused(plane: &Plane) -> Vec<v1::RefusedAgent> {
     let refused = plane
-        .access()
+        .auth
+        .access
         .refusals
         .agents(SystemTime::now())
         .into_iter();

@@ -15,12 +15,10 @@ use rampmeter_api::{
 
 use super::{diversions, render};
 use crate::{
-    aggregation::{AggregationContext, snapshots::services},
-    decisions::{
-        DecisionContext, drills, quotas, shared_resources::LoadLimit, splits, write_regions,
-    },
+    aggregation::snapshots::services,
+    decisions::{drills, quotas, shared_resources::LoadLimit, splits, write_regions},
     plane::Plane,
-    state::{StateContext, config::ActiveConfig, peers::roster},
+    state::{config::ActiveConfig, peers::roster},
 };
 
 /// Builds the `GetService` response for a configured service and its `backends`.
@@ -35,7 +33,7 @@ pub(super) fn service(
         return v1::GetServiceResponse::default();
     };
     let seen = plane
-        .snapshots()
+        .snapshots
         .services
         .get(name.as_str())
         .unwrap_or_default();
@@ -66,7 +64,7 @@ pub(super) fn service(
         steering,
         [in_force.as_ref(), proposed.as_ref()],
         &diverted,
-        plane.clock().now(),
+        plane.clock.now(),
     );
     // The plan's summary describes only the reads if the writes are not served, so they come first.
     let summary = match writes {
@@ -78,7 +76,7 @@ pub(super) fn service(
         .values()
         .map(|b| usage(plane, &b.name, steering));
     let summary = summary + &of_backends.collect::<String>();
-    let rollbacks = splits::sentences(plane.journal(), Some(name.as_str())).into_iter();
+    let rollbacks = splits::sentences(&plane.journal, Some(name.as_str())).into_iter();
     let summary = rollbacks.fold(summary, |text, one| format!("{text} T{}.", &one[1..]));
     let drains = steering.drains.iter();
     v1::GetServiceResponse {
@@ -97,7 +95,7 @@ pub(super) fn service(
 /// Describes what affects a backend apart from its breaker: a drill, a drain, or the load that it
 /// reports. Each sentence has a trailing space. Returns an empty string if none of these applies.
 pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> String {
-    let Some(seen) = plane.snapshots().services.get(name.service()) else {
+    let Some(seen) = plane.snapshots.services.get(name.service()) else {
         return String::new();
     };
     let drill = seen.steering.running_drill();
@@ -114,7 +112,7 @@ pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> Stri
 /// an empty string if there is no effect.
 pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
     let planned = plane
-        .snapshots()
+        .snapshots
         .services
         .get(name.service())
         .and_then(|seen| {
@@ -131,7 +129,7 @@ pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
 /// Returns the operator's drain that keeps traffic away from this backend's region, or `None` if
 /// the region is not drained for the backend's service.
 pub(super) fn drain_of(plane: &Plane, name: &BackendName) -> Option<v1::Drain> {
-    let seen = plane.snapshots().services.get(name.service())?;
+    let seen = plane.snapshots.services.get(name.service())?;
     let (region, of) = seen.steering.drains.get_key_value(name.region())?;
     Some(drain(region, of))
 }
@@ -140,7 +138,7 @@ pub(super) fn drain_of(plane: &Plane, name: &BackendName) -> Option<v1::Drain> {
 /// one.
 pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64>) -> Option<f64> {
     configured.or_else(|| {
-        let seen = plane.snapshots().services.get(name.service())?;
+        let seen = plane.snapshots.services.get(name.service())?;
         seen.steering.learned.get(name.region()).copied()
     })
 }
@@ -150,7 +148,7 @@ pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64
 /// its request rate, another gives that limit.
 fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
     let is_drained = steering.drains.contains_key(name.region());
-    let remaining = is_drained.then(|| match plane.shared_resources().remaining(name) {
+    let remaining = is_drained.then(|| match plane.shared_resources.remaining(name) {
         0 => format!(" No requests or connections remain at {name}."),
         1 => format!(" 1 request or connection remains at {name}."),
         count => format!(" {count} requests or connections remain at {name}."),
@@ -161,7 +159,7 @@ fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
             "{counted} That leaves out {missing} missing agent(s), which may not know of the drain."
         ),
     });
-    let load = plane.shared_resources().load_limit(name).map(
+    let load = plane.shared_resources.load_limit(name).map(
         |LoadLimit {
              load,
              full_at,

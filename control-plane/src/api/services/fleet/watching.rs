@@ -18,10 +18,9 @@ use tonic::Status;
 
 use super::{Streamed, decode, render};
 use crate::{
-    decisions::DecisionContext,
     grpc_errors,
     plane::Plane,
-    state::{StateContext, events, shutdown::until_set},
+    state::{events, shutdown::until_set},
     store::{EventQuery, StoreError},
 };
 
@@ -88,7 +87,7 @@ pub(super) fn backends(
 ) -> Streamed<v1::WatchBackendsResponse> {
     let (sender, receiver) = mpsc::channel(WAITING);
     tokio::spawn(async move {
-        let mut table = plane.published().watch();
+        let mut table = plane.published.watch();
         let mut sent = BTreeMap::new();
         loop {
             table.mark_unchanged();
@@ -104,7 +103,7 @@ pub(super) fn backends(
                 _ = table.changed() => sleep(pause(&watcher)).await,
                 () = sleep(CAPACITIES) => {}
                 () = sender.closed() => return,
-                () = until_set(plane.shutting_down()) => return,
+                () = until_set(&plane.shutting_down) => return,
             }
         }
     });
@@ -158,7 +157,7 @@ pub(super) async fn events(
     query: EventQuery,
     watcher: OwnedSemaphorePermit,
 ) -> Result<Streamed<v1::WatchEventsResponse>, StoreError> {
-    let mut news = plane.new_events().subscribe();
+    let mut news = plane.new_events.subscribe();
     let mut sent = Sent::default();
     sent.new_of(latest(&plane, &query).await?);
     let (sender, receiver) = mpsc::channel(WAITING);
@@ -168,7 +167,7 @@ pub(super) async fn events(
                 _ = news.changed() => sleep(pause(&watcher)).await,
                 () = sleep(LOOK) => {}
                 () = sender.closed() => return,
-                () = until_set(plane.shutting_down()) => return,
+                () = until_set(&plane.shutting_down) => return,
             }
             // Treat a slow or unreachable store as having no new events, because the next poll
             // tries again.

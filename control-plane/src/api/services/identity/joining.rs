@@ -13,9 +13,8 @@ use tonic::Status;
 
 use super::{Identities, cannot_sign};
 use crate::{
-    auth::{self, AuthContext, Subject},
+    auth::{self, Subject},
     grpc_errors,
-    state::StateContext,
     store::{AccessRecord, JoinTokenUse},
 };
 
@@ -49,7 +48,7 @@ impl Identities {
         request: &str,
         holder: &Holder,
     ) -> Result<(String, String), Status> {
-        if !self.plane.access().knows_revocations() {
+        if !self.plane.auth.access.knows_revocations() {
             return Err(Status::unavailable(
                 "the store is unreachable: no certificates are issued until the list of \
                  revocations can be read from it",
@@ -57,7 +56,7 @@ impl Identities {
         }
         let mut validity = Validity::of_machine(SystemTime::now());
         if let Some(subject) = Subject::of(holder) {
-            let record = self.plane.access().record.borrow();
+            let record = self.plane.auth.access.record.borrow();
             if let Some(revoked) = record.revoked(&subject.to_string()) {
                 validity = validity.after(revoked.at);
             }
@@ -92,12 +91,12 @@ impl Identities {
             }
             Ok(())
         };
-        auth::change(self.plane.as_ref(), count).await
+        auth::change(&self.plane.auth, count).await
     }
 
     /// Checks that neither the join token nor the agent was revoked after the token was created.
     fn check_revoked(&self, token: &JoinToken, agent: &AgentId) -> Result<(), Status> {
-        let record = self.plane.access().record.borrow();
+        let record = self.plane.auth.access.record.borrow();
         for subject in [Subject::Token(&token.id), Subject::Agent(agent.as_str())] {
             if let Some(revoked) = subject.revocation(&record, token.made) {
                 return Err(Status::permission_denied(format!(
@@ -138,16 +137,14 @@ impl Identities {
         let subject = Subject::Agent(agent.as_str()).to_string();
         let until = self
             .plane
-            .access()
+            .auth
+            .access
             .record
             .borrow()
             .revoked(&subject)
             .map(|revoked| revoked.until);
         if until == Some(auth::until_lifted()) {
-            auth::change(self.plane.as_ref(), |record| {
-                Ok(auth::lift(record, &subject))
-            })
-            .await?;
+            auth::change(&self.plane.auth, |record| Ok(auth::lift(record, &subject))).await?;
         }
         self.report_join(&token, &agent);
         Ok(v1::JoinResponse {
@@ -158,7 +155,7 @@ impl Identities {
 
     /// Checks that no connected agent, in any POP, already has this name.
     fn check_name(&self, agent: &AgentId, pop: &PopId) -> Result<(), Status> {
-        let known = self.plane.peers().agents().into_iter();
+        let known = self.plane.peers.agents().into_iter();
         let other = known.map(|(_, a)| a).find(|a| a.agent == *agent);
         match other {
             None => Ok(()),

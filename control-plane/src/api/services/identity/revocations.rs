@@ -13,12 +13,11 @@ use super::Identities;
 use crate::{
     api::services::operator::fields,
     auth::{
-        self, AuthContext, LOOK_EVERY, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators,
-        until_lifted,
+        self, LOOK_EVERY, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators, until_lifted,
     },
     grpc_errors,
     recovery::revoked_commands,
-    state::{StateContext, commands, known_replicas},
+    state::{commands, known_replicas},
     store::{AccessRecord, Revocation},
 };
 
@@ -38,7 +37,7 @@ impl Identities {
             id.make_ascii_lowercase();
         }
         let caller = fields::caller(&request.actor, &request.reason, from)?;
-        if self.plane.access().pki.is_none() {
+        if self.plane.auth.access.pki.is_none() {
             let message =
                 "there is nothing to revoke, because this control plane runs without --pki";
             return Err(grpc_errors::precondition("NO_AUTHORITY", message));
@@ -53,7 +52,7 @@ impl Identities {
             }
         };
         let mut warnings = vec![self.check_subject(subject)?];
-        let locks_out = self.plane.access().has_other_issuers(subject);
+        let locks_out = self.plane.auth.access.has_other_issuers(subject);
         let fate = match subject {
             Subject::Person(_) => "are revoked, too",
             _ => "stay valid",
@@ -80,27 +79,27 @@ impl Identities {
             record.revocations.insert(subject.clone(), revocation);
             token_creators::made_by(record, &subject)
         };
-        let stored = auth::change(plane, |record| Ok(revoke(record))).await;
+        let stored = auth::change(&plane.auth, |record| Ok(revoke(record))).await;
         let is_stored = stored.is_ok();
         let made = stored.unwrap_or_else(|_| {
             commands::note(plane, commands::IRREVERSIBLE, subject.clone());
-            auth::change_here(plane, revoke)
+            auth::change_here(&plane.auth, revoke)
         });
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
         warnings.extend(revoked_commands::drop_revoked(plane).await);
         if is_stored {
-            warnings.extend(durability::check(plane).await);
+            warnings.extend(durability::check(&plane.auth).await);
         } else {
             warnings.push(format!(
                 "replica {} has applied the revocation, but could not write it to the store yet",
-                plane.name()
+                &plane.name
             ));
         }
         // Wait until the revocation's timestamp is in the past before responding. Otherwise a token
         // that the client creates next would be revoked too.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
-        tokio::time::sleep(if is_stored && plane.peers().has_others(plane.name()) {
+        tokio::time::sleep(if is_stored && plane.peers.has_others(&plane.name) {
             SPREAD_WITHIN
         } else {
             rest.min(Duration::from_secs(1))
@@ -129,7 +128,7 @@ impl Identities {
             warning: warnings.join("; "),
         });
         let names = lacking.iter().map(|name| (LACKING_HEADER, name.as_str()));
-        for (header, name) in names.chain([(REPLICA_HEADER, plane.name().as_str())]) {
+        for (header, name) in names.chain([(REPLICA_HEADER, plane.name.as_str())]) {
             if let Ok(name) = name.parse() {
                 response.metadata_mut().append(header, name);
             }
@@ -145,10 +144,10 @@ impl Identities {
                 let agent = AgentId::new(name);
                 let agent =
                     agent.map_err(|error| grpc_errors::invalid("agent", error.to_string()))?;
-                let agents = self.plane.peers().agents();
+                let agents = self.plane.peers.agents();
                 let is_known = agents.iter().any(|(_, a)| a.agent == agent);
                 // A replica without the store does not know which agents are connected.
-                Ok(if is_known || !*self.plane.store_up().borrow() {
+                Ok(if is_known || !*self.plane.store_up.borrow() {
                     String::new()
                 } else {
                     format!("agent {agent} is not connected: check that the name is correct")
@@ -181,7 +180,7 @@ impl RevocationService for Identities {
         let request = request.into_inner();
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let subject = &request.subject;
-        auth::change(self.plane.as_ref(), |record| {
+        auth::change(&self.plane.auth, |record| {
             let why = "this name has no revocation that can be lifted: use agent/NAME or person/NAME \
                  from rampctl revoke list. Revoked credentials stay revoked, but a new token or \
                  certificate is accepted";

@@ -13,10 +13,9 @@ use tonic::{Request, Response, Status};
 use super::{Identities, PERSON_FOR, cannot_sign, check_person, life, maker};
 use crate::{
     api::services::operator::fields,
-    auth::{AuthContext, Subject},
+    auth::Subject,
     grpc_errors,
     state::{
-        StateContext,
         events::Caller,
         journal::{self, Record, time},
     },
@@ -103,7 +102,7 @@ impl Identities {
             expire_time: Some(until.into()),
             ..Default::default()
         };
-        self.plane.journal().lock().tokens.put(token);
+        self.plane.journal.lock().tokens.put(token);
         // Write the token's record to the store now. A failure is ignored, because the periodic
         // sync with the store writes the record later.
         let _ = journal::exchange(self.plane.as_ref()).await;
@@ -119,10 +118,10 @@ impl TokenService for Identities {
         // Fetch the latest token records from the store. If the store is unreachable, list the
         // tokens that this replica already knows.
         let _ = journal::exchange(self.plane.as_ref()).await;
-        let now = self.plane.clock().now();
-        let revocations = self.plane.access().record.borrow().clone();
+        let now = self.plane.clock.now();
+        let revocations = self.plane.auth.access.record.borrow().clone();
         let mut response = v1::ListTokensResponse::default();
-        let tokens = &self.plane.journal().lock().tokens;
+        let tokens = &self.plane.journal.lock().tokens;
         response.tokens = tokens
             .all()
             .filter(|token| token.time() > now)

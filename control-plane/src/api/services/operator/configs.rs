@@ -9,11 +9,11 @@ use tonic_types::{ErrorDetails, FieldViolation};
 
 use super::fields;
 use crate::{
-    auth::{AuthContext, Peer, Who},
+    auth::{Peer, Who},
     decisions::config_changes::{self, ApplyError},
     grpc_errors,
     plane::Plane,
-    state::{StateContext, config::ActiveConfig, events::Caller, store_calls},
+    state::{config::ActiveConfig, events::Caller, store_calls},
     store::{ConfigChange, ConfigRecord},
 };
 
@@ -134,7 +134,7 @@ pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
                 ..
             }
         ),
-        (None, Some(peer)) => plane.access().role_without_token(peer) == Some(Role::Admin),
+        (None, Some(peer)) => plane.auth.access.role_without_token(peer) == Some(Role::Admin),
         // A request with neither a credential nor a network peer comes from within this process, so
         // it is trusted as an admin.
         (None, None) => true,
@@ -146,7 +146,7 @@ pub(in crate::api) async fn earlier(
     fleet: &ActiveConfig,
     revision: u64,
 ) -> Result<ConfigRecord, Status> {
-    let found = plane.store().earlier_config(revision);
+    let found = plane.store.earlier_config(revision);
     let found = store_calls::read(plane, "earlier_config", found).await;
     let found = found.map_err(|e| grpc_errors::of_store(&e))?;
     found

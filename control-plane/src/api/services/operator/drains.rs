@@ -12,7 +12,6 @@ use tonic::{Code, Request, Status};
 
 use super::{fields, standing::StoredService};
 use crate::{
-    aggregation::AggregationContext,
     api::{lookup, services::write_regions::move_writes},
     decisions::{
         commit::{ATTEMPTS, Attempt, ServiceRecord},
@@ -23,7 +22,6 @@ use crate::{
     recovery::overrides,
     reporting::what_if,
     state::{
-        StateContext,
         config::{self, ActiveConfig},
         events::Caller,
     },
@@ -58,7 +56,7 @@ pub(in crate::api) async fn set(
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
     let standings = StoredService::of_services(plane, &fleet, &services).await?;
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let drain = Drain {
         actor: caller.actor.clone(),
         reason: caller.reason.clone(),
@@ -75,7 +73,7 @@ pub(in crate::api) async fn set(
         format!("these services were not drained, because {region} is their only region: {left}")
     }));
     warnings.extend(shedding(
-        what_if::loss(plane, &fleet, &region, services.clone(), true).await,
+        what_if::loss(&plane.reporting, &fleet, &region, services.clone(), true).await,
     ));
     let mut done: Vec<(ServiceRecord, Option<Drain>)> = Vec::new();
     for (standing, break_glass) in standings.into_iter().zip(checked) {
@@ -193,7 +191,7 @@ fn unknown_writes<'a>(
         format!(
             "writes may stay in their region, because replica {} cannot reach the store and may \
              have missed a move: check `rampctl primary` at a replica that has agents",
-            plane.name()
+            &plane.name
         )
     })
 }
@@ -313,7 +311,7 @@ async fn put(
 ) -> Result<ServiceRecord, Status> {
     let settings = settings(fleet, &known.name)?;
     for _ in 0..ATTEMPTS {
-        let now = plane.clock().now();
+        let now = plane.clock.now();
         let input = SteeringInput::Drain(region.clone(), drain.clone());
         let attempt = known.try_commit(plane, &settings, input, now, Some(caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
@@ -322,7 +320,7 @@ async fn put(
                     plane,
                     overrides::of_steering(&known.name, region, &known.steering),
                 );
-                plane.evaluation_queue().urge_services([known.name.clone()]);
+                plane.evaluation_queue.urge_services([known.name.clone()]);
                 return Ok(known);
             }
             Attempt::Lost => {}

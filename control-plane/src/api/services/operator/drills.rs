@@ -19,7 +19,6 @@ use super::{
     standing::{StoredService, may_reject_writes},
 };
 use crate::{
-    aggregation::AggregationContext,
     api::lookup,
     decisions::{
         commit::{ATTEMPTS, Attempt},
@@ -28,7 +27,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     state::{
-        StateContext, commands,
+        commands,
         config::{self, ActiveConfig},
         events::{self, Caller},
     },
@@ -60,7 +59,7 @@ pub(super) async fn start(
     from.check_owns(plane, asked.backend.as_str())?;
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let (service, settings) = service(&fleet, &asked.backend)?;
-    let agents = plane.peers().agents();
+    let agents = plane.peers.agents();
     if !agents.is_empty()
         && agents
             .iter()
@@ -76,7 +75,7 @@ pub(super) async fn start(
         // Repeat the safety checks on every attempt to store the drill, because another replica may
         // have made a change that now forbids the drill.
         let standing = StoredService::of_service(plane, &fleet, service).await?;
-        let now = plane.clock().now();
+        let now = plane.clock.now();
         standing.may_drill(asked.backend.region(), now)?;
         caller.broke_glass = may_reject_writes(
             plane,
@@ -104,7 +103,7 @@ pub(super) async fn start(
         let input = SteeringInput::StartDrill(Box::new(drill.clone()));
         let attempt = known.try_commit(plane, &settings, input, now, Some(&caller));
         if let Attempt::Done(_) = attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
-            plane.evaluation_queue().urge_services([service.clone()]);
+            plane.evaluation_queue.urge_services([service.clone()]);
             let target = format!("{service} {}", drill.id);
             commands::note(plane, commands::STARTED_DRILL, target);
             let subject = format!("{} {}", drill.backend, drill.id);
@@ -155,18 +154,18 @@ async fn end(
             let message = format!("drill {id} of {service} has already ended");
             return Err(grpc_errors::precondition("NO_DRILL_RUNS", message));
         };
-        let seen = plane.snapshots().services.get(service.as_str());
+        let seen = plane.snapshots.services.get(service.as_str());
         let figures = seen.map(|seen| seen.figures.clone()).unwrap_or_default();
         let seen = drills::observe(plane, fleet, drill, &figures);
-        let now = plane.clock().now();
+        let now = plane.clock.now();
         let input = SteeringInput::EndDrill(DrillState::Stopped, &seen);
         let attempt = known.try_commit(plane, &settings, input, now, Some(caller));
         attempt.await.map_err(|e| grpc_errors::of_store(&e))?;
         let ended = known.steering.drill.as_ref();
         let stopped = |drill: &&Drill| drill.id == id && drill.state == DrillState::Stopped;
         if let Some(stopped) = ended.filter(stopped) {
-            plane.evaluation_queue().urge([backend.clone()]);
-            plane.evaluation_queue().urge_services([service.clone()]);
+            plane.evaluation_queue.urge([backend.clone()]);
+            plane.evaluation_queue.urge_services([service.clone()]);
             return Ok(stopped.clone());
         }
     }
@@ -180,7 +179,7 @@ fn backend_of(plane: &Plane, id: &str) -> Result<BackendName, Status> {
             "must be set to an ID from `rampctl drill list`",
         ));
     }
-    let services = plane.snapshots().services.all().into_iter();
+    let services = plane.snapshots.services.all().into_iter();
     let drills: Vec<_> = services
         .filter_map(|(_, s)| s.steering.drill.clone())
         .collect();

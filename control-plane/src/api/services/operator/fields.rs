@@ -10,7 +10,7 @@ use crate::{
     auth::{OnlyOwners, Peer, Who},
     grpc_errors,
     plane::Plane,
-    state::{StateContext, events::Caller},
+    state::events::Caller,
 };
 
 /// The minimum duration of an operator's override or drain. It gives the override or drain enough

@@ -12,13 +12,12 @@ use super::{
     standing::{StoredService, may_reject_writes},
 };
 use crate::{
-    aggregation::AggregationContext,
     api::lookup,
     decisions::commit::{ATTEMPTS, Attempt, BackendRecord},
     grpc_errors,
     plane::Plane,
     recovery::overrides,
-    state::{StateContext, events::Caller},
+    state::events::Caller,
 };
 
 pub(super) async fn set(
@@ -42,7 +41,7 @@ pub(super) async fn set(
     let lasting = fields::expiry(request.expires_in.as_ref())?;
     let standing = StoredService::of_backend(plane, &fleet, &name).await?;
     let region = name.region();
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     match mode {
         Mode::ForcedOpen => {
             let doing = "forcing it open";
@@ -102,13 +101,13 @@ async fn put(
     caller: &Caller,
 ) -> Result<BackendRecord, Status> {
     for _ in 0..ATTEMPTS {
-        let now = plane.clock().now();
+        let now = plane.clock.now();
         let input = Input::Override(over.clone());
         let attempt = known.try_commit_by(plane, policy, input, now, Some(caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
                 overrides::note(plane, overrides::of_breaker(&known.name, &known.breaker));
-                plane.evaluation_queue().urge([known.name.clone()]);
+                plane.evaluation_queue.urge([known.name.clone()]);
                 return Ok(known);
             }
             Attempt::Lost => {}

@@ -10,7 +10,6 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::StoredService};
 use crate::{
-    aggregation::AggregationContext,
     api::{lookup, services::write_regions::move_writes},
     decisions::{
         commit::{ATTEMPTS, Attempt, ServiceRecord},
@@ -19,7 +18,7 @@ use crate::{
     grpc_errors,
     plane::Plane,
     recovery::approvals,
-    state::{StateContext, config, journal},
+    state::{config, journal},
 };
 
 pub(super) async fn approve(
@@ -61,7 +60,7 @@ pub(super) async fn approve(
         if known.steering.proposed.as_ref() != Some(&seen) {
             return Err(another(name, known.steering.version));
         }
-        let now = plane.clock().now();
+        let now = plane.clock.now();
         let attempt =
             known.try_commit(plane, &settings, SteeringInput::Approve, now, Some(&caller));
         match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
@@ -69,7 +68,7 @@ pub(super) async fn approve(
                 approvals::note(plane, &known);
                 // If this write fails, the next periodic journal exchange stores the approval.
                 let _ = journal::share(plane).await;
-                plane.evaluation_queue().urge_services([name.clone()]);
+                plane.evaluation_queue.urge_services([name.clone()]);
                 fields::audit("ApprovePlan", name.as_str(), &caller);
                 let version = known.steering.version;
                 let plan = known.steering.plan.as_ref();

@@ -13,7 +13,6 @@ use tonic::Status;
 
 use crate::{
     decisions::{
-        DecisionContext,
         commit::{BackendRecord, ServiceRecord},
         write_regions,
     },
@@ -118,7 +117,7 @@ impl<'a> StoredService<'a> {
                 let regions = service.backends.iter();
                 let unreachable = regions
                     .clone()
-                    .filter(|(_, b)| plane.standbys().is_unreachable(&b.name));
+                    .filter(|(_, b)| plane.standbys.is_unreachable(&b.name));
                 let known = regions
                     .filter_map(|(region, b)| Some((region.clone(), known.remove(&b.name)?)));
                 standings.push(Self {

@@ -9,7 +9,6 @@ use tonic::Code;
 
 use super::*;
 use crate::{
-    aggregation::AggregationContext,
     api::families,
     decisions::config_changes::apply,
     state::endpoint_drains,
@@ -41,7 +40,7 @@ fn join_fleet(plane: &Plane, id: Option<&str>) {
         fleet: id.to_owned(),
         made: true,
     });
-    plane.fleet_identity().send_replace(identity.map(Arc::new));
+    plane.fleet_identity.send_replace(identity.map(Arc::new));
 }
 
 /// Returns a row of `count` responses with one status code.
@@ -88,8 +87,8 @@ fn report(plane: &Plane, rows: impl IntoIterator<Item = v1::AttemptsRow>) {
         &AgentId::new("a").expect("a name"),
         &PopId::new("p").expect("a name"),
     );
-    let (fleet, now) = (plane.config().expect("a file"), plane.clock().now());
-    plane.traffic().record(&fleet, from, vec![report], now);
+    let (fleet, now) = (plane.config().expect("a file"), plane.clock.now());
+    plane.traffic.record(&fleet, from, vec![report], now);
 }
 
 async fn list(
@@ -152,7 +151,7 @@ async fn every_configured_endpoint_has_a_state_and_the_failing_one_is_first() {
         backend: "pay/east".to_owned(),
         endpoint: "http://10.0.0.4:80".to_owned(),
         expire_time: Some(rampmeter_api::convert::timestamp(
-            plane.clock().now() + HISTORY,
+            plane.clock.now() + HISTORY,
         )),
         ..Default::default()
     };
@@ -193,7 +192,7 @@ async fn an_address_belongs_to_a_name_only_if_no_other_name_can_have_it() {
 #[tokio::test(start_paused = true)]
 async fn no_endpoint_is_called_idle_while_some_agents_do_not_report() {
     let plane = plane("'http://10.0.0.1'").await;
-    let now = plane.clock().now();
+    let now = plane.clock.now();
     let current = features::version_with_level("0.2.0");
     let replica = |name: &str, version: &str, agents: &[(&str, &str)]| {
         let agents = agents.iter().map(|(name, version)| AgentPresence {
@@ -221,7 +220,7 @@ async fn no_endpoint_is_called_idle_while_some_agents_do_not_report() {
         replica("one", &current, &agents),
         replica("two", &current, &[("d", &*current)]),
     ];
-    plane.peers().learn(replicas, now);
+    plane.peers.learn(replicas, now);
     let list = list(&plane, |_| ()).await.expect("a list");
     let coverage = list.coverage.expect("it is always set");
     assert_eq!(list.endpoints[0].state(), State::Unknown);
@@ -328,7 +327,7 @@ async fn a_counter_outlasts_the_tables_and_ends_with_its_route() {
     let plane = plane("'http://a'").await;
     report(&plane, [on(&plane, "/old", 500, 7)]);
     tokio::time::advance(2 * HISTORY).await;
-    plane.traffic().register(false, plane.clock().now());
+    plane.traffic.register(false, plane.clock.now());
     assert!(routes(&plane, "500").await.is_empty());
     report(&plane, [on(&plane, "/old", 500, 1)]);
     let labels = r#"{service="pay",route="old",method="GET""#;
@@ -339,7 +338,7 @@ async fn a_counter_outlasts_the_tables_and_ends_with_its_route() {
 
     configure(&plane, "{path_prefix: /}", "'http://a'").await;
     report(&plane, [on(&plane, "/", 200, 1)]);
-    assert_eq!(plane.traffic().totals()["pay"].len(), 1);
+    assert_eq!(plane.traffic.totals()["pay"].len(), 1);
 }
 
 /// Routes that have a secret in each kind of condition. Two of them differ only in a hidden value.

@@ -5,7 +5,6 @@ use rampmeter_api::v1::{self, fleet_service_server::FleetService};
 use super::*;
 use crate::{
     agent_streams::connection,
-    aggregation::AggregationContext,
     api::services::fleet::Reader,
     decisions::config_changes::{self, ApplyError},
     housekeeping,
@@ -80,7 +79,10 @@ impl Rig {
             address: String::new(),
         };
         let now = self.plane.clock.now();
-        let joined = self.plane.agents.join(who, DeliveryStatus::default(), now);
+        let joined = self
+            .plane
+            .sessions
+            .join(who, DeliveryStatus::default(), now);
         self.agents.insert(name, (joined.expect("unique").0, rate));
     }
 
@@ -94,7 +96,7 @@ impl Rig {
     }
 
     fn need(&self) -> Need {
-        let needs = self.plane.endpoints_needed().all();
+        let needs = self.plane.endpoints_needed.all();
         needs.into_values().next().expect("a backend")
     }
 
@@ -118,7 +120,7 @@ impl Rig {
 
     fn report(&self) {
         let now = self.plane.clock.now();
-        let services = &self.plane.statistics().services;
+        let services = &self.plane.statistics.services;
         for (session, rate) in self.agents.values() {
             session.hear(now);
             let report = v1::Report {
@@ -141,7 +143,7 @@ impl Rig {
         let fleet = self.plane.config().expect("a configuration");
         let name = ServiceName::new("pay").expect("a name");
         let view = services.view(&name, |pop| fleet.order(pop, &name), None, now);
-        let snapshots = &self.plane.snapshots().services;
+        let snapshots = &self.plane.snapshots.services;
         snapshots.show_figures(&name, view.unwrap_or_default());
     }
 
@@ -162,7 +164,7 @@ async fn the_value_is_held_while_all_agents_are_missing_and_absent_after_a_resta
     rig.disconnect("big", false);
     rig.disconnect("small", false);
     assert_eq!(rig.run(100).await, [Some(100); 100]);
-    let problem = rig.plane.endpoints_needed().problem().unwrap();
+    let problem = rig.plane.endpoints_needed.problem().unwrap();
     assert!(problem.ends_with("agents are missing"), "{problem}");
 
     let mut rig = rig.restart().await;
@@ -242,7 +244,7 @@ async fn the_value_can_rise_but_not_fall_while_a_lost_replicas_agents_are_missin
     let mut rig = Rig::steady().await;
     // The agent moves to a replica that then dies. Its statistics are lost with it.
     let other = rig.store.join(ReplicaId::new("other"));
-    let mut agents = rig.plane.agents.presence(rig.plane.clock.now());
+    let mut agents = rig.plane.sessions.presence(rig.plane.clock.now());
     agents.truncate(1);
     let presence = Presence {
         agents,
@@ -252,7 +254,7 @@ async fn the_value_can_rise_but_not_fall_while_a_lost_replicas_agents_are_missin
         .await
         .unwrap();
     let (big, _) = rig.agents.remove("big").unwrap();
-    rig.plane.agents.leave(&big, true);
+    rig.plane.sessions.leave(&big, true);
     assert_eq!(rig.run(40).await, [Some(100); 40]);
     for (rate, expected) in [(150.0, 150), (1.0, 100)] {
         rig.set_rate("small", rate);

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     decisions::config_changes::apply,
     plane::Plane,
-    state::{StateContext, config},
+    state::config,
     store::{ReplicaId, memory::MemoryStore},
 };
 
@@ -242,7 +242,7 @@ async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_no
             std::fs::write(&path, text).expect("a file");
         }
         let (plane, mut watched) = start(&store, &path, 10).await;
-        assert!(*plane.config_refused.borrow());
+        assert!(*plane.config_rejected.borrow());
         refresh(&plane).await.expect("a store");
         for (text, active, is_rejected) in [
             (None, &stored, true),
@@ -256,7 +256,7 @@ async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_no
                 watched.look(&plane).await;
             }
             assert_eq!(&plane.config().expect("a configuration").yaml, active);
-            assert_eq!(*plane.config_refused.borrow(), is_rejected);
+            assert_eq!(*plane.config_rejected.borrow(), is_rejected);
             let problem = plane.config_file.borrow().problem.clone();
             assert_eq!(problem.contains("was rejected"), is_rejected, "{problem}");
         }

@@ -48,7 +48,7 @@ impl Coordinator {
         let fresh = |counted: Instant| counted.elapsed() < COUNTED;
         if !population.counted.is_some_and(fresh) {
             population.counted = Some(Instant::now());
-            population.pops = self.ctx.peers().population();
+            population.pops = self.ctx.peers.population();
         }
         for pop in &mut figures.fleet.pops {
             pop.connected = population.pops.get(&pop.pop).copied().unwrap_or_default();
@@ -59,7 +59,7 @@ impl Coordinator {
 /// Answers the breaker controller's questions about the rest of the fleet, such as other backends,
 /// agents and health checks, while the controller evaluates one backend.
 pub(super) struct BackendSurroundings<'a> {
-    pub(super) ctx: &'a dyn DecisionContext,
+    pub(super) ctx: &'a DecisionContext,
     pub(super) fleet: &'a ActiveConfig,
     pub(super) name: &'a BackendName,
     pub(super) health: Option<&'a EndpointHealth>,
@@ -81,9 +81,9 @@ impl BackendSurroundings<'_> {
 
 impl Surroundings for BackendSurroundings<'_> {
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
-        let mut candidates = self.ctx.statistics().candidates(self.name, now);
-        candidates.extend(self.ctx.statistics().quiet_candidates(self.name, now));
-        candidates.retain(|c| self.ctx.sessions().get(&c.agent).is_some());
+        let mut candidates = self.ctx.statistics.candidates(self.name, now);
+        candidates.extend(self.ctx.statistics.quiet_candidates(self.name, now));
+        candidates.retain(|c| self.ctx.sessions.get(&c.agent).is_some());
         candidates
     }
 
@@ -92,11 +92,11 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn idle_for(&self, agent: &AgentId, since: Timestamp) -> Duration {
-        self.ctx.statistics().idle_for(self.name, agent, since)
+        self.ctx.statistics.idle_for(self.name, agent, since)
     }
 
     fn probe_succeeded(&self, pop: Option<&PopId>) -> Option<Timestamp> {
-        self.ctx.statistics().probes.succeeded(self.name, pop)
+        self.ctx.statistics.probes.succeeded(self.name, pop)
     }
 
     fn is_unhealthy_at(&self, pop: &PopId) -> bool {
@@ -106,11 +106,11 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn may_open(&self, now: Timestamp) -> bool {
-        self.ctx.snapshots().may_open(self.name, now)
+        self.ctx.snapshots.may_open(self.name, now)
     }
 
     fn is_region_down(&self, now: Timestamp) -> bool {
-        self.ctx.snapshots().is_region_down(self.name.region(), now)
+        self.ctx.snapshots.is_region_down(self.name.region(), now)
     }
 
     fn has_new_endpoints(&self) -> bool {
@@ -125,7 +125,7 @@ impl Surroundings for BackendSurroundings<'_> {
     }
 
     fn is_left_by_drill(&self, breaker: &Breaker, now: Timestamp) -> bool {
-        let service = self.ctx.snapshots().services.get(self.name.service());
+        let service = self.ctx.snapshots.services.get(self.name.service());
         let drill = service.as_ref().and_then(|s| s.steering.drill.as_ref());
         let drill = drill.filter(|drill| drill.backend == *self.name);
         drill.is_some_and(|drill| drills::left_behind(drill, breaker, now))

@@ -45,21 +45,21 @@ struct Region {
 }
 
 impl Regions {
-    pub(super) fn read(ctx: &dyn DecisionContext, service: &Service) -> Self {
-        let now = ctx.clock().now();
-        let is_empty = |backend: &Backend| ctx.shared_resources().capacity(backend) == Some(0.0);
+    pub(super) fn read(ctx: &DecisionContext, service: &Service) -> Self {
+        let now = ctx.clock.now();
+        let is_empty = |backend: &Backend| ctx.shared_resources.capacity(backend) == Some(0.0);
         // Check whether all regions have no endpoints. A region without endpoints normally gets no
         // traffic. If all are empty, however, the failover plan rejects no requests, so that the
         // first endpoint to appear gets requests immediately.
         let are_all_empty = service.backends.values().all(is_empty);
         let regions = service.backends.iter().map(|(region, backend)| {
-            let seen = ctx.snapshots().get(&backend.name);
+            let seen = ctx.snapshots.get(&backend.name);
             let by_load = ctx
-                .shared_resources()
+                .shared_resources
                 .load_limit(&backend.name)
                 .map(|limit| limit.rate);
             let capacity = ctx
-                .shared_resources()
+                .shared_resources
                 .capacity(backend)
                 .filter(|_| !is_empty(backend));
             let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);

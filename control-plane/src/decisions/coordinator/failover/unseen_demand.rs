@@ -27,17 +27,17 @@ struct Agents {
 
 /// Returns the demand to plan for, given the demand that this replica has `measured`.
 pub(super) fn add(
-    ctx: &dyn StateContext,
+    ctx: &StateContext,
     fleet: &ActiveConfig,
     service: &ServiceName,
     measured: Demand,
 ) -> Demand {
     let Some(isolation) = isolation::current(ctx)
-        .filter(|_| ctx.peers().has_others(ctx.name()) && Mechanism::UnseenDemand.decides())
+        .filter(|_| ctx.peers.has_others(&ctx.name) && Mechanism::UnseenDemand.decides())
     else {
         return measured;
     };
-    let connected = ctx.peers().population();
+    let connected = ctx.peers.population();
     let mut agents = BTreeMap::<_, Agents>::new();
     for (pop, before) in &isolation.population {
         let seen = connected.get(pop).map_or(0, |now| *now.min(before));

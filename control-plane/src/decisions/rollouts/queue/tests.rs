@@ -8,7 +8,7 @@ use crate::{
         rollouts,
     },
     plane::Plane,
-    state::{StateContext, events::Caller},
+    state::events::Caller,
     store::{ReplicaId, memory::MemoryStore},
 };
 
@@ -21,7 +21,7 @@ async fn replica() -> Arc<Plane> {
                 site: {routes: [{path: /}], backends: {r: {endpoints: ['http://site']}}}";
     let applied = apply(plane.as_ref(), file, "test", "", 0, false).await;
     applied.expect("valid");
-    tokio::spawn(rollouts::run(plane.clone()));
+    tokio::spawn(rollouts::run(Arc::clone(&plane)));
     plane
 }
 
@@ -87,7 +87,7 @@ async fn apply_all(plane: &Arc<Plane>, changes: impl Iterator<Item = Change>) ->
 
 /// Returns how often a change was checked, and how often rollouts parsed a fleet file.
 fn work(plane: &Plane) -> [usize; 2] {
-    let rollouts = plane.rollouts();
+    let rollouts = &plane.rollouts;
     [
         *rollouts.queues[0].turns.lock(),
         *rollouts.documents.parses.lock(),
@@ -141,7 +141,7 @@ async fn the_same_change_joins_the_rollout_that_another_client_has_started_for_i
     for change in [&one, &other] {
         assert!(change.clone().make(plane.as_ref()).await.is_err());
     }
-    let stored = plane.journal().lock().rollouts.get(&first).cloned();
+    let stored = plane.journal.lock().rollouts.get(&first).cloned();
     let aborted = RolloutState::Aborted;
     rollouts::set_state(
         plane.as_ref(),
@@ -158,7 +158,7 @@ async fn the_same_change_joins_the_rollout_that_another_client_has_started_for_i
 #[tokio::test(start_paused = true)]
 async fn a_change_that_runs_out_of_time_is_not_applied_and_its_client_is_told_in_time() {
     let plane = replica().await;
-    let _busy = plane.rollouts().turn.lock().await;
+    let _busy = plane.rollouts.turn.lock().await;
     for attempt in 1..=MAX_OVERRUNS {
         let start = Instant::now();
         let error = change(0, 0, false).make(plane.as_ref()).await.unwrap_err();

@@ -8,7 +8,6 @@ use crate::{
     decisions::config_changes::apply,
     plane::Plane,
     state::{
-        StateContext,
         config::{lacks, refresh, restore},
         lost_decisions,
     },
@@ -85,7 +84,7 @@ async fn changes_of_different_services_both_survive_whichever_side_merges() {
         assert!(lacks(plane, &copies[1 - merging]));
         restore(plane, &copies[1 - merging]).await;
         assert_runs(plane, 3, 2);
-        assert!(lost_decisions::sentences(plane.journal()).is_empty());
+        assert!(lost_decisions::sentences(&plane.journal).is_empty());
 
         let merged = record(plane);
         assert_eq!(plane.store.config().await.unwrap().as_ref(), Some(&merged));
@@ -130,7 +129,7 @@ async fn a_conflict_is_reported_once_and_the_rest_is_merged() {
     for _ in 0..2 {
         restore(&majority, &record(&minority)).await;
         assert_runs(&majority, 2, 3);
-        let said = lost_decisions::sentences(majority.journal());
+        let said = lost_decisions::sentences(&majority.journal);
         assert_eq!(said.len(), 1);
         assert!(said[0].contains("revision 3 by ana"), "{said:?}");
         assert!(said[0].contains("changed services.pay,"), "{said:?}");
@@ -144,7 +143,7 @@ async fn without_a_common_file_the_earlier_changes_are_reported_as_lost() {
     change(&emptied, 2, 1).await;
     restore(&emptied, &record(&before)).await;
     assert_runs(&emptied, 2, 1);
-    assert!(lost_decisions::sentences(emptied.journal())[0].contains("common revision"));
+    assert!(lost_decisions::sentences(&emptied.journal)[0].contains("common revision"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,5 +168,5 @@ async fn sides_that_have_both_merged_agree_without_a_loss() {
     change(&other, 3, 2).await;
     restore(&other, &record(&one)).await;
     assert_runs(&other, 3, 3);
-    assert!(lost_decisions::sentences(other.journal()).is_empty());
+    assert!(lost_decisions::sentences(&other.journal).is_empty());
 }

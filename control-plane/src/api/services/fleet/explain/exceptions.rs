@@ -7,10 +7,7 @@ use fleet_rules::{
     BackendName, Breaker, Mode, Timestamp, endpoints::outliers::NearMiss, rules::Exception,
 };
 
-use crate::{
-    aggregation::AggregationContext, decisions::ejections, plane::Plane,
-    state::config::ActiveConfig,
-};
+use crate::{decisions::ejections, plane::Plane, state::config::ActiveConfig};
 
 const SEVERAL: &str = "Several endpoints have had faults. For example, at";
 
@@ -27,7 +24,7 @@ pub(super) fn of_breaker(
     } else {
         " for the fleet"
     };
-    match plane.snapshots().kept_closed_by(name) {
+    match plane.snapshots.kept_closed_by(name) {
         // The description of the evidence covers these, with figures.
         None | Some(OneUrl | OneClient | OneEndpoint | Coverage) => String::new(),
         Some(_) if !matches!(mode, Mode::Enforce | Mode::Shadow) => String::new(),
