@@ -362,7 +362,11 @@ fn retries(
         .and_then(|service| service.regions.first());
     let of_agent = first.map(|backend| Dialing::of(&backend.shared).retries.clone());
     Some(Rc::new(Retries {
-        after_breaks: if service.fixed_max_retries {
+        after_breaks: if service
+            .retry
+            .as_ref()
+            .is_some_and(|retry| retry.fixed_max_retries)
+        {
             settings.max_retries
         } else {
             broken::RESENDS

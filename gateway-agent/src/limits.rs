@@ -24,20 +24,6 @@ pub const MAX_BUFFER_BYTES: usize = 64 << 10;
 /// without letting the buffer grow to megabytes.
 pub(crate) const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
-/// The default timeout for receiving complete request headers, and for the first request on a new
-/// connection.
-pub const HEADER_READ_TIMEOUT: Duration = HostLimits::DEFAULT.header_read_timeout;
-
-/// The default idle timeout of a client connection.
-pub const KEEP_ALIVE_IDLE: Duration = HostLimits::DEFAULT.keep_alive_timeout;
-
-/// The default limit on a pause in a request or response body.
-pub const BODY_IDLE: Duration = HostLimits::DEFAULT.body_idle_timeout;
-
-/// The default for the longest allowed pause in a gRPC or server-sent events stream. It is separate
-/// from the limit for other bodies because such streams pause by design.
-pub const STREAM_IDLE: Duration = HostLimits::DEFAULT.stream_idle_timeout;
-
 /// The flow-control window of one HTTP/2 stream, in bytes.
 pub const H2_STREAM_WINDOW: u32 = 64 << 10;
 
@@ -243,4 +229,17 @@ impl fmt::Display for Excess {
             _ => Ok(()),
         }
     }
+}
+
+#[cfg(test)]
+pub(crate) use documented_defaults::*;
+
+#[cfg(test)]
+mod documented_defaults {
+    use super::Duration;
+
+    pub(crate) const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
+    pub(crate) const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(60);
+    pub(crate) const BODY_IDLE: Duration = Duration::from_secs(30);
+    pub(crate) const STREAM_IDLE: Duration = Duration::from_secs(300);
 }

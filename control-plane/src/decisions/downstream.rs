@@ -11,7 +11,7 @@ use crate::{aggregation::traffic::calls, decisions::DecisionContext, state::conf
 /// Returns whether this backend's breaker and limit are enforced, by the priority of a request's first hop.
 pub(super) fn protects(ctx: &DecisionContext, fleet: &ActiveConfig, name: &BackendName) -> bool {
     let service = fleet.file.service(name.service());
-    !service.trusted_callers.is_empty()
+    !service.priority.trusted_callers.is_empty()
         && ctx
             .snapshots
             .get(name)

@@ -128,7 +128,7 @@ pub(crate) async fn run(ctx: Arc<ReportingContext>) {
             let (found, news) = known.update(ctx.as_ref(), &fleet, (name, service), totals);
             let now = ctx.clock.now();
             let mut facts = Facts::of(ctx.as_ref(), &fleet, name, service, now).with_causes(found);
-            if !service.trusted_callers.is_empty() {
+            if !service.priority.trusted_callers.is_empty() {
                 facts.culprit = culprit(ctx.as_ref(), &fleet, name);
             }
             trackers

@@ -8,12 +8,11 @@ use std::{
 use fleet_rules::ids::{BackendName, RegionName, ServiceName};
 
 use crate::{
+    keys::Keys,
     model::{Backend, Endpoint, Scheme},
-    naming::{host_header, path_in_front},
     read::At,
     routes::{self, is_host},
     slips,
-    values::positive_number,
 };
 
 /// The maximum number of endpoints of a backend. The number is limited because an agent keeps a
@@ -47,30 +46,17 @@ pub(crate) fn read<'a>(
 
 fn backend(at: &At<'_>, name: BackendName, role_port: Option<u16>) -> Option<Backend> {
     let mut fields = at.fields()?;
-    let mut backend = Backend::new(name);
-    if !fields.read("endpoints", &mut backend.endpoints, |at| list(at, None)) {
-        at.error("endpoints is missing: give a list, for example [\"http://10.0.0.10:8080\"]");
-    }
-    let of_role = &mut backend.role_check_endpoints;
-    fields.read("role_check_endpoints", of_role, |at| list(at, role_port));
-    backend.capacity_rps = fields.optional("capacity_rps", positive_number(1e9));
-    backend.host_header = fields.optional("host_header", host_header);
-    fields.read("path", &mut backend.path, path_in_front);
-    fields.read(
-        "request_headers",
-        &mut backend.request_headers,
-        crate::headers::read,
-    );
-    backend.read_discovery(&mut fields);
+    let mut backend = Backend {
+        name,
+        ..Backend::default()
+    };
+    Backend::keys(&mut backend, &mut Keys::Read(&mut fields), role_port);
     fields.finish();
-    if backend.capacity_rps.is_some() && backend.capacity_rps_per_endpoint.is_some() {
-        at.error("capacity_rps and capacity_rps_per_endpoint are both given: use one of them");
-    }
     (!backend.endpoints.is_empty()).then_some(backend)
 }
 
 /// Parses a list of endpoints. One without a port gets `port`, or else that of its scheme.
-fn list(at: &At<'_>, port: Option<u16>) -> Option<Vec<Endpoint>> {
+pub(crate) fn list(at: &At<'_>, port: Option<u16>) -> Option<Vec<Endpoint>> {
     let items = at.items()?;
     if items.is_empty() || items.len() > MAX_ENDPOINTS {
         at.error(format_args!(

@@ -5,37 +5,71 @@
 use std::time::Duration;
 
 use crate::{
-    diff::{self, Shown, branch, leaf},
-    read::{At, Fields},
+    diff::leaf,
+    keys::kind::{STRING, boolean, custom, duration, header, one_of, plain},
+    read::At,
     routes::method,
-    sections::secs,
-    units::show_duration,
-    values::{boolean, duration, header_name, list, one_of},
+    settings::secs,
+    values::{header_name, list},
 };
 
-/// The CORS settings that say which web origins may read the responses that the agent generates
-/// itself, such as rejections.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Cors {
-    /// The allowed origins, such as `https://app.example.com`, in lower case and sorted. `*` allows
-    /// all origins, and `https://*.example.com` allows all subdomains.
-    pub origins: Vec<String>,
-    /// Whether cross-origin requests may include cookies or other credentials.
-    pub credentials: bool,
-}
-
-/// The CORS settings for `answers: all`, the mode in which the agent responds to preflight requests
-/// and adds CORS headers to backends' responses. `*` in a list allows everything.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CorsOptions {
-    /// The methods that cross-origin requests may use in addition to GET, HEAD and POST.
-    pub methods: Vec<String>,
-    /// The headers that web pages may send in cross-origin requests.
-    pub headers: Vec<String>,
-    /// The headers that web pages may read in responses to cross-origin requests.
-    pub expose_headers: Vec<String>,
-    /// The time for which browsers may cache a preflight response.
-    pub max_age: Duration,
+section! {
+    /// The CORS settings. Names are in lower case, and lists are sorted.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Cors(s, k) {
+        origins: Vec<String> = Vec::new() => custom(origins,
+            r#""type": "array", "minItems": 1, "maxItems": 100, "uniqueItems": true, "items": {"type": "string",
+            "pattern": "^(\\*|[A-Za-z][A-Za-z0-9+.-]*://(\\*\\.)?[A-Za-z0-9._:\\[\\]-]+)$",
+            "examples": ["https://app.example.com"]}"#)
+            .shown(|all| Some(leaf(all.join(", ")))), Confined,
+            "The allowed origins, written as browsers send them. `*` allows every origin, and \
+             `https://*.example.com` allows all subdomains of example.com.";
+        credentials: bool = false => boolean(), Confined,
+            "Whether pages may also read the responses to requests with cookies or other credentials. This cannot be \
+             combined with the origin `*`. Default: false.";
+        answers, in s.answers_all => one_of(&[("own", false), ("all", true)]).shown_if_set(), Confined,
+            "Which responses get CORS headers. With `own`, only responses that the gateway generates get them. With \
+             `all`, the gateway also responds to preflight requests and sets the CORS headers of backends' responses. \
+             Default: `own`, or `all` if `methods`, `headers`, `expose_headers` or `max_age` is set.";
+        methods: Vec<String> = Vec::new() => plain(method, STRING).list().shown_if(move |_| all), Confined,
+            "The methods that cross-origin requests may use in addition to GET, HEAD and POST. `*` allows all \
+             methods.";
+        headers: Vec<String> = Vec::new() => header(header_name).list().shown_if(move |_| all), Confined,
+            "The request headers that pages from other origins may send. `*` allows all headers.";
+        expose_headers: Vec<String> = Vec::new() => header(header_name).list().shown_if(move |_| all), Confined,
+            "The response headers that pages from other origins may read.";
+        max_age: Duration = secs(5) => duration(secs(0)..=secs(24 * 3600)).shown_if(move |_| all), Confined,
+            "How long browsers may cache the response to a preflight request. Default: 5s.";
+    }
+    derived {
+        /// Whether the agent also responds to preflight requests, and adds CORS headers to backends' responses.
+        pub answers_all: bool = false,
+    }
+    before {
+        let all = s.answers_all;
+    }
+    after(fields) {
+        let has_options = ["methods", "headers", "expose_headers", "max_age"].iter().any(|key| fields.is_set(key));
+        if has_options && fields.is_set("answers") && !s.answers_all {
+            fields.at.error(
+                "methods, headers, expose_headers and max_age have no effect with `answers: own`; to use them, set \
+                 `answers: all`",
+            );
+        }
+        s.answers_all |= has_options;
+        if s.credentials && s.origins.iter().any(|origin| origin == "*") {
+            fields.at.error(
+                "credentials: true with the origin \"*\" lets any website send requests with its \
+                 visitors' credentials: name the origins, or leave out credentials",
+            );
+        }
+        if s.origins.is_empty() && !fields.is_set("origins") {
+            fields.at.error(
+                "origins is missing: list the origins of the allowed web pages, for example origins: \
+                 [https://app.example.com]",
+            );
+        }
+    }
 }
 
 impl Cors {
@@ -57,83 +91,12 @@ impl Cors {
     }
 }
 
-impl CorsOptions {
-    fn read(fields: &mut Fields<'_>, inherited: Option<Self>) -> Option<Self> {
-        let answers_all = fields.optional("answers", one_of(&[("own", false), ("all", true)]));
-        let is_inherited = inherited.is_some();
-        let mut options = inherited.unwrap_or(Self {
-            methods: Vec::new(),
-            headers: Vec::new(),
-            expose_headers: Vec::new(),
-            max_age: secs(5),
-        });
-        let names = |at: &At<'_>| list(at, header_name);
-        let written = [
-            fields.read("methods", &mut options.methods, |at| list(at, method)),
-            fields.read("headers", &mut options.headers, names),
-            fields.read("expose_headers", &mut options.expose_headers, names),
-            fields.read(
-                "max_age",
-                &mut options.max_age,
-                duration(secs(0)..=secs(24 * 3600)),
-            ),
-        ]
-        .contains(&true);
-        if written && answers_all == Some(false) {
-            fields.at.error(
-                "methods, headers, expose_headers and max_age have no effect with `answers: \
-                 own`; to use them, set `answers: all`",
-            );
-        }
-        answers_all
-            .unwrap_or(written || is_inherited)
-            .then_some(options)
+fn origins(at: &At<'_>) -> Option<Vec<String>> {
+    if at.is_empty() {
+        let advice = "give at least one, for example [https://app.example.com], or leave cors out";
+        return at.refuse("a list of origins", advice);
     }
-
-    pub(crate) fn show(&self) -> [(&'static str, Shown); 5] {
-        [
-            ("answers", leaf("all")),
-            ("methods", leaf(diff::list(&self.methods))),
-            ("headers", leaf(diff::list(&self.headers))),
-            ("expose_headers", leaf(diff::list(&self.expose_headers))),
-            ("max_age", leaf(show_duration(self.max_age))),
-        ]
-    }
-}
-
-pub(crate) fn read(
-    fields: &mut Fields<'_>,
-    out: &mut Option<Cors>,
-    options: &mut Option<CorsOptions>,
-) {
-    let mut cors = out.take().unwrap_or_default();
-    let written = fields.read("origins", &mut cors.origins, |at| {
-        if at.is_empty() {
-            at.refuse(
-                "a list of origins",
-                "give at least one, for example [https://app.example.com], or leave cors out",
-            )
-        } else {
-            list(at, origin)
-        }
-    });
-    fields.read("credentials", &mut cors.credentials, boolean);
-    *options = CorsOptions::read(fields, options.take());
-    if cors.credentials && cors.origins.iter().any(|origin| origin == "*") {
-        fields.at.error(
-            "credentials: true with the origin \"*\" lets any website send requests with its \
-             visitors' credentials: name the origins, or leave out credentials",
-        );
-    }
-    if !cors.origins.is_empty() {
-        *out = Some(cors);
-    } else if written {
-    } else {
-        fields.at.error(
-            "origins is missing: list the origins of the allowed web pages, for example origins: \
-             [https://app.example.com]",
-        );
-    }
+    list(at, origin)
 }
 
 fn origin(at: &At<'_>) -> Option<String> {
@@ -149,11 +112,4 @@ fn origin(at: &At<'_>) -> Option<String> {
             "use a scheme and a host as browsers send them, such as https://app.example.com, or \"*\"",
         ),
     }
-}
-
-pub(crate) fn show(cors: &Cors) -> Shown {
-    branch([
-        ("origins", leaf(cors.origins.join(", "))),
-        ("credentials", leaf(cors.credentials)),
-    ])
 }

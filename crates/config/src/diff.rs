@@ -2,7 +2,6 @@
 //! settings rather than text, so that reformatting a file is not a change.
 
 pub(crate) mod listing;
-mod sections;
 mod service;
 mod undone;
 
@@ -11,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use fleet_rules::ids::ServiceName;
 
 use crate::{
-    model::Fleet,
+    keys,
+    model::{Fleet, Owner, Rollout},
     secrets::{self, Sight},
     units::show_duration,
 };
@@ -180,29 +180,24 @@ impl Shown {
         }
     }
 
-    /// Adds the settings in `more` to this group of settings (a `Branch`). Any other variant is
-    /// returned unchanged.
-    fn with(mut self, more: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
-        if let Self::Branch(parts) = &mut self {
-            parts.extend(more.into_iter().map(|(key, shown)| (key.to_owned(), shown)));
+    /// Returns the settings in this group, or nothing if this is a single value.
+    pub(crate) fn into_parts(self) -> BTreeMap<String, Self> {
+        match self {
+            Self::Branch(parts) => parts,
+            _ => BTreeMap::new(),
         }
-        self
     }
 
-    /// Adds the setting `key` to this group of settings (a `Branch`), unless `shown` is `None`.
-    fn and(self, key: &'static str, shown: Option<Self>) -> Self {
-        self.with(shown.map(|shown| (key, shown)))
+    /// Adds the settings in `more` to this group of settings.
+    fn with(self, more: impl IntoIterator<Item = (String, Self)>) -> Self {
+        let mut parts = self.into_parts();
+        parts.extend(more);
+        Self::Branch(parts)
     }
 
-    fn fixed(mut self, key: &str, is_fixed: bool) -> Self {
-        if is_fixed
-            && let Self::Branch(parts) = &mut self
-            && let Some(shown) = parts.get_mut(key)
-            && let Self::Leaf(value) = shown
-        {
-            *shown = Self::Fixed(std::mem::take(value));
-        }
-        self
+    /// Adds the setting `key` to this group of settings, unless `shown` is `None`.
+    pub(crate) fn and(self, key: &str, shown: Option<Self>) -> Self {
+        self.with(shown.map(|shown| (key.to_owned(), shown)))
     }
 }
 
@@ -263,16 +258,6 @@ pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>)
     Shown::Branch(branch)
 }
 
-/// Builds a group of settings for display from the given keys and values, leaving out the keys
-/// whose value is `None`.
-pub(crate) fn given<const N: usize>(entries: [(&str, Option<Shown>); N]) -> Shown {
-    branch(
-        entries
-            .into_iter()
-            .filter_map(|(key, shown)| Some((key, shown?))),
-    )
-}
-
 pub(crate) fn leaf(value: impl ToString) -> Shown {
     Shown::Leaf(value.to_string())
 }
@@ -305,15 +290,9 @@ fn fleet(
             all if sight.includes(Some(name)) => Shown::Leaf(all),
             all => Shown::Secret(all),
         };
-        let files = Vec::from_iter(owner.files.iter().map(|path| path.display()));
         (
             name,
-            branch([
-                ("routes", routes),
-                ("files", leaf(list(&files))),
-                ("identity_headers", leaf(list(&owner.identity_headers))),
-                ("envoy_clusters", leaf(list(&owner.envoy_clusters))),
-            ]),
+            keys::show(owner, Owner::keys).and("routes", Some(routes)),
         )
     });
     let parts = [
@@ -321,9 +300,11 @@ fn fleet(
         ("services", branch(services)),
         ("owners", branch(owners)),
     ];
-    let parts = parts
-        .into_iter()
-        .chain(fleet.rollout.map(|rollout| ("rollout", rollout.show())));
+    let parts = parts.into_iter().chain(
+        fleet
+            .rollout
+            .map(|rollout| ("rollout", keys::show(&rollout, Rollout::keys))),
+    );
     parts.map(|(key, shown)| (key.to_owned(), shown)).collect()
 }
 

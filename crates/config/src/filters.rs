@@ -5,57 +5,60 @@ use std::{path::PathBuf, sync::Arc};
 
 use crate::{
     access::{self, Access},
-    diff::{Shown, leaf},
+    diff::Shown,
     headers::{self, HeaderChanges},
-    read::Fields,
+    keys::{self, Keys, kind::boolean},
     redirect::{self, Redirect},
-    values::boolean,
 };
 
-/// The filters of a service or a route, including inherited ones. Filters are steps that the agent
-/// applies besides forwarding, such as access checks and header changes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filters {
-    /// The redirect to HTTPS for requests that arrive over plain HTTP.
-    pub https_redirect: Option<Redirect>,
-    /// Whether each request gets an `X-Request-Id` header.
-    pub request_id: bool,
-    /// The access checks for clients. `None` admits everyone.
-    pub access: Option<Arc<Access>>,
-    /// The changes to request headers, applied before forwarding to the backend.
-    pub request_headers: Arc<HeaderChanges>,
-    /// The changes to response headers, applied before responding to the client.
-    pub response_headers: Arc<HeaderChanges>,
-    /// Whether text responses are compressed with gzip.
-    pub gzip: bool,
+section! {
+    /// The filters of a service or a route, including inherited ones.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Filters(s, k, headers: &mut [HeaderChanges; 2]) {
+        https_redirect: Option<Redirect> = None => redirect::to_https(), Confined,
+            "Redirects plain HTTP requests to HTTPS. Set this to true, or to a section with `port` and `status`.";
+        request_id: bool = false => boolean(), Confined,
+            "Whether to give each request an X-Request-Id header. The ID is sent to the backend, returned to the \
+             client and written to the access log. Default: false.";
+        access, in access => access::checks(), Confined,
+            "Restricts which clients may send requests. A request must pass all configured checks. Routes inherit \
+             each check separately from their service, and services from `defaults`. The value `none` removes one \
+             inherited check, or all of them if it is the value of `access` itself. See docs/guides/access.md.";
+        request_headers, in headers[0] => headers::changes(true), Confined,
+            "Changes the request headers that are sent to backends. The values are hidden from users with the viewer \
+             role.";
+        response_headers, in headers[1] => headers::changes(false), Confined,
+            "Changes the response headers that are sent to clients. The changes also apply to cached responses and \
+             to responses that the gateway generates.";
+        gzip: bool = false => boolean(), Confined,
+            "Whether to compress text responses of at least 1 KiB with gzip. Streams, and responses that the backend \
+             has already compressed, are left unchanged. Default: false.";
+    }
+    derived {
+        /// The access checks for clients. `None` admits everyone.
+        pub access: Option<Arc<Access>> = None,
+        /// The changes to request headers, applied before forwarding to the backend.
+        pub request_headers: Arc<HeaderChanges> = Arc::default(),
+        /// The changes to response headers, applied before responding to the client.
+        pub response_headers: Arc<HeaderChanges> = Arc::default(),
+    }
+    before {
+        let mut access = s.access.as_deref().cloned().unwrap_or_default();
+    }
+    after(fields) {
+        if fields.has("access") {
+            access.is_unfinished |= !fields.is_set("access");
+            s.access = (access != Access::default()).then(|| Arc::new(access));
+        }
+        s.change_headers(headers);
+    }
 }
 
 impl Filters {
-    /// Parses the filter keys in `fields`, and overwrites the inherited values in `self` with them.
-    /// Returns the request and response header changes that `fields` itself contains, without
-    /// inherited ones.
-    pub(crate) fn read(&mut self, fields: &mut Fields<'_>) -> [HeaderChanges; 2] {
-        fields.read(
-            "https_redirect",
-            &mut self.https_redirect,
-            redirect::to_https,
-        );
-        fields.read("request_id", &mut self.request_id, boolean);
-        let inherited = self.access.as_deref();
-        let access = match fields.get("access") {
-            Some(at) => access::read(&at, inherited),
-            None => fields.has("access").then(|| Access {
-                is_unfinished: true,
-                ..inherited.cloned().unwrap_or_default()
-            }),
-        };
-        if let Some(access) = access {
-            self.access = (access != Access::default()).then(|| Arc::new(access));
-        }
-        let own = ["request_headers", "response_headers"]
-            .map(|key| fields.optional(key, headers::read).unwrap_or_default());
-        self.change_headers(&own);
-        fields.read("gzip", &mut self.gzip, boolean);
+    /// Runs the filters' keys over the inherited values. Returns the header changes that the keys themselves have.
+    pub(crate) fn inherit(&mut self, k: &mut Keys<'_, '_>) -> [HeaderChanges; 2] {
+        let mut own = Default::default();
+        Self::keys(self, k, &mut own);
         own
     }
 
@@ -76,36 +79,17 @@ impl Filters {
         requests.chain(self.response_headers.files())
     }
 
-    /// Formats the filters for display as (key, value) pairs, leaving out each filter that has the
-    /// same value in `inherited`.
-    pub(crate) fn show(&self, inherited: &Self) -> Vec<(&'static str, Shown)> {
-        let pairs = self.each().into_iter().zip(inherited.each());
-        let own = pairs.filter(|(own, inherited)| own != inherited);
-        own.map(|(own, _)| own).collect()
-    }
-
-    fn each(&self) -> [(&'static str, Shown); 6] {
-        // Destructure every field, so that adding a filter without showing it here is a compile
-        // error.
-        let Self {
-            https_redirect,
-            request_id,
-            access,
-            request_headers,
-            response_headers,
-            gzip,
-        } = self;
-        let https_redirect = https_redirect.as_ref().map_or(leaf(false), Redirect::show);
-        [
-            ("https_redirect", https_redirect),
-            ("request_id", leaf(request_id)),
-            (
-                "access",
-                access.as_deref().map_or(leaf("none"), Access::show),
-            ),
-            ("request_headers", request_headers.show(true)),
-            ("response_headers", response_headers.show(false)),
-            ("gzip", leaf(gzip)),
-        ]
+    /// Formats the filters for display, leaving out each filter that has the same value in `inherited`.
+    pub(crate) fn show(&self, inherited: &Self) -> Vec<(String, Shown)> {
+        let [own, inherited] = [self, inherited].map(|filters| {
+            let headers =
+                [&filters.request_headers, &filters.response_headers].map(|of| (**of).clone());
+            keys::show(filters, |filters, k| {
+                Self::keys(filters, k, &mut headers.clone())
+            })
+            .into_parts()
+        });
+        let differs = |(key, shown): &(String, Shown)| inherited.get(key) != Some(shown);
+        own.into_iter().filter(differs).collect()
     }
 }

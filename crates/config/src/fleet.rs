@@ -8,21 +8,21 @@ use crate::{
     backends, empty_keys,
     error::{ConfigErrors, Findings, Hazards, Report},
     features, gateway_bypass, guard,
-    model::{Backend, Fleet, Pop, Route, Scheme, Service},
+    keys::{
+        Keys,
+        kind::{by_hand, custom, section, text},
+    },
+    model::{Backend, Fleet, Owner, Pop, Rollout, Route, Scheme, Service},
     naming::warn_of_names,
     owners,
     read::{At, Fields},
     redirect,
     references::{check_regions, check_routes},
-    rollout, router, routes,
-    sections::Settings,
-    service_header,
-    settings::UpstreamProtocol,
+    router, routes, service_header,
+    settings::{RequestKey, UpstreamProtocol},
     slips,
     spelling::{Respelled, plain_spaces, respell},
-    split, ties, tree,
-    values::boolean,
-    write_region,
+    split, ties, tree, write_region,
 };
 
 /// The maximum numbers of services and POPs. More would not fit into one agent's memory or one
@@ -101,13 +101,61 @@ pub(crate) fn read_tree(
     ))
 }
 
+/// The schema of a mapping from names to sections.
+pub(crate) const NAMED: &str = r#""type": "object", "minProperties": 1, "propertyNames": {@name}, "additionalProperties": {@}"#;
+
+table! {
+    /// The top-level keys, which [`sections`] parses.
+    pub(crate) fn keys(_file: (), k) {
+        pops, in () => by_hand(NAMED, section("pop", pop)), AdminOnly,
+            "The POPs (edge locations where agents run), by name. A fleet must define its POPs, but a team's file \
+             cannot contain this key.";
+        defaults, in () => by_hand("@", section("defaults", shared_keys)), AdminOnly,
+            "Default settings for every service. A service's own settings take precedence, and sections are merged \
+             key by key.";
+        services, in () => by_hand(NAMED, section("service", |service, k| {
+            Service::own_keys(service, k);
+            shared_keys(service, k);
+        })), Confined, "The services that clients call, by name.";
+        rollout, in () => by_hand("@", section("rollout", Rollout::keys)), AdminOnly,
+            "Applies changes of the fleet file to the agents in stages, and rolls a change back if it makes requests \
+             fail or slow down. See docs/guides/rollouts.md.";
+        owner, in () => by_hand("@name", text()), NeedsGrant,
+            "The team that owns those services in this file that have no `owner` of their own. See \
+             docs/guides/teams.md.";
+        owners, in () => by_hand(r#""type": "object", "propertyNames": {@name}, "additionalProperties": {@}"#,
+            section("owner", Owner::keys)), AdminOnly,
+            "The teams that apply their own files, by name. Their services are kept when this file is applied \
+             without them.";
+    }
+    before {
+        k.keywords(r#""type": "object", "anyOf": [{"required": ["pops"]}, {"required": ["services"]},
+            {"required": ["defaults"]}, {"required": ["owners"]}, {"required": ["rollout"]}]"#);
+    }
+}
+
+table! {
+    fn pop(s: Vec<RegionName>, k) {
+        region_order, in *s =>
+            custom(region_order, r#""type": "array", "minItems": 1, "maxItems": 100, "uniqueItems": true, "items": {@name}"#)
+            .required("list the regions, the preferred one first"), AdminOnly,
+            "The regions that this POP's agents send requests to, in order of preference.";
+    }
+}
+
+/// Runs the keys that both a service and `defaults` may have.
+fn shared_keys(service: &mut Service, k: &mut Keys<'_, '_>) {
+    Service::keys(service, k);
+    service.own_headers = service.filters.inherit(k);
+}
+
 /// Parses the top-level sections. Returns `None` if the file is not a mapping.
 fn sections(root: &At<'_>) -> Option<Fleet> {
     let mut fields = root.fields()?;
     fields.skip_extensions();
     empty_keys::check(root);
     let [pops, defaults, services] = ["pops", "defaults", "services"].map(|key| fields.get(key));
-    let rollout = fields.optional("rollout", rollout::read);
+    let rollout = fields.optional("rollout", |at| section("rollout", Rollout::keys).parse(at));
     // An empty `rollout:` key also enables staged rollouts, with the default settings.
     let rollout = rollout.or(root.value.get("rollout").map(|_| Default::default()));
     let owners = fields.optional("owners", owners::read).unwrap_or_default();
@@ -170,7 +218,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
             .map(|(name, (_, pop))| (name, pop))
             .collect(),
         services: services.into_iter().map(without_places).collect(),
-        defaults: defaults.settings.service,
+        defaults: defaults.settings,
         route_order,
         rollout,
         owners,
@@ -196,18 +244,20 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
 /// The fleet file's default settings and default owner, which services inherit unless they set
 /// their own.
 struct Defaults<'a> {
-    settings: Settings,
+    settings: Service,
     written: Option<&'a tree::Value>,
     owner: Option<String>,
 }
 
-fn read_defaults(at: &At<'_>) -> Settings {
+fn read_defaults(at: &At<'_>) -> Service {
+    let mut settings = Service::default();
     let Some(mut fields) = at.fields() else {
-        return Settings::default();
+        return settings;
     };
-    let settings = Settings::default().read(&mut fields);
-    slips::failure_statuses(at, &settings.service.failure_statuses);
-    if settings.has_quota_by_address() {
+    shared_keys(&mut settings, &mut Keys::Read(&mut fields));
+    slips::failure_statuses(at, &settings.failure_statuses);
+    let quota_key = settings.quota.as_ref().and_then(|quota| quota.key.as_ref());
+    if quota_key.is_some_and(RequestKey::is_client_address) {
         at.error(
             "a quota with key: client_address must be set on a service: in defaults, it would \
              make older agents reject the whole file",
@@ -232,7 +282,7 @@ fn read_pops<'a>(at: &At<'a>) -> Pops<'a> {
     for (name, at) in entries {
         match PopId::new(name) {
             Ok(id) => {
-                let region_order = region_order(&at).unwrap_or_default();
+                let region_order = section("pop", pop).parse(&at).unwrap_or_default();
                 pops.insert(id, (at, Pop { region_order }));
             }
             Err(error) => at.error(error),
@@ -257,13 +307,6 @@ fn named<'a>(at: &At<'a>, what: &str, max: usize) -> Vec<(&'a str, At<'a>)> {
 }
 
 fn region_order(at: &At<'_>) -> Option<Vec<RegionName>> {
-    let mut fields = at.fields()?;
-    let order = fields.get("region_order");
-    fields.finish();
-    let Some(at) = order else {
-        at.error("region_order is missing: list the regions, the preferred one first");
-        return None;
-    };
     let items = at.items()?;
     if items.is_empty() || items.len() > MAX_REGIONS {
         at.error(format_args!(
@@ -344,7 +387,9 @@ fn service<'a>(
         at.error("is empty: give at least one route, for example [{path_prefix: /}]");
     }
     let backends = required(&mut fields, "backends", "one region with its endpoints");
-    let mut settings = defaults.settings.clone().read(&mut fields).service;
+    let mut settings = defaults.settings.clone();
+    settings.owner.clone_from(&defaults.owner);
+    shared_keys(&mut settings, &mut Keys::Read(&mut fields));
     let routes = routes
         .map(|at| routes::read(&at, &settings))
         .unwrap_or_default();
@@ -352,17 +397,13 @@ fn service<'a>(
     let backends = backends
         .map(|at| backends::read(&at, name, role_port))
         .unwrap_or_default();
+    Service::own_keys(&mut settings, &mut Keys::Read(&mut fields));
     let requires = &mut settings.requires;
-    fields.read("requires", requires, features::read);
     requires.extend(features::implied(at.value, defaults.written).map(str::to_owned));
     requires.sort_unstable();
     requires.dedup();
-    settings.owner = fields
-        .optional("owner", owners::name)
-        .or(defaults.owner.clone());
-    fields.read(gateway_bypass::KEY, &mut settings.gateway_bypass, boolean);
     fields.finish();
-    let inherited = &defaults.settings.service;
+    let inherited = &defaults.settings;
     let has_own_failover = settings.failover != inherited.failover
         || (settings.role_check.is_some() && settings.role_check != inherited.role_check);
     if backends.len() == 1 && has_own_failover {

@@ -8,12 +8,14 @@ use crate::{
     model::Route,
 };
 
-pub(crate) const KEY: &str = "gateway_bypass";
-
 /// Reports an error for each service that is not safe without the agents, but has a bypass.
 pub(crate) fn check(services: &Services<'_>) {
     for service in services.values().filter(|one| one.settings.gateway_bypass) {
-        if let Some((at, what)) = service.at.find(KEY).zip(lost_protection(service)) {
+        if let Some((at, what)) = service
+            .at
+            .find("gateway_bypass")
+            .zip(lost_protection(service))
+        {
             at.error(format_args!(
                 "requests that bypass the agents would ignore {what}: remove the bypass from \
                  your gateways, and then this key"

@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, path::PathBuf};
 
 use crate::{
-    diff::{Shown, branch, leaf, list},
+    diff::{Shown, branch, leaf},
+    keys::kind::{Kind, custom, file, header, section},
     read::At,
     routes::field_name,
     tree::Value,
-    values::{self, file, header_name},
+    values::header_name,
 };
 
 /// The maximum length of a header value, in bytes.
@@ -31,16 +32,27 @@ const FRAMING: [&str; 9] = [
     "upgrade",
 ];
 
-/// The headers to set, add and remove in a request or response. Names are in lower case, and each
-/// name appears only once.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct HeaderChanges {
-    /// The headers to set, replacing any existing values.
-    pub set: Vec<(String, FieldValue)>,
-    /// The headers to append after any existing values.
-    pub add: Vec<(String, FieldValue)>,
-    /// The names of the headers to remove.
-    pub remove: Vec<String>,
+section! {
+    /// The headers to set, add and remove in a request or response. Names are in lower case, and each
+    /// name appears only once.
+    #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+    pub struct HeaderChanges(s, k, are_secret: bool) {
+        set: Vec<(String, FieldValue)> = Vec::new() => named_values(are_secret), NeedsGrant,
+            "The headers to set, replacing any existing headers of the same name. Each value is a string, or `{file: \
+             PATH}` to read it from a file on each agent's host.";
+        add: Vec<(String, FieldValue)> = Vec::new() => named_values(are_secret), NeedsGrant,
+            "The headers to add after any existing headers of the same name.";
+        remove: Vec<String> = Vec::new() => header(changeable_name).list().shown_if_set(), Confined,
+            "The names of the headers to remove.";
+    }
+    after(fields) {
+        let mut seen = BTreeSet::new();
+        if let Some(name) = s.names().find(|name| !seen.insert(*name)) {
+            fields.at.error(format_args!(
+                "{name} is given twice: a header can only be set, added or removed once, and case does not matter in names"
+            ));
+        }
+    }
 }
 
 /// The value of a header that is set or added.
@@ -87,20 +99,6 @@ impl HeaderChanges {
         let written = self.set.iter().chain(&self.add).map(|(name, _)| name);
         written.chain(&self.remove)
     }
-
-    /// Formats the changes for display, hiding literal values if `are_secret` is set.
-    pub(crate) fn show(&self, are_secret: bool) -> Shown {
-        let fields = |fields: &[(String, FieldValue)]| {
-            branch(fields.iter().map(|(name, value)| match value {
-                FieldValue::Text(text) if are_secret => (name, Shown::Secret(text.clone())),
-                FieldValue::Text(text) => (name, leaf(text)),
-                FieldValue::File(path) => (name, branch([("file", leaf(path.display()))])),
-            }))
-        };
-        let removed = (!self.remove.is_empty()).then(|| ("remove", leaf(list(&self.remove))));
-        let written = [("set", fields(&self.set)), ("add", fields(&self.add))];
-        branch(written.into_iter().chain(removed))
-    }
 }
 
 /// Reads a header value from a one-line file, trimming surrounding whitespace. Errors never include
@@ -120,23 +118,21 @@ pub fn read_value(path: &std::path::Path) -> Result<String, String> {
     }
 }
 
-pub(crate) fn read(at: &At<'_>) -> Option<HeaderChanges> {
-    let mut fields = at.fields()?;
-    let mut changes = HeaderChanges::default();
-    fields.read("set", &mut changes.set, with_values);
-    fields.read("add", &mut changes.add, with_values);
-    fields.read("remove", &mut changes.remove, |at| {
-        values::list(at, changeable_name)
-    });
-    fields.finish();
-    let mut seen = BTreeSet::new();
-    if let Some(name) = changes.names().find(|name| !seen.insert(*name)) {
-        at.error(format_args!(
-            "{name} is given twice: a header can only be set, added or removed once, and case \
-             does not matter in names"
-        ));
-    }
-    Some(changes)
+/// The kind of `request_headers` and `response_headers`.
+pub(crate) fn changes<'k>(are_secret: bool) -> Kind<'k, HeaderChanges> {
+    section("header_changes", move |changes, k| {
+        HeaderChanges::keys(changes, k, are_secret)
+    })
+}
+
+fn named_values<'k>(are_secret: bool) -> Kind<'k, Vec<(String, FieldValue)>> {
+    custom(with_values, r#""type": "object", "maxProperties": 100"#).shown(move |fields| {
+        Some(branch(fields.iter().map(|(name, value)| match value {
+            FieldValue::Text(text) if are_secret => (name, Shown::Secret(text.clone())),
+            FieldValue::Text(text) => (name, leaf(text)),
+            FieldValue::File(path) => (name, branch([("file", leaf(path.display()))])),
+        })))
+    })
 }
 
 /// Parses the name of a header that a fleet file is allowed to set, add or remove.
@@ -190,12 +186,16 @@ fn with_values(at: &At<'_>) -> Option<Vec<(String, FieldValue)>> {
     Some(entries.iter().filter_map(field).collect())
 }
 
+table! {
+    fn from_file(s: PathBuf, k) {
+        file, in *s => file().required("give it, for example file: /run/secrets/key"), NeedsGrant,
+            "A file on each agent's host with the header's value.";
+    }
+}
+
 fn value(at: &At<'_>) -> Option<FieldValue> {
     if let Value::Map(_) = at.value {
-        let mut fields = at.fields()?;
-        let path = fields.required("file", "file: /run/secrets/key", file);
-        fields.finish();
-        return path.map(FieldValue::File);
+        return section("file", from_file).parse(at).map(FieldValue::File);
     }
     text_value(at)
         .inspect(|text| crate::slips::proxy_variable(at, text))

@@ -2,10 +2,10 @@
 //! and tracing. These settings differ between hosts, so they are not in the fleet file.
 
 mod limits;
-mod shown;
 mod surroundings;
 
 use std::{
+    fmt,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
 };
@@ -13,53 +13,87 @@ use std::{
 use ipnet::IpNet;
 
 use crate::{
+    diff::{branch, leaf, list_settings},
     empty_keys,
     error::{ConfigErrors, Findings, Report},
-    model::Scheme,
-    read::{At, Fields},
-    sections::section,
+    keys::{
+        self, Keys,
+        kind::{Kind, boolean, bytes, custom, file, one_of, plain, section, share, text},
+    },
+    model::{SCHEMES, Scheme},
+    read::At,
     settings::KeyPair,
     slips,
     spelling::plain_spaces,
-    tree,
-    values::{self, address, address_range, boolean, bytes, file, one_of, share, url},
+    tree, values,
 };
 
 pub use limits::{HostLimits, UpstreamLimits};
 pub use surroundings::{Cluster, RejectionStatus};
 
-/// The settings in an agent's host file.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct HostConfig {
-    /// The addresses to listen on. If empty, the addresses from the command line are used.
-    pub listeners: Vec<Listener>,
-    /// The limits on connections and requests from clients.
-    pub limits: HostLimits,
-    /// The limits on connections to backends and on their responses.
-    pub upstream: UpstreamLimits,
-    /// The address ranges of the proxies whose `Forwarded` and `X-Forwarded-*` headers the agent
-    /// trusts.
-    pub trusted_proxies: Vec<AddressRange>,
-    /// The settings of the access log, or `None` if it is off.
-    pub access_log: Option<AccessLog>,
-    /// The settings of request tracing. If `None`, no spans are created and trace contexts are
-    /// forwarded unchanged.
-    pub tracing: Option<Tracing>,
-    /// The memory limit of the response cache for all services together, in bytes.
-    pub cache_bytes: CacheBytes,
-    /// The Kubernetes cluster that the agent runs in.
-    pub kubernetes: Option<Cluster>,
-    /// The DNS servers that resolve endpoint names. If empty, the system's servers are used.
-    pub dns_servers: Vec<SocketAddr>,
-    /// The status with which the agent rejects requests that a service cannot take.
-    pub rejection_status: RejectionStatus,
-    /// The addresses of the gateways in front of the agent. They are trusted proxies that choose the
-    /// service, and whose requests reach it unchanged.
-    pub behind_gateway: Vec<AddressRange>,
-    /// The file with the secrets by which gateways prove that a request is theirs.
-    pub gateway_secret_file: Option<PathBuf>,
-    /// Warnings about settings in the host file that have no effect or an unexpected effect.
-    pub warnings: Vec<String>,
+section! {
+    /// The settings in an agent's host file.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct HostConfig(s, k) {
+        listeners: Vec<Listener> = Vec::new() => listeners(), AdminOnly,
+            "The addresses on which the agent accepts client connections. Changing an address requires a restart. \
+             Default: the address given by `--listen`.";
+        limits: HostLimits = HostLimits::default() => section("limits", HostLimits::keys), AdminOnly,
+            "Limits on the connections and requests of clients.";
+        upstream: UpstreamLimits = UpstreamLimits::default() => section("upstream", UpstreamLimits::keys), AdminOnly,
+            "Limits on the connections to backends and on their responses. The same values apply to all backends.";
+        trusted_proxies: Vec<AddressRange> = Vec::new() => proxies(), AdminOnly,
+            "The addresses of the proxies whose `Forwarded` and `X-Forwarded-*` headers the agent trusts.";
+        access_log: Option<AccessLog> = None => section("access_log", AccessLog::keys).optional(), AdminOnly,
+            "Enables the access log, which has one line per request. If unset, there is no access log.";
+        tracing: Option<Tracing> = None => section("tracing", Tracing::keys).optional(), AdminOnly,
+            "Enables exporting trace spans for requests. If unset, the agent creates no spans and passes trace \
+             context headers through.";
+        cache, in s.cache_bytes => section("cache", cache), AdminOnly,
+            "The memory for cached responses, which all services share.";
+        kubernetes: Option<Cluster> = None => section("kubernetes", Cluster::keys).optional(), AdminOnly,
+            "The Kubernetes cluster that the agent runs in. If unset, the agent does not discover endpoints from \
+             Kubernetes Services.";
+        dns, in s.dns_servers => section("dns", surroundings::dns).shown_if_set(), AdminOnly,
+            "The DNS settings for resolving the host names of endpoints.";
+        rejection_status: RejectionStatus = RejectionStatus::Unavailable => surroundings::rejection_status(), AdminOnly,
+            "The HTTP status with which the agent rejects requests because a service is down or overloaded. Use 429 \
+             only behind a gateway that would eject the agent after a 503. With 429, gRPC calls get \
+             `RESOURCE_EXHAUSTED` instead of `UNAVAILABLE`. Default: 503.";
+        gateway_secret_file: Option<PathBuf> = None => file().optional(), AdminOnly,
+            "A file with the secret that gateways send in `X-Rampmeter-Secret`. Requests from `behind_gateway` \
+             without it count as ordinary clients' requests. Each line is one accepted secret of at least 16 \
+             characters.";
+        behind_gateway: Vec<AddressRange> = Vec::new() =>
+            surroundings::gateways(k.is_set("gateway_secret_file")), AdminOnly,
+            "The addresses of the gateways in front of the agent. They name the service in `X-Service`, and their \
+             requests reach it unchanged. A range of more than 16 addresses needs `gateway_secret_file`. See \
+             docs/guides/existing-gateway.md.";
+    }
+    derived {
+        /// The memory limit of the response cache for all services together.
+        pub cache_bytes: CacheBytes = CacheBytes::default(),
+        /// The DNS servers that resolve endpoint names. If empty, the system's servers are used.
+        pub dns_servers: Vec<SocketAddr> = Vec::new(),
+        /// Warnings about settings in the host file that have no effect or an unexpected effect.
+        pub warnings: Vec<String> = Vec::new(),
+    }
+    after(fields) {
+        if fields.is_set("gateway_secret_file") && !fields.has("behind_gateway") {
+            fields.at.error("gateway_secret_file needs behind_gateway: list the gateways' addresses");
+        }
+        if !s.behind_gateway.is_empty() {
+            s.limits.leave_pauses_to_gateway();
+        }
+    }
+}
+
+table! {
+    fn cache(s: CacheBytes, k) {
+        max_bytes, in s.0 => bytes(0..=1 << 40), AdminOnly,
+            "The maximum memory for cached responses. 0 disables the cache. A change takes effect when the agent \
+             restarts. Default: 64MiB.";
+    }
 }
 
 /// The memory limit of the response cache, in bytes.
@@ -72,32 +106,51 @@ impl Default for CacheBytes {
     }
 }
 
-/// An address on which the agent accepts client connections, with the settings for those
-/// connections.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listener {
-    /// The IP address and port to listen on.
-    pub address: SocketAddr,
-    /// Whether connections start with a PROXY protocol v2 header.
-    pub proxy_protocol: bool,
-    /// The TLS settings, or `None` for plain text.
-    pub tls: Option<ListenerTls>,
-    /// The scheme (HTTP or HTTPS) that clients use to reach the proxy in front of this listener,
-    /// which the agent reports to backends. If `None`, the scheme of the listener's own connections
-    /// is reported.
-    pub forwarded_proto: Option<Scheme>,
+section! {
+    /// An address on which the agent accepts client connections, with the settings for those connections.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Listener(s, k) {
+        address: SocketAddr = SocketAddr::from(([0; 4], 0)) =>
+            custom(values::address, r#""type": "string", "pattern": "^.+:[0-9]{1,5}$", "examples": ["0.0.0.0:8443"]"#)
+            .required("give IP:PORT, for example 0.0.0.0:8443"), AdminOnly,
+            "The address to listen on, written as `IP:PORT`.";
+        proxy_protocol: bool = false => boolean(), AdminOnly,
+            "Whether connections to this listener start with a PROXY protocol v2 header. Default: false.";
+        tls: Option<ListenerTls> = None => section("tls", ListenerTls::keys).optional(), AdminOnly,
+            "The listener's TLS settings. If unset, the listener accepts unencrypted connections.";
+        forwarded_proto: Option<Scheme> = None => one_of(&SCHEMES).optional(), AdminOnly,
+            "The scheme that clients use to reach the load balancer in front of this listener. Backends receive it \
+             in X-Forwarded-Proto. If the load balancer's PROXY header gives the scheme, that takes precedence. \
+             Default: https if `tls` is set, otherwise http.";
+    }
 }
 
-/// The TLS settings of a listener.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListenerTls {
-    /// One or more server certificates. The client's SNI name selects one, and the first is the
-    /// default.
-    pub certificates: Vec<KeyPair>,
-    /// Whether clients are asked for a certificate.
-    pub client_auth: ClientAuth,
-    /// The PEM file with the CAs that client certificates are verified against.
-    pub client_ca_file: Option<PathBuf>,
+section! {
+    /// The TLS settings of a listener.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct ListenerTls(s, k) {
+        certificates: Vec<KeyPair> = Vec::new() =>
+            section("key_pair", KeyPair::keys).shown(|pair| Some(leaf(pair.cert_file.display()))).items().required(
+                "give one or more, for example [{cert_file: /etc/rampmeter/tls.pem, key_file: /etc/rampmeter/tls.key}]"), AdminOnly,
+            "The listener's certificates. The agent selects one by the server name that the client requests (SNI), \
+             and uses the first if none matches.";
+        client_auth: ClientAuth = ClientAuth::None =>
+            one_of(&[("none", ClientAuth::None), ("optional", ClientAuth::Optional), ("required", ClientAuth::Required)]), AdminOnly,
+            "Whether clients may (`optional`) or must (`required`) present a certificate. Default: `none`.";
+        client_ca_file: Option<PathBuf> = None => file().optional(), AdminOnly,
+            "A PEM file with the CA certificates used to verify client certificates.";
+    }
+    after(fields) {
+        match (s.client_auth, &s.client_ca_file) {
+            (ClientAuth::None, Some(_)) => fields.at.error(
+                "client_ca_file has no effect while client_auth is none: use optional or required",
+            ),
+            (ClientAuth::Optional | ClientAuth::Required, None) => fields.at.error(
+                "client_ca_file is missing: client certificates cannot be verified without a CA",
+            ),
+            _ => {}
+        }
+    }
 }
 
 /// Whether a listener asks clients for a certificate.
@@ -148,25 +201,40 @@ impl AddressRange {
     }
 }
 
-/// The settings of the access log, which has one line per request.
-#[derive(Debug, Clone, PartialEq)]
-pub struct AccessLog {
-    /// The file to which access log lines are appended, or `None` for standard output.
-    pub file: Option<PathBuf>,
-    /// The share of requests that are logged, from 0 to 1. Failed requests are always logged.
-    pub sample: f64,
+impl fmt::Display for AddressRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix)
+    }
 }
 
-/// The settings for exporting request traces.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Tracing {
-    /// The URL of the collector, which receives OTLP over gRPC, as `http://HOST:PORT`.
-    pub otlp_endpoint: String,
-    /// The sampling rate for requests that arrive without a trace context: the share of them that
-    /// the agent traces, from 0 to 1.
-    pub sample: f64,
-    /// The value of the OpenTelemetry resource attribute `service.name`.
-    pub service_name: String,
+section! {
+    /// The settings of the access log, which has one line per request.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct AccessLog(s, k) {
+        file: Option<PathBuf> = None => file().optional()
+            .then(|_, path| Some(path.filter(|path| path.as_os_str() != "-")))
+            .shown(|path| Some(path.as_ref().map_or(leaf("-"), |path| leaf(path.display())))), AdminOnly,
+            "The file that access log lines are appended to. If this is unset or `-`, the agent writes them to \
+             standard output.";
+        sample: f64 = 1.0 => share(values::share), AdminOnly,
+            "The share of successful requests that are logged. Sampling does not apply to failed requests. Default: \
+             100%.";
+    }
+}
+
+section! {
+    /// The settings for exporting request traces.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Tracing(s, k) {
+        otlp_endpoint: String = String::new() =>
+            plain(values::url, r#""type": "string", "pattern": "^http://.+$", "examples": ["http://127.0.0.1:4317"]"#)
+            .required("give the collector, for example http://127.0.0.1:4317"), AdminOnly,
+            "The OpenTelemetry collector that receives the spans, using OTLP over gRPC.";
+        sample: f64 = 0.01 => share(values::share), AdminOnly,
+            "The share of requests that are traced among those that arrive without a trace context. Default: 1%.";
+        service_name: String = "rampmeter-gateway".to_owned() => text(), AdminOnly,
+            "The service name in the OpenTelemetry resource of the exported spans. Default: `rampmeter-gateway`.";
+    }
 }
 
 impl HostConfig {
@@ -191,44 +259,45 @@ impl HostConfig {
         hazards.check(&Default::default())?;
         Ok(Self { warnings, ..config })
     }
+
+    /// Returns every setting that has a value, including defaults, as pairs such as (`limits.max_connections`, `10000`).
+    pub fn settings(&self) -> Vec<(String, String)> {
+        list_settings(&keys::show(self, Self::keys))
+    }
 }
 
 fn host(root: &At<'_>) -> HostConfig {
     let mut config = HostConfig::default();
-    let Some(mut fields) = root.fields() else {
-        return Default::default();
-    };
-    fields.skip_extensions();
-    empty_keys::check(root);
-    if let Some(at) = fields.get("listeners") {
-        config.listeners = listeners(&at);
+    if let Some(mut fields) = root.fields() {
+        fields.skip_extensions();
+        empty_keys::check(root);
+        HostConfig::keys(&mut config, &mut Keys::Read(&mut fields));
+        fields.finish();
     }
-    let mut written = Vec::new();
-    section(&mut fields, "limits", |f| written = config.limits.read(f));
-    section(&mut fields, "upstream", |f| config.upstream.read(f));
-    fields.read("trusted_proxies", &mut config.trusted_proxies, proxies);
-    section(&mut fields, "access_log", |f| {
-        config.access_log = Some(access_log(f));
-    });
-    section(&mut fields, "tracing", |f| config.tracing = tracing(f));
-    section(&mut fields, "cache", |f| {
-        f.read("max_bytes", &mut config.cache_bytes.0, bytes(0..=1 << 40));
-    });
-    config.read_surroundings(&mut fields);
-    if !config.behind_gateway.is_empty() {
-        config.limits.leave_pauses_to_gateway(&written);
-    }
-    fields.finish();
     config
 }
 
-fn proxies(at: &At<'_>) -> Option<Vec<AddressRange>> {
-    values::items(at, |at| {
-        address_range(at).inspect(|range| slips::trusted_proxy(at, range))
-    })
+fn proxies<'k>() -> Kind<'k, Vec<AddressRange>> {
+    let schema = r#""type": "string", "pattern": "^[0-9A-Fa-f.:]+(/[0-9]{1,3})?$", "examples": ["10.0.0.0/29"]"#;
+    plain(values::address_range, schema)
+        .inspect(slips::trusted_proxy)
+        .items()
 }
 
-fn listeners(at: &At<'_>) -> Vec<Listener> {
+fn listeners<'k>() -> Kind<'k, Vec<Listener>> {
+    let show = |one: &Listener| {
+        (
+            format!("[{}]", one.address),
+            keys::show(one, Listener::keys),
+        )
+    };
+    let kind = section("listener", Listener::keys)
+        .items()
+        .parsed(|at, _, _| Some(read_listeners(at)));
+    kind.shown(move |all| Some(branch(all.iter().map(show))))
+}
+
+fn read_listeners(at: &At<'_>) -> Vec<Listener> {
     let items = at.items().unwrap_or_default();
     if items.is_empty() || items.len() > MAX_LISTENERS {
         at.error(format_args!(
@@ -238,7 +307,7 @@ fn listeners(at: &At<'_>) -> Vec<Listener> {
     }
     let mut read: Vec<Listener> = Vec::new();
     for item in &items {
-        let Some(listener) = listener(item) else {
+        let Some(listener) = section("listener", Listener::keys).parse(item) else {
             continue;
         };
         let known =
@@ -253,118 +322,3 @@ fn listeners(at: &At<'_>) -> Vec<Listener> {
 
 /// The maximum number of listeners. It is limited because each listener needs one socket per core.
 const MAX_LISTENERS: usize = 100;
-
-fn listener(at: &At<'_>) -> Option<Listener> {
-    let mut fields = at.fields()?;
-    let mut place = None;
-    if !fields.read("address", &mut place, |at| address(at).map(Some)) {
-        at.error("address is missing: give IP:PORT, for example 0.0.0.0:8443");
-    }
-    let mut proxy_protocol = false;
-    fields.read("proxy_protocol", &mut proxy_protocol, boolean);
-    let mut tls = None;
-    section(&mut fields, "tls", |f| tls = Some(listener_tls(f)));
-    let mut forwarded_proto = None;
-    let schemes = [("http", Scheme::Http), ("https", Scheme::Https)];
-    fields.read("forwarded_proto", &mut forwarded_proto, |at| {
-        one_of(&schemes)(at).map(Some)
-    });
-    fields.finish();
-    Some(Listener {
-        address: place?,
-        proxy_protocol,
-        tls,
-        forwarded_proto,
-    })
-}
-
-fn listener_tls(fields: &mut Fields<'_>) -> ListenerTls {
-    let mut certificates = Vec::new();
-    let given = fields.read("certificates", &mut certificates, |at| {
-        values::items(at, key_pair)
-    });
-    if certificates.is_empty() {
-        let why = "certificates is missing: give one or more, for example \
-                   [{cert_file: /etc/rampmeter/tls.pem, key_file: /etc/rampmeter/tls.key}]";
-        if !given {
-            fields.at.error(why);
-        }
-    }
-    let mut client_auth = ClientAuth::None;
-    let ways = [
-        ("none", ClientAuth::None),
-        ("optional", ClientAuth::Optional),
-        ("required", ClientAuth::Required),
-    ];
-    fields.read("client_auth", &mut client_auth, one_of(&ways));
-    let mut client_ca_file = None;
-    fields.read("client_ca_file", &mut client_ca_file, |at| {
-        file(at).map(Some)
-    });
-    match (client_auth, &client_ca_file) {
-        (ClientAuth::None, Some(_)) => fields.at.error(
-            "client_ca_file has no effect while client_auth is none: use optional or required",
-        ),
-        (ClientAuth::Optional | ClientAuth::Required, None) => fields.at.error(
-            "client_ca_file is missing: client certificates cannot be verified without a CA",
-        ),
-        _ => {}
-    }
-    ListenerTls {
-        certificates,
-        client_auth,
-        client_ca_file,
-    }
-}
-
-fn key_pair(at: &At<'_>) -> Option<KeyPair> {
-    let mut fields = at.fields()?;
-    let mut cert_file = None;
-    let mut key_file = None;
-    for (key, into) in [("cert_file", &mut cert_file), ("key_file", &mut key_file)] {
-        if !fields.read(key, into, |at| file(at).map(Some)) {
-            at.error(format_args!(
-                "{key} is missing: give the path of a PEM file"
-            ));
-        }
-    }
-    fields.finish();
-    Some(KeyPair {
-        cert_file: cert_file?,
-        key_file: key_file?,
-    })
-}
-
-fn access_log(fields: &mut Fields<'_>) -> AccessLog {
-    let mut log = AccessLog {
-        file: None,
-        sample: 1.0,
-    };
-    fields.read("file", &mut log.file, |at| match at.text()? {
-        "-" => Some(None),
-        _ => file(at).map(Some),
-    });
-    fields.read("sample", &mut log.sample, share);
-    log
-}
-
-fn tracing(fields: &mut Fields<'_>) -> Option<Tracing> {
-    let mut endpoint = None;
-    if !fields.read("otlp_endpoint", &mut endpoint, |at| url(at).map(Some)) {
-        let why = "otlp_endpoint is missing: give the collector, for example http://127.0.0.1:4317";
-        fields.at.error(why);
-    }
-    let mut tracing = Tracing {
-        otlp_endpoint: String::new(),
-        sample: 0.01,
-        service_name: "rampmeter-gateway".to_owned(),
-    };
-    fields.read("sample", &mut tracing.sample, share);
-    fields.read("service_name", &mut tracing.service_name, |at| {
-        at.text().map(str::to_owned)
-    });
-    Some(Tracing {
-        otlp_endpoint: endpoint?,
-        ..tracing
-    })
-}

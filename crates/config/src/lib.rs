@@ -7,6 +7,9 @@
 //! This crate is internal to Rampmeter and is not an API. Other projects should depend on
 //! `rampmeter-tower` or `rampmeter-api`.
 
+#[macro_use]
+mod keys;
+
 mod access;
 mod backends;
 mod cors;
@@ -24,7 +27,6 @@ mod gateway_bypass;
 mod guard;
 mod headers;
 mod host;
-mod interchangeable;
 mod kind;
 mod log;
 mod matcher;
@@ -44,23 +46,20 @@ mod rollout;
 mod router;
 mod routes;
 pub mod secrets;
-mod sections;
 mod service_header;
 mod settings;
 mod slips;
 mod spelling;
 mod split;
 pub mod three_way;
-mod thresholds;
 mod ties;
 mod tree;
-mod trusted_callers;
 mod units;
 mod values;
 mod write_region;
 
 pub use access::{Access, ForwardAuth, Jwt};
-pub use cors::{Cors, CorsOptions};
+pub use cors::Cors;
 pub use diff::listing::ServiceListing;
 pub use discovery::KubernetesService;
 pub use encoding::decode;
@@ -72,6 +71,7 @@ pub use host::{
     AccessLog, AddressRange, CacheBytes, ClientAuth, Cluster, HostConfig, HostLimits, Listener,
     ListenerTls, RejectionStatus, Tracing, UpstreamLimits,
 };
+pub use keys::schema::Schema;
 pub use kind::{Capabilities, Kind};
 pub use log::log_filter;
 pub use matcher::PathMatcher;

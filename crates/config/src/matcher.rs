@@ -227,7 +227,7 @@ pub(crate) fn regex(at: &At<'_>) -> Option<String> {
 
 /// Parses a template that replaces a request's whole path in a rewrite or redirect. `$1` to `$9` in
 /// it must refer to capture groups of the route's `path_regex`.
-pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
+pub(crate) fn template(at: &At<'_>, matched: &PathMatch) -> Option<String> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#\\\"<>`{}".contains(&byte);
     let text = match at.value {
         Value::Text(text) if text.starts_with('/') && text.bytes().all(is_allowed) => text,
@@ -241,7 +241,7 @@ pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
     if at.is_hidden(text) {
         return None;
     }
-    let groups = PathMatcher::of(&route.path).regex;
+    let groups = PathMatcher::of(matched).regex;
     let groups = groups.map_or(0, |regex| regex.captures_len() - 1);
     let is_group = |part| group_number(part).is_some_and(|(number, _)| number <= groups);
     if text.len() > MAX_REGEX_BYTES || paths::has_dot_segment(text) {

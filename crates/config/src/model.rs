@@ -1,6 +1,4 @@
-//! The validated configuration. Each key of the fleet file is a field of the fleet, a service, a
-//! route or a backend. When you add a key, also show it in `diff.rs` and describe it in
-//! `docs/fleet.schema.json`.
+//! The validated configuration. Each key of the fleet file is a field of the fleet, a service, a route or a backend.
 
 mod backend;
 mod route;
@@ -13,13 +11,14 @@ use std::{
 
 use fleet_rules::ids::{BackendName, PopId, RegionName, ServiceName};
 
+pub(crate) use self::backend::SCHEMES;
 pub use self::{
     backend::{Backend, Endpoint, Scheme},
     route::{HostPattern, PathMatch, Route, RouteEntry},
-    service::{Affinity, LoadReport, SameSite, Service},
+    service::{Affinity, SameSite, Service},
 };
 use crate::filters::Filters;
-pub use crate::{owners::Owner, rollout::Rollout};
+pub use crate::{owners::Owner, rollout::Rollout, settings::LoadReport};
 
 /// The validated contents of a fleet file.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 use crate::{
     fleet::Backends,
     model::{Endpoint, HostPattern, Route, Scheme, Service},
-    read::{At, Fields},
+    read::At,
     routes::{host_and_port, is_host},
     tree::Value,
-    values::{boolean, items, path},
+    values::{items, path},
 };
 
 /// The `Host` header that backends receive.
@@ -67,24 +67,6 @@ pub(crate) fn host_with_port(at: &At<'_>) -> Option<String> {
             "use a name without scheme such as shop.example.com, with :PORT if it needs one",
         )
     }
-}
-
-/// Parses a route's `prefix_rewrite` or `strip_prefix`. `strip_prefix: true` is the same as
-/// `prefix_rewrite: /`.
-pub(crate) fn prefix_rewrite(fields: &mut Fields<'_>, out: &mut Option<String>) {
-    let mut strips = false;
-    let strip = fields.read("strip_prefix", &mut strips, boolean);
-    let rewrite = fields.read("prefix_rewrite", out, |at| {
-        path(at).filter(|path| !at.is_hidden(path)).map(Some)
-    });
-    match (strip && strips, rewrite) {
-        (true, true) => fields
-            .at
-            .error("strip_prefix and prefix_rewrite are both given: use one of them"),
-        (true, false) => *out = Some("/".to_owned()),
-        (false, _) => {}
-    }
-    *out = out.take().map(without_slash);
 }
 
 /// Parses a backend's `path` setting, the prefix added to the path of every request to that

@@ -19,29 +19,33 @@ use std::{
 
 use fleet_rules::ids::ServiceName;
 
-pub use self::classes::{KeyClass, key_classes};
+pub use self::classes::KeyClass;
 use crate::{
+    keys::kind::{file, header, section, text},
     model::{Fleet, Route, Service},
     read::At,
     routes,
-    values::{file, header_name, items},
+    values::header_name,
 };
 
-/// The permissions that an admin has granted to an owner (a team). The owner may use these routes,
-/// files, headers and Envoy clusters in addition to those that its services already use.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Owner {
-    /// The hosts and paths on which the owner may add routes, even if the new routes take requests
-    /// away from other owners' less specific routes.
-    pub routes: Vec<Route>,
-    /// The files and directories on agents' hosts that the owner's services may refer to.
-    pub files: Vec<PathBuf>,
-    /// The identity headers, in lower case, that the owner's `access` checks may set even though
-    /// other owners' routes match on those headers.
-    pub identity_headers: Vec<String>,
-    /// The Envoy clusters that the owner's backends may be mapped to. A final `*` matches any
-    /// suffix.
-    pub envoy_clusters: Vec<String>,
+section! {
+    /// The permissions that an admin has granted to an owner (a team), beyond what its services already use.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Owner(s, k) {
+        routes: Vec<Route> = Vec::new() => section("owner_route", routes::hosts_and_path).items().hidden(), AdminOnly,
+            "The hosts and paths that this team may route to its own services, even if that takes requests from \
+             another owner's less specific route. A grant without `hosts` covers only routes without them, and \
+             one with `path_regex` only a route with exactly that expression.";
+        files: Vec<PathBuf> = Vec::new() => file().items(), AdminOnly,
+            "The files and directories on the agents' hosts that this team's services may use, such as secrets, \
+             certificates and keys.";
+        identity_headers: Vec<String> = Vec::new() => header(header_name).items(), AdminOnly,
+            "The headers that this team's access rules may set, even if another owner's routes match on those \
+             headers.";
+        envoy_clusters: Vec<String> = Vec::new() => text().items(), AdminOnly,
+            "The names of the Envoy clusters that this team may map to its backends. A trailing `*` matches any \
+             suffix.";
+    }
 }
 
 /// The rule for an owner's name, as shown in error messages.
@@ -63,28 +67,11 @@ pub(crate) fn name(at: &At<'_>) -> Option<String> {
 }
 
 pub(crate) fn read(at: &At<'_>) -> Option<BTreeMap<String, Owner>> {
-    let route = |at: &At<'_>| {
-        let mut fields = at.fields()?;
-        let route = routes::hosts_and_path(&mut fields);
-        fields.finish();
-        Some(route)
-    };
     let owners = at.fields()?.named().filter_map(|(name, at)| {
         if !is_name(name) {
             at.error(format_args!("this is not a valid owner name: {NAME_RULE}"));
         }
-        let mut fields = at.fields()?;
-        let mut owner = Owner::default();
-        fields.read("routes", &mut owner.routes, |at| items(at, route));
-        fields.read("files", &mut owner.files, |at| items(at, file));
-        fields.read("identity_headers", &mut owner.identity_headers, |at| {
-            items(at, header_name)
-        });
-        fields.read("envoy_clusters", &mut owner.envoy_clusters, |at| {
-            items(at, |at: &At<'_>| at.text().map(str::to_owned))
-        });
-        fields.finish();
-        Some((name.to_owned(), owner))
+        Some((name.to_owned(), section("owner", Owner::keys).parse(&at)?))
     });
     Some(owners.collect())
 }

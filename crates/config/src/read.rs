@@ -252,21 +252,11 @@ impl<'a> Fields<'a> {
         self.entries.iter().any(|entry| entry.key == key)
     }
 
-    /// Parses the value of `key` into `into`, which is left unchanged if the key is absent or
-    /// invalid. Returns whether the key was present.
-    pub(crate) fn read<T>(
-        &mut self,
-        key: &'static str,
-        into: &mut T,
-        parse: impl FnOnce(&At<'a>) -> Option<T>,
-    ) -> bool {
-        let Some(at) = self.get(key) else {
-            return false;
-        };
-        if let Some(value) = parse(&at) {
-            *into = value;
-        }
-        true
+    /// Returns whether `key` is written with a value.
+    pub(crate) fn is_set(&self, key: &str) -> bool {
+        self.entries
+            .iter()
+            .any(|entry| entry.key == key && entry.node.value != Value::Null)
     }
 
     /// Parses the value of `key`. Returns `None` if it is absent or invalid.
@@ -276,23 +266,6 @@ impl<'a> Fields<'a> {
         parse: impl FnOnce(&At<'a>) -> Option<T>,
     ) -> Option<T> {
         parse(&self.get(key)?)
-    }
-
-    /// Parses the value of `key`. If the key is absent, reports an error that suggests `example` as
-    /// a value.
-    pub(crate) fn required<T>(
-        &mut self,
-        key: &'static str,
-        example: &str,
-        parse: impl FnOnce(&At<'a>) -> Option<T>,
-    ) -> Option<T> {
-        let at = self.get(key);
-        if at.is_none() {
-            self.at.error(format_args!(
-                "{key} is missing: give it, for example {example}"
-            ));
-        }
-        parse(&at?)
     }
 
     /// Records that `key` must be rewritten to its former name `older`, so that older Rampmeter

@@ -6,34 +6,50 @@ pub(crate) mod loops;
 use std::fmt;
 
 use crate::{
-    diff::{Shown, given, leaf},
+    diff::leaf,
+    keys::{
+        self,
+        kind::{Kind, STRING, count, one_of, plain, section},
+    },
     matcher::{PathMatcher, template},
-    model::{Route, Scheme},
+    model::{PathMatch, SCHEMES, Scheme},
     naming::without_slash,
-    read::{At, Fields},
+    read::At,
     routes::{host_and_port, is_host},
     tree::Value,
-    values::{boolean, count, one_of, path},
+    values::{self, boolean},
 };
 
-const STATUSES: [u32; 5] = [301, 302, 303, 307, 308];
+const STATUSES: [u16; 5] = [301, 302, 303, 307, 308];
 
-/// A redirect, described by the parts of the request's URL that it replaces. The query is always
-/// kept.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Redirect {
-    /// The response status: 301, 302, 303, 307 or 308.
-    pub status: u16,
-    pub(crate) scheme: Option<Scheme>,
-    pub(crate) host: Option<String>,
-    /// The port to redirect to. If `None`, the default port of `scheme` is used, or the request's
-    /// port if `scheme` is also unset.
-    pub(crate) port: Option<u16>,
-    /// A template for the whole path to redirect to, in which `$1` stands for a capture group of
-    /// the route's `path_regex`.
-    pub(crate) path: Option<String>,
-    /// The text that replaces the matched prefix of the request's path in the redirect's URL.
-    pub(crate) path_prefix: Option<String>,
+section! {
+    /// A redirect, described by the parts of the request's URL that it replaces. The query is always kept.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Redirect(s, k, matched: &PathMatch) {
+        scheme: Option<Scheme> = None => one_of(&SCHEMES).optional(), Confined,
+            "The scheme to redirect to. Setting it also changes the port to the scheme's default port, unless `port` \
+             is set.";
+        host: Option<String> = None => plain(host, STRING).optional(), Confined,
+            "The host name to redirect to, without a port.";
+        path: Option<String> = None =>
+            plain(|at| template(at, matched), r#""type": "string", "pattern": "^/""#).optional(), Confined,
+            "The whole path to redirect to. `$1` to `$9` insert the capture groups of `path_regex`.";
+        path_prefix: Option<String> = None =>
+            plain(|at| values::path(at).map(without_slash), "@path").optional(), Confined,
+            "In the redirect's URL, replaces the part of the path that the route matches.";
+        port: Option<u16> = None => count(1..=65_535).optional(), Confined,
+            "The port to redirect to. Ports 80 and 443 are omitted from the URL when they are the scheme's default.";
+        status: u16 = 302 => status(), Confined,
+            "The status code of the redirect: 301, 302, 303, 307 or 308. Default: 302.";
+    }
+    after(fields) {
+        if s.path_prefix.is_some() && (s.path.is_some() || matched.regex().is_some()) {
+            fields.at.error(
+                "path_prefix replaces the prefix that the route matches, so it cannot be used with path or path_regex: \
+                 use only path",
+            );
+        }
+    }
 }
 
 /// A URL without its query, used for the source and the target of a redirect.
@@ -97,72 +113,47 @@ impl Redirect {
     pub(crate) fn changes_path(&self) -> bool {
         self.path.is_some() || self.path_prefix.is_some()
     }
-
-    pub(crate) fn show(&self) -> Shown {
-        given([
-            ("status", Some(leaf(self.status))),
-            ("scheme", self.scheme.map(leaf)),
-            ("host", self.host.as_ref().map(leaf)),
-            ("port", self.port.map(leaf)),
-            ("path", self.path.as_ref().map(leaf)),
-            ("path_prefix", self.path_prefix.as_ref().map(leaf)),
-        ])
-    }
 }
 
 fn unless_default(port: Option<u16>, scheme: Scheme) -> Option<u16> {
     port.filter(|port| !matches!((scheme, port), (Scheme::Http, 80) | (Scheme::Https, 443)))
 }
 
-/// Parses a route's `redirect`.
-pub(crate) fn read(at: &At<'_>, route: &Route) -> Option<Redirect> {
-    let mut fields = at.fields()?;
-    let schemes = [("http", Scheme::Http), ("https", Scheme::Https)];
-    let redirect = Redirect {
-        scheme: fields.optional("scheme", one_of(&schemes)),
-        host: fields.optional("host", host),
-        path: fields.optional("path", |at| template(at, route)),
-        path_prefix: fields.optional("path_prefix", path).map(without_slash),
-        ..port_and_status(&mut fields, 302)
-    };
-    fields.finish();
-    if redirect.path_prefix.is_some() && (redirect.path.is_some() || route.regex().is_some()) {
-        at.error(
-            "path_prefix replaces the prefix that the route matches, so it cannot be used with \
-             path or path_regex: use only path",
-        );
+table! {
+    fn https_keys(s: Redirect, k) {
+        port => count(1..=65_535).optional(), Confined, "The HTTPS port to redirect to. Default: 443.";
+        status => status(), Confined, "The status code of the redirect: 301, 302, 303, 307 or 308. Default: 308.";
     }
-    Some(redirect)
+    before {
+        k.keywords(r#""type": ["boolean", "object"]"#);
+    }
 }
 
-/// Parses `https_redirect`, which is `true`, `false`, or a mapping with a port and a status.
-pub(crate) fn to_https(at: &At<'_>) -> Option<Option<Redirect>> {
-    let mut redirect = Redirect {
-        status: 308,
-        ..Redirect::default()
-    };
-    if let Value::Map(_) = at.value {
-        let mut fields = at.fields()?;
-        redirect = port_and_status(&mut fields, redirect.status);
-        fields.finish();
-    } else if !boolean(at)? {
-        return Some(None);
-    }
-    redirect.scheme = Some(Scheme::Https);
-    Some(Some(redirect))
+/// The kind of `https_redirect`, which is `true`, `false`, or a mapping with a port and a status.
+pub(crate) fn to_https<'k>() -> Kind<'k, Option<Redirect>> {
+    let show = |to: &Redirect| keys::show(to, |to, k| Redirect::keys(to, k, &PathMatch::default()));
+    let kind = section("https_redirect", https_keys).optional();
+    kind.shown(move |to| Some(to.as_ref().map_or(leaf(false), show)))
+        .parsed(|at, _, parse| {
+            let default = Some(Redirect {
+                scheme: Some(Scheme::Https),
+                status: 308,
+                ..Redirect::default()
+            });
+            match at.value {
+                Value::Map(_) => parse(at, Some(&default)),
+                _ => boolean(at).map(|is_on| default.filter(|_| is_on)),
+            }
+        })
 }
 
-fn port_and_status(fields: &mut Fields<'_>, default_status: u16) -> Redirect {
-    let port = fields.optional("port", count(1..=65_535));
-    let status = fields.optional("status", |at| match count(100..=599)(at)? {
-        status if STATUSES.contains(&status) => Some(status as u16),
-        _ => at.refuse("a redirect status", "use 301, 302, 303, 307 or 308"),
-    });
-    Redirect {
-        status: status.unwrap_or(default_status),
-        port: port.map(|port| port as u16),
-        ..Redirect::default()
-    }
+fn status<'k>() -> Kind<'k, u16> {
+    let kind = count(100..=599)
+        .described(|_| r#""type": "integer", "minimum": 301, "maximum": 308"#.to_owned());
+    kind.then(|at, status| {
+        let known = STATUSES.contains(&status).then_some(status);
+        known.or_else(|| at.refuse("a redirect status", "use 301, 302, 303, 307 or 308"))
+    })
 }
 
 fn host(at: &At<'_>) -> Option<String> {

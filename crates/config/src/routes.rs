@@ -4,18 +4,14 @@ use std::{collections::HashMap, net::IpAddr};
 
 use crate::{
     headers::text_value,
+    keys::{Keys, kind::custom},
     matcher,
     model::{HostPattern, PathMatch, Route, Service},
-    naming::prefix_rewrite,
     owners::{NAME_RULE, is_name},
-    read::{At, Fields},
-    redirect,
-    repeatable::Repeatable,
-    respond,
-    sections::{PRIORITIES, route_timeouts},
-    slips, split,
+    read::At,
+    slips,
     tree::Value,
-    values::{boolean, bytes, header_name, is_token, one_of, path},
+    values::{self, header_name, is_token},
 };
 
 /// The maximum number of routes in one service, and the maximum number of hosts, methods or headers
@@ -40,7 +36,7 @@ pub(crate) fn read<'a>(at: &At<'a>, service: &Service) -> Vec<(At<'a>, Route)> {
     routes
 }
 
-fn name(at: &At<'_>) -> Option<String> {
+pub(crate) fn name(at: &At<'_>) -> Option<String> {
     match at.text()? {
         text if is_name(text) => Some(text.to_owned()),
         _ => at.refuse("a route name", NAME_RULE),
@@ -67,52 +63,41 @@ fn check_names(routes: &[(At<'_>, Route)]) {
 fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     let errors = at.report.count();
     let mut fields = at.fields()?;
-    let mut route = hosts_and_path(&mut fields);
-    route.name = fields.optional("name", name);
-    fields.read("methods", &mut route.methods, |at| {
-        distinct(at, "method", method)
-    });
-    fields.read("headers", &mut route.headers, headers);
-    fields.read("query", &mut route.query, query);
-    route.query.sort_unstable();
-    fields.read("priority", &mut route.priority, |at| {
-        one_of(&PRIORITIES)(at).map(Some)
-    });
-    fields.read("max_request_bytes", &mut route.max_request_bytes, |at| {
-        bytes(0..=1 << 40)(at).map(Some)
-    });
-    prefix_rewrite(&mut fields, &mut route.prefix_rewrite);
-    route.fixed_normalize_path =
-        fields.read("normalize_path", &mut route.normalize_path, boolean) && route.normalize_path;
-    route.path_rewrite = fields.optional("path_rewrite", |at| matcher::template(at, &route));
-    route.redirect = fields.optional("redirect", |at| redirect::read(at, &route));
-    route.respond = fields.optional("respond", respond::read);
-    route.timeouts = fields.optional("timeouts", |at| {
-        route_timeouts(at, service.timeouts, &mut route.first_byte)
-    });
-    fields.read("split", &mut route.split, split::read);
-    fields.read("mirror", &mut route.mirror, split::shares);
-    fields.read("mirror_writes", &mut route.mirror_writes, boolean);
-    fields.read("repeatable", &mut route.repeatable, Repeatable::read);
-    route.long_poll = fields.optional("long_poll", boolean);
-    route.filters = service.filters.clone();
-    route.filters.read(&mut fields);
-    route.has_own_access = fields.has("access");
+    let mut route = Route {
+        filters: service.filters.clone(),
+        ..Route::default()
+    };
+    route.all_keys(&mut Keys::Read(&mut fields), service.timeouts);
     fields.finish();
     check_combination(at, &route);
     slips::conditions(at, &route);
     (at.report.count() == errors).then_some(route)
 }
 
-/// Parses only the host and path conditions of a route.
-pub(crate) fn hosts_and_path(fields: &mut Fields<'_>) -> Route {
-    let mut route = Route {
-        normalize_path: true,
-        ..Route::default()
-    };
-    fields.read("hosts", &mut route.hosts, |at| distinct(at, "host", host));
-    path_match(fields, &mut route.path);
-    route
+table! {
+    /// The conditions on host and path, which a team's grant has too.
+    pub(crate) fn hosts_and_path(s: Route, k) {
+        hosts => custom(|at| distinct(at, "host", host),
+            r#""type": "array", "uniqueItems": true, "items": {"type": "string",
+            "examples": ["pay.example.com", "*.example.com"]}"#), NeedsGrant,
+            "Matches requests for any of these hosts. `*.example.com` matches every subdomain of example.com. If \
+             unset, the route matches every host.";
+        path => custom(|at| path(at).map(PathMatch::Exact), "@path"), NeedsGrant,
+            "Matches requests for exactly this path.";
+        path_prefix, in s.path => custom(|at| path(at).map(prefix), "@path"), NeedsGrant,
+            "Matches requests whose path starts with this prefix. Only whole segments match, so `/pay` matches \
+             `/pay/card` but not `/payments`.";
+        path_regex, in s.path => custom(regex, r#""type": "string", "examples": ["/u/([0-9]+)"]"#), NeedsGrant,
+            "Matches requests whose whole path matches this regular expression.";
+    }
+    after(fields) {
+        fields.at.error(match ["path", "path_prefix", "path_regex"].map(|key| fields.is_set(key)) {
+            [true, true, _] => "path and path_prefix are both given: use one of them",
+            [true, _, true] | [_, true, true] => "path_regex is given together with path or path_prefix: use one of them",
+            [false, false, false] => "path_prefix is missing: use path_prefix or path, for example path_prefix: /",
+            _ => return,
+        });
+    }
 }
 
 /// Reports an error if a route has keys that contradict each other.
@@ -137,34 +122,28 @@ fn check_combination(at: &At<'_>, route: &Route) {
     });
 }
 
-fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
-    let path = |at: &At<'_>| path(at).filter(|path| !at.is_hidden(path));
-    let exact = fields.read("path", out, |at| path(at).map(PathMatch::Exact));
-    let prefix = fields.read("path_prefix", out, |at| path(at).map(prefix));
-    let regex = fields.read("path_regex", out, |at| {
-        matcher::regex(at)
-            .filter(|regex| !at.is_hidden(regex))
-            .map(PathMatch::Regex)
-    });
-    fields.at.error(match (exact, prefix, regex) {
-        (true, true, _) => "path and path_prefix are both given: use one of them",
-        (true, _, true) | (_, true, true) => {
-            "path_regex is given together with path or path_prefix: use one of them"
-        }
-        (false, false, false) => {
-            "path_prefix is missing: use path_prefix or path, for example path_prefix: /"
-        }
-        _ => return,
-    });
+pub(crate) fn path(at: &At<'_>) -> Option<String> {
+    values::path(at).filter(|path| !at.is_hidden(path))
+}
+
+fn regex(at: &At<'_>) -> Option<PathMatch> {
+    let regex = matcher::regex(at).filter(|regex| !at.is_hidden(regex));
+    regex.map(PathMatch::Regex)
+}
+
+pub(crate) fn methods(at: &At<'_>) -> Option<Vec<String>> {
+    distinct(at, "method", method)
 }
 
 /// Parses a route's conditions on query parameters. Their names are case-sensitive.
-fn query(at: &At<'_>) -> Option<Vec<(String, String)>> {
+pub(crate) fn query(at: &At<'_>) -> Option<Vec<(String, String)>> {
     let parameter = |(name, at): &(&str, At<'_>)| {
         let value = at.text().filter(|text| !at.is_hidden(text))?;
         Some(((*name).to_owned(), value.to_owned()))
     };
-    Some(conditions(at)?.iter().filter_map(parameter).collect())
+    let mut all = Vec::from_iter(conditions(at)?.iter().filter_map(parameter));
+    all.sort_unstable();
+    Some(all)
 }
 
 fn conditions<'a>(at: &At<'a>) -> Option<Vec<(&'a str, At<'a>)>> {
@@ -285,6 +264,10 @@ pub(crate) fn method(at: &At<'_>) -> Option<String> {
     }
     at.refuse("a method", "use capital letters, for example GET")
 }
+
+/// The schema of [`headers`].
+pub(crate) const HEADERS: &str = r#""type": "object", "minProperties": 1, "maxProperties": 100,
+    "propertyNames": {@header}, "additionalProperties": {"type": "string"}"#;
 
 pub(crate) fn headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     let entries = conditions(at)?;

@@ -1,108 +1,130 @@
-//! The types and defaults of a service's validated settings. Breaker settings are in
-//! `fleet_rules::BreakerPolicy`.
+//! The sections of a service's settings. Each starts from the values in `defaults`, which in turn start from the
+//! built-in defaults, so settings are inherited key by key.
 
-use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
+pub(crate) mod breaker;
+pub(crate) mod failover;
+mod health_check;
+pub(crate) mod timeouts;
 
-pub use fleet_rules::endpoints::ejection::Ejection;
-pub use fleet_rules::{Priority, steering::FailoverMode};
-use fleet_rules::{probing::RiseFall, steering::SteeringSettings};
+use std::{path::PathBuf, time::Duration};
 
-/// The timeouts for requests to a backend. No timeout exceeds `total`, with one exception: the
-/// default of `call_headers` is longer than the default of `total`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timeouts {
-    /// The timeout for establishing a connection, from 1 ms to 5 min.
-    pub connect: Duration,
-    /// The time from sending a request until its response headers must arrive, from 1 ms to 1 h.
-    /// The default is long enough for long polls, which usually respond within a minute.
-    pub response_headers: Duration,
-    /// The timeout for the response headers of a gRPC call. Its default is longer than that of
-    /// `response_headers`, because a server may delay the headers until its first message, which
-    /// can take minutes on a subscription. If the fleet file sets `response_headers`, gRPC calls
-    /// use that value too. If the file sets `total`, this timeout is capped at `total`.
-    pub call_headers: Duration,
-    /// The timeout for one attempt, from connecting until the response headers arrive, from 1 ms to
-    /// 1 h. It restarts for each retry. If `None`, an attempt may use the rest of `total`.
-    pub per_try: Option<Duration>,
-    /// The timeout for the whole request, including all attempts, from 1 ms to 1 h.
-    pub total: Duration,
-    /// Whether `total` also cuts off a response body that is still arriving. True if the file sets
-    /// `total` explicitly; otherwise a body may continue for as long as it makes progress.
-    pub total_ends_bodies: bool,
+pub use fleet_rules::{Priority, endpoints::ejection::Ejection, steering::FailoverMode};
+
+pub use self::{
+    failover::Failover,
+    health_check::{HealthCheck, Probe},
+    timeouts::Timeouts,
+};
+use crate::{
+    AddressRange, access,
+    diff::leaf,
+    headers::harmless_name,
+    keys::kind::{
+        Kind, STRING, boolean, bytes, count, custom, duration, file, header, one_of, plain,
+        positive_number, share,
+    },
+    read::At,
+    slips,
+    values::{self, GRPC_CODES, header_name, positive_share},
+};
+
+pub(crate) const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
-impl Timeouts {
-    /// Returns the timeouts for the rest of a request that has already taken the time `spent`.
-    #[must_use]
-    pub fn within(&self, spent: Duration) -> Self {
-        let total = self.total.saturating_sub(spent);
-        Self {
-            connect: self.connect.min(total),
-            response_headers: self.response_headers.min(total),
-            call_headers: self.call_headers.saturating_sub(spent),
-            per_try: self.per_try,
-            total,
-            total_ends_bodies: self.total_ends_bodies,
-        }
-    }
+pub(crate) const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
 
-    /// Returns these timeouts adjusted for a gRPC call: `call_headers` replaces `response_headers`,
-    /// and `total` is raised to at least `call_headers`.
-    #[must_use]
-    pub fn of_call(self) -> Self {
-        Self {
-            response_headers: self.call_headers,
-            total: self.total.max(self.call_headers),
-            ..self
+pub(crate) const PRIORITIES: [(&str, Priority); 4] = [
+    (Priority::Critical.as_str(), Priority::Critical),
+    (Priority::High.as_str(), Priority::High),
+    (Priority::Normal.as_str(), Priority::Normal),
+    (Priority::Low.as_str(), Priority::Low),
+];
+
+/// The default queue length and queue timeout when `limits.fleet_concurrency` or
+/// `limits.endpoint_concurrency` is set.
+const FLEET_QUEUE_LENGTH: u32 = 100;
+const FLEET_QUEUE_TIMEOUT: Duration = secs(2);
+
+/// The default of `load_report.full_at`: a backend counts as full when it reports this utilisation.
+const FULL_AT: f64 = 0.9;
+
+section! {
+    /// Limits on what agents send to one backend at a time.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub struct Limits(s, k) {
+        max_concurrency: u32 = 8000 => count(1..=1_000_000), Confined,
+            "The maximum number of requests in flight from one agent to one backend. Default: 8000.";
+        fleet_concurrency: Option<u32> = None => count(1..=1_000_000).optional(), Confined,
+            "The maximum number of requests in flight from all agents together to one backend. Default: unlimited.";
+        endpoint_concurrency: Option<u32> = None => count(1..=1_000_000).optional(), Confined,
+            "The maximum number of requests in flight from one agent to one endpoint. Further requests queue at the \
+             agent for the next free endpoint. Default: unlimited.";
+        max_queue: u32 = 0 => count(0..=100_000).fixed(s.fixed_max_queue), Confined,
+            "The maximum number of requests that may queue at one agent when a concurrency limit is reached. If you \
+             set a value above 0, it also limits the queue for the learned concurrency limit. Default: 0, or 100 if \
+             `fleet_concurrency` or `endpoint_concurrency` is set.";
+        queue_timeout: Duration = ms(100) => duration(ms(1)..=secs(60)).fixed(s.fixed_queue_timeout), Confined,
+            "The maximum time that a request queues when a concurrency limit is reached. If you set this key, it \
+             also applies to the queue for the learned concurrency limit. For example, 60s suits a batch service. \
+             Default: 100ms, or 2s if `fleet_concurrency` or `endpoint_concurrency` is set.";
+        max_connections: u32 = 8000 => count(1..=60_000), Confined,
+            "The maximum number of connections from one agent to each endpoint. Default: 8000.";
+    }
+    derived {
+        /// Whether the file sets `max_queue`, so that it also caps the queue for a learned concurrency limit.
+        pub fixed_max_queue: bool = false,
+        /// Whether the file sets `queue_timeout`, so that it also applies to the queue for a learned concurrency limit.
+        pub fixed_queue_timeout: bool = false,
+    }
+    after(fields) {
+        s.fixed_max_queue |= fields.is_set("max_queue");
+        s.fixed_queue_timeout |= fields.is_set("queue_timeout");
+        // Give requests a queue by default if the concurrency limit is shared by the whole fleet. All
+        // free slots may be assigned to other agents, so a request must be able to wait until this
+        // agent is granted a slot. A limit per endpoint exists to make requests wait at the agent.
+        let queues = s.fleet_concurrency.is_some() || s.endpoint_concurrency.is_some();
+        if queues && !s.fixed_max_queue {
+            s.max_queue = FLEET_QUEUE_LENGTH;
+        }
+        if queues && !s.fixed_queue_timeout {
+            s.queue_timeout = FLEET_QUEUE_TIMEOUT;
         }
     }
 }
 
-/// The default for the total and response header timeouts: one minute, which covers most long
-/// polls, plus a margin for the network.
-///
-/// A longer default would delay a breaker's recovery. An agent's permission to send a trial request
-/// to a recovering backend lasts as long as the total timeout. If that agent dies, the permission
-/// cannot be given to another agent until it expires.
-const PATIENCE: Duration = Duration::from_secs(65);
-
-impl Default for Timeouts {
-    fn default() -> Self {
-        Self {
-            connect: Duration::from_secs(1),
-            response_headers: PATIENCE,
-            call_headers: Duration::from_secs(300),
-            per_try: None,
-            total: PATIENCE,
-            total_ends_bodies: false,
+section! {
+    /// The settings for reading a backend's load from its `endpoint-load-metrics` response header (ORCA).
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct LoadReport(s, k) {
+        metric: String = "application_utilization".to_owned() => plain(values::load_metric, STRING), Confined,
+            "The reported value to use: `application_utilization`, `cpu_utilization`, `mem_utilization`, \
+             `utilization.NAME` or `named_metrics.NAME`. Default: `application_utilization`, or `cpu_utilization` if \
+             a report does not set that value.";
+        full_at: f64 = FULL_AT => full_at(s.metric.clone()), Confined,
+            "The value of `metric` at which a backend counts as fully loaded. This key is required for \
+             `named_metrics`. Default: 0.9.";
+    }
+    before {
+        let inherited_metric = s.metric.clone();
+    }
+    after(fields) {
+        if s.metric != inherited_metric && !fields.is_set("full_at") {
+            s.full_at = FULL_AT;
+            if s.metric.starts_with("named_metrics.") {
+                fields.at.error(format_args!(
+                    "full_at is missing: give the value of {} at which a backend is full, for example full_at: 8",
+                    s.metric
+                ));
+            }
         }
     }
 }
 
-/// Limits on what one agent sends to one backend at a time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// The maximum number of requests in flight, from 1 to 1,000,000.
-    pub max_concurrency: u32,
-    /// The maximum number of requests that may wait in the queue while the concurrency limit is
-    /// reached, from 0 to 100,000.
-    pub max_queue: u32,
-    /// The maximum time that a request waits in the queue, from 1 ms to 60 s.
-    pub queue_timeout: Duration,
-    /// The maximum number of connections to each endpoint, from 1 to 60,000. More would exhaust the
-    /// ephemeral ports.
-    pub max_connections: u32,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            max_concurrency: 8000,
-            max_queue: 0,
-            queue_timeout: Duration::from_millis(100),
-            max_connections: 8000,
-        }
-    }
+fn full_at<'k>(metric: String) -> Kind<'k, f64> {
+    positive_number(1e6).inspect(move |at, full| slips::utilisation(at, &metric, *full))
 }
 
 /// The part of a request that identifies its client.
@@ -131,17 +153,57 @@ impl RequestKey {
     }
 }
 
-/// The settings that determine which requests are rejected first in an overload: each request's
-/// priority, and the shed key that groups the requests of one client.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PriorityRule {
-    /// The header that carries a request's priority, in lower case.
-    pub header: Option<String>,
-    /// The priority of requests that do not have the priority header.
-    pub default: Priority,
-    /// The part of a request that identifies its client. In an overload, requests with the same key
-    /// are all admitted or all rejected.
-    pub shed_key: Option<RequestKey>,
+fn request_key<'k>(
+    parse: fn(&At<'_>) -> Option<RequestKey>,
+    schema: &'static str,
+) -> Kind<'k, Option<RequestKey>> {
+    let show = |key: &RequestKey| match key {
+        _ if key.is_client_address() => Some(leaf("client_address")),
+        RequestKey::Header(name) => Some(leaf(format_args!("header:{name}"))),
+    };
+    custom(parse, schema).shown(show).optional()
+}
+
+section! {
+    /// The settings that determine which requests are rejected first in an overload.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct PriorityRule(s, k) {
+        header: Option<String> = None => header(header_name).optional(), Confined,
+            "The request header that contains a request's priority. It raises the priority only for private and \
+             loopback clients and `trusted_callers`, or if `access` sets it.";
+        default: Priority = Priority::default() => one_of(&PRIORITIES), Confined,
+            "The priority of requests that have no priority header. Default: `NORMAL`.";
+        shed_key: Option<RequestKey> = None => request_key(values::request_key, "@key"), Confined,
+            "A header, such as a user ID, that groups requests for load shedding. All gateways admit or shed \
+             requests with the same value together. If unset, each request is admitted or shed individually.";
+        trusted_callers: Vec<AddressRange> = Vec::new() =>
+            access::ranges().inspect(|at, all| warn_of_everybody(at, all)), Confined,
+            "The address ranges of your own services, or `none`. Agents accept a request's priority and shed key in \
+             `baggage` only from these addresses, and pass them on only to endpoints at these addresses. Default: \
+             none.";
+    }
+    after(fields) {
+        if let (Some(name), Some(RequestKey::Header(key))) = (&s.header, &s.shed_key)
+            && name == key
+            && (fields.is_set("header") || fields.is_set("shed_key"))
+        {
+            fields.at.error(format_args!(
+                "shed_key is the header that sets the priority ({name}), so all requests of one \
+                 priority would be admitted or shed together: use a header that identifies the \
+                 client, for example header:x-user-id"
+            ));
+        }
+    }
+}
+
+fn warn_of_everybody(at: &At<'_>, ranges: &[AddressRange]) {
+    for range in ranges.iter().filter(|range| range.prefix == 0) {
+        at.warn(format_args!(
+            "{}/0 trusts every client, so anybody who can connect can choose a request's priority \
+             and shed key: list only the addresses of your services",
+            range.address
+        ));
+    }
 }
 
 /// The protocol of a service's endpoints. gRPC always goes over HTTP/2.
@@ -154,16 +216,32 @@ pub enum UpstreamProtocol {
     Http2,
 }
 
-/// The TLS settings for `https://` endpoints. File paths refer to each agent's host.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UpstreamTls {
-    /// The name that is sent as SNI and that the endpoint's certificate must have. If `None`, the
-    /// endpoint's host is used.
-    pub server_name: Option<String>,
-    /// The PEM file with the trusted CAs. If `None`, the host's trust store is used.
-    pub ca_file: Option<PathBuf>,
-    /// The client certificate and key that the agent presents to endpoints that require mutual TLS.
-    pub client: Option<KeyPair>,
+section! {
+    /// The TLS settings for `https://` endpoints. File paths refer to each agent's host.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct UpstreamTls(s, k) {
+        server_name: Option<String> = None => plain(values::server_name, STRING).optional(), Confined,
+            "The name that the endpoints' certificates must contain, which is also sent as SNI. Default: the name \
+             from `host_header`, or else the endpoint's host.";
+        ca_file: Option<PathBuf> = None => file().optional(), NeedsGrant,
+            "A PEM file with the CA certificates to trust. Default: the CA certificates of the agent's host.";
+        cert_file, in cert_file => file().optional(), NeedsGrant,
+            "A PEM file with the client certificate chain that agents present to endpoints that request one.";
+        key_file, in key_file => file().optional(), NeedsGrant, "A PEM file with the private key for `cert_file`.";
+    }
+    derived {
+        /// The client certificate and key that the agent presents to endpoints that require mutual TLS.
+        pub client: Option<KeyPair> = None,
+    }
+    before {
+        let (mut cert_file, mut key_file) = s.client.take().map(|pair| (pair.cert_file, pair.key_file)).unzip();
+    }
+    after(fields) {
+        if cert_file.is_some() != key_file.is_some() {
+            fields.at.error("cert_file and key_file belong together: give both, or neither");
+        }
+        s.client = cert_file.zip(key_file).map(|(cert_file, key_file)| KeyPair { cert_file, key_file });
+    }
 }
 
 impl UpstreamTls {
@@ -178,197 +256,108 @@ impl UpstreamTls {
     }
 }
 
-/// A certificate chain and its key, both PEM files.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeyPair {
-    /// The PEM file with the certificate chain, leaf first.
-    pub cert_file: PathBuf,
-    /// The PEM file with the private key, in PKCS #8, PKCS #1 or SEC 1 format.
-    pub key_file: PathBuf,
+section! {
+    /// A certificate chain and its key, both PEM files.
+    #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub struct KeyPair(s, k) {
+        cert_file: PathBuf = PathBuf::new() => file().required("give the path of a PEM file"), AdminOnly,
+            "A PEM file with the certificate and its chain.";
+        key_file: PathBuf = PathBuf::new() => file().required("give the path of a PEM file"), AdminOnly,
+            "A PEM file with the certificate's private key.";
+    }
 }
 
-/// The settings for retrying failed requests.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Retry {
-    /// The maximum number of retries of one request, from 0 to 10.
-    pub max_retries: u32,
-    /// The maximum number of retries as a percentage of all requests, from 0 to 100.
-    pub budget_percent: f64,
-    /// The backoff before the first retry, from 1 ms to 10 s. The backoff doubles with each retry,
-    /// and the actual delay is a random time between zero and the backoff (full jitter).
-    pub base_backoff: Duration,
-    /// The gRPC status codes after which a call is retried, sorted. They should be codes with which
-    /// the server guarantees that it did not process the call. If the list is empty, only calls
-    /// that were never sent are retried.
-    pub grpc_codes: Vec<u8>,
+table! {
+    pub(crate) fn ejection(s: Ejection, k) {
+        consecutive_failures => count(0..=1000), Confined,
+            "The number of consecutive failures that ejects an endpoint. This is also the minimum number of errors \
+             for any other kind of ejection. 0 disables ejection. Default: 5.";
+        base_ejection_time => duration(secs(1)..=secs(3600)), Confined,
+            "How long an endpoint is ejected the first time. The second ejection in a row lasts twice as long, the \
+             third three times as long, and so on. A successful health check ends an ejection early. Default: 30s.";
+        max_ejection => share(positive_share), Confined,
+            "The maximum share of a backend's endpoints that may be ejected at the same time. One endpoint may \
+             always be ejected. Default: 50%.";
+    }
 }
 
-impl Default for Retry {
-    fn default() -> Self {
-        Self {
-            max_retries: 2,
-            budget_percent: 20.0,
-            base_backoff: Duration::from_millis(25),
-            grpc_codes: Vec::new(),
+section! {
+    /// The settings for retrying failed requests.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Retry(s, k) {
+        max_retries: u32 = 2 => count(0..=10).fixed(s.fixed_max_retries), Confined,
+            "The maximum number of retries for one request. Default: 2, but only 1 after broken connections.";
+        budget_percent: f64 = 20.0 =>
+            positive_number(100.0).inspect(|at, percent| slips::percent(at, *percent)), Confined,
+            "The maximum number of retries, as a percentage of requests. Each agent may always make three retries \
+             per second. Default: 20.";
+        base_backoff: Duration = ms(25) => duration(ms(1)..=secs(10)), Confined,
+            "The maximum random delay before the first retry. The maximum doubles with each further retry. Default: \
+             25ms.";
+        grpc_codes: Vec<u8> = Vec::new() => grpc_code().list(), Confined,
+            "The gRPC status codes that cause a retry, even if the call may already have had an effect. A route's \
+             `repeatable` setting can forbid these retries. Default: none.";
+        statuses: Vec<u16> = Vec::new() =>
+            count(500..=599).described(|_| "@status".into()).list().shown_if_set(), Confined,
+            "The 5xx status codes that cause a retry. A repeatable request that gets a 503 is retried elsewhere even \
+             if 503 is not listed. Default: 502 and 504.";
+    }
+    derived {
+        /// Whether the file sets `max_retries`, so that it also applies to a request whose connections keep breaking.
+        pub fixed_max_retries: bool = false,
+    }
+    after(fields) {
+        s.fixed_max_retries |= fields.is_set("max_retries");
+    }
+}
+
+fn grpc_code<'k>() -> Kind<'k, u8> {
+    custom(values::grpc_code, "")
+        .shown(|code| GRPC_CODES.get(usize::from(*code).wrapping_sub(1)).map(leaf))
+        .described(|_| format!(r#""enum": {GRPC_CODES:?}"#))
+}
+
+section! {
+    /// A fleet-wide rate limit, configured as `quota` or under its older name `throttle`.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Quota(s, k) {
+        rate: f64 = 0.0 => positive_number(1e9), Confined,
+            "The allowed number of requests per second. If `key` is set, each value of the key is allowed this \
+             rate.";
+        burst: u32 = 0 => count(1..=1_000_000_000), Confined,
+            "The number of requests that may arrive in one burst. Default: one second's worth of `rate`.";
+        key: Option<RequestKey> = None =>
+            request_key(values::quota_key, r#""type": "string", "pattern": "^(client_address|header:.+)$""#), Confined,
+            "Gives each client its own quota, identifying clients by `client_address` or `header:NAME`. If unset, \
+             all clients share one quota.";
+    }
+    after(fields) {
+        if s.rate == 0.0 && !fields.is_set("rate") {
+            fields.at.error("rate is missing: give the requests per second, for example rate: 500");
+        }
+        if s.burst == 0 {
+            s.burst = s.rate.ceil() as u32;
         }
     }
 }
 
-/// A fleet-wide rate limit, configured as `quota` or under its older name `throttle`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Quota {
-    /// The allowed requests per second across the fleet, above 0.
-    pub rate: f64,
-    /// The number of requests allowed in a burst, at least 1.
-    pub burst: u32,
-    /// The part of a request that identifies its client, so that the rate limit applies to each
-    /// client separately. If `None`, all requests share one limit.
-    pub key: Option<RequestKey>,
-}
-
-/// The settings of the response cache, which serves stale responses when a backend fails, and
-/// optionally fresh ones at any time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fallback {
-    /// Whether cached responses that are fresh under RFC 9111 are served without contacting the
-    /// backend. If false, cached responses are used only when the backend fails.
-    pub serve_fresh: bool,
-    /// How stale a cached response may be and still be served when the backend fails, from 1 s to 7
-    /// days.
-    pub stale_if_error: Duration,
-    /// The maximum size of a cached response, in bytes.
-    pub max_entry_bytes: u64,
-}
-
-impl Default for Fallback {
-    fn default() -> Self {
-        Self {
-            serve_fresh: false,
-            stale_if_error: Duration::from_secs(300),
-            max_entry_bytes: 1 << 20,
-        }
-    }
-}
-
-/// The settings for moving traffic between regions.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Failover {
-    /// Whether failover plans take effect automatically or need an operator's approval.
-    pub mode: FailoverMode,
-    /// The share of a region's capacity that failover may fill. A region receives failover traffic
-    /// only until its utilisation reaches this value. Above 0 and at most 1.
-    pub target_utilization: f64,
-    /// The speed at which traffic returns to a recovered region, as a percentage of the demand per
-    /// second. Above 0 and at most 100.
-    pub failback_percent_per_second: f64,
-}
-
-impl Default for Failover {
-    fn default() -> Self {
-        let settings = SteeringSettings::default();
-        Self {
-            mode: settings.mode,
-            target_utilization: settings.target_utilization,
-            failback_percent_per_second: 100.0 * settings.failback_per_second,
-        }
-    }
-}
-
-impl From<Failover> for SteeringSettings {
-    fn from(failover: Failover) -> Self {
-        Self {
-            mode: failover.mode,
-            target_utilization: failover.target_utilization,
-            failback_per_second: failover.failback_percent_per_second / 100.0,
-        }
-    }
-}
-
-/// The request that a health check sends.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Probe {
-    /// An HTTP `GET` request, sent with the service's protocol.
-    Http {
-        /// The path to request, with a leading slash and without a query.
-        path: String,
-    },
-    /// A call to `grpc.health.v1.Health/Check`. The endpoint is healthy if it returns `SERVING`.
-    Grpc {
-        /// The gRPC service to check. Empty checks the server as a whole.
-        service: String,
-    },
-}
-
-impl Default for Probe {
-    fn default() -> Self {
-        Self::Http {
-            path: "/healthz".to_owned(),
-        }
-    }
-}
-
-/// The settings for active health checks. A role check has the same settings, except for `rise` and
-/// `probers_per_pop`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HealthCheck {
-    /// The HTTP request or gRPC call that each health check sends.
-    pub probe: Probe,
-    /// The port to which checks are sent. If `None`, they go to the endpoint's own port.
-    pub port: Option<u16>,
-    /// The `Host` or `:authority` value that health checks send. If `None`, they send the fixed
-    /// name in the backend's `host_header` setting, or the endpoint's own host if no fixed name is
-    /// set.
-    pub host: Option<String>,
-    /// Additional request headers, sorted, with names in lower case.
-    pub headers: Vec<(String, String)>,
-    /// The ranges of HTTP statuses that count as healthy. There is at least one range. gRPC health
-    /// checks require `SERVING` instead.
-    pub expected_status: Vec<RangeInclusive<u16>>,
-    /// The time between health checks, from 100 ms to 1 h.
-    pub interval: Duration,
-    /// The timeout of each check. That of a health check is at most `interval`.
-    pub timeout: Duration,
-    /// The number of consecutive successes that make an endpoint healthy, from 1 to 100.
-    pub rise: u32,
-    /// The number of consecutive failures that make an endpoint unhealthy, from 1 to 100.
-    pub fall: u32,
-    /// The number of agents in each POP that run the health checks, from 1 to 100.
-    pub probers_per_pop: u32,
-}
-
-impl HealthCheck {
-    /// Returns how many consecutive successful checks make an endpoint healthy (`rise`), and how
-    /// many consecutive failed checks make it unhealthy (`fall`).
-    pub const fn rise_fall(&self) -> RiseFall {
-        RiseFall {
-            rise: self.rise,
-            fall: self.fall,
-        }
-    }
-
-    /// Returns the age after which a health check result is too old to be used. By then two checks
-    /// have been missed and a third is overdue. Two extra seconds are allowed because agents report
-    /// their results only once per second, and a report may be late.
-    pub fn fresh_for(&self) -> Duration {
-        self.interval * 3 + self.timeout + Duration::from_secs(2)
-    }
-}
-
-const SUCCESS_OR_REDIRECT: RangeInclusive<u16> = 200..=399;
-
-impl Default for HealthCheck {
-    fn default() -> Self {
-        Self {
-            probe: Probe::default(),
-            port: None,
-            host: None,
-            headers: Vec::new(),
-            expected_status: vec![SUCCESS_OR_REDIRECT],
-            interval: Duration::from_secs(5),
-            timeout: Duration::from_secs(1),
-            rise: 2,
-            fall: 3,
-            probers_per_pop: 1,
-        }
+section! {
+    /// The settings of the response cache.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Fallback(s, k) {
+        serve_fresh: bool = false => boolean(), Confined,
+            "Whether agents also serve fresh cached responses (RFC 9111) in normal operation, without contacting the \
+             backend. Default: false, which uses the cache only during outages.";
+        stale_if_error: Duration = secs(300) => duration(secs(1)..=secs(7 * 24 * 3600)), Confined,
+            "How stale a cached response may be when it is served during an outage, from 1s to 7 days. This value \
+             also caps a response's own `stale-if-error` directive. Default: 300s.";
+        max_entry_bytes: u64 = 1 << 20 => bytes(1..=64 << 20), Confined,
+            "The maximum size of a cached response including its headers, from 1B to 64MiB. Default: 1MiB.";
+        credential_headers: Vec<String> = Vec::new() => header(header_name).list().shown_if_set(), Confined,
+            "Request headers that identify a user, even if they are listed as harmless. The response to a request \
+             with one of these headers is cached only if it is marked public.";
+        harmless_headers: Vec<String> = Vec::new() => header(harmless_name).list().shown_if_set(), Confined,
+            "Request headers that do not identify a user, in addition to the built-in list. If a request has a \
+             header that is on neither list, its response is cached only if it is marked public.";
     }
 }

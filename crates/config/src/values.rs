@@ -1,7 +1,9 @@
-//! Parsers for individual values, for use with `Fields::read`. Functions that take a range return a
+//! Parsers for individual values. Functions that take a range return a
 //! parser for that range. On invalid input, a parser reports the error and returns `None`.
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
+
+use fleet_rules::ids::RegionName;
 
 use crate::{
     host::AddressRange,
@@ -509,3 +511,8 @@ pub(crate) fn path(at: &At<'_>) -> Option<String> {
 
 /// The maximum length of a path in a route. Longer paths would make route tables unreadable.
 const MAX_PATH_BYTES: usize = 1024;
+
+pub(crate) fn region(at: &At<'_>) -> Option<RegionName> {
+    let name = RegionName::new(at.text()?);
+    name.inspect_err(|error| at.error(error)).ok()
+}

@@ -1,4 +1,4 @@
-//! Parses `failover.primary`, and checks that a service's write region fits its backends and the
+//! Checks that a service's write region fits its backends and the
 //! POPs.
 
 use std::collections::BTreeMap;
@@ -14,11 +14,6 @@ use crate::{
 
 /// The keys of `failover` that apply only to a service with a write region.
 pub(crate) const KEYS: [&str; 2] = ["primary", "role_check"];
-
-pub(crate) fn primary(at: &At<'_>) -> Option<RegionName> {
-    let name = RegionName::new(at.text()?);
-    name.inspect_err(|error| at.error(error)).ok()
-}
 
 /// Checks each service's write region. Removes the primary and the role check from a service that
 /// has no write region, so that `defaults` can set them for all others.

@@ -83,8 +83,8 @@ impl Route {
         let mut services = table.fleet().services.values();
         Some(Self {
             endpoints: endpoints.collect(),
-            trusted: settings.trusted_callers.as_slice().into(),
-            uses_baggage: services.any(|one| !one.trusted_callers.is_empty()),
+            trusted: settings.priority.trusted_callers.as_slice().into(),
+            uses_baggage: services.any(|one| !one.priority.trusted_callers.is_empty()),
             is_internal,
             gate: gate.clone(),
             ranking: Ranking::trusting(settings),

@@ -108,7 +108,7 @@ fn key_source(jwt: &Jwt) -> (KeySource, Option<PathBuf>) {
     let source = match (&jwt.jwks_file, &jwt.jwks_url) {
         (Some(file), _) => KeySource::File(file.clone()),
         (None, Some(url)) => KeySource::Url(url.clone()),
-        (None, None) => KeySource::Issuer(jwt.issuer.clone()),
+        (None, None) => KeySource::Issuer(jwt.issuer[0].clone()),
     };
     (source, jwt.ca_file.clone())
 }

@@ -71,7 +71,12 @@ impl Sharing {
             if let Some(Affinity::Header(name)) = &service.affinity {
                 names.push(name);
             }
-            names.extend(&service.credential_headers);
+            names.extend(
+                service
+                    .fallback
+                    .iter()
+                    .flat_map(|cache| &cache.credential_headers),
+            );
         }
         names.sort_unstable();
         names.dedup();
@@ -82,15 +87,15 @@ impl Sharing {
             .filter_map(|(name, _)| field(name));
         let mut hasher = DefaultHasher::new();
         hash_route(entry, target, &mut hasher);
-        (&names, &target.harmless_headers, identifies_all).hash(&mut hasher);
+        let harmless = target
+            .fallback
+            .as_ref()
+            .map_or(&[][..], |cache| &cache.harmless_headers);
+        (&names, harmless, identifies_all).hash(&mut hasher);
         Self {
             route: hasher.finish(),
             credentials: names.into_iter().filter_map(|name| field(name)).collect(),
-            harmless: target
-                .harmless_headers
-                .iter()
-                .filter_map(|name| field(name))
-                .collect(),
+            harmless: harmless.iter().filter_map(|name| field(name)).collect(),
             matched: matched
                 .filter(|name| name != header::AUTHORIZATION)
                 .collect(),

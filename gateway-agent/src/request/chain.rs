@@ -35,13 +35,13 @@ impl Trust {
         let of_admins = services().filter(|one| one.owner.is_none());
         let mut all = Vec::new();
         for service in of_admins.chain([&fleet.defaults]) {
-            for range in &service.trusted_callers {
+            for range in &service.priority.trusted_callers {
                 if !all.contains(range) {
                     all.push(*range);
                 }
             }
         }
-        let is_used = services().any(|one| !one.trusted_callers.is_empty());
+        let is_used = services().any(|one| !one.priority.trusted_callers.is_empty());
         is_used.then(|| all.into())
     }
 
@@ -55,7 +55,7 @@ impl Trust {
         let owner = &entry.service.owner;
         let mut targets = entry.route.split.iter().chain(&entry.route.mirror);
         Self {
-            of_service: service.trusted_callers.as_slice().into(),
+            of_service: service.priority.trusted_callers.as_slice().into(),
             of_admins,
             leaves_team: owner.is_some()
                 && targets.any(|(name, _)| fleet.service(name.as_str()).owner != *owner),

@@ -154,11 +154,16 @@ impl Builder<'_> {
             affinity: Affinity::new(settings).or_else(|| Affinity::new(entry.service)),
             timeouts,
             first_byte: route.first_byte,
-            fixed_connect: settings.fixed_connect || timeouts.per_try.is_some(),
+            fixed_connect: settings.timeouts.fixed_connect || timeouts.per_try.is_some(),
             wait_for_endpoint: settings
+                .timeouts
                 .wait_for_endpoint
                 .map(|wait| wait.min(timeouts.total)),
-            retry_statuses: settings.retry_statuses.as_slice().into(),
+            retry_statuses: settings
+                .retry
+                .iter()
+                .flat_map(|retry| retry.statuses.clone())
+                .collect(),
             max_request_bytes: route.max_request_bytes,
             upgrades: AllowedUpgrades::of(entry, self.snapshot.fleet()),
             path_rule: PathRule::of(entry, self.snapshot.fleet()),

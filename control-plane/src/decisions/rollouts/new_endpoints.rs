@@ -115,7 +115,7 @@ impl Changes {
                 return None;
             }
             // Agents discover endpoints only for the fleet file that they have.
-            if service.skips_connection_checks || backend.is_discovered() {
+            if !service.check_connections || backend.is_discovered() {
                 checks.clear();
             }
             let before = earlier

@@ -241,13 +241,23 @@ impl Scope {
                     || new.endpoints.len() < old.endpoints.len()
             })
         });
+        let of_agent = |of: fleet_config::Limits| {
+            (
+                of.max_concurrency,
+                of.max_queue,
+                of.queue_timeout,
+                of.max_connections,
+            )
+        };
         LimitChanges {
             lowers_quota: lowers_quota(old, new),
             lowers_capacity: has_capacity(new)
                 && (has_smaller_backend || old.failover != new.failover),
-            lowers_concurrency: is_lower(old.fleet_concurrency, new.fleet_concurrency)
-                || old.load_report != new.load_report
-                || old.limits != new.limits
+            lowers_concurrency: is_lower(
+                old.limits.fleet_concurrency,
+                new.limits.fleet_concurrency,
+            ) || old.load_report != new.load_report
+                || of_agent(old.limits) != of_agent(new.limits)
                 || old.breaker.latency_target != new.breaker.latency_target
                 || old.breaker.explicit != new.breaker.explicit,
             changes_breaker: breaker != new.breaker || old.failure_statuses != new.failure_statuses,

@@ -107,8 +107,12 @@ impl Configured {
                 let listed = (!backend.is_discovered()).then_some(backend.endpoints.len() as u32);
                 self.per_endpoint.insert(name.clone(), (each, listed));
             }
-            self.limits
-                .extend(service.fleet_concurrency.map(|limit| (name.clone(), limit)));
+            self.limits.extend(
+                service
+                    .limits
+                    .fleet_concurrency
+                    .map(|limit| (name.clone(), limit)),
+            );
             self.has_quotas_or_loads |= service.quota.is_some() || service.load_report.is_some();
         }
     }

@@ -26,7 +26,7 @@ pub(crate) struct Check {
 /// Returns the checks of a backend in the active fleet file. Only agents know the endpoints from
 /// service discovery, so those get a single check that names none.
 pub(super) fn of_active(service: &Service, backend: &Backend) -> Vec<Check> {
-    if service.skips_connection_checks {
+    if !service.check_connections {
         return Vec::new();
     }
     if !backend.is_discovered() {

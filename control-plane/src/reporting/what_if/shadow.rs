@@ -151,6 +151,7 @@ fn sample(
         room: 0.0,
         has_limit: service.breaker.overload_throttle,
         queue_timeout: service
+            .limits
             .fixed_queue_timeout
             .then_some(service.limits.queue_timeout),
     };

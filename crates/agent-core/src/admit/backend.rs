@@ -355,7 +355,8 @@ impl SharedState {
         self.departure.configure(service.drain_time());
         self.needs_approval
             .store(service.moves_only_by_approval(), Relaxed);
-        self.endpoint_slots.configure(service.endpoint_concurrency);
+        self.endpoint_slots
+            .configure(service.limits.endpoint_concurrency);
         self.failure_statuses
             .store(Arc::new(service.failure_statuses.clone()));
         // Requests normally wait for a stalled backend to recover. With a latency target, a quick

@@ -68,7 +68,9 @@ impl Ranking {
             .filter(is_forgeable)
             .map(|_| {
                 let internal = INTERNAL.into_iter().filter_map(AddressRange::parse);
-                internal.chain(service.trusted_callers.clone()).collect()
+                internal
+                    .chain(service.priority.trusted_callers.clone())
+                    .collect()
             });
         Self {
             trusted,

@@ -103,7 +103,7 @@ impl Service {
         before: Option<&Self>,
     ) -> Self {
         let before = before.and_then(|before| before.kept.as_deref());
-        self.kept = fallback.map(|fallback| ServiceCache::new(*fallback, store, before));
+        self.kept = fallback.map(|fallback| ServiceCache::new(fallback.clone(), store, before));
         self
     }
 

@@ -79,7 +79,7 @@ impl Usage {
         (self.limited, self.loaded) = Default::default();
         for backend in table.backends() {
             let service = table.fleet().service(backend.name.service());
-            match service.fleet_concurrency {
+            match service.limits.fleet_concurrency {
                 None => backend.shared.set_slots(u32::MAX),
                 Some(limit) => self.limited.push(Limited {
                     backend: backend.clone(),
@@ -100,9 +100,10 @@ impl Usage {
             let services = table.fleet().services.iter().filter(|(_, one)| has(one));
             Vec::from_iter(services.filter_map(|(name, _)| table.services.get(name).cloned()))
         };
-        self.keyed =
-            having(|one| one.priority.shed_key.is_some() || !one.trusted_callers.is_empty());
-        self.chained.0 = having(|one| !one.trusted_callers.is_empty());
+        self.keyed = having(|one| {
+            one.priority.shed_key.is_some() || !one.priority.trusted_callers.is_empty()
+        });
+        self.chained.0 = having(|one| !one.priority.trusted_callers.is_empty());
         self.priorities.configure(table);
     }
 

@@ -4,63 +4,84 @@ use std::{collections::BTreeMap, fmt};
 
 use fleet_rules::ids::BackendName;
 
-use crate::{discovery::KubernetesService, headers::HeaderChanges, naming::HostHeader};
+use crate::{
+    backends,
+    diff::{leaf, list},
+    discovery::{self, KubernetesService},
+    headers::{self, HeaderChanges},
+    keys::kind::{STRING, custom, one_of, plain, positive_number, section, text},
+    naming::{HostHeader, host_header, path_in_front},
+};
 
-/// The settings of a backend, which is the deployment of one service in one region.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Backend {
-    /// The backend's name, in the form `service/region`.
-    pub name: BackendName,
-    /// The backend's endpoints. There is at least one, and no duplicates.
-    pub endpoints: Vec<Endpoint>,
-    /// The servers that the role check asks. If empty, it asks the backend's endpoints.
-    pub role_check_endpoints: Vec<Endpoint>,
-    /// The backend's capacity in requests per second. If `None`, the capacity is learned from
-    /// traffic.
-    pub capacity_rps: Option<f64>,
-    /// The `Host` header sent to this backend. If `None`, the service's setting applies.
-    pub host_header: Option<HostHeader>,
-    /// The prefix added to the path of every request to this backend, without a trailing slash.
-    pub path: Option<String>,
-    /// The changes to request headers for this backend, applied after the route's changes.
-    pub request_headers: HeaderChanges,
-    /// The Kubernetes Service from which the backend's endpoints are discovered. Only agents that
-    /// run in this region's cluster use it.
-    pub kubernetes: Option<KubernetesService>,
-    /// The DNS name whose SRV records list the endpoints.
-    pub srv: Option<String>,
-    /// The scheme (HTTP or HTTPS) used to connect to the targets of the SRV records.
-    pub srv_scheme: Scheme,
-    /// The capacity of each ready endpoint, in requests per second.
-    pub capacity_rps_per_endpoint: Option<f64>,
-    /// The names of the Envoy clusters that stand for this backend, in addition to the default name
-    /// `SERVICE-REGION`.
-    pub envoy_clusters: Vec<String>,
-    /// The relative weights by which an Envoy divides this backend's traffic, if it has several
-    /// clusters for the backend. The keys are cluster names.
-    pub envoy_weights: BTreeMap<String, u32>,
+pub(crate) const SCHEMES: [(&str, Scheme); 2] = [("http", Scheme::Http), ("https", Scheme::Https)];
+
+section! {
+    /// The settings of a backend, which is the deployment of one service in one region. `role_port` is the port of the
+    /// service's role check.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Backend(s, k, role_port: Option<u16>) {
+        endpoints: Vec<Endpoint> = Vec::new() =>
+            endpoints(None).required("give a list, for example [\"http://10.0.0.10:8080\"]"), NeedsGrant,
+            "The addresses of the backend's servers, as `http://HOST:PORT` or `https://HOST:PORT`.";
+        role_check_endpoints: Vec<Endpoint> = Vec::new() => endpoints(role_port), NeedsGrant,
+            "The servers that `failover.role_check` asks instead of `endpoints`, such as the region's database \
+             hosts. An address without a port gets the check's `port`.";
+        capacity_rps: Option<f64> = None => positive_number(1e9).optional(), Confined,
+            "The number of requests per second that the backend can serve. Failover traffic from other regions fills \
+             the backend up to `failover.target_utilization` of this capacity. If unset, there is no fixed limit, and \
+             only the learned concurrency limit and the throttle protect the backend.";
+        capacity_rps_per_endpoint: Option<f64> = None => positive_number(1e9).optional(), Confined,
+            "The number of requests per second that each ready endpoint can serve. Use this instead of \
+             `capacity_rps` if the number of endpoints varies.";
+        host_header: Option<HostHeader> = None => plain(host_header, STRING).optional(), NeedsGrant,
+            "The Host header sent to backends: `client` for the host that the client requested, `endpoint` for the \
+             endpoint's own host, or a fixed name. The backend's TLS certificate is verified against the same name. \
+             Default: `client`, with a warning if https endpoints have a different name.";
+        path: Option<String> = None => custom(path_in_front, "@path").shown(|path| path.as_ref().map(leaf)), NeedsGrant,
+            "A prefix that is added to the path of every request to this backend, except health checks.";
+        request_headers: HeaderChanges = HeaderChanges::default() => headers::changes(true).shown_if_set(), Confined,
+            "Request header changes that apply only to this backend, for example to add one provider's API key. They \
+             are applied after the route's changes.";
+        kubernetes: Option<KubernetesService> = None =>
+            section("kubernetes", KubernetesService::keys).optional(), Confined,
+            "Discovers the backend's endpoints from a Kubernetes Service. Agents that run in this region's cluster \
+             use the Service's ready pods instead of `endpoints`. See docs/guides/discovery.md.";
+        srv: Option<String> = None => plain(discovery::srv, STRING).optional(), NeedsGrant,
+            "A DNS name with SRV records. Agents use the targets of those records instead of `endpoints`.";
+        scheme, in s.srv_scheme => one_of(&SCHEMES).shown_if(move |_| has_srv), Confined,
+            "The scheme used to connect to the targets of `srv`. Default: https if the SRV name starts with \
+             `_https.`, otherwise http.";
+        envoy_clusters: Vec<String> = Vec::new() =>
+            text().list().shown(|all| Some(leaf(all.join(", ")))).shown_if_set(), NeedsGrant,
+            "The names of the Envoy clusters that belong to this backend, in addition to a cluster named \
+             `SERVICE-REGION`. If several regions of a service list the same cluster, its requests are attributed to \
+             regions by their Envoy locality. See docs/guides/envoy.md.";
+        envoy_weights: BTreeMap<String, u32> = BTreeMap::new() => discovery::envoy_weights(), NeedsGrant,
+            "The relative weights of this backend's Envoy clusters, by cluster name. Set this if one Envoy has \
+             several clusters for the backend, such as a stable version and a canary. Otherwise, Rampmeter sends that \
+             Envoy no weights for the service.";
+    }
+    derived {
+        /// The backend's name, in the form `service/region`.
+        pub name: BackendName = BackendName::parse("service/region").expect("a valid name"),
+        /// The scheme (HTTP or HTTPS) used to connect to the targets of the SRV records.
+        pub srv_scheme: Scheme = Scheme::Http,
+    }
+    before {
+        let has_srv = s.srv.is_some();
+        let endpoints = |port| {
+            custom(move |at| backends::list(at, port), "@endpoints").shown(|all| Some(leaf(list(all)))).shown_if_set()
+        };
+    }
+    after(fields) {
+        s.settle_discovery(fields);
+        if s.capacity_rps.is_some() && s.capacity_rps_per_endpoint.is_some() {
+            fields.at.error("capacity_rps and capacity_rps_per_endpoint are both given: use one of them");
+        }
+    }
 }
 
 impl Backend {
-    /// Creates a backend with no endpoints and default settings.
-    pub(crate) fn new(name: BackendName) -> Self {
-        Self {
-            name,
-            endpoints: Vec::new(),
-            role_check_endpoints: Vec::new(),
-            capacity_rps: None,
-            host_header: None,
-            path: None,
-            request_headers: HeaderChanges::default(),
-            kubernetes: None,
-            srv: None,
-            srv_scheme: Scheme::Http,
-            capacity_rps_per_endpoint: None,
-            envoy_clusters: Vec::new(),
-            envoy_weights: BTreeMap::new(),
-        }
-    }
-
     /// Returns whether the backend's endpoints come from service discovery.
     pub fn is_discovered(&self) -> bool {
         self.kubernetes.is_some() || self.srv.is_some()

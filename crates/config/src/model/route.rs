@@ -6,83 +6,133 @@ use fleet_rules::{ids::ServiceName, shed::ShedKey};
 
 use super::Service;
 use crate::{
+    diff::leaf,
     filters::Filters,
+    keys::{
+        Keys,
+        kind::{boolean, bytes, custom, one_of, plain, section},
+    },
+    matcher::template,
+    naming::without_slash,
     redirect::Redirect,
     repeatable::Repeatable,
     respond::Respond,
     router::RouteRequest,
+    routes,
     secrets::Sight,
-    settings::{Priority, Timeouts},
-    split::Shares,
+    settings::{PRIORITIES, Priority, Timeouts, timeouts},
+    split::{self, Shares},
 };
 
-/// A rule that directs requests to a service. A request must meet all of the route's conditions.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Route {
-    /// The name that stands for the route in metrics. It is unique within the service.
-    pub name: Option<String>,
-    /// The host patterns, of which the request's host must match at least one. An empty list
-    /// matches every host.
-    pub hosts: Vec<HostPattern>,
-    /// The condition on the request's normalised path.
-    pub path: PathMatch,
-    /// The HTTP methods that the route matches, sorted. An empty list matches every method.
-    pub methods: Vec<String>,
-    /// The headers that a request must have, with exactly these values. Names are in lower case,
-    /// and the list is sorted.
-    pub headers: Vec<(String, String)>,
-    /// The query parameters that a request must have, with exactly these values. Names are
-    /// case-sensitive.
-    pub query: Vec<(String, String)>,
-    /// The priority of the route's requests, which decides what is rejected first when load is
-    /// shed.
-    pub priority: Option<Priority>,
-    /// The maximum size of a request body in bytes, or `None` for no limit.
-    pub max_request_bytes: Option<u64>,
-    /// The text that replaces the matched part of the request path before forwarding, or `None` to
-    /// leave the path unchanged. The text has no trailing slash unless it is `/`.
-    pub prefix_rewrite: Option<String>,
-    /// Whether backends receive the normalised path instead of the path that the client sent.
-    /// Routing always uses the normalised path.
-    pub normalize_path: bool,
-    /// Whether the file sets `normalize_path: true` explicitly. If not, backends receive a trusted
-    /// proxy's paths as they were sent.
-    pub fixed_normalize_path: bool,
-    /// The route's filters, such as access checks and header changes, including those inherited
-    /// from its service.
-    pub filters: Filters,
-    /// Whether the route itself has the key `access`, which may be `none`.
-    pub(crate) has_own_access: bool,
-    /// The redirect that the route returns instead of forwarding requests.
-    pub redirect: Option<Redirect>,
-    /// The fixed response that the route returns instead of forwarding requests.
-    pub respond: Option<Respond>,
-    /// A template for the whole path that backends receive, in which `$1` stands for a capture
-    /// group of `path_regex`.
-    pub path_rewrite: Option<String>,
-    /// The route's timeouts. If `None`, the service's timeouts apply.
-    pub timeouts: Option<Timeouts>,
-    /// The `timeouts.first_byte` setting: how long a streamed response may be silent after its
-    /// headers. Zero declares that the route's streams are silent by design.
-    pub first_byte: Option<Duration>,
-    /// The services to which part of the route's traffic goes instead of to its own service, each
-    /// with its share of the requests.
-    pub split: Shares,
-    /// The services to which the route's requests are also copied, each with the share of the
-    /// requests that it receives.
-    pub mirror: Shares,
-    /// Whether `mirror` also copies requests other than GET, HEAD and OPTIONS.
-    pub mirror_writes: bool,
-    /// Which of the route's requests may safely be sent to backends twice.
-    pub repeatable: Repeatable,
-    /// Whether the route's requests are long polls. If `None`, agents decide for each request.
-    pub long_poll: Option<bool>,
-    /// Whether this route stands for a missing `routes` key. It takes the requests for which a gateway
-    /// has named the service.
-    pub is_implied: bool,
+const SHARES: &str = r#""type": "object", "minProperties": 1, "maxProperties": 16, "additionalProperties": {@share}"#;
+
+section! {
+    /// A rule that directs requests to a service. A request must meet all of the route's conditions, which are sorted.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct Route(s, k, service: Timeouts) {
+        name: Option<String> = None =>
+            plain(routes::name, r#""type": "string", "pattern": "^[a-z0-9_-]{1,63}$", "examples": ["checkout"]"#).optional(), Confined,
+            "The route's label in metrics and alerts, so it must not be a secret. It must be unique within the \
+             service. Default: an ID that reveals nothing about the route. See docs/guides/traffic.md.";
+        methods: Vec<String> = Vec::new() => custom(routes::methods,
+            r#""type": "array", "minItems": 1, "maxItems": 100, "uniqueItems": true, "items": {"type": "string",
+            "pattern": "^[^a-z\\s]+$"}"#), NeedsGrant,
+            "Matches requests with any of these HTTP methods. If unset, the route matches every method.";
+        headers: Vec<(String, String)> = Vec::new() => custom(routes::headers, routes::HEADERS), NeedsGrant,
+            "Matches requests that have all of these headers, with exactly these values.";
+        query: Vec<(String, String)> = Vec::new() =>
+            custom(routes::query, r#""type": "object", "minProperties": 1"#), NeedsGrant,
+            "Matches requests that have all of these query parameters, with exactly these values.";
+        priority: Option<Priority> = None => one_of(&PRIORITIES).optional(), Confined,
+            "The priority of this route's requests. If a request's priority header also gives a priority, the lower \
+             of the two applies.";
+        max_request_bytes: Option<u64> = None => bytes(0..=1 << 40).optional(), Confined,
+            "The maximum size of a request body. Larger requests get 413. Default: unlimited.";
+        strip_prefix, in strips => boolean().hidden(), NeedsGrant,
+            "Whether to remove the part of the path that `path_prefix` matches before forwarding the request. \
+             Default: false.";
+        prefix_rewrite: Option<String> = None =>
+            plain(|at| routes::path(at).map(without_slash), "@path").optional(), NeedsGrant,
+            "Replaces the part of the path that `path_prefix` or `path` matches with this value before forwarding \
+             the request.";
+        normalize_path: bool = true => boolean().fixed(s.fixed_normalize_path), Confined,
+            "Whether backends receive the normalised path. Set this to false if the path is signed, as with S3 and \
+             webhooks. Backends then receive the path as the client sent it, and a path that leads outside the route \
+             is rejected. By default, paths are normalised unless the request comes from a trusted proxy.";
+        path_rewrite: Option<String> = None =>
+            plain(|at| template(at, &matched), r#""type": "string", "pattern": "^/", "maxLength": 1024"#).optional(), NeedsGrant,
+            "Replaces the whole path before forwarding the request. `$1` to `$9` insert the capture groups of \
+             `path_regex`.";
+        redirect: Option<Redirect> = None =>
+            section("redirect", |to, k| Redirect::keys(to, k, &matched)).optional(), Confined,
+            "Responds with a redirect instead of forwarding the request. The redirect keeps the request's query, and \
+             any other part of the URL that you do not set.";
+        respond: Option<Respond> = None => section("respond", Respond::keys).optional(), Confined,
+            "Sends a fixed response instead of forwarding the request.";
+        timeouts, in *s => section("route_timeouts", move |route, k| timeouts::of_route(route, k, service))
+            .shown_if(|route| route.timeouts.is_some()), Confined,
+            "Overrides the service's timeouts for this route. `0s` disables a timeout.";
+        split: Shares = Shares::new() => custom(split::read, SHARES).shown(split::show), NeedsGrant,
+            "Sends a share of this route's users to other services, such as a canary: `{payments-v2: 5%}`. A target \
+             that performs clearly worse than this service is rolled back. See docs/guides/splits.md.";
+        mirror: Shares = Shares::new() => custom(split::shares, SHARES).shown(split::show), NeedsGrant,
+            "Sends copies of this route's GET, HEAD and OPTIONS requests to other services, and discards their \
+             responses. Each entry gives a service and the share of requests to copy.";
+        mirror_writes: bool = false => boolean().shown_if_set(), Confined,
+            "Whether `mirror` also copies requests with other methods. The target must then have its own data. \
+             Default: false.";
+        repeatable: Repeatable = Repeatable::ByMethod =>
+            custom(Repeatable::read, r#""enum": [true, false, "idempotency_key"]"#).shown(|which| which.written().map(leaf)), Confined,
+            "Which requests are safe to send to a backend twice, so that agents may retry them. `true` means all \
+             requests and `false` means none. `idempotency_key` means GET, HEAD, OPTIONS, TRACE and any request with \
+             an Idempotency-Key header. They leave the write region only with `failover.interchangeable: \
+             for_repeatable`. Default: GET, HEAD, OPTIONS and TRACE.";
+        long_poll: Option<bool> = None => boolean().optional(), Confined,
+            "Whether this route's requests wait for an event by design. A long poll is never a slow call, and takes \
+             no slot under the learned concurrency limit. Default: agents decide for each request.";
+    }
+    derived {
+        /// The host patterns, of which the request's host must match at least one. An empty list matches every host.
+        pub hosts: Vec<HostPattern> = Vec::new(),
+        /// The condition on the request's normalised path.
+        pub path: PathMatch = PathMatch::default(),
+        /// Whether the file sets `normalize_path: true`. If not, backends receive a trusted proxy's paths as they were sent.
+        pub fixed_normalize_path: bool = false,
+        /// The route's filters, including those inherited from its service.
+        pub filters: Filters = Filters::default(),
+        /// Whether the route itself has the key `access`, which may be `none`.
+        pub(crate) has_own_access: bool = false,
+        /// The route's timeouts. If `None`, the service's timeouts apply.
+        pub timeouts: Option<Timeouts> = None,
+        /// The `timeouts.first_byte` setting. Zero declares that the route's streams are silent by design.
+        pub first_byte: Option<Duration> = None,
+        /// Whether this route stands for a missing `routes` key. It takes the requests for which a gateway has named the
+        /// service.
+        pub is_implied: bool = false,
+    }
+    before {
+        routes::hosts_and_path(s, k);
+        let (matched, mut strips) = (s.path.clone(), false);
+    }
+    after(fields) {
+        if strips && fields.is_set("prefix_rewrite") {
+            fields.at.error("strip_prefix and prefix_rewrite are both given: use one of them");
+        } else if strips {
+            s.prefix_rewrite = Some("/".to_owned());
+        }
+        s.fixed_normalize_path = s.normalize_path && fields.is_set("normalize_path");
+        s.has_own_access = fields.has("access");
+    }
 }
 
 impl Route {
+    /// Runs the route's own keys, and those of its filters.
+    pub(crate) fn all_keys(&mut self, k: &mut Keys<'_, '_>, service: Timeouts) {
+        k.keywords(r#""type": "object", "oneOf": [{"required": ["path"]}, {"required": ["path_prefix"]}, {"required": ["path_regex"]}]"#);
+        Self::keys(self, k, service);
+        self.filters.inherit(k);
+    }
+
     /// Returns the route's `path_regex`, if it has one.
     pub fn regex(&self) -> Option<&str> {
         self.path.regex()

@@ -34,10 +34,10 @@ pub(super) enum OwnPreflights {
 
 impl OwnPreflights {
     pub(super) fn of(service: &Service) -> Self {
-        match (&service.cors, &service.cors_answers) {
-            (None, _) => Self::None,
-            (Some(_), None) => Self::Rejected,
-            (Some(_), Some(_)) => Self::All,
+        match &service.cors {
+            None => Self::None,
+            Some(cors) if cors.answers_all => Self::All,
+            Some(_) => Self::Rejected,
         }
     }
 }

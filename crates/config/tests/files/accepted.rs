@@ -84,6 +84,7 @@ fn settings_that_order_and_meter_traffic_are_read_as_written() {
         header: Some("x-priority".into()),
         default: Priority::Normal,
         shed_key: Some(RequestKey::Header("x-user-id".into())),
+        trusted_callers: Vec::new(),
     };
     assert_eq!(payments.priority, expected);
     assert_eq!(payments.failover, Some(Failover::default()));

@@ -86,8 +86,7 @@ fn allow_other_types(schema: &mut Map<String, Value>) {
 
 #[test]
 fn the_charts_schema_has_the_fleet_schema() {
-    let mut fleet: Value =
-        serde_json::from_str(include_str!("../../../../docs/fleet.schema.json")).unwrap();
+    let mut fleet: Value = serde_json::from_str(&crate::schema::fleet()).unwrap();
     // The chart's `fleet` may be empty, so no section is required.
     fleet.as_object_mut().unwrap().remove("anyOf");
     let mut definitions = each(&fleet["$defs"]);

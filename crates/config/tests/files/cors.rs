@@ -21,6 +21,7 @@ fn origins_are_as_browsers_send_them() {
     let expected = Cors {
         origins: vec!["*".to_owned(), "https://app.example.com:8443".to_owned()],
         credentials: false,
+        ..Cors::default()
     };
     assert_eq!(read.services["s"].cors, Some(expected));
     let none = fleet("").expect("good");

@@ -6,87 +6,20 @@ use fleet_config::{
     model::Fleet,
     owners::{self, KeyClass},
 };
-use serde_json::Value;
-
-/// Adds the keys at or below `node`, stopping at those that only admins may change.
-fn add_keys(schema: &Value, node: &Value, path: &str, keys: &mut BTreeSet<String>) {
-    if owners::key_classes().get(path) == Some(&KeyClass::AdminOnly) {
-        keys.insert(path.to_owned());
-        return;
-    }
-    let mut sections = Vec::new();
-    add_sections(schema, node, &mut sections);
-    if sections.is_empty() {
-        keys.insert(path.to_owned());
-    }
-    for (key, child) in sections.into_iter().flatten() {
-        let of_service = &schema["$defs"]["service"]["properties"][key]["$ref"];
-        let is_shared = ["services.routes", "services.backends"].contains(&path)
-            && of_service.is_string()
-            && *of_service == child["$ref"];
-        if !is_shared {
-            let path = format!("{path}.{key}");
-            add_keys(schema, child, path.trim_start_matches('.'), keys);
-        }
-    }
-}
-
-/// Adds the mappings with fixed keys that `node` allows, also within lists, alternatives and named entries.
-fn add_sections<'s>(
-    schema: &'s Value,
-    node: &'s Value,
-    sections: &mut Vec<&'s serde_json::Map<String, Value>>,
-) {
-    sections.extend(node["properties"].as_object());
-    let target = node["$ref"]
-        .as_str()
-        .and_then(|target| schema.pointer(&target[1..]));
-    let alternatives = ["oneOf", "anyOf", "allOf"]
-        .into_iter()
-        .filter_map(|key| node[key].as_array());
-    let inner = [&node["items"], &node["additionalProperties"]]
-        .into_iter()
-        .chain(target);
-    for inner in inner
-        .chain(alternatives.flatten())
-        .filter(|inner| inner.is_object())
-    {
-        add_sections(schema, inner, sections);
-    }
-}
-
-/// The tests in `schema.rs` ensure that the schema has every key that the reader accepts.
-#[test]
-fn every_key_has_a_class() {
-    let schema: Value =
-        serde_json::from_str(include_str!("../../../../docs/fleet.schema.json")).unwrap();
-    let mut keys = BTreeSet::new();
-    add_keys(&schema, &schema, "", &mut keys);
-    let classified = BTreeSet::from_iter(owners::key_classes().into_keys());
-    let missing = &keys - &classified;
-    assert!(
-        missing.is_empty(),
-        "give these keys a class in crates/config/src/owners/classes.rs: {missing:?}"
-    );
-    let unknown = &classified - &keys;
-    assert!(
-        unknown.is_empty(),
-        "these keys have a class but are not in the schema: {unknown:?}"
-    );
-}
 
 #[test]
-fn the_manual_names_every_key_that_is_not_confined() {
+fn the_manual_names_every_key_that_needs_a_grant() {
     let page = include_str!("../../../../docs/guides/teams.md");
     let (_, section) = page.split_once("## Which keys a team may set").unwrap();
-    for (key, class) in owners::key_classes() {
-        let name = key.rsplit('.').next().unwrap();
+    let mut schema = fleet_config::Schema::default();
+    schema.fleet_file();
+    for (name, class) in schema.classes {
         let is_named = ['`', '.']
             .iter()
             .any(|before| section.contains(&format!("{before}{name}`")));
         assert!(
-            class == KeyClass::Confined || is_named,
-            "docs/guides/teams.md lacks {key}"
+            class != KeyClass::NeedsGrant || is_named,
+            "docs/guides/teams.md lacks {name}"
         );
     }
 }

@@ -183,16 +183,10 @@ fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: 
 fn the_page_of_keys_is_as_the_schemas_are() {
     let mut page = INTRODUCTION.to_owned();
     for (title, schema) in [
-        (
-            "Fleet file",
-            include_str!("../../../../docs/fleet.schema.json"),
-        ),
-        (
-            "Host file",
-            include_str!("../../../../docs/host.schema.json"),
-        ),
+        ("Fleet file", crate::schema::fleet()),
+        ("Host file", crate::schema::host()),
     ] {
-        let schema = Schema::read(schema);
+        let schema = Schema::read(&schema);
         write!(page, "\n## {title}\n").expect("a String");
         tables(&mut page, &schema, &schema, "", &mut Vec::new());
     }

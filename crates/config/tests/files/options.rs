@@ -74,6 +74,7 @@ fn a_wait_for_an_endpoint_is_within_the_total_and_can_be_turned_off() {
     let wait = |own| {
         let file = file("timeouts: {wait_for_endpoint: 10s}", own);
         file.service("a")
+            .timeouts
             .wait_for_endpoint
             .map(|wait| wait.as_secs())
     };
@@ -159,7 +160,12 @@ fn credential_headers_are_inherited_in_lower_case() {
     let named = "fallback: {credential_headers: [X-Customer]}";
     for (defaults, own) in [(named, ""), ("", named)] {
         assert_eq!(
-            file(defaults, own).service("a").credential_headers,
+            file(defaults, own)
+                .service("a")
+                .fallback
+                .clone()
+                .unwrap()
+                .credential_headers,
             ["x-customer"]
         );
     }

@@ -200,7 +200,13 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
         service: entry.name.to_string(),
         route: format!("routes[{}]: {}", entry.index, entry.route.conditions()),
         filters: filters(entry),
-        answer: if routed.is_preflight() && entry.service.cors_answers.is_some() {
+        answer: if routed.is_preflight()
+            && entry
+                .service
+                .cors
+                .as_ref()
+                .is_some_and(|cors| cors.answers_all)
+        {
             Some("204: the agent responds to the CORS preflight".to_owned())
         } else if router.evades_guard(&routed, &merged, sent) {
             Some(

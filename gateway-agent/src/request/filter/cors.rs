@@ -5,7 +5,6 @@
 
 use std::rc::Rc;
 
-use fleet_config::CorsOptions;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts,
 };
@@ -53,12 +52,12 @@ pub(super) struct Reader {
 }
 
 impl Cors {
-    pub(super) fn new(settings: &fleet_config::Cors, options: Option<&CorsOptions>) -> Rc<Self> {
-        let all = options.map(|options| All {
-            methods: Allowed::new(&options.methods),
-            headers: Allowed::new(&options.headers),
-            exposed: Allowed::new(&options.expose_headers),
-            max_age: options.max_age.as_secs().into(),
+    pub(super) fn new(settings: &fleet_config::Cors) -> Rc<Self> {
+        let all = settings.answers_all.then(|| All {
+            methods: Allowed::new(&settings.methods),
+            headers: Allowed::new(&settings.headers),
+            exposed: Allowed::new(&settings.expose_headers),
+            max_age: settings.max_age.as_secs().into(),
         });
         let settings = settings.clone();
         Rc::new(Self { settings, all })

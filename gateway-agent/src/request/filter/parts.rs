@@ -126,7 +126,7 @@ impl<'a> Parts<'a> {
     ) -> [Option<Filter>; 5] {
         let cors = entry.service.cors.as_ref();
         [
-            cors.map(|cors| Filter::Cors(Cors::new(cors, entry.service.cors_answers.as_ref()))),
+            cors.map(|cors| Filter::Cors(Cors::new(cors))),
             Rewrite::new(entry.route).map(Filter::Rewrite),
             self.changes(&filters.request_headers)
                 .map(Filter::RequestHeaders),

@@ -317,7 +317,7 @@ async fn slow_clients_are_gone_when_their_time_is_over() {
         let waited = started.elapsed();
         // Any other timeout that could close the connection is at least as long as the default
         // header timeout.
-        let allowed = LIMIT..HostLimits::DEFAULT.header_read_timeout;
+        let allowed = LIMIT..HostLimits::default().header_read_timeout;
         assert!(allowed.contains(&waited), "{start:?}: {waited:?}");
     }
 }

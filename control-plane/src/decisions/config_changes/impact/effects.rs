@@ -182,12 +182,8 @@ fn not_covered(ranges: &[AddressRange], by: &[AddressRange]) -> Vec<String> {
 
 /// Returns whether the settings `new` accept every token that `old` accepts.
 fn accepts_all(new: &Jwt, old: &Jwt) -> bool {
-    let has_issuer = |name: &String| *name == new.issuer || new.other_issuers.contains(name);
-    let has_audience = |name: &String| *name == new.audience || new.other_audiences.contains(name);
-    has_issuer(&old.issuer)
-        && old.other_issuers.iter().all(has_issuer)
-        && has_audience(&old.audience)
-        && old.other_audiences.iter().all(has_audience)
+    old.issuer.iter().all(|name| new.issuer.contains(name))
+        && old.audience.iter().all(|name| new.audience.contains(name))
         && old.audience_claim == new.audience_claim
         && (&old.jwks_file, &old.jwks_url) == (&new.jwks_file, &new.jwks_url)
 }

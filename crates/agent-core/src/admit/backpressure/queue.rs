@@ -78,8 +78,12 @@ impl Queue {
         self.settings.store(Arc::new(Settings {
             limits,
             total: service.timeouts.total,
-            max_queue: Some(limits.max_queue).filter(|most| service.fixed_max_queue && *most > 0),
-            timeout: service.fixed_queue_timeout.then_some(limits.queue_timeout),
+            max_queue: Some(limits.max_queue)
+                .filter(|most| service.limits.fixed_max_queue && *most > 0),
+            timeout: service
+                .limits
+                .fixed_queue_timeout
+                .then_some(limits.queue_timeout),
             latency_target: service.breaker.latency_target,
         }));
     }

@@ -28,12 +28,12 @@ pub(super) struct Jwt {
 impl Jwt {
     pub(super) fn new(settings: &fleet_config::Jwt, external: &External) -> Self {
         let claims = settings.claims_to_headers.iter();
-        let mut expected = Expected::new(&settings.issuer, &settings.audience, LEEWAY);
-        expected.issuers.extend_from_slice(&settings.other_issuers);
-        expected
-            .audiences
-            .extend_from_slice(&settings.other_audiences);
-        expected.audience_claim.clone_from(&settings.audience_claim);
+        let expected = Expected {
+            issuers: settings.issuer.clone(),
+            audiences: settings.audience.clone(),
+            audience_claim: settings.audience_claim.clone(),
+            leeway: LEEWAY,
+        };
         Self {
             settings: Rc::new(settings.clone()),
             expected,
