@@ -1,11 +1,12 @@
-"""Checks that imports between the control plane's parts go one way. Run by `.ci/layers`.
+"""Checks that imports go one way, between the control plane's parts and between the groups of rules. Run by `.ci/layers`.
 
 Tests are exempt, because they start a whole replica. The check relies on rustfmt's layout to find inline test modules.
 """
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 # Each part may import the parts listed for it, and everything that those parts may import. A part can list only earlier
@@ -24,13 +25,15 @@ PARTS: dict[str, list[str]] = {
     "plane": ["agent_streams", "reporting"],
     "api": ["plane"],
 }
-# Start-up code and compatibility aliases may import everything.
-UNRESTRICTED = {"cli", "lib", "main", "released", "serve", "simulation"}
+# Start-up code may import everything.
+UNRESTRICTED = {"cli", "lib", "main", "serve", "simulation"}
+
+# The groups of the rules' crate. None may import a later one.
+GROUPS = ["evidence", "diagnosis", "actions"]
 
 IGNORED = re.compile(
     r"""//[^\n]*                                       # comments
     | \br(\#*)".*?"\1 | '\\?"' | "(?:\\.|[^"\\])*"     # literals
-    | \#\[doc\(hidden\)\]\s*pub\ use\ crate::released::[^;]*;   # aliases for released paths
     """,
     re.DOTALL | re.VERBOSE,
 )
@@ -77,12 +80,36 @@ def violations(file: Path, source: str) -> list[str]:
     return [f"{file}: `{part}` must not import `{other}`" for other in sorted(forbidden)]
 
 
-def main() -> int:
-    folder = Path(sys.argv[1])
+def groups_of_exports(root: str) -> dict[str, str]:
+    """Maps each name at the root of the rules' crate to its group. The root exports the groups' modules and types."""
+    groups = {group: group for group in GROUPS}
+    for origin, names in re.findall(r"^pub use (\w+)::(.*?);", root, re.DOTALL | re.MULTILINE):
+        if origin in groups:
+            groups |= dict.fromkeys(re.findall(r"\w+", names), groups[origin])
+    return groups
+
+
+def rule_violations(file: Path, source: str, groups: dict[str, str]) -> list[str]:
+    module = file.with_suffix("").parts
+    if module[0] not in GROUPS or "tests" in module:
+        return []
+    later = GROUPS[GROUPS.index(module[0]) + 1 :]
+    forbidden = [name for name in sorted(imported_parts(source, len(module))) if groups.get(name) in later]
+    return [f"{file}: `{module[0]}` must not import `{name}`, which is in `{groups[name]}`" for name in forbidden]
+
+
+def check(folder: Path, violations_of: Callable[[Path, str], list[str]]) -> bool:
     files = sorted(folder.rglob("*.rs"))
-    found = [line for file in files for line in violations(file.relative_to(folder), file.read_text())]
+    found = [line for file in files for line in violations_of(file.relative_to(folder), file.read_text())]
     print(*found, f"{folder}: {len(files)} files, {len(found)} forbidden imports", sep="\n")
-    return 1 if found or not files else 0
+    return bool(files) and not found
+
+
+def main() -> int:
+    rules = Path("crates/rules/src")
+    groups = groups_of_exports((rules / "lib.rs").read_text())
+    results = [check(Path("control-plane/src"), violations), check(rules, partial(rule_violations, groups=groups))]
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":

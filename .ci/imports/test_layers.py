@@ -1,7 +1,7 @@
 import unittest
 from pathlib import Path
 
-from layers import imported_parts, violations
+from layers import groups_of_exports, imported_parts, rule_violations, violations
 
 
 class Layers(unittest.TestCase):
@@ -25,9 +25,16 @@ class Layers(unittest.TestCase):
     def test_a_part_imports_only_the_parts_below_it(self):
         file = Path("decisions/commit.rs")
         self.assertEqual(violations(file, "use crate::{aggregation, store};"), [])
-        for other in ["plane", "reporting", "agent_streams", "released"]:
+        for other in ["plane", "reporting", "agent_streams"]:
             expected = [f"{file}: `decisions` must not import `{other}`"]
             self.assertEqual(violations(file, f"use crate::{other};"), expected)
 
     def test_a_module_outside_the_parts_is_rejected(self):
         self.assertIn("not a known part", violations(Path("extra.rs"), "")[0])
+
+    def test_a_group_of_rules_imports_no_later_group_under_any_name(self):
+        groups = groups_of_exports("pub use actions::{\n    plan,\n};\npub use plan::Plan;\npub use evidence::window;\n")
+        file = Path("diagnosis/queue.rs")
+        self.assertEqual(rule_violations(file, "use crate::{time, window};", groups), [])
+        for name in ["actions", "plan", "Plan"]:
+            self.assertIn("which is in `actions`", rule_violations(file, f"use crate::{name};", groups)[0])

@@ -68,7 +68,12 @@ impl BackendSnapshot {
         if self.is_down() {
             Sign::Down
         } else {
-            Sign::of(&self.breaker, &self.figures.fleet, now)
+            Sign::of(
+                self.breaker.fleet.state(),
+                self.breaker.evidence_since(),
+                &self.figures.fleet,
+                now,
+            )
         }
     }
 

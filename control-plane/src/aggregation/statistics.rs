@@ -159,6 +159,11 @@ impl Statistics {
     }
 }
 
+/// Returns the number of the first second within the last `span`.
+fn first_second(span: Duration, now: Timestamp) -> u64 {
+    seconds(now).saturating_sub(span.as_secs()) + 1
+}
+
 fn seconds(at: Timestamp) -> u64 {
     at.as_millis() / 1000
 }

@@ -21,7 +21,8 @@ use fleet_config::model::Service;
 use fleet_rules::{
     BackendName, Timestamp,
     ids::ServiceName,
-    standby::{Reachability, leave_out},
+    standby::Reachability,
+    steering::leave_out,
     steering::{Observed, Steering},
 };
 use parking_lot::Mutex;

@@ -1,12 +1,10 @@
 //! What the [evidence](crate::evidence) means: which condition a backend is in, where a fault lies, and
 //! whether an intervention has helped.
 
-pub mod alternatives;
 pub mod capacity;
 pub(crate) mod comparison;
 pub(crate) mod condition;
 pub mod effect;
-pub mod health;
 pub mod heavy_clients;
 pub mod incident;
 pub(crate) mod locate;

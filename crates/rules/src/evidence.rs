@@ -2,11 +2,14 @@
 //! of the evidence that a backend has begun to fail.
 
 mod baseline;
+mod buckets;
 pub mod histogram;
 pub mod latency;
 pub mod load;
+pub(crate) mod mean;
 pub(crate) mod normal_load;
 pub mod outcome;
+pub(crate) mod outlier;
 pub mod probing;
 pub mod report_requests;
 pub mod reporting;
@@ -17,5 +20,6 @@ pub mod window;
 
 pub use self::{
     baseline::{Baseline, LEARNED},
+    buckets::Buckets,
     score::*,
 };

@@ -17,23 +17,24 @@ pub mod ids;
 pub mod policy;
 pub mod rules;
 pub mod session;
+pub mod shed;
 pub mod text;
 pub mod time;
 
 pub use actions::{
-    admission, backpressure, blast_radius, breaker, controller, endpoints, kinds, local, moves,
-    plan, quota, rollout, shed, slots, split, steering, step, throttle, trial, weights,
+    admission, alternatives, backpressure, blast_radius, breaker, controller, endpoints, health,
+    kinds, local, moves, plan, quota, rollout, slots, split, steering, step, throttle, trial,
+    weights,
 };
 pub use diagnosis::{
-    alternatives, capacity, effect, health, heavy_clients, incident, outliers, queue, region,
-    standby, verdict,
+    capacity, effect, heavy_clients, incident, outliers, queue, region, standby, verdict,
 };
 pub use evidence::{
     histogram, latency, load, outcome, probing, report_requests, reporting, traffic, waits, window,
 };
 
 pub use breaker::{Breaker, Circuit, Ramp, TrialLease, Version};
-pub use evidence::{Baseline, Evidence, TripReason};
+pub use evidence::{Baseline, Buckets, Evidence, TripReason};
 pub use ids::{AgentId, BackendName, PopId};
 pub use outcome::{FailureCounts, FailureKind, OutcomeClass};
 pub use outliers::{OutlierCandidate, OutlierKind};

@@ -223,3 +223,27 @@ impl Default for BreakerPolicy {
         }
     }
 }
+
+/// Whether a breaker is closed, open or half-open, without the timestamps and counters that belong
+/// to the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum StateName {
+    /// Requests are forwarded.
+    Closed,
+    /// No requests are forwarded.
+    Open,
+    /// The backend is being tested for recovery. Only trial requests are forwarded, by agents that
+    /// hold a permission (lease) to send one.
+    HalfOpen,
+}
+
+impl StateName {
+    /// Returns the state's name as operators read and type it.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Closed => "CLOSED",
+            Self::Open => "OPEN",
+            Self::HalfOpen => "HALF_OPEN",
+        }
+    }
+}

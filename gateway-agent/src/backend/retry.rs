@@ -108,15 +108,13 @@ pub(crate) fn backoff(settings: &Retry, nth: u32, roll: f64) -> Duration {
 /// agent, which grants the minimum, because a small minimum cannot be divided fairly.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Budget {
-    seconds: [Second; WINDOW_SECONDS],
+    seconds: fleet_rules::Buckets<Second>,
 }
 
 /// The numbers of requests and retries in one second of the sliding window over which the retry
 /// budget is calculated.
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
-    /// The second that these counts belong to, counted from an arbitrary start.
-    at: u64,
     requests: u64,
     retries: u64,
 }
@@ -144,36 +142,27 @@ impl Budget {
 
     /// Returns the numbers of requests and retries in the sliding window.
     fn recent(&self, now: u64) -> (u64, u64) {
-        let mut requests = 0;
-        let mut retries = 0;
-        for second in &self.seconds {
-            if now.saturating_sub(second.at) < WINDOW_SECONDS as u64 {
-                requests += second.requests;
-                retries += second.retries;
-            }
-        }
-        (requests, retries)
+        let recent = self.seconds.since(first_second(now));
+        recent.fold((0, 0), |sum, second| {
+            (sum.0 + second.requests, sum.1 + second.retries)
+        })
     }
 
     /// Returns an unused retry to the retry budget. `paid` is the second in which the retry was
     /// taken from the budget.
     pub(crate) fn give_back(&mut self, paid: u64) {
-        let second = &mut self.seconds[(paid % WINDOW_SECONDS as u64) as usize];
-        if second.at == paid {
-            second.retries = second.retries.saturating_sub(1);
-        }
+        let second = self.seconds.at(paid);
+        second.retries = second.retries.saturating_sub(1);
     }
 
     fn second(&mut self, now: u64) -> &mut Second {
-        let second = &mut self.seconds[(now % WINDOW_SECONDS as u64) as usize];
-        if second.at != now {
-            *second = Second {
-                at: now,
-                ..Second::default()
-            };
-        }
-        second
+        self.seconds.keep_from(first_second(now));
+        self.seconds.at(now)
     }
+}
+
+fn first_second(now: u64) -> u64 {
+    (now + 1).saturating_sub(WINDOW_SECONDS as u64)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Tracks details of the requests to one backend: why they failed, how long they took, and which
 //! URLs and clients the failures have in common.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use fleet_rules::{
-    FailureCounts, OutlierCandidate, OutlierKind, Timestamp, Window,
+    Buckets, FailureCounts, OutlierCandidate, OutlierKind, Timestamp, Window,
     outliers::{self, ACCUSED_KEPT, LEAST_SHARED, group},
 };
 use rampmeter_api::v1;
@@ -12,6 +12,7 @@ use rampmeter_api::v1;
 use super::{
     Noted, SPAN, TOOK_SPAN,
     backend::AgentStatistics,
+    first_second,
     intake::{AGE_LIMIT_MS, COUNT_LIMIT, seen},
     seconds,
 };
@@ -31,7 +32,7 @@ const TOOK_LIMIT_US: u64 = 60_000_000 * 1_000_000;
 
 /// Failure causes and latency totals for each second of the last [`SPAN`], oldest first.
 #[derive(Debug, Default)]
-pub(super) struct RequestDetails(VecDeque<(u64, Second)>);
+pub(super) struct RequestDetails(Buckets<Second>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
@@ -53,36 +54,27 @@ impl RequestDetails {
             grpc: kept(said.grpc),
             abandoned: kept(said.abandoned),
         };
-        let second = Second {
-            failures,
-            took: [wire.took_us, wire.usual_us, wire.timed].map(|said| said.min(TOOK_LIMIT_US)),
-        };
-        match self.0.back_mut() {
-            Some((at, sum)) if *at >= seconds(now) => {
-                sum.failures += second.failures;
-                sum.took = added(sum.took, second.took);
-            }
-            _ => self.0.push_back((seconds(now), second)),
-        }
+        let took = [wire.took_us, wire.usual_us, wire.timed].map(|said| said.min(TOOK_LIMIT_US));
+        let sum = self.0.at(self.0.newest().max(seconds(now)));
+        sum.failures += failures;
+        sum.took = added(sum.took, took);
     }
 
     pub(super) fn forget(&mut self, now: Timestamp) {
-        let oldest = seconds(now).saturating_sub(SPAN.as_secs());
-        self.0.retain(|(second, _)| *second > oldest);
+        self.0.keep_from(first_second(SPAN, now));
     }
 
     pub(super) fn failures(&self) -> FailureCounts {
         let mut sum = FailureCounts::default();
-        self.0.iter().for_each(|(_, second)| sum += second.failures);
+        self.0.since(0).for_each(|second| sum += second.failures);
         sum
     }
 
     /// Returns three totals for recent requests: their actual latency, their normal (baseline)
     /// latency, and the number of requests. Latencies are in microseconds.
     pub(super) fn took(&self, now: Timestamp) -> [u64; 3] {
-        let oldest = seconds(now).saturating_sub(TOOK_SPAN.as_secs());
-        let recent = self.0.iter().filter(|(second, _)| *second > oldest);
-        recent.fold([0; 3], |sum, (_, second)| added(sum, second.took))
+        let recent = self.0.since(first_second(TOOK_SPAN, now));
+        recent.fold([0; 3], |sum, second| added(sum, second.took))
     }
 }
 

@@ -2,13 +2,14 @@
 //! there is one result for each endpoint assigned to an agent, and stale results are dropped.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, HashMap},
     time::Duration,
 };
 
 use fleet_config::model;
 use fleet_rules::{
-    AgentId, BackendName, PopId, Timestamp, probing::SOME_ADDRESSES_FAIL, text::is_unprintable,
+    AgentId, BackendName, Buckets, PopId, Timestamp, probing::SOME_ADDRESSES_FAIL,
+    text::is_unprintable,
 };
 use parking_lot::Mutex;
 use rampmeter_api::v1;
@@ -46,7 +47,7 @@ struct ProbeFinding {
     /// The time of the most recent successful health check.
     succeeded: Option<Timestamp>,
     /// The number of health checks sent in each second, newest last.
-    sent: VecDeque<(u64, u32)>,
+    sent: Buckets<u64>,
 }
 
 impl HealthCheckResults {
@@ -134,6 +135,8 @@ impl ProbeFinding {
         until: Timestamp,
     ) -> Self {
         let printable = probe.error.chars().filter(|c| !is_unprintable(*c));
+        let mut sent = Buckets::default();
+        *sent.at(seconds(at)) = probe.probes.min(PROBES_LIMIT).into();
         Self {
             pop: prober.pop.clone(),
             healthy: probe.healthy,
@@ -141,7 +144,7 @@ impl ProbeFinding {
             until,
             succeeded: (probe.error.is_empty() || probe.error.starts_with(SOME_ADDRESSES_FAIL))
                 .then_some(at),
-            sent: VecDeque::from([(seconds(at), probe.probes.min(PROBES_LIMIT))]),
+            sent,
         }
     }
 
@@ -166,9 +169,10 @@ impl ProbeFinding {
         let changed = changed || before.as_ref().is_some_and(is_partial) != is_partial(&self);
         if let Some(mut before) = before {
             self.succeeded = self.succeeded.max(before.succeeded);
-            before.sent.append(&mut self.sent);
-            let oldest = seconds(now).saturating_sub(SPAN.as_secs());
-            before.sent.retain(|(second, _)| *second > oldest);
+            self.sent
+                .take()
+                .for_each(|(second, count)| *before.sent.at(second) += count);
+            before.sent.keep_from(super::first_second(SPAN, now));
             self.sent = before.sent;
         }
         endpoint.insert(prober.agent.clone(), self);
@@ -176,9 +180,7 @@ impl ProbeFinding {
     }
 
     fn per_second(&self, now: Timestamp) -> f64 {
-        let oldest = seconds(now).saturating_sub(SPAN.as_secs());
-        let recent = self.sent.iter().filter(|(second, _)| *second > oldest);
-        let count: u64 = recent.map(|(_, count)| u64::from(*count)).sum();
+        let count: u64 = self.sent.since(super::first_second(SPAN, now)).sum();
         count as f64 / SPAN.as_secs_f64()
     }
 }

@@ -1,11 +1,11 @@
 //! Tracks the demand for one backend in one-second buckets, so that old demand can be dropped a
 //! second at a time.
 
-use std::{collections::VecDeque, ops::AddAssign, time::Duration};
+use std::{ops::AddAssign, time::Duration};
 
-use fleet_rules::{ByPriority, Timestamp};
+use fleet_rules::{Buckets, ByPriority, Timestamp};
 
-use super::{SPAN, seconds};
+use super::{SPAN, first_second, seconds};
 
 /// Request counts for one backend over some period.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -69,29 +69,22 @@ impl AddAssign for Demand {
 
 /// The demand in each second of the last [`SPAN`], oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Rates(VecDeque<(u64, Demand)>);
+pub(super) struct Rates(Buckets<Demand>);
 
 impl Rates {
     pub(super) fn add(&mut self, second: u64, demand: Demand) {
-        let before = self.0.iter().rposition(|(known, _)| *known < second);
-        let place = before.map_or(0, |at| at + 1);
-        match self.0.get_mut(place) {
-            Some((same, sum)) if *same == second => *sum += demand,
-            _ => self.0.insert(place, (second, demand)),
-        }
+        *self.0.at(second) += demand;
     }
 
     pub(super) fn forget(&mut self, now: Timestamp) {
-        let oldest = seconds(now).saturating_sub(SPAN.as_secs());
-        self.0.retain(|(second, _)| *second > oldest);
+        self.0.keep_from(first_second(SPAN, now));
     }
 
     /// Returns the backend's request counts, summed over the last `span`. `span` is rounded down to
     /// whole seconds.
     pub(super) fn over(&self, span: Duration, now: Timestamp) -> Demand {
-        let oldest = seconds(now).saturating_sub(span.as_secs());
         let mut sum = Demand::default();
-        for (_, demand) in self.0.iter().filter(|(second, _)| *second > oldest) {
+        for demand in self.0.since(first_second(span, now)) {
             sum += *demand;
         }
         sum

@@ -8,7 +8,7 @@ mod agent_demand;
 pub(crate) mod demand_caps;
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, HashMap},
     ops::AddAssign,
     time::Duration,
 };
@@ -95,7 +95,7 @@ struct ServiceTotals {
     /// floating-point sums of the rates are the same in every run.
     agents: IndexMap<AgentId, AgentServiceDemand>,
     /// The outcomes that the service's clients got for their requests, per time slot, oldest first.
-    callers: VecDeque<(u64, CallerView)>,
+    callers: fleet_rules::Buckets<CallerView>,
     /// The ID of the running failover drill, and the service's request outcomes since this replica
     /// learned of the drill.
     drill: Option<(String, CallerView)>,
@@ -338,17 +338,8 @@ impl ServiceTotals {
         };
         let each = callers.times(1.0 / seconds as f64);
         for ago in (0..seconds.min(SPAN.as_secs())).rev() {
-            self.add_callers(each, now - Duration::from_secs(ago));
-        }
-    }
-
-    fn add_callers(&mut self, callers: CallerView, at: Timestamp) {
-        let slot = at.as_millis() / SLOT_MS;
-        let before = self.callers.iter().rposition(|(known, _)| *known < slot);
-        let place = before.map_or(0, |at| at + 1);
-        match self.callers.get_mut(place) {
-            Some((same, sum)) if *same == slot => *sum += callers,
-            _ => self.callers.insert(place, (slot, callers)),
+            let slot = (now - Duration::from_secs(ago)).as_millis() / SLOT_MS;
+            *self.callers.at(slot) += each;
         }
     }
 
@@ -366,7 +357,7 @@ impl ServiceTotals {
             !wanting.stretches.is_empty()
         });
         let oldest = (now - SPAN).as_millis() / SLOT_MS;
-        self.callers.retain(|(slot, _)| *slot > oldest);
+        self.callers.keep_from(oldest + 1);
     }
 
     fn origins(
@@ -395,13 +386,12 @@ impl ServiceTotals {
     }
 
     fn rates(&self) -> CallerView {
-        per_second(self.callers.iter().map(|(_, callers)| callers), SPAN)
+        per_second(self.callers.since(0), SPAN)
     }
 
     fn recent(&self, now: Timestamp) -> CallerView {
         let oldest = (now - RECENT).as_millis() / SLOT_MS;
-        let recent = self.callers.iter().filter(|(slot, _)| *slot > oldest);
-        per_second(recent.map(|(_, callers)| callers), RECENT)
+        per_second(self.callers.since(oldest + 1), RECENT)
     }
 }
 

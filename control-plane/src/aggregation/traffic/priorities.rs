@@ -1,9 +1,6 @@
 //! Adds up what each service's clients got, by priority. This module does no I/O and reads no clock.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{ByPriority, Priority, Timestamp};
 use rampmeter_api::{convert::steering::from_by_priority, v1};
@@ -67,9 +64,9 @@ impl Outcomes {
     }
 }
 
-/// Each service's outcomes within the last [`SPAN`], by the time at which their slot began.
+/// Each service's outcomes within the last [`SPAN`], by the millisecond at which their slot began.
 #[derive(Debug, Default)]
-pub(super) struct Priorities(BTreeMap<String, VecDeque<(Timestamp, Outcomes)>>);
+pub(super) struct Priorities(BTreeMap<String, fleet_rules::Buckets<Outcomes>>);
 
 impl Priorities {
     pub(super) fn add(&mut self, service: &str, wire: &v1::PriorityOutcomes, at: Timestamp) {
@@ -78,15 +75,18 @@ impl Priorities {
         };
         let counts = Outcomes([wire.served, wire.failed, wire.refused].map(read));
         let slots = self.0.entry(service.to_owned()).or_default();
-        match slots.back_mut() {
-            Some((began, sum)) if at.since(*began) < SLOT => sum.add(&counts, 1.0),
-            _ => slots.push_back((at, counts)),
-        }
+        let newest = Timestamp::from_millis(slots.newest());
+        let began = if !slots.is_empty() && at.since(newest) < SLOT {
+            newest
+        } else {
+            at
+        };
+        slots.at(began.as_millis()).add(&counts, 1.0);
     }
 
     pub(super) fn expire(&mut self, now: Timestamp) {
         self.0.retain(|_, slots| {
-            slots.retain(|(began, _)| now.since(*began) < SPAN);
+            slots.keep_from((now - SPAN).as_millis() + 1);
             !slots.is_empty()
         });
     }
@@ -94,10 +94,8 @@ impl Priorities {
     /// Returns a service's requests per second, or `None` if all of them have the same priority.
     pub(super) fn rates(&self, service: &str, now: Timestamp) -> Option<Outcomes> {
         let mut rates = Outcomes::default();
-        for (began, counts) in self.0.get(service)? {
-            if now.since(*began) < SPAN {
-                rates.add(counts, SPAN.as_secs_f64().recip());
-            }
+        for counts in self.0.get(service)?.since((now - SPAN).as_millis() + 1) {
+            rates.add(counts, SPAN.as_secs_f64().recip());
         }
         (rates.unserved().count() > 1).then_some(rates)
     }

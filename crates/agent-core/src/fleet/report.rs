@@ -2,7 +2,7 @@
 //! plane. [`fleet_rules::reporting`] decides when reports are sent. The code takes the time as an
 //! argument instead of reading a clock.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 pub use fleet_rules::reporting::{Pace, ReportSchedule};
 use fleet_rules::{
@@ -35,16 +35,13 @@ pub type Latencies = [u64; BUCKETS];
 /// The request counts that have not been reported to the control plane yet, grouped into 20 ms time
 /// slots, oldest first.
 #[derive(Debug, Default)]
-pub struct Slots(VecDeque<(u64, Counters)>);
+pub struct Slots(fleet_rules::Buckets<Counters>);
 
 impl Slots {
     /// Adds counts to the time slot that contains `now`.
     pub fn add(&mut self, now: Timestamp, delta: &Counters) {
         let index = now.as_millis() / SLOT.as_millis() as u64;
-        match self.0.back_mut() {
-            Some((last, counters)) if *last == index => counters.add(delta),
-            _ => self.0.push_back((index, *delta)),
-        }
+        self.0.at(index).add(delta);
         self.expire(now);
     }
 
@@ -57,19 +54,18 @@ impl Slots {
     /// the slot's age.
     pub fn take(&mut self, now: Timestamp) -> impl ExactSizeIterator<Item = (Duration, Counters)> {
         self.expire(now);
-        let slots = std::mem::take(&mut self.0).into_iter();
+        let slots = self.0.take();
         slots.map(move |(index, counters)| (now.since(start(index)), counters))
     }
 
     /// Drops unreported request counts that are older than [`MAX_AGE`], because the control plane
     /// no longer evaluates them.
     fn expire(&mut self, now: Timestamp) {
-        while let Some((index, _)) = self.0.front() {
-            if now.since(start(*index)) <= MAX_AGE {
-                break;
-            }
-            self.0.pop_front();
-        }
+        self.0.keep_from(
+            (now - MAX_AGE)
+                .as_millis()
+                .div_ceil(SLOT.as_millis() as u64),
+        );
     }
 }
 

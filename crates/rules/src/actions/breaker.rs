@@ -5,6 +5,7 @@ mod event;
 use std::{collections::BTreeMap, time::Duration};
 
 pub use self::event::{BreakerEvent, Input, Step, TrialOutcome};
+pub use crate::policy::StateName;
 pub use crate::trial::{TrialCandidate, choose_trial};
 use crate::{
     admission::{Limits, PopDecision},
@@ -177,30 +178,6 @@ pub struct Override {
     pub created: Timestamp,
     /// The time at which the override expires.
     pub expires: Timestamp,
-}
-
-/// Whether a breaker is closed, open or half-open, without the timestamps and counters that belong
-/// to the state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum StateName {
-    /// Requests are forwarded.
-    Closed,
-    /// No requests are forwarded.
-    Open,
-    /// The backend is being tested for recovery. Only trial requests are forwarded, by agents that
-    /// hold a permission (lease) to send one.
-    HalfOpen,
-}
-
-impl StateName {
-    /// Returns the state's name as operators read and type it.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Closed => "CLOSED",
-            Self::Open => "OPEN",
-            Self::HalfOpen => "HALF_OPEN",
-        }
-    }
 }
 
 impl Breaker {

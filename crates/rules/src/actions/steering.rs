@@ -13,6 +13,7 @@
 mod drill;
 mod manual;
 mod planning;
+mod standby;
 mod step;
 
 use std::{
@@ -20,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+pub use self::standby::leave_out;
 use crate::{
     breaker::Version,
     ids::{BackendName, PopId, RegionName},

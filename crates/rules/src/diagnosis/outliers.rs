@@ -7,6 +7,7 @@ pub mod group;
 use std::time::Duration;
 
 use self::endpoint::blame_endpoint;
+pub use crate::evidence::outlier::{Outlier, OutlierKind};
 use crate::{
     diagnosis::{
         comparison::Share,
@@ -18,15 +19,6 @@ use crate::{
     time::Timestamp,
     window::{Window, slot_start},
 };
-
-/// The property that failing requests have in common.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum OutlierKind {
-    /// The requests have the same method and path, ignoring identifiers in the path.
-    Url,
-    /// The requests come from the same client.
-    Caller,
-}
 
 /// A URL or client whose requests have failed.
 #[derive(Debug, Clone, PartialEq)]
@@ -67,17 +59,6 @@ const MISSED_RESPONSES: u64 = 8;
 /// The minimum number of requests needed to measure a URL's or client's share of the traffic.
 /// Smaller samples mislead: an agent's first request is always 100 % of its traffic.
 pub const LEAST_SHARED: u64 = 20;
-
-/// The single URL or client that causes a backend's failures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outlier {
-    /// Whether a URL or a client causes the failures.
-    pub kind: OutlierKind,
-    /// The number of its requests, from its first failure on.
-    pub requests: u64,
-    /// The number of the blamed URL's or client's requests that failed or were slow.
-    pub bad: u64,
-}
 
 impl Outlier {
     /// Returns the exception by which this outlier keeps a breaker closed.

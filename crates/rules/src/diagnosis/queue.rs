@@ -12,7 +12,6 @@
 
 pub(crate) mod client_timeout;
 mod limiter;
-pub(crate) mod mean;
 mod monitor;
 
 use std::time::Duration;

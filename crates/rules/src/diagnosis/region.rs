@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::{
-    breaker::{Breaker, StateName},
+    policy::StateName,
     time::Timestamp,
     verdict::{FleetView, streak::Streak},
 };
@@ -39,11 +39,16 @@ pub enum Sign {
 impl Sign {
     /// Returns whether a backend is down, failing or serving, judged by its breaker and its recent
     /// request outcomes. The results for all backends of a region show whether the region is down.
-    pub fn of(breaker: &Breaker, view: &FleetView, now: Timestamp) -> Self {
-        if breaker.fleet.state() != StateName::Closed {
+    pub fn of(
+        breaker: StateName,
+        evidence_since: Timestamp,
+        view: &FleetView,
+        now: Timestamp,
+    ) -> Self {
+        if breaker != StateName::Closed {
             return Self::Down;
         }
-        let has_trouble = view.has_fault_since(breaker.evidence_since());
+        let has_trouble = view.has_fault_since(evidence_since);
         match if has_trouble {
             Streak::longest(view).bad
         } else {

@@ -1,5 +1,5 @@
-//! Connection checks: which agents test whether an endpoint accepts connections, what their results
-//! mean, and when a failover plan leaves an unreachable standby out.
+//! Connection checks: which agents test whether an endpoint accepts connections, and what their
+//! results mean.
 //!
 //! These checks are on by default, so they must never harm a service that works. One successful
 //! connection therefore outweighs all failures, and a failure needs a second opinion wherever the
@@ -9,12 +9,9 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    ids::{AgentId, PopId, RegionName},
-    plan::RegionInput,
+    ids::{AgentId, PopId},
     probing::heaviest,
-    rules::Mechanism,
     shed::{finish, fnv1a},
-    steering::{FailoverMode, Observed},
 };
 
 /// The maximum number of agents that check one endpoint, whatever the size of the fleet.
@@ -168,50 +165,6 @@ impl<'a> Results<'a> {
         } else {
             Reachability::Unknown
         }
-    }
-}
-
-/// Keeps a failover plan from using the unreachable standbys that another standby can replace.
-///
-/// A standby without a replacement stays in the plan, because it may have just come back, and
-/// rejecting its requests would serve nobody. A home region with demand stays too, because its
-/// requests are better evidence than a check, and may be what starts its servers. In manual mode,
-/// every home region stays, because leaving it would need an approval.
-pub fn leave_out(
-    observed: &mut Observed,
-    mode: FailoverMode,
-    is_unreachable: impl Fn(&RegionName) -> bool,
-    is_drained: impl Fn(&RegionName) -> bool,
-) {
-    let keeps_all_homes =
-        mode == FailoverMode::Manual || observed.demand.values().all(|of| of.total() <= 0.0);
-    let can_replace = |name: &RegionName| {
-        let is_well = |region: &RegionInput| region.admission >= 1.0 && region.calm;
-        observed.regions.get(name).is_some_and(is_well)
-            && !is_drained(name)
-            && !is_unreachable(name)
-    };
-    let is_replaceable = |name: &RegionName| {
-        let mut origins = observed.demand.iter().filter(|(of, _)| of.contains(name));
-        origins.all(|(order, demand)| {
-            let is_home = order.first() == Some(name) && (keeps_all_homes || demand.total() > 0.0);
-            let writes = observed
-                .writes
-                .as_ref()
-                .and_then(|writes| writes.of.get(order));
-            let has_writes = writes.is_some_and(|at| order[*at] == *name);
-            !(is_home || has_writes) && order.iter().skip(1).any(can_replace)
-        })
-    };
-    let names = observed.regions.keys();
-    let left_out = names.filter(|name| {
-        is_unreachable(name) && is_replaceable(name) && Mechanism::UnreachableStandby.decides()
-    });
-    for name in Vec::from_iter(left_out.cloned()) {
-        observed
-            .regions
-            .entry(name)
-            .and_modify(|region| region.admission = 0.0);
     }
 }
 

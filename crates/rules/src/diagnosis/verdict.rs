@@ -25,10 +25,6 @@ use crate::{
     window::{Counts, FINE, Window, reach},
 };
 
-/// The sample of agents that must report before the control plane can tell whether a backend still
-/// serves requests. Of the agents that have seen no failures, one in this many must have reported.
-pub(crate) const HEARD_SHARE: usize = 4;
-
 /// If only one agent in each POP has seen failures, more POPs than the normal quorum are needed to
 /// open the breaker, because one agent can see a failure by chance. The extra number is
 /// `MORE_POPS_SHARE` of all POPs with traffic, but at least `MIN_MORE_POPS`.

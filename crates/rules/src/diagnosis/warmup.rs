@@ -1,7 +1,9 @@
 //! Tells a cold endpoint or region from a slow one. Only traffic warms it, so moving its traffic away
 //! would keep it slow. It counts as starting while it is new, and for as long as it is becoming faster.
 
-use crate::{endpoints::cost::SLOW_START, queue::QueueState, time::Timestamp};
+use std::time::Duration;
+
+use crate::{queue::QueueState, time::Timestamp};
 
 /// Returns whether a latency has fallen by more than its usual variation.
 pub(crate) fn is_faster(latency: f64, earlier: f64) -> bool {
@@ -39,3 +41,7 @@ impl Warmup {
         self.until.is_some()
     }
 }
+
+/// The time over which a new endpoint ramps up to its full share of traffic. This is long enough
+/// for a JVM to compile its hot paths and for caches to fill.
+pub const SLOW_START: Duration = Duration::from_secs(30);

@@ -1,6 +1,6 @@
 //! Learns a backend's baseline: its latency, request rate and requests in flight in normal operation.
 
-use crate::queue::mean::Mean;
+use crate::evidence::mean::Mean;
 
 /// After this many seconds, a baseline has moved about two thirds of the way to a new value.
 const TIME_CONSTANT: f64 = 120.0;

@@ -9,7 +9,7 @@ pub mod pace;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{breaker::StateName, ids::PopId, time::Timestamp};
+use crate::{ids::PopId, policy::StateName, time::Timestamp};
 
 /// Agents are asked for immediate reports once a backend returns `OVERLOADS` overload responses
 /// within `REFUSING_FOR`.

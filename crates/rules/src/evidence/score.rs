@@ -7,13 +7,15 @@
 mod change;
 mod late;
 
+pub(crate) use self::late::HEARD_SHARE;
+
 use std::{cmp::Ordering, time::Duration};
 
 use crate::{
     evidence::Baseline,
+    evidence::outlier::Outlier,
     ids::{AgentId, PopId},
     outcome::FailureCounts,
-    outliers::Outlier,
     policy::BreakerPolicy,
     rules::Exception,
     time::Timestamp,
@@ -127,7 +129,7 @@ pub struct Rule {
     /// backend may look worse than it is.
     known: Timestamp,
     /// The time up to which a sample of the agents has reported its request outcomes. The sample
-    /// contains at least one in [`HEARD_SHARE`](crate::verdict::HEARD_SHARE) agents. If there are
+    /// contains at least one in [`HEARD_SHARE`] agents. If there are
     /// enough overload responses, the sample is sufficient to open the breaker before all agents
     /// have reported.
     partly_known: Timestamp,

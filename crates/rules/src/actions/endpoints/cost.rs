@@ -24,9 +24,7 @@ const LATELY: f64 = 8.0;
 /// stops changing, so successful requests need not write it.
 const NEGLIGIBLE: f64 = 1.0 / 1024.0;
 
-/// The time over which a new endpoint ramps up to its full share of traffic. This is long enough
-/// for a JVM to compile its hot paths and for caches to fill.
-pub const SLOW_START: Duration = Duration::from_secs(30);
+pub use crate::diagnosis::warmup::SLOW_START;
 
 /// An endpoint's recent requests that got no successful response, for whatever reason.
 #[derive(Debug, Clone, Copy, Default)]

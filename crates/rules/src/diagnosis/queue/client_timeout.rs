@@ -7,7 +7,7 @@
 //! A few clients with short timeouts therefore do not determine the result. Nor do fast responses,
 //! which do not show how long their clients would have waited.
 
-use super::mean::add;
+use crate::evidence::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
 
 /// How long past requests influence the estimate of the client timeout. After this many seconds, a

@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::{
     FULL_FOR, LONG_POLL, LOSES_SAMPLE, NEARLY_ALL, NOISE, QueueState, SILENT_LEAVING_SHARE,
     client_timeout::ClientTimeout,
-    mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
 };
 use crate::{
+    evidence::mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
     evidence::normal_load::{NormalLoad, kept_after},
     time::Timestamp,
     waits::{Ages, BUCKETS, Waits, middle},

@@ -1,7 +1,7 @@
 //! Aggregates the outcomes that agents saw for one backend, by POP. The worst agents' outcomes are
 //! also kept separately, so that they can be subtracted from the totals.
 
-use super::HEARD_SHARE;
+use crate::evidence::HEARD_SHARE;
 use crate::{
     evidence::{Baseline, Rule, TripReason},
     ids::{AgentId, PopId},

@@ -6,9 +6,12 @@ use std::time::Duration;
 use super::{Rule, SILENCE};
 use crate::{
     time::Timestamp,
-    verdict::HEARD_SHARE,
     window::{SLOT, slot_start},
 };
+
+/// The sample of agents that must report before the control plane can tell whether a backend still
+/// serves requests. Of the agents that have seen no failures, one in this many must have reported.
+pub(crate) const HEARD_SHARE: usize = 4;
 
 /// The number of overload responses that lets the breaker open before all agents have reported
 /// their successes. Reports from one in [`HEARD_SHARE`] of the agents without failures are then

@@ -1,15 +1,15 @@
-//! Exponentially weighted means and rates, used to measure a backend's queue.
+//! Exponentially weighted means and rates.
 
 use crate::waits::{Ages, BUCKETS, middle};
 
 /// The sample sizes for a backend's moving averages. Rates are averaged over about the last
 /// `SAMPLE_REQUESTS` requests, and latencies over half that number. At high traffic, each average
 /// spans at least `SAMPLE_SECONDS` instead.
-pub(super) const SAMPLE_REQUESTS: f64 = 16.0;
-pub(super) const SAMPLE_SECONDS: f64 = 0.5;
+pub(crate) const SAMPLE_REQUESTS: f64 = 16.0;
+pub(crate) const SAMPLE_SECONDS: f64 = 0.5;
 
 /// The longest period over which a rate is averaged, in seconds.
-pub(super) const LONGEST_SAMPLE: f64 = 10.0;
+pub(crate) const LONGEST_SAMPLE: f64 = 10.0;
 
 /// A moving average in which older values have less weight. Used for a backend's latencies and
 /// request rates.
@@ -22,7 +22,7 @@ pub(crate) struct Mean {
 impl Mean {
     /// Creates a moving average of a request rate. It reports `rate` until real measurements
     /// outweigh that initial value.
-    pub(super) fn of_rate(rate: f64) -> Self {
+    pub(crate) fn of_rate(rate: f64) -> Self {
         Self {
             sum: rate * SAMPLE_SECONDS,
             weight: SAMPLE_SECONDS,
@@ -46,7 +46,7 @@ impl Mean {
 
     /// Updates this moving average of a request rate with the `requests` counted in the last
     /// `passed` seconds. The average spans at least `least` seconds.
-    pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
+    pub(crate) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
         let span = (SAMPLE_REQUESTS / self.get()).min(LONGEST_SAMPLE);
         // Let older values fade faster after a burst, because the burst alone has enough requests
         // to measure the rate.
@@ -57,14 +57,14 @@ impl Mean {
     }
 }
 
-pub(super) fn add(counts: &mut [f32; BUCKETS], ages: &Ages) {
+pub(crate) fn add(counts: &mut [f32; BUCKETS], ages: &Ages) {
     for (count, more) in counts.iter_mut().zip(ages.counts()) {
         *count += *more as f32;
     }
 }
 
 /// Returns the mean latency in seconds from histogram bucket counts.
-pub(super) fn mean(counts: impl Iterator<Item = f32>) -> f64 {
+pub(crate) fn mean(counts: impl Iterator<Item = f32>) -> f64 {
     let mut mean = Mean::default();
     for (at, count) in counts.enumerate().filter(|(_, count)| *count > 0.0) {
         mean.add(middle(at) * f64::from(count), count.into(), 1.0);
