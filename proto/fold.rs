@@ -16,11 +16,11 @@ const REPEATS_WITHIN: i64 = 360;
 /// appears at the position of its most recent event.
 pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
     let mut folded: Vec<Option<FoldedEvent>> = Vec::new();
-    let mut places = HashMap::new();
+    let mut indexes = HashMap::new();
     for event in events {
         let before = Some(event.repeat_key)
             .filter(|key| *key != 0)
-            .and_then(|key| places.insert(key, folded.len()));
+            .and_then(|key| indexes.insert(key, folded.len()));
         let is_recent = |earlier: &mut FoldedEvent| {
             let earlier = earlier.event.as_ref().map_or(0, seconds);
             seconds(&event).saturating_sub(earlier) <= REPEATS_WITHIN

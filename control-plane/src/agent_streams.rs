@@ -4,7 +4,6 @@
 //! The [`adapters`] do the same work for Envoy and HAProxy.
 
 pub(crate) mod adapters;
-pub(crate) mod connection;
 pub(crate) mod grpc;
 pub(crate) mod handshake;
 mod receive_reports;

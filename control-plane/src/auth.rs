@@ -48,7 +48,7 @@ pub(crate) use self::{
 pub(crate) use self::{
     oidc::{aliases, claims::MAX_NAME},
     owners::{OnlyOwners, OwnerRoles},
-    revocations::{LOOK_EVERY, REVOKED_FOR, change_here, lift, restore, sync, until_lifted},
+    revocations::{CHECK_INTERVAL, REVOKED_FOR, change_here, lift, restore, sync, until_lifted},
     stream_expiry::until_ended,
 };
 

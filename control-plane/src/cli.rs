@@ -273,7 +273,7 @@ impl Args {
     /// Returns the store's address without credentials, for display.
     pub fn store_name(&self) -> String {
         match (self.store.split_once("://"), self.store.rsplit_once('@')) {
-            (Some((scheme, _)), Some((_, place))) => format!("{scheme}://{place}"),
+            (Some((scheme, _)), Some((_, location))) => format!("{scheme}://{location}"),
             _ => self.store.clone(),
         }
     }

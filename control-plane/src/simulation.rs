@@ -21,8 +21,7 @@ use crate::{
             envoy::{self, load_stats, runtime},
             haproxy::HaProxys,
         },
-        connection,
-        grpc::Inbound,
+        grpc::{self, Inbound},
     },
     api::services::fleet::Reader,
     decisions::config_changes,
@@ -154,7 +153,7 @@ where
         0 => Inbound::first(message.encode_to_vec().into()),
         _ => Inbound::later(&message.encode_to_vec()),
     });
-    let down = connection::connect(Arc::clone(&plane), &Extensions::new(), inbound).await?;
+    let down = grpc::start(Arc::clone(&plane), &Extensions::new(), inbound).await?;
     Ok(down.map(|sent| {
         v1::ConnectResponse::decode(sent?).map_err(|error| Status::internal(error.to_string()))
     }))

@@ -39,7 +39,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bytes::Bytes;
 use fleet_rules::{BackendName, Breaker, Steering, Timestamp, Version, ids::ServiceName};
 use futures_util::future::BoxFuture;
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 pub use self::presence::{AgentPresence, FileStanding, Presence};
 
@@ -183,7 +183,7 @@ pub trait Store: Send + Sync {
 
     /// Writes how much this replica's agents use of fleet-wide limits such as quotas, and
     /// atomically reads the usage of all other replicas. The entries expire after [`REPLICA_TTL`].
-    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>>;
+    fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>>;
 
     /// Tells all replicas to read the usage at once, through [`Store::usage_hints`].
     fn hint_usage(&self) -> Answer<'_, ()>;
@@ -262,8 +262,8 @@ pub struct SyncRequest {
     /// This replica's statistics (snapshots) for backends, as absolute values rather than
     /// increments. Include only backends with activity; the stored snapshots of idle backends
     /// simply expire.
-    pub registers: Vec<(BackendName, ReplicaView)>,
-    /// The backends to read in addition to those in `registers` and `held`.
+    pub snapshots: Vec<(BackendName, ReplicaView)>,
+    /// The backends to read in addition to those in `snapshots` and `held`.
     pub read: Vec<BackendName>,
     /// The decisions about backends, with their versions, that agents already held when they
     /// connected. The store restores each decision that is newer than anything in the store's own
@@ -284,19 +284,19 @@ pub struct SyncRequest {
 impl SyncRequest {
     /// Returns whether the request neither reads nor writes anything.
     pub fn is_empty(&self) -> bool {
-        let backends = self.registers.is_empty() && self.read.is_empty() && self.held.is_empty();
+        let backends = self.snapshots.is_empty() && self.read.is_empty() && self.held.is_empty();
         let services = self.services.is_empty() && self.held_services.is_empty();
         backends && services && self.outdo.is_empty()
     }
 
-    /// Takes the backends in `read` and `registers` out of the request, and returns them as one
+    /// Takes the backends in `read` and `snapshots` out of the request, and returns them as one
     /// list in the same form as `services`: each name is paired with this replica's statistics for
     /// that backend, if any.
     fn backends(&mut self) -> Vec<(BackendName, Option<ReplicaView>)> {
         let read = self.read.drain(..).map(|name| (name, None));
-        let registers = self.registers.drain(..);
-        let registers = registers.map(|(name, view)| (name, Some(view)));
-        read.chain(registers).collect()
+        let snapshots = self.snapshots.drain(..);
+        let snapshots = snapshots.map(|(name, view)| (name, Some(view)));
+        read.chain(snapshots).collect()
     }
 }
 

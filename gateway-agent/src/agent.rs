@@ -10,7 +10,7 @@ use std::{
 };
 
 use agent_core::{
-    config::{persist, state_dir::StateDir},
+    config::persist::{self, StateDir},
     fleet::{
         control::Control,
         credentials::Credentials,
@@ -33,7 +33,7 @@ pub use crate::sockets::{Handover, Sockets};
 use crate::{
     admin::{
         access::AdminAccess,
-        port::{self, HostInForce},
+        port::{self, ActiveHost},
     },
     attached::{Proxy, Serving},
     backend::discovery,
@@ -196,7 +196,7 @@ impl Agent {
             host: settings.host.host().clone(),
             agent: Some(agent.id.clone()),
             connections: Some(connections),
-            places: Serving::of(&control).places.clone(),
+            client_slots: Serving::of(&control).client_slots.clone(),
             telemetry: Serving::of(&control).telemetry.clone(),
             proxy_detector: Arc::default(),
             renew: reload.upstream.clone(),
@@ -406,7 +406,7 @@ impl ControlParts {
         // takes over.
         let (leave, leaving) = watch::channel(false);
         let mut alone = JoinSet::new();
-        let host = HostInForce {
+        let host = ActiveHost {
             host: self.host.host().clone(),
             listen: self.address,
         };

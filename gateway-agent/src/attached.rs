@@ -50,7 +50,7 @@ impl Dialing {
 #[derive(Debug)]
 pub(crate) struct Serving {
     /// The count of open client connections, used to enforce the connection limit.
-    pub(crate) places: ConnectionLimit,
+    pub(crate) client_slots: ConnectionLimit,
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
 }
@@ -58,7 +58,7 @@ pub(crate) struct Serving {
 impl Serving {
     pub(crate) fn of(control: &Control) -> &Self {
         control.attachment.get_or_init(|| Self {
-            places: ConnectionLimit::default(),
+            client_slots: ConnectionLimit::default(),
             telemetry: Telemetry::new(control.cores),
         })
     }

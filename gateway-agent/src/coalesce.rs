@@ -26,10 +26,10 @@ pub(crate) fn write<W, T>(
     SPACE.with_borrow_mut(|space| {
         let mut end = 0;
         for slice in slices {
-            let Some(place) = space.get_mut(end..end + slice.len()) else {
+            let Some(cell) = space.get_mut(end..end + slice.len()) else {
                 return each(to, slices);
             };
-            place.copy_from_slice(slice);
+            cell.copy_from_slice(slice);
             end += slice.len();
         }
         whole(to, &space[..end])

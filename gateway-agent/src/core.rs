@@ -59,7 +59,7 @@ pub struct Edge {
     /// The agent's name, used in the `Via` header.
     pub agent: Option<AgentId>,
     /// The count of open client connections, used to enforce the connection limit.
-    pub(crate) places: ConnectionLimit,
+    pub(crate) client_slots: ConnectionLimit,
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
     /// Detects proxies that are missing from `trusted_proxies`.

@@ -56,7 +56,7 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub const BACKLOG: i32 = 4_096;
 
 /// How often to check for idle upstream connections to close.
-pub const LOOK_FOR_IDLE: Duration = Duration::from_secs(5);
+pub const IDLE_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Returns the buffer size that hyper needs for HTTP/1 request headers within `limits`. Each line
 /// needs 4 extra bytes for `: ` and CRLF.

@@ -126,7 +126,7 @@ impl v1::FlowReport {
 impl From<LearnedState> for v1::LimitMemory {
     fn from(memory: LearnedState) -> Self {
         Self {
-            places: memory.places as f32,
+            places: memory.slots as f32,
             base_seconds: memory.base as f32,
             is_limiting: memory.is_limiting,
         }
@@ -136,7 +136,7 @@ impl From<LearnedState> for v1::LimitMemory {
 impl From<v1::LimitMemory> for LearnedState {
     fn from(wire: v1::LimitMemory) -> Self {
         let mut memory = Self::default();
-        [memory.places, memory.base] = [wire.places, wire.base_seconds].map(number);
+        [memory.slots, memory.base] = [wire.places, wire.base_seconds].map(number);
         memory.is_limiting = wire.is_limiting;
         memory
     }
@@ -200,7 +200,7 @@ impl From<&v1::LimitEstimates> for Estimates {
     }
 }
 
-impl v1::LimitRegister {
+impl v1::LimitSnapshot {
     /// Returns the replica's cap on a client or route with its slots, if there is one.
     pub fn cap(&self) -> Option<(Cap, f64)> {
         let mut cap = Cap::default();
@@ -212,7 +212,7 @@ impl v1::LimitRegister {
 impl From<Grant> for v1::LimitGrant {
     fn from(grant: Grant) -> Self {
         Self {
-            places: Some(grant.places as f32),
+            places: Some(grant.slots as f32),
             chance: floats(&grant.chance),
             served: floats(&grant.served),
             rejected: floats(&grant.rejected),
@@ -238,7 +238,7 @@ impl v1::LimitGrant {
     /// concurrency limit. Returns `None` if the backend no longer has a limit.
     pub fn grant(&self) -> Option<Grant> {
         let mut grant = Grant::default();
-        [grant.places, grant.probes] = [self.places?, self.probes].map(number);
+        [grant.slots, grant.probes] = [self.places?, self.probes].map(number);
         [grant.latency, grant.base] = [self.latency_seconds, self.base_seconds].map(number);
         grant.chance = numbers(&self.chance);
         grant.served = numbers(&self.served);
@@ -249,7 +249,7 @@ impl v1::LimitGrant {
     }
 }
 
-impl From<Demand> for v1::LimitRegister {
+impl From<Demand> for v1::LimitSnapshot {
     fn from(demand: Demand) -> Self {
         Self {
             wanted: floats(&demand.wanted),
@@ -265,8 +265,8 @@ impl From<Demand> for v1::LimitRegister {
     }
 }
 
-impl From<&v1::LimitRegister> for Demand {
-    fn from(wire: &v1::LimitRegister) -> Self {
+impl From<&v1::LimitSnapshot> for Demand {
+    fn from(wire: &v1::LimitSnapshot) -> Self {
         let mut demand = Self {
             wanted: numbers(&wire.wanted),
             need: numbers(&wire.need),

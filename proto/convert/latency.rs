@@ -7,11 +7,9 @@ use crate::v1;
 
 impl v1::LatencyReport {
     /// The largest number of responses in one report.
-    #[doc(hidden)]
     pub const MAX_RESPONSES: usize = 15;
 
     /// Adds a response to the report.
-    #[doc(hidden)]
     pub fn push(&mut self, response: Response) {
         let (keys, latency) = response.to_bits();
         self.keys.extend(keys);
@@ -19,7 +17,6 @@ impl v1::LatencyReport {
     }
 
     /// Returns the report's responses.
-    #[doc(hidden)]
     pub fn responses(&self) -> impl Iterator<Item = Response> {
         let pairs = self.keys.as_chunks().0.iter().zip(&self.latencies);
         let pairs = pairs.take(Self::MAX_RESPONSES);
@@ -29,7 +26,6 @@ impl v1::LatencyReport {
 
 impl v1::Baselines {
     /// Creates a message that has neither a backend's name nor a version.
-    #[doc(hidden)]
     pub fn of(baselines: &[(Key, NormalLatency)]) -> Self {
         let buckets = baselines.iter().flat_map(|(_, normal)| normal.to_buckets());
         Self {
@@ -40,7 +36,6 @@ impl v1::Baselines {
     }
 
     /// Returns the baselines.
-    #[doc(hidden)]
     pub fn list(&self) -> Vec<(Key, NormalLatency)> {
         let pairs = self.keys.iter().zip(self.latencies.as_chunks().0);
         let pairs = pairs.take(Learner::MAX_BASELINES);

@@ -111,7 +111,7 @@ impl v1::StageAnswers {
     }
 }
 
-impl From<&Evidence> for v1::StageRegister {
+impl From<&Evidence> for v1::StageSnapshot {
     fn from(evidence: &Evidence) -> Self {
         let services = evidence.services.iter().map(|(name, of)| {
             let [staged, before, others] =
@@ -147,10 +147,10 @@ impl From<&Evidence> for v1::StageRegister {
     }
 }
 
-impl From<v1::StageRegister> for Evidence {
-    fn from(register: v1::StageRegister) -> Self {
+impl From<v1::StageSnapshot> for Evidence {
+    fn from(snapshot: v1::StageSnapshot) -> Self {
         let mut evidence = Self::default();
-        for wire in register.services {
+        for wire in snapshot.services {
             let of = evidence.services.entry(wire.service).or_default();
             [of.staged, of.before, of.others] = [wire.staged, wire.before, wire.others].map(counts);
             of.testers = counts(wire.testers);
@@ -162,9 +162,9 @@ impl From<v1::StageRegister> for Evidence {
             of.outage = wire.outage.try_into().unwrap_or_default();
         }
         [evidence.agents, evidence.vanished] =
-            [register.agents, register.vanished].map(|sides| sides.try_into().unwrap_or_default());
-        evidence.refusal = register.refusal;
-        let routes = register.routes.iter();
+            [snapshot.agents, snapshot.vanished].map(|sides| sides.try_into().unwrap_or_default());
+        evidence.refusal = snapshot.refusal;
+        let routes = snapshot.routes.iter();
         evidence.routes = routes
             .map(|of| (of.service.clone(), of.evidence()))
             .collect();

@@ -224,11 +224,11 @@ impl Writer {
             return;
         }
         let fleet = self.ctx.config();
-        let in_force = self.ctx.config();
-        let reduced = in_force
+        let active = self.ctx.config();
+        let reduced = active
             .as_ref()
             .and_then(|f| f.file_for(&self.session.who.version));
-        if let Some(fleet) = in_force.as_deref().or(fleet.as_deref()) {
+        if let Some(fleet) = active.as_deref().or(fleet.as_deref()) {
             self.send_config(fleet, reduced);
         }
         self.send_stage();

@@ -21,7 +21,7 @@ use fleet_rules::{
 };
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::{convert::attempts, store::UsageRegister, v1};
+use rampmeter_api::{convert::attempts, store::UsageSnapshot, v1};
 use tokio::sync::Notify;
 
 pub(crate) use self::totals::Total;
@@ -211,7 +211,7 @@ impl FleetTraffic {
 
     /// Drops old statistics, and returns the encoded reports for the other replicas, if there are
     /// other replicas.
-    pub(crate) fn register(&self, has_others: bool, now: Timestamp) -> Vec<u8> {
+    pub(crate) fn snapshot(&self, has_others: bool, now: Timestamp) -> Vec<u8> {
         let state = &mut *self.state.lock();
         if now.since(state.expired) >= EXPIRED_EVERY {
             state.expired = now;
@@ -225,21 +225,21 @@ impl FleetTraffic {
             state.services.retain(|_, table| is_left(table));
             state.changed.retain(|name| state.tables.contains_key(name));
         }
-        state.forwarding.register(has_others, now)
+        state.forwarding.snapshot(has_others, now)
     }
 
     /// Adds the reports that the other replicas have passed on since the last call.
     pub(crate) fn learn(
         &self,
         fleet: &ActiveConfig,
-        others: &[(ReplicaId, UsageRegister)],
+        others: &[(ReplicaId, UsageSnapshot)],
         now: Timestamp,
     ) {
-        let registers = others.iter().map(|(_, usage)| &usage.attempts[..]);
-        let registers = registers.filter(|bytes| !bytes.is_empty());
-        let registers = registers.filter_map(|bytes| v1::AttemptsRegister::decode(bytes).ok());
-        let registers = Vec::from_iter(registers);
-        let unread = self.state.lock().forwarding.learn(&registers, now);
+        let snapshots = others.iter().map(|(_, usage)| &usage.attempts[..]);
+        let snapshots = snapshots.filter(|bytes| !bytes.is_empty());
+        let snapshots = snapshots.filter_map(|bytes| v1::AttemptsSnapshot::decode(bytes).ok());
+        let snapshots = Vec::from_iter(snapshots);
+        let unread = self.state.lock().forwarding.learn(&snapshots, now);
         for (_, bytes) in unread {
             let Ok(forwarded) = v1::ForwardedAttempts::decode(bytes) else {
                 continue;

@@ -87,7 +87,7 @@ fn replica(plane: &Plane, all: &mut Families) {
         "rampmeter_control_drained_endpoints",
         "Endpoints that operators have drained.",
     )
-    .set(endpoint_drains::in_force(plane).len());
+    .set(endpoint_drains::active(plane).len());
     let help = "Whether stored decisions were lost within the last hour and could not be restored.";
     all.gauge("rampmeter_control_decisions_lost", help)
         .set(!lost_decisions::sentences(&plane.journal).is_empty());

@@ -152,11 +152,11 @@ async fn admit(
         }
     };
     let peer = Peer { address, proof };
-    let place = if plane.auth.access.expects(&peer) {
+    let stranger_permit = if plane.auth.access.expects(&peer) {
         None
     } else {
         match strangers.try_acquire_owned() {
-            Ok(place) => Some(place),
+            Ok(permit) => Some(permit),
             Err(_) => return plane.metrics.turned_away.add(1),
         }
     };
@@ -164,7 +164,7 @@ async fn admit(
         stream,
         peer,
         _permit: permit,
-        _strangers: place,
+        _strangers: stranger_permit,
     };
     // Hand the connection to the gRPC server. If the server has stopped, the send fails and the
     // connection is closed.

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The interval at which a replica polls the store for other replicas' revocations.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(2);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How many times a replica tries to write a change to the access record (the list of revoked
 /// credentials) before giving up. An attempt fails if the stored record was changed concurrently.
@@ -141,9 +141,9 @@ async fn follow(ctx: &AuthContext) {
     loop {
         let _ = sync(ctx).await;
         let wait = if ctx.access.has_synced() {
-            LOOK_EVERY
+            CHECK_INTERVAL
         } else {
-            LOOK_EVERY / 20
+            CHECK_INTERVAL / 20
         };
         if !pause(ctx, wait).await {
             return;

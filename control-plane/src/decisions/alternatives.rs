@@ -117,7 +117,7 @@ fn standby(
         .drained(steering.is_drained(name.region(), now))
         .full(ctx.proxy_outcomes.is_full(name, now));
     let mut standby = Standby::new(availability, ctx.snapshots.queue(name));
-    standby.is_metered = seen.is_some_and(|seen| seen.breaker.throttle.is_some());
+    standby.is_throttled = seen.is_some_and(|seen| seen.breaker.throttle.is_some());
     let resources = &ctx.shared_resources;
     let by_load = resources.load_limit(name).map(|limit| limit.rate);
     let limits = resources.capacity(backend).into_iter().chain(by_load);

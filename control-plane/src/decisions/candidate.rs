@@ -66,7 +66,7 @@ pub(crate) struct CandidateBreaker {
     /// The estimated state of the request queue at the backend. The simulation copies this estimate
     /// from the controller of the backend's real breaker.
     queue: QueueState,
-    looked: Timestamp,
+    evaluated: Timestamp,
     /// The most recent periods during which the simulated breaker was open, oldest first.
     episodes: VecDeque<Episode>,
     /// Totals for the old episodes (periods with an open breaker) that were dropped from
@@ -129,7 +129,7 @@ impl Candidates {
             room: others.absorbed * figures.demand_milli as f64 / 1000.0,
             jitter: jitter(),
         };
-        beside.look(&samples, &policy, now);
+        beside.evaluate(&samples, &policy, now);
     }
 
     /// Returns a backend's simulated breaker state under the candidate configuration that was set
@@ -198,7 +198,7 @@ impl CandidateBreaker {
             breaker: Breaker::new(0, now),
             controller: Controller::default(),
             queue: QueueState::default(),
-            looked: now,
+            evaluated: now,
             episodes: VecDeque::new(),
             forgotten: (0, 0.0),
         }
@@ -208,11 +208,16 @@ impl CandidateBreaker {
     /// rejected since the last evaluation. `policy` is in SHADOW (observe-only) mode, so the
     /// backend keeps getting normal traffic. That traffic replaces the trial requests that would
     /// test for recovery.
-    pub(crate) fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
+    pub(crate) fn evaluate(
+        &mut self,
+        samples: &Samples<'_>,
+        policy: &BreakerPolicy,
+        now: Timestamp,
+    ) {
         let figures = samples.figures;
         let demand = figures.demand_milli as f64 / 1000.0;
-        let past = now.since(self.looked).as_secs_f64();
-        self.looked = now;
+        let past = now.since(self.evaluated).as_secs_f64();
+        self.evaluated = now;
         if let Some(open) = self.open_episode() {
             open.rejected += (demand - samples.room).max(0.0) * past;
             open.moved = open.moved.max(demand.min(samples.room));
@@ -225,8 +230,8 @@ impl CandidateBreaker {
         }
         let mut observed = figures.observations(samples.jitter);
         observed.queue = Some(self.queue);
-        let look = self.controller.look(&observed, policy);
-        let (conclusion, _) = look.run(&mut self.breaker, &(), now);
+        let evaluate = self.controller.evaluate(&observed, policy);
+        let (conclusion, _) = evaluate.run(&mut self.breaker, &(), now);
         // Start an episode (a recorded period with an open breaker) only when the simulated breaker
         // opens, not when it merely throttles.
         match (open, self.breaker.fleet.state()) {

@@ -8,7 +8,6 @@
 
 mod coverage;
 mod describe;
-mod grants;
 mod peers;
 mod pool;
 mod reported;
@@ -23,7 +22,7 @@ use fleet_rules::{
 use indexmap::IndexMap;
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::{store::UsageRegister, v1};
+use rampmeter_api::{store::UsageSnapshot, v1};
 
 pub(crate) use self::describe::measurement;
 use self::{coverage::Coverage, pool::Pool};
@@ -187,11 +186,11 @@ impl ConcurrencyLimits {
     }
 
     /// Adds the backends' demand, requests and limits to this replica's snapshot.
-    pub(super) fn share(&self, ctx: &DecisionContext, has_others: bool, own: &mut UsageRegister) {
+    pub(super) fn share(&self, ctx: &DecisionContext, has_others: bool, own: &mut UsageSnapshot) {
         let state = &mut *self.0.lock();
         let now = ctx.clock.now();
         let mut exchange = v1::LimitExchange {
-            registers: state.forwarding.register(has_others, now),
+            snapshots: state.forwarding.snapshot(has_others, now),
             ..Default::default()
         };
         if !has_others {
@@ -208,11 +207,11 @@ impl ConcurrencyLimits {
             .as_millis();
         exchange.agents = ctx.sessions.connected().len() as u32;
         own.limit_exchange = exchange.encode_to_vec();
-        let registers = state
+        let snapshots = state
             .pools
             .iter()
             .filter_map(|(name, pool)| pool.repeated(name));
-        own.limits = registers.map(|register| register.encode_to_vec()).collect();
+        own.limits = snapshots.map(|snapshot| snapshot.encode_to_vec()).collect();
     }
 
     /// Takes in the other replicas' snapshots.
@@ -228,22 +227,22 @@ impl ConcurrencyLimits {
             let exchange = v1::LimitExchange::decode(&*usage.limit_exchange).unwrap_or_default();
             state.coverage.learn(replica, &exchange, now);
             senders.push(replica);
-            forwarded.push(v1::AttemptsRegister::decode(&*exchange.registers).unwrap_or_default());
+            forwarded.push(v1::AttemptsSnapshot::decode(&*exchange.snapshots).unwrap_or_default());
         }
         state.coverage.has_older = senders.len() < others.len();
         for (sender, bytes) in state.forwarding.learn(&forwarded, now) {
-            let register = v1::LimitRegister::decode(bytes).unwrap_or_default();
-            if let Some(pool) = state.pool(fleet, &register.backend) {
-                pool.learn(senders[sender], register, now);
+            let snapshot = v1::LimitSnapshot::decode(bytes).unwrap_or_default();
+            if let Some(pool) = state.pool(fleet, &snapshot.backend) {
+                pool.learn(senders[sender], snapshot, now);
                 let is_hot = pool.is_hot(now);
                 state.is_hot |= is_hot;
             }
         }
         for (replica, usage) in others {
             for bytes in &usage.limits {
-                let register = v1::LimitRegister::decode(&**bytes).unwrap_or_default();
-                if let Some(pool) = state.pool(fleet, &register.backend) {
-                    pool.peers.insert_repeated(replica, register, now);
+                let snapshot = v1::LimitSnapshot::decode(&**bytes).unwrap_or_default();
+                if let Some(pool) = state.pool(fleet, &snapshot.backend) {
+                    pool.peers.insert_repeated(replica, snapshot, now);
                 }
             }
         }
@@ -326,11 +325,11 @@ impl ConcurrencyLimits {
             if pool.is_due(now) {
                 pool.decide(ctx, name, &state.coverage, now);
                 if state.forwarding.has_others()
-                    && let Some(register) = pool.forward(name, now)
+                    && let Some(snapshot) = pool.forward(name, now)
                 {
                     state
                         .forwarding
-                        .push(pool.is_hot(now), now, || register.encode_to_vec());
+                        .push(pool.is_hot(now), now, || snapshot.encode_to_vec());
                 }
             }
             if was_restricted || pool.is_restricted() {

@@ -78,7 +78,7 @@ pub(crate) const SPACING: Duration = controller::SPACING;
 const ALONG: Duration = Duration::from_millis(50);
 
 /// The retry delay after a failed call to the store.
-const AWAY: Duration = Duration::from_millis(250);
+const UNREACHABLE_AFTER: Duration = Duration::from_millis(250);
 
 /// The decision loop of one replica, and the state that it keeps between evaluations.
 pub(crate) struct Coordinator {
@@ -326,7 +326,7 @@ impl Coordinator {
                     view.fleet.agents_known = known;
                     view.fleet.agents_reporting = reporting;
                     memory.view = Some(view.clone());
-                    request.registers.push((name.clone(), view));
+                    request.snapshots.push((name.clone(), view));
                 }
                 None => {
                     memory.view = None;
@@ -456,6 +456,8 @@ fn policy<'a>(fleet: &'a ActiveConfig, name: &BackendName) -> &'a BreakerPolicy 
 fn wait_after(error: &StoreError) -> Duration {
     match error {
         StoreError::Repairing => REPAIR_GRACE / 4,
-        StoreError::Unavailable(_) | StoreError::Wrong(_) | StoreError::Corrupt(_) => AWAY,
+        StoreError::Unavailable(_) | StoreError::Wrong(_) | StoreError::Corrupt(_) => {
+            UNREACHABLE_AFTER
+        }
     }
 }

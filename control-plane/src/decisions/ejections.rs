@@ -8,7 +8,7 @@ mod evaluate;
 mod faulty;
 mod listing;
 mod log;
-mod register;
+mod snapshot;
 mod words;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -162,13 +162,13 @@ impl FleetEjections {
     }
 
     /// Returns this replica's encoded copy for the other replicas.
-    pub(super) fn register(&self, has_agents: bool) -> Vec<u8> {
-        let mut wire = v1::EjectionsRegister {
+    pub(super) fn snapshot(&self, has_agents: bool) -> Vec<u8> {
+        let mut wire = v1::EjectionsSnapshot {
             has_agents,
             ..Default::default()
         };
         let backends = &self.state.lock().backends;
-        wire.backends = backends.iter().map(register::write).collect();
+        wire.backends = backends.iter().map(snapshot::write).collect();
         wire.encode_to_vec()
     }
 
@@ -177,7 +177,7 @@ impl FleetEjections {
         let state = &mut *self.state.lock();
         state.follows_until = now;
         for (replica, usage) in others {
-            let wire = v1::EjectionsRegister::decode(&*usage.ejections).unwrap_or_default();
+            let wire = v1::EjectionsSnapshot::decode(&*usage.ejections).unwrap_or_default();
             if wire.has_agents && (replica < me || !has_agents) {
                 state.follows_until = now + LEADER_COUNTS_FOR;
             }
@@ -187,12 +187,12 @@ impl FleetEjections {
 
     /// Adopts the newer copies in a [saved](super::learned) register.
     pub(super) fn restore(&self, body: &[u8], now: Timestamp) {
-        let wire = v1::EjectionsRegister::decode(body).unwrap_or_default();
+        let wire = v1::EjectionsSnapshot::decode(body).unwrap_or_default();
         self.merge(&mut self.state.lock(), wire, now);
     }
 
-    fn merge(&self, state: &mut State, wire: v1::EjectionsRegister, now: Timestamp) {
-        for (name, copy) in wire.backends.into_iter().filter_map(register::read) {
+    fn merge(&self, state: &mut State, wire: v1::EjectionsSnapshot, now: Timestamp) {
+        for (name, copy) in wire.backends.into_iter().filter_map(snapshot::read) {
             let is_newer = match state.backends.get(&name) {
                 Some(own) => copy.changed > own.changed,
                 None => !copy.ejections.endpoints.is_empty(),

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The interval at which the assignment of health checks is recomputed.
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// The endpoints that need health checks, and the agents that are available to run the checks. The
 /// checks are reassigned only when one of these lists changes.
@@ -45,7 +45,7 @@ pub(crate) async fn run(ctx: &StateContext) {
     let mut survey = Survey::default();
     let mut assigned = BTreeMap::<AgentId, Arc<Assignment>>::new();
     loop {
-        let latest = look(ctx);
+        let latest = check(ctx);
         let changed = latest != survey;
         if changed {
             survey = latest;
@@ -57,13 +57,13 @@ pub(crate) async fn run(ctx: &StateContext) {
         if changed || !assigned.is_empty() {
             send(&ctx.sessions, &assigned);
         }
-        if !pause(ctx, LOOK).await {
+        if !pause(ctx, CHECK_EVERY).await {
             return;
         }
     }
 }
 
-fn look(ctx: &StateContext) -> Survey {
+fn check(ctx: &StateContext) -> Survey {
     let Some(fleet) = ctx.config() else {
         return Survey::default();
     };
@@ -256,7 +256,7 @@ fn pops(unhealthy: &Unhealthy) -> Vec<String> {
 
 /// Describes where an endpoint is unhealthy, for use in messages: "at every POP" or "at fra1,
 /// iad1".
-pub(crate) fn place(unhealthy: &Unhealthy) -> String {
+pub(crate) fn location(unhealthy: &Unhealthy) -> String {
     match unhealthy {
         Unhealthy::Everywhere => "at every POP".to_owned(),
         Unhealthy::At(_) => format!("at {}", pops(unhealthy).join(", ")),

@@ -62,7 +62,7 @@ const TOPICS: [Topic; 5] = [
     Topic {
         name: "ejections",
         lasts: false,
-        save: |ctx, _| ctx.ejections.register(false),
+        save: |ctx, _| ctx.ejections.snapshot(false),
         restore: |ctx, _, body| ctx.ejections.restore(body, ctx.clock.now()),
         changed: None,
     },

@@ -24,7 +24,6 @@ mod demand;
 pub(crate) mod exhaustion;
 mod fair;
 mod granting;
-mod late;
 mod participants;
 mod spent;
 

@@ -76,6 +76,10 @@ pub(crate) use self::{
     watch::{abort_watched, accept_watched},
 };
 
+/// The maximum duration of a stage that waits for more requests, as a multiple of the configured
+/// stage duration.
+pub(crate) const MOST_STAGE_TIMES: u32 = 5;
+
 /// The maximum length of a text field in a rollout record, in bytes. Records must stay small
 /// because agents keep a backup of all of them.
 const LONGEST: usize = 400;
@@ -302,7 +306,7 @@ fn update_file(ctx: &StateContext, id: &str, edit: impl FnOnce(&mut v1::StagedFi
 pub(crate) async fn finish(
     ctx: &DecisionContext,
     mut rollout: v1::Rollout,
-    last_stage: Option<v1::StageRegister>,
+    last_stage: Option<v1::StageSnapshot>,
     unchecked: Vec<v1::UncheckedPart>,
     why: String,
     caller: Option<&Caller>,

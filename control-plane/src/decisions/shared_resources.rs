@@ -10,9 +10,9 @@
 //!
 //! None of this data is committed as a lasting record. Each replica sums its agents' reports and
 //! exchanges the result with the other replicas several times per second, as one snapshot
-//! (`UsageRegister`).
+//! (`UsageSnapshot`).
 //!
-//! While the exchange fails, a replica counts as partitioned (`is_apart`). Agents may move to the
+//! While the exchange fails, a replica counts as partitioned (`is_partitioned`). Agents may move to the
 //! partitioned replica, and no other replica can hand over their shares. The replica therefore
 //! assumes an equal share of the concurrency limits and quotas for each of its agents.
 
@@ -31,7 +31,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{BackendName, Timestamp, ids::ServiceName, rules::Mechanism, split::Outcomes};
 use parking_lot::Mutex;
-use rampmeter_api::{store::UsageRegister, v1};
+use rampmeter_api::{store::UsageSnapshot, v1};
 use tokio::sync::{Notify, watch};
 
 use super::{DecisionContext, splits::SplitName};
@@ -48,11 +48,11 @@ pub(crate) use self::load_reports::LoadLimit;
 /// itself cut off. It then gives each of its agents a fixed share of the fleet-wide limits. The
 /// time is long enough to ignore a single timeout, and short enough that requests waiting for a
 /// concurrency slot still get one.
-const APART_AFTER: Duration = Duration::from_millis(500);
+const PARTITIONED_AFTER: Duration = Duration::from_millis(500);
 
 /// Each other replica's latest summary of how its agents use shared resources, such as concurrency
 /// limits and quotas.
-pub(super) type Others = [(ReplicaId, UsageRegister)];
+pub(super) type Others = [(ReplicaId, UsageSnapshot)];
 
 /// Everything that this replica knows about the fleet's use of shared resources.
 #[derive(Debug, Default)]
@@ -79,7 +79,7 @@ struct State {
     splits: splits::Splits,
     endpoints: endpoints::Endpoints,
     gaps: gaps::Gaps,
-    others: Vec<(ReplicaId, UsageRegister)>,
+    others: Vec<(ReplicaId, UsageSnapshot)>,
     /// The time at which the other replicas' usage data (`others`) was read from the store.
     read: Timestamp,
     /// The number of agents across all replicas, as of the last time that usage data was exchanged
@@ -88,23 +88,23 @@ struct State {
     /// The time at which exchanging usage data with the other replicas started to fail, or `None`
     /// if the last exchange succeeded.
     fails_since: Option<Timestamp>,
-    is_apart: bool,
+    is_partitioned: bool,
 }
 
 impl State {
     /// Records the result of exchanging usage data with the other replicas, in an attempt that
     /// started at `now`. `others` holds their data, or is `None` if the exchange failed.
-    fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageRegister)>>, now: Timestamp) {
+    fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageSnapshot)>>, now: Timestamp) {
         if let Some(others) = others {
             self.quotas.learn(&others);
             self.others = others;
             self.read = now;
             self.fails_since = None;
-            self.is_apart = false;
+            self.is_partitioned = false;
             return;
         }
         self.quotas.drop_batches();
-        self.is_apart = now.since(*self.fails_since.get_or_insert(now)) >= APART_AFTER;
+        self.is_partitioned = now.since(*self.fails_since.get_or_insert(now)) >= PARTITIONED_AFTER;
         if now.since(self.read) > REPLICA_TTL {
             self.others.clear();
         }
@@ -201,13 +201,13 @@ impl SharedResources {
     /// that are not `None`.
     pub(crate) fn of_others<T>(
         &self,
-        read: impl Fn(&UsageRegister) -> Option<T>,
+        read: impl Fn(&UsageSnapshot) -> Option<T>,
     ) -> Vec<(ReplicaId, T)> {
         self.state
             .lock()
             .others
             .iter()
-            .filter_map(|(replica, register)| Some((replica.clone(), read(register)?)))
+            .filter_map(|(replica, snapshot)| Some((replica.clone(), read(snapshot)?)))
             .collect()
     }
 
@@ -287,8 +287,8 @@ impl SharedResources {
     }
 
     /// Returns whether this replica is partitioned and cannot learn the other replicas' usage.
-    pub(crate) fn is_apart(&self) -> bool {
-        self.state.lock().is_apart
+    pub(crate) fn is_partitioned(&self) -> bool {
+        self.state.lock().is_partitioned
     }
 
     /// Returns the number of agents across all replicas. This is normally `listed`, the number of

@@ -105,7 +105,7 @@ impl Standbys {
     }
 
     /// Returns the results of this replica's agents, encoded for the other replicas.
-    pub(crate) fn register(&self, now: Timestamp) -> Vec<u8> {
+    pub(crate) fn snapshot(&self, now: Timestamp) -> Vec<u8> {
         self.checkers.lock().results(now).encode_to_vec()
     }
 

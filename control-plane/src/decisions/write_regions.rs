@@ -19,7 +19,6 @@ mod moves;
 mod placement;
 mod publish;
 mod roles;
-mod status;
 mod switch;
 
 use std::{
@@ -35,16 +34,15 @@ use fleet_rules::{
 };
 use parking_lot::Mutex;
 use prost::Message;
-use rampmeter_api::{store::UsageRegister, v1};
+use rampmeter_api::{store::UsageSnapshot, v1};
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::{
     drive::run,
     moves::{
-        Change, Request, after_drain, after_undrain, begin, catch_up, out_of_reach, proposal,
-        to_region, until_settled,
+        Change, Request, after_drain, after_undrain, begin, catch_up, failed_changes, for_plan,
+        out_of_reach, proposal, share_of_reads, status, to_region, until_settled,
     },
-    status::{failed_changes, for_plan, share_of_reads, status},
 };
 use super::DecisionContext;
 use crate::{
@@ -89,8 +87,8 @@ struct State {
     callers: BTreeMap<(String, u64), Caller>,
     /// The switches that this replica has begun while it was isolated.
     begun_isolated: BTreeSet<(String, u64)>,
-    own: v1::WriteRegionsRegister,
-    others: Vec<(ReplicaId, v1::WriteRegionsRegister)>,
+    own: v1::WriteRegionsSnapshot,
+    others: Vec<(ReplicaId, v1::WriteRegionsSnapshot)>,
 }
 
 impl Published {
@@ -160,16 +158,16 @@ impl WriteRegions {
     }
 
     /// Returns this replica's encoded register, and whether others should read it soon.
-    pub(super) fn register(&self) -> (Vec<u8>, bool) {
+    pub(super) fn snapshot(&self) -> (Vec<u8>, bool) {
         let own = &self.state.lock().own;
         (own.encode_to_vec(), !own.switches.is_empty())
     }
 
     /// Takes the other replicas' registers.
-    pub(super) fn learn(&self, others: &[(ReplicaId, UsageRegister)]) {
+    pub(super) fn learn(&self, others: &[(ReplicaId, UsageSnapshot)]) {
         let others = others.iter().map(|(replica, usage)| {
-            let register = v1::WriteRegionsRegister::decode(&usage.write_regions[..]);
-            (replica.clone(), register.unwrap_or_default())
+            let snapshot = v1::WriteRegionsSnapshot::decode(&usage.write_regions[..]);
+            (replica.clone(), snapshot.unwrap_or_default())
         });
         let others = Vec::from_iter(others);
         let mut state = self.state.lock();

@@ -18,8 +18,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use fleet_rules::{
     BackendName, Breaker, Steering, Timestamp, Version,
-    breaker::Input,
+    breaker::{Input, Override},
     ids::{RegionName, ServiceName},
+    steering::Drain,
     steering::SteeringInput,
 };
 use rampmeter_api::store::Order;
@@ -38,14 +39,17 @@ use crate::{
         shutdown::pause,
         store_calls,
     },
-    store::{self, Commit, SyncRequest, codec},
+    store::{
+        self, Commit, SyncRequest,
+        codec::{Entry, Field},
+    },
 };
 
 /// Builds the journal record (`Order`) that matches the override in a backend's committed breaker.
 pub(crate) fn of_breaker(name: &BackendName, breaker: &Breaker) -> Order {
     let order = Order {
         backend: name.to_string(),
-        over: breaker.over.as_ref().map(codec::over),
+        over: breaker.over.as_ref().map(Field::write),
         ..Default::default()
     };
     at_version(order, breaker.version)
@@ -61,10 +65,7 @@ pub(crate) fn of_steering(
     let order = Order {
         backend: format!("{service}/{region}"),
         is_drain: true,
-        drain: steering
-            .drains
-            .get(region)
-            .map(|drain| codec::drain(region, drain)),
+        drain: steering.drains.get(region).map(|drain| drain.write(region)),
         ..Default::default()
     };
     at_version(order, steering.version)
@@ -127,9 +128,9 @@ async fn reconcile_once(ctx: &DecisionContext) -> Option<()> {
     let fleet = ctx.config()?;
     let orders = Vec::from_iter(ctx.journal.lock().orders.all().cloned());
     let is_due = |order| {
-        let place = TargetRecord::of(order, &fleet)?;
+        let record_of = TargetRecord::of(order, &fleet)?;
         let agrees = |published| judge(order, &published, ctx.clock.now()) == Verdict::Agrees;
-        (!place.published(ctx).is_some_and(agrees)).then(|| (order.key(), place))
+        (!record_of.published(ctx).is_some_and(agrees)).then(|| (order.key(), record_of))
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
     let mut records = Records::read(ctx, &due).await?;
@@ -138,9 +139,9 @@ async fn reconcile_once(ctx: &DecisionContext) -> Option<()> {
     // to the journal before they commit it again. So if another replica has a newer `Order`, this
     // replica either reads it here or fails its own compare-and-set.
     (is_isolated(ctx) || journal::catch_up(ctx).await).then_some(())?;
-    for (key, place) in &due {
+    for (key, record_of) in &due {
         let order = ctx.journal.lock().orders.get(key).cloned()?;
-        if let Some(mut next) = records.reconcile(ctx, &fleet, place, &order).await {
+        if let Some(mut next) = records.reconcile(ctx, &fleet, record_of, &order).await {
             // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
             // later timestamp wins, so any later change by an operator takes precedence over this
             // automatic update.
@@ -256,8 +257,8 @@ struct Records {
 impl Records {
     async fn read(ctx: &StateContext, due: &[(String, TargetRecord)]) -> Option<Self> {
         let mut request = SyncRequest::default();
-        for (_, place) in due {
-            match place {
+        for (_, record_of) in due {
+            match record_of {
                 TargetRecord::Backend(name) => request.read.push(name.clone()),
                 TargetRecord::Service(name, _) => request.services.push((name.clone(), None)),
             }
@@ -285,10 +286,10 @@ impl Records {
         &mut self,
         ctx: &DecisionContext,
         fleet: &ActiveConfig,
-        place: &TargetRecord,
+        record_of: &TargetRecord,
         order: &Order,
     ) -> Option<Order> {
-        match place {
+        match record_of {
             TargetRecord::Backend(name) => {
                 let next = reconcile_override(ctx, fleet, self.backends.remove(name)?, order).await;
                 ctx.evaluation_queue.urge([name.clone()]);
@@ -328,7 +329,7 @@ async fn reconcile_override(
         Verdict::Restore => {
             let over = lasting(order, now)
                 .over
-                .map(codec::read_over)
+                .map(|over| Override::read("override", over))
                 .transpose()
                 .ok()?;
             let policy = fleet.policy(&known.name)?;
@@ -373,7 +374,7 @@ async fn reconcile_drain(
         Verdict::Restore => {
             let drain = lasting(order, now)
                 .drain
-                .map(codec::read_drain)
+                .map(Drain::read)
                 .transpose()
                 .ok()?;
             let input = SteeringInput::Drain(region.clone(), drain.map(|(_, drain)| drain));

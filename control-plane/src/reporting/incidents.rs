@@ -12,7 +12,6 @@ mod facts;
 mod routes;
 mod statuses;
 mod tracker;
-mod writes;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 /// The names of the placeholders, such as `{service}`, that the URL of a `--dashboard-link` may
 /// contain.
-const PLACES: [&str; 5] = ["service", "region", "backend", "pop", "agent"];
+const PLACEHOLDERS: [&str; 5] = ["service", "region", "backend", "pop", "agent"];
 
 /// A link from Rampmeter's dashboard to an external dashboard. The link is shown wherever the page
 /// has a value for every placeholder in the link's URL.
@@ -25,12 +25,14 @@ impl FromStr for Link {
         if name.is_empty() || !(url.starts_with("https://") || url.starts_with("http://")) {
             return Err(format!("use NAME=URL, {example}"));
         }
-        for place in url.split('{').skip(1) {
-            let place = place.split_once('}').map(|(place, _)| place);
-            if !place.is_some_and(|place| PLACES.contains(&place)) {
+        for placeholder in url.split('{').skip(1) {
+            let placeholder = placeholder
+                .split_once('}')
+                .map(|(placeholder, _)| placeholder);
+            if !placeholder.is_some_and(|placeholder| PLACEHOLDERS.contains(&placeholder)) {
                 return Err(format!(
                     "the only placeholders allowed in braces are {}, {example}",
-                    PLACES.join(", ")
+                    PLACEHOLDERS.join(", ")
                 ));
             }
         }

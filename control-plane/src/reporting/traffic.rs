@@ -46,7 +46,7 @@ impl<'a> Reader<'a> {
             fleet,
             now: ctx.clock.now(),
             labeller: Labeller::new(ctx),
-            drains: endpoint_drains::in_force(ctx),
+            drains: endpoint_drains::active(ctx),
             unreporting: unreporting(ctx),
         }
     }

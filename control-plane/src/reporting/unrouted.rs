@@ -12,7 +12,7 @@ pub(crate) fn unrouted(ctx: &DecisionContext, sight: &Sight) -> v1::Unrouted {
     let mut all = ctx.route_usage.unrouted(ctx.clock.now());
     for (_, theirs) in ctx
         .shared_resources
-        .of_others(|register| v1::Unrouted::decode(&*register.unrouted).ok())
+        .of_others(|snapshot| v1::Unrouted::decode(&*snapshot.unrouted).ok())
     {
         all.requests_per_second += theirs.requests_per_second;
         all.example = all.example.max(theirs.example);

@@ -50,7 +50,7 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// The effect of losing each region is predicted again after this many samples of the services'
 /// demand.
-const LOOKS_PER_PREDICTION: u64 = 10;
+const CHECKS_PER_PREDICTION: u64 = 10;
 
 /// Why a region would be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl WhatIf {
 
 /// Samples the demand of all services and refreshes the predictions, until the process exits.
 pub(crate) async fn run(ctx: Arc<ReportingContext>) {
-    let mut looks = 0_u64;
+    let mut checks = 0_u64;
     let mut estimator = shadow::Estimator::default();
     while pause(ctx.as_ref(), EVERY).await {
         // Skip sampling the services' demand while the store is unreachable, because the fleet's
@@ -109,8 +109,8 @@ pub(crate) async fn run(ctx: Arc<ReportingContext>) {
             estimator.observe(ctx.as_ref(), &fleet, name, service);
             tokio::task::consume_budget().await;
         }
-        estimator.end_look();
-        if looks.is_multiple_of(LOOKS_PER_PREDICTION) {
+        estimator.end_evaluation();
+        if checks.is_multiple_of(CHECKS_PER_PREDICTION) {
             ctx.what_if
                 .0
                 .lock()
@@ -130,7 +130,7 @@ pub(crate) async fn run(ctx: Arc<ReportingContext>) {
             }
             ctx.what_if.0.lock().losses = losses;
         }
-        looks += 1;
+        checks += 1;
     }
 }
 

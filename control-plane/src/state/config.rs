@@ -3,7 +3,6 @@
 //! `decisions/config_changes/` makes the changes.
 
 mod active;
-pub(crate) mod disk_files;
 pub(crate) mod envoy_clusters;
 mod failover;
 mod fork;

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// Returns the active endpoint drains, sorted by backend and endpoint.
-pub(crate) fn in_force(ctx: &StateContext) -> Vec<v1::EndpointDrain> {
+pub(crate) fn active(ctx: &StateContext) -> Vec<v1::EndpointDrain> {
     let now = ctx.clock.now();
     let drains = &ctx.journal.lock().endpoint_drains;
     let drains = drains.all().filter(|drain| time(drain.expire_time) > now);
@@ -29,7 +29,7 @@ pub(crate) fn in_force(ctx: &StateContext) -> Vec<v1::EndpointDrain> {
 pub(crate) fn for_agents(ctx: &StateContext) -> v1::DrainedEndpoints {
     let now = ctx.clock.now();
     let mut message = v1::DrainedEndpoints::default();
-    for drain in in_force(ctx) {
+    for drain in active(ctx) {
         let one = v1::DrainedEndpoint {
             expires_in: Some(duration(now.until(time(drain.expire_time)))),
             backend: drain.backend,
@@ -44,7 +44,7 @@ pub(crate) fn for_agents(ctx: &StateContext) -> v1::DrainedEndpoints {
 /// space, so the result can be appended to other text.
 pub(crate) fn sentences(ctx: &StateContext, name: &BackendName) -> String {
     let now = ctx.clock.now();
-    let drains = in_force(ctx).into_iter();
+    let drains = active(ctx).into_iter();
     let said = drains.filter(|d| d.backend == name.as_str()).map(|drain| {
         let left = now.until(time(drain.expire_time)).as_secs_f64();
         let actor = drain.actor;

@@ -71,30 +71,30 @@ impl Forwarding {
         self.has_others
     }
 
-    /// Returns this replica's encoded `AttemptsRegister`, or nothing if it is alone.
-    pub(crate) fn register(&mut self, has_others: bool, now: Timestamp) -> Vec<u8> {
+    /// Returns this replica's encoded `AttemptsSnapshot`, or nothing if it is alone.
+    pub(crate) fn snapshot(&mut self, has_others: bool, now: Timestamp) -> Vec<u8> {
         self.has_others = has_others;
         self.drop_while(|_, at| now.since(at) >= REPEATED_FOR);
         if !has_others {
             return Vec::new();
         }
-        let mut register = v1::AttemptsRegister {
+        let mut snapshot = v1::AttemptsSnapshot {
             instance: self.instance,
             first: self.first,
             reports: Vec::from_iter(self.reports.iter().map(|(_, bytes)| bytes.clone())),
             ..Default::default()
         };
         let read = self.read.iter();
-        (register.read_instances, register.read_until) =
+        (snapshot.read_instances, snapshot.read_until) =
             read.map(|(instance, (next, _))| (*instance, *next)).unzip();
-        register.encode_to_vec()
+        snapshot.encode_to_vec()
     }
 
     /// Drops the reports that all `others` have confirmed, and returns their reports that this
     /// replica has not read yet, each with the index of its sender.
     pub(crate) fn learn<'a>(
         &mut self,
-        others: &'a [v1::AttemptsRegister],
+        others: &'a [v1::AttemptsSnapshot],
         now: Timestamp,
     ) -> Vec<(usize, &'a [u8])> {
         let confirmed = others.iter().map(|other| {
@@ -141,8 +141,8 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
-    fn snapshot(replica: &mut Forwarding) -> v1::AttemptsRegister {
-        v1::AttemptsRegister::decode(&replica.register(true, NOW)[..]).expect("valid")
+    fn snapshot(replica: &mut Forwarding) -> v1::AttemptsSnapshot {
+        v1::AttemptsSnapshot::decode(&replica.snapshot(true, NOW)[..]).expect("valid")
     }
 
     fn push(replica: &mut Forwarding, urgent: bool) {
@@ -176,7 +176,7 @@ mod tests {
         let calm = replica.reports.len();
         (0..2000).for_each(|_| push(&mut replica, true));
         assert!(replica.reports.len() > calm && replica.bytes < MAX_BYTES + 2000);
-        replica.register(true, NOW + REPEATED_FOR);
+        replica.snapshot(true, NOW + REPEATED_FOR);
         assert_eq!(replica.bytes, 0);
     }
 }

@@ -5,9 +5,10 @@
 //! record are preserved when it is written back. Encoding is canonical: equal values produce equal
 //! bytes, which is how the store recognises a repeated commit.
 
-mod access;
+#[macro_use]
+mod field;
+
 mod breaker;
-mod diversions;
 mod service_view;
 mod steering;
 mod unknown;
@@ -16,23 +17,19 @@ mod view;
 
 use std::time::Duration;
 
-use fleet_rules::{
-    AgentId, ByPriority, Mix, PopId, Timestamp,
-    ids::{NameError, RegionName},
-    plan::RegionOrder,
-};
+use fleet_rules::{Timestamp, ids::NameError};
 use prost::Message;
-use rampmeter_api::{convert::WireError, store as stored};
+use rampmeter_api::{convert::WireError, store as stored, v1::DiversionReason};
 
-use super::{AgentPresence, Candidate, ConfigChange, ConfigRecord, FileStanding, Presence};
+use super::{
+    AccessRecord, AgentPresence, Candidate, ConfigChange, ConfigRecord, DiversionView,
+    FileStanding, JoinTokenUse, Presence, Revocation,
+};
 
-pub(crate) use self::access::{decode_access, encode_access};
 pub(super) use self::breaker::{decode_record, encode_record};
-pub(crate) use self::breaker::{over, read_over};
-pub(super) use self::diversions::{decode_diversions, encode_diversions};
+pub(crate) use self::field::{Entry, Field};
 pub(super) use self::service_view::{decode_service_view, encode_service_view};
 pub(super) use self::steering::{decode_steering, encode_steering};
-pub(crate) use self::steering::{drain, read_drain};
 pub(super) use self::unknown::unknown_fields;
 pub(super) use self::usage::{decode_usage, encode_usage};
 pub(super) use self::view::{decode_view, encode_view};
@@ -81,186 +78,88 @@ fn finite(what: &'static str, value: f64) -> Decoded<f64> {
     Err(range(what, value))
 }
 
-/// Encodes per-priority rates as four values, or as an empty list if all are zero.
-fn by_priority(rates: &ByPriority) -> Vec<f64> {
-    if *rates == ByPriority::default() {
-        Vec::new()
-    } else {
-        rates.0.to_vec()
+/// Defines the functions that encode and decode a whole record.
+macro_rules! records {
+    ($($encode:ident, $decode:ident: $domain:ty as $stored:ty, $what:literal;)*) => {$(
+        pub(crate) fn $encode(record: &$domain) -> Vec<u8> {
+            Field::<$stored>::write(record).encode_to_vec()
+        }
+
+        pub(crate) fn $decode(bytes: &[u8]) -> Decoded<$domain> {
+            Field::read($what, parse::<$stored>($what, bytes)?)
+        }
+    )*};
+}
+
+records! {
+    encode_presence, decode_presence: Presence as stored::ReplicaRecord, "replica record";
+    encode_config, decode_config: ConfigRecord as stored::ConfigRecord, "configuration record";
+    encode_access, decode_access: AccessRecord as stored::AccessRecord, "record of revocations";
+}
+
+mirror! {
+    Presence, stored::ReplicaRecord { version, agents, authority }
+    write(s) { config_file: s.file.path.clone(), config_file_problem: s.file.problem.clone(), }
+    read(w) { file: FileStanding { path: w.config_file.clone(), problem: w.config_file_problem.clone() }, }
+}
+
+mirror! {
+    AgentPresence, stored::AgentRecord {
+        agent, instance, pop, version, address, connected = connected_ms, heard = heard_ms, in_sync, config_revision,
+        config_error
+    }
+    write(s) { round_trip_us: s.round_trip.as_micros() as u64, }
+    read(w) { round_trip: Duration::from_micros(w.round_trip_us), }
+}
+
+mirror! {
+    ConfigRecord, stored::ConfigRecord {
+        revision, yaml, applied = applied_ms, source, digests, candidate, changes, backends_since = backends
     }
 }
 
-fn read_by_priority(what: &'static str, rates: &[f64]) -> Decoded<ByPriority> {
-    if rates.is_empty() {
-        return Ok(ByPriority::default());
-    }
-    let four = <[f64; 4]>::try_from(rates);
-    let four = four.map_err(|_| range("the number of priorities", rates.len()))?;
-    for rate in four {
-        finite(what, rate)?;
-    }
-    Ok(ByPriority(four))
-}
-
-/// Encodes a priority mix (each priority's share of the traffic). The default mix, which applies
-/// when there is no traffic, is encoded as an empty list.
-fn mix(mix: &Mix) -> Vec<f64> {
-    if *mix == Mix::default() {
-        Vec::new()
-    } else {
-        by_priority(&mix.shares())
+mirror! {
+    ConfigChange, stored::ConfigChange {
+        revision, applied = applied_ms, digest, source, actor, reason, address, summary, replica
     }
 }
 
-fn read_mix(shares: &[f64]) -> Decoded<Mix> {
-    read_by_priority("a priority's share of traffic", shares).map(Mix::of)
-}
-
-fn read_order(order: &[String]) -> Decoded<RegionOrder> {
-    let region = |region: &String| Ok(RegionName::new(region)?);
-    order.iter().map(region).collect()
-}
-
-fn millis(duration: Duration) -> u64 {
-    duration.as_millis() as u64
-}
-
-/// Encodes a replica's presence record, which lists its agents.
-pub(super) fn encode_presence(presence: &Presence) -> Vec<u8> {
-    let agent = |a: &AgentPresence| stored::AgentRecord {
-        agent: a.agent.to_string(),
-        instance: a.instance.clone(),
-        pop: a.pop.to_string(),
-        version: a.version.clone(),
-        address: a.address.clone(),
-        connected_ms: a.connected.as_millis(),
-        heard_ms: a.heard.as_millis(),
-        round_trip_us: a.round_trip.as_micros() as u64,
-        in_sync: a.in_sync,
-        config_revision: a.config_revision,
-        config_error: a.config_error.clone(),
-    };
-    stored::ReplicaRecord {
-        version: presence.version.clone(),
-        agents: presence.agents.iter().map(agent).collect(),
-        config_file: presence.file.path.clone(),
-        config_file_problem: presence.file.problem.clone(),
-        authority: presence.authority.clone(),
-    }
-    .encode_to_vec()
-}
-
-/// Decodes a replica's presence record.
-pub(super) fn decode_presence(bytes: &[u8]) -> Decoded<Presence> {
-    let agent = |a: stored::AgentRecord| -> Decoded<AgentPresence> {
-        Ok(AgentPresence {
-            agent: AgentId::new(&a.agent)?,
-            instance: a.instance,
-            pop: PopId::new(&a.pop)?,
-            version: a.version,
-            address: a.address,
-            connected: Timestamp::from_millis(a.connected_ms),
-            heard: Timestamp::from_millis(a.heard_ms),
-            round_trip: Duration::from_micros(a.round_trip_us),
-            in_sync: a.in_sync,
-            config_revision: a.config_revision,
-            config_error: a.config_error,
-        })
-    };
-    let replica: stored::ReplicaRecord = parse("replica record", bytes)?;
-    Ok(Presence {
-        version: replica.version,
-        agents: replica
-            .agents
-            .into_iter()
-            .map(agent)
-            .collect::<Decoded<_>>()?,
-        file: FileStanding {
-            path: replica.config_file,
-            problem: replica.config_file_problem,
-        },
-        authority: replica.authority,
-    })
-}
-
-/// Encodes the record of the active configuration.
-pub(crate) fn encode_config(config: &ConfigRecord) -> Vec<u8> {
-    stored::ConfigRecord {
-        revision: config.revision,
-        yaml: config.yaml.clone(),
-        applied_ms: config.applied.as_millis(),
-        source: config.source.clone(),
-        digests: config.digests.clone(),
-        candidate: config.candidate.as_ref().map(|candidate| {
-            Box::new(stored::ConfigRecord {
-                yaml: candidate.yaml.clone(),
-                applied_ms: candidate.applied.as_millis(),
-                source: candidate.source.clone(),
-                ..stored::ConfigRecord::default()
-            })
+fields! {
+    Candidate as Box<stored::ConfigRecord>:
+        |s| Box::new(stored::ConfigRecord {
+            yaml: s.yaml.clone(), applied_ms: s.applied.as_millis(), source: s.source.clone(), ..Default::default()
         }),
-        changes: config.changes.iter().map(encode_change).collect(),
-        backends: config
-            .backends_since
-            .iter()
-            .map(|(name, since)| stored::ConfiguredBackend {
-                name: name.clone(),
-                since_ms: since.as_millis(),
-            })
-            .collect(),
-    }
-    .encode_to_vec()
+        |_, w| Ok(mirror!(@read w, Self { yaml, applied = applied_ms, source }));
+    // A reason that only a later version knows is read as `Unspecified`, so that the other entries can still be read.
+    DiversionReason as i32: |reason| (*reason).into(), |_, number| Ok(number.try_into().unwrap_or_default());
 }
 
-fn encode_change(change: &ConfigChange) -> stored::ConfigChange {
-    stored::ConfigChange {
-        revision: change.revision,
-        applied_ms: change.applied.as_millis(),
-        digest: change.digest.clone(),
-        source: change.source.clone(),
-        actor: change.actor.clone(),
-        reason: change.reason.clone(),
-        address: change.address.clone(),
-        summary: change.summary.clone(),
-        replica: change.replica.clone(),
+impl Entry<String, stored::ConfiguredBackend> for Timestamp {
+    fn write(&self, name: &String) -> stored::ConfiguredBackend {
+        stored::ConfiguredBackend {
+            name: name.clone(),
+            since_ms: self.as_millis(),
+        }
+    }
+
+    fn read(stored: stored::ConfiguredBackend) -> Decoded<(String, Self)> {
+        Ok((stored.name, Self::from_millis(stored.since_ms)))
     }
 }
 
-fn decode_change(change: stored::ConfigChange) -> ConfigChange {
-    ConfigChange {
-        revision: change.revision,
-        applied: Timestamp::from_millis(change.applied_ms),
-        digest: change.digest,
-        source: change.source,
-        actor: change.actor,
-        reason: change.reason,
-        address: change.address,
-        summary: change.summary,
-        replica: change.replica,
-    }
+mirror! { AccessRecord, stored::AccessRecord { revision, revocations, join_tokens } }
+mirror! { subject: String => Revocation, stored::Revocation { at = at_ms, until = until_ms, actor, reason } }
+mirror! { id: String => JoinTokenUse, stored::JoinTokenUse { agents, until = until_ms } }
+mirror! { DiversionView, stored::DiversionSnapshot { backend, reason, pop, agents, moved_milli, refused_milli } }
+
+pub(super) fn encode_diversions(views: &[DiversionView]) -> Vec<u8> {
+    let diversions = views.iter().map(Field::write).collect();
+    stored::DiversionsSnapshot { diversions }.encode_to_vec()
 }
 
-/// Decodes the record of the active configuration.
-pub(crate) fn decode_config(bytes: &[u8]) -> Decoded<ConfigRecord> {
-    let config: stored::ConfigRecord = parse("configuration record", bytes)?;
-    Ok(ConfigRecord {
-        revision: config.revision,
-        yaml: config.yaml,
-        applied: Timestamp::from_millis(config.applied_ms),
-        source: config.source,
-        digests: config.digests,
-        candidate: config.candidate.map(|candidate| Candidate {
-            yaml: candidate.yaml,
-            applied: Timestamp::from_millis(candidate.applied_ms),
-            source: candidate.source,
-        }),
-        changes: config.changes.into_iter().map(decode_change).collect(),
-        backends_since: config
-            .backends
-            .into_iter()
-            .map(|backend| (backend.name, Timestamp::from_millis(backend.since_ms)))
-            .collect(),
-    })
+pub(super) fn decode_diversions(bytes: &[u8]) -> Decoded<Vec<DiversionView>> {
+    let all: stored::DiversionsSnapshot = parse("diversions", bytes)?;
+    Field::read("diversions", all.diversions)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use fleet_rules::{BackendName, Steering, Timestamp, Version, ids::ServiceName};
 use parking_lot::Mutex;
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
@@ -53,7 +53,7 @@ struct State {
     services: Table<ServiceName>,
     replicas: BTreeMap<ReplicaId, (Timestamp, Presence)>,
     diversions: BTreeMap<ReplicaId, (Timestamp, Vec<DiversionView>)>,
-    usage: BTreeMap<ReplicaId, (Timestamp, UsageRegister)>,
+    usage: BTreeMap<ReplicaId, (Timestamp, UsageSnapshot)>,
     config: Option<ConfigRecord>,
     access: Option<AccessRecord>,
     /// Earlier revisions of the configuration, newest first.
@@ -68,11 +68,11 @@ struct State {
 }
 
 /// The stored data of all backends, or of all services: each one's committed record, and each
-/// replica's latest statistics about it (`registers`).
+/// replica's latest statistics about it (`snapshots`).
 #[derive(Clone)]
 struct Table<S: Subject> {
     records: BTreeMap<S, StoredRecord<S::Record>>,
-    registers: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
+    snapshots: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
 }
 
 #[derive(Clone)]
@@ -205,7 +205,7 @@ impl<S: Subject> Default for Table<S> {
     fn default() -> Self {
         Self {
             records: BTreeMap::new(),
-            registers: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
         }
     }
 }
@@ -225,20 +225,20 @@ impl<S: Subject> Table<S> {
     }
 
     fn write(&mut self, name: &S, replica: &ReplicaId, now: Timestamp, view: S::View) {
-        let register = self.registers.entry(name.clone()).or_default();
-        register.insert(replica.clone(), (now, view));
+        let snapshot = self.snapshots.entry(name.clone()).or_default();
+        snapshot.insert(replica.clone(), (now, view));
     }
 
     fn drop_older(&mut self, oldest: Timestamp) {
-        self.registers.retain(|_, register| {
-            register.retain(|_, (at, _)| *at >= oldest);
-            !register.is_empty()
+        self.snapshots.retain(|_, snapshot| {
+            snapshot.retain(|_, (at, _)| *at >= oldest);
+            !snapshot.is_empty()
         });
     }
 
     fn current(&self, name: S, epoch: u64, reader: &ReplicaId) -> Current<S, S::Record, S::View> {
         let record = self.records.get(&name).map(|kept| kept.record.clone());
-        let views = self.registers.get(&name).into_iter().flatten();
+        let views = self.snapshots.get(&name).into_iter().flatten();
         Current {
             epoch,
             version: self.version(&name),
@@ -542,7 +542,7 @@ impl Store for MemoryStore {
         })
     }
 
-    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
+    fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>> {
         Box::pin(async move {
             let all = &mut self.shared.state.lock().usage;
             let now = self.now();

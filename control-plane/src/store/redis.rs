@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | `rm:{p017}:meta` | the group's clock and epoch | permanent |
 //! | `rm:{p017}:records` | committed records and their versions | permanent |
-//! | `rm:{p017}:registers` | replicas' snapshots, each with the time it was written | 3 s |
+//! | `rm:{p017}:snapshots` | replicas' snapshots, each with the time it was written | 3 s |
 //! | `rm:{p017}:events` | a stream of the group's recent events | see `EventsKept` |
 //! | `rm:{p017}:counts` | the number of events for each backend and service | permanent |
 //! | `rm:{fleet}:config`, `…:replicas`, `…:meta`, `…:events`, `…:counts` | the fleet file, the live replicas, and the fleet's own clock and events | as above |
@@ -45,7 +45,7 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 use fleet_rules::{BackendName, Steering, Version, ids::ServiceName};
 use parking_lot::Mutex;
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 use redis::ScriptInvocation;
 use tokio::sync::broadcast;
 
@@ -480,7 +480,7 @@ impl Store for RedisStore {
         })
     }
 
-    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
+    fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>> {
         Box::pin(async move {
             let live = self.share("usage", codec::encode_usage(&own)).await?;
             // Skip a replica whose usage data cannot be decoded, as if it had shared no usage data.

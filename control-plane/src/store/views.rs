@@ -40,7 +40,7 @@ pub struct ReplicaView {
     /// The requests that were rejected to protect the backend: by the fleet-wide throttle, by the
     /// gradual ramp-up after an outage, or by an agent's own limit. Rejections by an agent's limit
     /// are stored in the `overloads` count. `fleet_rules::Load` is computed from these counts.
-    pub metered: Window,
+    pub throttled: Window,
     /// The health check results, per endpoint and POP.
     pub endpoints: Vec<EndpointView>,
     /// The number of requests that are waiting for response headers.
@@ -72,7 +72,7 @@ impl ReplicaView {
     /// distributed in `[0, 1)`.
     pub(crate) fn observations(&self, jitter: f64) -> Observations<'_> {
         let mut observed = Observations::new(&self.fleet, jitter);
-        observed.metered = Some(&self.metered);
+        observed.throttled = Some(&self.throttled);
         observed.directed = self.directed;
         observed.demand = Some(self.demand_milli as f64 / 1000.0);
         observed.wanting = &self.candidates;
@@ -120,8 +120,8 @@ impl ReplicaView {
     /// Returns the backend's load, from which the throttle decides how much traffic to admit.
     pub fn load(&self, suspects: &[Suspect], since: Timestamp, now: Timestamp) -> Load {
         let view = &self.fleet;
-        let metered = &self.metered;
-        Load::of(view, metered, self.directed, suspects, since, now)
+        let throttled = &self.throttled;
+        Load::of(view, throttled, self.directed, suspects, since, now)
     }
 }
 
@@ -146,7 +146,7 @@ impl Sum for ReplicaView {
             sum.candidates.extend(view.candidates);
             sum.directed += view.directed;
             sum.accepted += view.accepted;
-            sum.metered.merge(&view.metered);
+            sum.throttled.merge(&view.throttled);
             sum.endpoints.extend(view.endpoints);
             sum.waiting = sum.waiting.saturating_add(view.waiting);
             sum.took_us = sum.took_us.saturating_add(view.took_us);

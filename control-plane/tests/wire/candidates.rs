@@ -52,7 +52,7 @@ async fn get(replica: &Replica, service: &str) -> Result<v1::GetCandidateRespons
     answer.map(tonic::Response::into_inner)
 }
 
-async fn in_force(replica: &Replica) -> (u64, String) {
+async fn active(replica: &Replica) -> (u64, String) {
     let request = v1::GetConfigRequest::default();
     let answer = replica.operator().await.get_config(request).await;
     let answer = answer.expect("an answer").into_inner();
@@ -176,7 +176,7 @@ async fn it_changes_nothing_for_agents_and_ends_when_dropped_or_put_in_force() {
         .find(|down| matches!(down, Down::Config(c) if c.revision == 1).then_some(()))
         .await;
     set(&replica, candidate(FLEET)).await.expect("valid");
-    assert_eq!(in_force(&replica).await, (1, patient()));
+    assert_eq!(active(&replica).await, (1, patient()));
     drop_it(&replica, "it opens too often")
         .await
         .expect("dropped");
@@ -256,7 +256,7 @@ async fn one_that_is_wrong_is_refused_like_any_file_and_nothing_changes() {
     let after = get(&replica, "").await.expect("an answer");
     assert_eq!(after.apply_time, before.apply_time);
     assert_eq!(after.changes, before.changes);
-    assert_eq!(in_force(&replica).await, (1, patient()));
+    assert_eq!(active(&replica).await, (1, patient()));
     let unnamed = drop_it(&replica, " ").await.expect_err("no reason");
     assert_eq!(unnamed.code(), Code::InvalidArgument);
     drop_it(&replica, "done").await.expect("dropped");

@@ -195,9 +195,9 @@ async fn watch_sum(fleet: &Fleet, span: Duration, window: Duration) {
     let start = Instant::now();
     let mut seen = VecDeque::new();
     let mut renewed = start;
-    let mut looks = interval(Duration::from_millis(20));
+    let mut checks = interval(Duration::from_millis(20));
     while start.elapsed() < span {
-        let now = looks.tick().await;
+        let now = checks.tick().await;
         let sum = fleet.sum();
         assert!(
             sum <= 1.2 * RATE,

@@ -252,8 +252,8 @@ async fn every_agent_that_uses_it_is_asked_once_about_a_backend_that_begins_to_r
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_agent_is_asked_where_nothing_is_metered_or_nothing_was_refused() {
-    let unmetered = FLEET.replace("breaker: {", "breaker: {overload_throttle: false, ");
-    let replica = Replica::alone(&unmetered).await;
+    let unthrottled = FLEET.replace("breaker: {", "breaker: {overload_throttle: false, ");
+    let replica = Replica::alone(&unthrottled).await;
     let mut first = replica.agent("f1", "fra1").await;
     let mut second = replica.agent("i1", "iad1").await;
     uses(&replica, &mut second).await;

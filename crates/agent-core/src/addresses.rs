@@ -455,7 +455,7 @@ fn with_addresses(
     is_checked: bool,
 ) -> Vec<Arc<TargetAddress>> {
     let mut targets = before.to_vec();
-    let Some(place) = targets.iter().position(|t| t.endpoint == *endpoint) else {
+    let Some(index) = targets.iter().position(|t| t.endpoint == *endpoint) else {
         return targets;
     };
     targets.retain(|t| t.endpoint != *endpoint);
@@ -464,11 +464,11 @@ fn with_addresses(
         let absent = absent.iter().map(|(target, _)| target);
         let known = before.iter().chain(absent).find(same).cloned();
         known.unwrap_or_else(|| {
-            let newcomer = Newcomer::after(&before[place], now, is_checked);
+            let newcomer = Newcomer::after(&before[index], now, is_checked);
             TargetAddress::new(endpoint.clone(), Some(*address), newcomer)
         })
     };
-    targets.splice(place..place, addresses.iter().map(target));
+    targets.splice(index..index, addresses.iter().map(target));
     targets
 }
 

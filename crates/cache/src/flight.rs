@@ -30,7 +30,7 @@ const REMEMBER: Duration = Duration::from_secs(10);
 
 /// The number of entries in the table that remembers cache keys whose responses cannot be stored.
 /// Keys that hash to the same entry replace each other.
-const PLACES: usize = 1 << 10;
+const STRIPES: usize = 1 << 10;
 
 /// The cache misses that are currently being fetched on one core.
 #[derive(Debug, Default)]
@@ -76,8 +76,8 @@ impl Flights {
     pub fn pass(&self, key: &Key) {
         let hash = self.hasher.hash_one(key);
         let mut passing = self.passing.borrow_mut();
-        passing.resize(PLACES, None);
-        passing[hash as usize % PLACES] = Some((hash, Instant::now() + REMEMBER));
+        passing.resize(STRIPES, None);
+        passing[hash as usize % STRIPES] = Some((hash, Instant::now() + REMEMBER));
     }
 
     fn passes(&self, key: &Key) -> bool {
@@ -86,8 +86,8 @@ impl Flights {
             return false;
         }
         let hash = self.hasher.hash_one(key);
-        let place = passing[hash as usize % PLACES];
-        place.is_some_and(|(of, until)| of == hash && Instant::now() < until)
+        let stripe = passing[hash as usize % STRIPES];
+        stripe.is_some_and(|(of, until)| of == hash && Instant::now() < until)
     }
 }
 

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use crate::{
     directives::{Directives, members, number},
-    keeping::is_marked,
+    sharing::is_marked,
 };
 
 /// The header that targets CDN caches such as this one (RFC 9213). It takes precedence over

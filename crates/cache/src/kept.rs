@@ -7,7 +7,7 @@ use std::sync::{
 
 use fleet_config::Fallback;
 
-use crate::{keeping::Purpose, store::Store};
+use crate::{sharing::Purpose, store::Store};
 
 /// One service's response cache: its `fallback` settings from the current configuration, its
 /// counters, and the store that holds its responses.

@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn an_answer_can_only_name_what_is_on_its_own_host() {
-        let place = BaseUrl {
+        let base = BaseUrl {
             scheme: "http",
             authority: "a.example:80".to_owned(),
             path: "/dir/page".to_owned(),
@@ -226,7 +226,7 @@ mod tests {
             ("", None),
             ("http://[", None),
         ] {
-            assert_eq!(place.key_of("s", reference), expected, "{reference}");
+            assert_eq!(base.key_of("s", reference), expected, "{reference}");
         }
     }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::{
     kept::ServiceCache,
-    stored::{Charged, Head, Times},
+    store::{Charged, Head, Times},
 };
 
 struct Kitchen {

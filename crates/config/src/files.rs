@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The file name that messages use for the active configuration.
-const IN_FORCE: &str = "the active configuration";
+const ACTIVE: &str = "the active configuration";
 
 /// One unparsed configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,16 +131,16 @@ impl Files {
         self.read(None, self.are_partial()).map(|(fleet, _)| fleet)
     }
 
-    /// Merges the files with the active configuration (`in_force`). Returns the resulting fleet,
+    /// Merges the files with the active configuration (`active`). Returns the resulting fleet,
     /// and its text as a single file that every version can parse.
     ///
     /// # Errors
     ///
     /// Returns all errors in the result at once.
-    pub fn assemble(mut self, in_force: Option<&str>) -> Result<(Fleet, String), ConfigErrors> {
-        let in_force = in_force.filter(|_| self.are_partial());
-        let live = in_force
-            .map(|text| self.add(IN_FORCE, text, u32::MAX.into()))
+    pub fn assemble(mut self, active: Option<&str>) -> Result<(Fleet, String), ConfigErrors> {
+        let active = active.filter(|_| self.are_partial());
+        let live = active
+            .map(|text| self.add(ACTIVE, text, u32::MAX.into()))
             .transpose()?;
         self.read(live, false)
     }
@@ -252,7 +252,7 @@ impl Files {
                     .is_some_and(|rest| rest.starts_with(['.', ' ', ':']))
             });
             match about.and_then(|entry| locate(&self.starts, entry.line)) {
-                Some((IN_FORCE, _)) => None,
+                Some((ACTIVE, _)) => None,
                 Some((file, _)) => Some(format!("{file}: {warning}")),
                 None => Some(warning),
             }

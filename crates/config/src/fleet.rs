@@ -12,7 +12,8 @@ use crate::{
         Keys,
         kind::{by_hand, custom, section, text},
     },
-    model::{Backend, Fleet, Owner, Pop, Rollout, Route, Scheme, Service},
+    located::{Backends, Pops, ServiceRead, Services},
+    model::{Backend, Fleet, Owner, Pop, Rollout, Scheme, Service},
     naming::warn_of_names,
     owners,
     read::{At, Fields},
@@ -204,20 +205,21 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     slips::catch_all_regexes(&services);
     let route_order = ties::order(&services);
     ties::warn(&services, &route_order);
-    let places = services.iter().map(|(name, read)| {
+    let locations = services.iter().map(|(name, read)| {
         (
             name.clone(),
             Vec::from_iter(read.routes.iter().map(|(at, _)| at.clone())),
         )
     });
-    let places = places.collect();
-    let without_places = |(name, read): (ServiceName, ServiceRead<'_>)| (name, read.into_service());
+    let locations = locations.collect();
+    let without_locations =
+        |(name, read): (ServiceName, ServiceRead<'_>)| (name, read.into_service());
     let fleet = Fleet {
         pops: pops
             .into_iter()
             .map(|(name, (_, pop))| (name, pop))
             .collect(),
-        services: services.into_iter().map(without_places).collect(),
+        services: services.into_iter().map(without_locations).collect(),
         defaults: defaults.settings,
         route_order,
         rollout,
@@ -229,13 +231,13 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     // routes have been dropped, and a redirect chain that ends at a dropped route could be mistaken
     // for a loop.
     if root.report.count() == 0 {
-        redirect::loops::check(&fleet, &places);
-        guard::bypasses::check(&fleet, &places);
-        service_header::warn(&fleet, &places);
+        redirect::loops::check(&fleet, &locations);
+        guard::bypasses::check(&fleet, &locations);
+        service_header::warn(&fleet, &locations);
         // Warn about CORS preflight requests that no route matches, but only if the configuration
         // is complete, because another file may have the matching route.
         if !root.report.is_partial {
-            router::preflight::warn_of_lost(&fleet, &places);
+            router::preflight::warn_of_lost(&fleet, &locations);
         }
     }
     Some(fleet)
@@ -272,9 +274,6 @@ fn read_defaults(at: &At<'_>) -> Service {
     fields.finish();
     settings
 }
-
-/// The POPs, each with its location in the file.
-pub(crate) type Pops<'a> = BTreeMap<PopId, (At<'a>, Pop)>;
 
 fn read_pops<'a>(at: &At<'a>) -> Pops<'a> {
     let entries = named(at, "POP", MAX_POPS);
@@ -328,38 +327,6 @@ fn region_order(at: &At<'_>) -> Option<Vec<RegionName>> {
     Some(regions)
 }
 
-/// A parsed service, with the locations of its parts in the file.
-pub(crate) struct ServiceRead<'a> {
-    pub(crate) at: At<'a>,
-    /// The service's index among the services, in the order in which the file lists them, starting
-    /// at 0.
-    pub(crate) place: usize,
-    pub(crate) routes: Vec<(At<'a>, Route)>,
-    pub(crate) backends: Backends<'a>,
-    /// The service's settings, without its routes and backends.
-    pub(crate) settings: Service,
-}
-
-impl ServiceRead<'_> {
-    fn into_service(self) -> Service {
-        let mut routes: Vec<_> = self.routes.into_iter().map(|(_, route)| route).collect();
-        routes.shrink_to_fit();
-        Service {
-            routes,
-            backends: self
-                .backends
-                .into_iter()
-                .filter_map(|(region, (_, backend))| Some((region, backend?)))
-                .collect(),
-            ..self.settings
-        }
-    }
-}
-
-pub(crate) type Backends<'a> = BTreeMap<RegionName, (At<'a>, Option<Backend>)>;
-
-pub(crate) type Services<'a> = BTreeMap<ServiceName, ServiceRead<'a>>;
-
 fn read_services<'a>(at: &At<'a>, defaults: &Defaults<'_>) -> Services<'a> {
     let mut services = BTreeMap::new();
     for (name, at) in named(at, "service", MAX_SERVICES) {
@@ -377,7 +344,7 @@ fn read_services<'a>(at: &At<'a>, defaults: &Defaults<'_>) -> Services<'a> {
 
 fn service<'a>(
     at: At<'a>,
-    place: usize,
+    position: usize,
     name: &ServiceName,
     defaults: &Defaults<'_>,
 ) -> Option<ServiceRead<'a>> {
@@ -422,7 +389,7 @@ fn service<'a>(
     warn_of_names(&at, &routes, &backends, &settings);
     Some(ServiceRead {
         at,
-        place,
+        position,
         routes,
         backends,
         settings,

@@ -4,7 +4,7 @@
 use fleet_rules::moves::Interchangeable;
 
 use crate::{
-    fleet::{ServiceRead, Services},
+    located::{ServiceRead, Services},
     model::Route,
 };
 

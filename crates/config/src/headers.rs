@@ -6,9 +6,8 @@ use crate::{
     diff::{Shown, branch, leaf},
     keys::kind::{Kind, custom, file, header, section},
     read::At,
-    routes::field_name,
     tree::Value,
-    values::header_name,
+    values::{field_name, header_name},
 };
 
 /// The maximum length of a header value, in bytes.

@@ -28,6 +28,7 @@ mod guard;
 mod headers;
 mod host;
 mod kind;
+mod located;
 mod log;
 mod matcher;
 pub mod model;

@@ -95,9 +95,9 @@ impl Fleet {
     /// Returns all routes in order of precedence: if two routes match a request equally well, the
     /// earlier one wins.
     pub fn routes(&self) -> impl Iterator<Item = RouteEntry<'_>> {
-        let places: HashMap<_, _> = self.route_order.iter().zip(0_usize..).collect();
+        let positions: HashMap<_, _> = self.route_order.iter().zip(0_usize..).collect();
         let mut services = Vec::from_iter(&self.services);
-        services.sort_by_key(|(name, _)| places.get(name));
+        services.sort_by_key(|(name, _)| positions.get(name));
         let routes = services.into_iter().flat_map(|(name, service)| {
             service
                 .routes

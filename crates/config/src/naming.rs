@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::{
-    fleet::Backends,
+    located::Backends,
     model::{Endpoint, HostPattern, Route, Scheme, Service},
     read::At,
     routes::{host_and_port, is_host},

@@ -1,6 +1,7 @@
 //! Helpers for reading the parsed YAML tree key by key. Errors are recorded instead of returned, so
 //! that all of them are reported and not only the first.
 
+use crate::spelling::misleading_note;
 use std::{collections::HashSet, fmt};
 
 use fleet_rules::text::escape;
@@ -39,7 +40,7 @@ impl<'a> At<'a> {
 
     /// Formats this location for use in a message about another key, such as
     /// `services.pay.routes[0] (line 7)`.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         format!("{} ({})", self.path, self.report.line(self.line))
     }
 
@@ -188,21 +189,6 @@ impl<'a> At<'a> {
             Value::Null | Value::List(_) | Value::Map(_) => self.refuse("text", "use one word"),
         }
     }
-}
-
-/// Returns a note to append to an error if `text` contains an invisible or lookalike character, or
-/// else an empty string.
-pub(crate) fn misleading_note(text: &str) -> String {
-    let is_unseen = |c: &char| !matches!(c, '\r' | '\n');
-    misleading(text)
-        .filter(is_unseen)
-        .map_or_else(String::new, |c| {
-            let code = u32::from(c);
-            format!(
-                "; the text contains the character U+{code:04X}, which is invisible or looks like \
-             another character: retype it"
-            )
-        })
 }
 
 fn looks_like_number(text: &str) -> bool {

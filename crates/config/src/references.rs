@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use fleet_rules::ids::{RegionName, ServiceName};
 
 use crate::{
-    fleet::{Pops, Services},
+    located::{Pops, Services},
     model::{Pop, Route},
     read::At,
     slips,

@@ -1,5 +1,6 @@
 //! Parses a service's routes.
 
+use crate::values::field_name;
 use std::{collections::HashMap, net::IpAddr};
 
 use crate::{
@@ -10,8 +11,7 @@ use crate::{
     owners::{NAME_RULE, is_name},
     read::At,
     slips,
-    tree::Value,
-    values::{self, header_name, is_token},
+    values::{self, is_token},
 };
 
 /// The maximum number of routes in one service, and the maximum number of hosts, methods or headers
@@ -286,13 +286,4 @@ pub(crate) fn headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
 
 fn header((name, value): &(&str, At<'_>)) -> Option<(String, String)> {
     field_name(name, value).zip(text_value(value))
-}
-
-/// Checks that the YAML key `name` is a valid header name. Errors are reported at the location of
-/// `value`, the key's value.
-pub(crate) fn field_name(name: &str, value: &At<'_>) -> Option<String> {
-    header_name(&At {
-        value: &Value::Text(name.to_owned()),
-        ..value.clone()
-    })
 }

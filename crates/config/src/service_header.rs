@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fleet_rules::ids::ServiceName;
 
 use crate::{
-    fleet::Services,
+    located::Services,
     matcher::PathMatcher,
     model::{Fleet, HostPattern, PathMatch, Route, RouteEntry},
     read::At,
@@ -48,7 +48,7 @@ pub(crate) fn imply_routes(services: &mut Services<'_>) {
 }
 
 /// Warns about each unprotected route that outranks another service's route with a service header.
-pub(crate) fn warn(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+pub(crate) fn warn(fleet: &Fleet, locations: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let named = fleet
         .routes()
         .filter(|entry| !entry.route.is_implied)
@@ -57,7 +57,7 @@ pub(crate) fn warn(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     if named.is_empty() {
         return;
     }
-    let place = |entry: RouteEntry<'_>| places.get(entry.name)?.get(entry.index);
+    let location = |entry: RouteEntry<'_>| locations.get(entry.name)?.get(entry.index);
     for entry in fleet.routes().filter(|entry| is_exposed(*entry)) {
         let paths = Paths::of(entry.route);
         let loser = named.iter().find(|(other, header, theirs)| {
@@ -67,7 +67,7 @@ pub(crate) fn warn(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
                 && paths.overlap(theirs)
         });
         if let Some((other, header, _)) = loser
-            && let Some((at, theirs)) = place(entry).zip(place(*other))
+            && let Some((at, theirs)) = location(entry).zip(location(*other))
         {
             let by_hosts = if entry.route.hosts.is_empty() {
                 ""
@@ -78,7 +78,7 @@ pub(crate) fn warn(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
                 "outranks {} without requiring {header}, so a client can reach {} with a request \
                  that your gateway meant for {}: add {header} or an access rule to this \
                  route{by_hosts}",
-                theirs.place(),
+                theirs.location(),
                 entry.name,
                 other.name
             ));

@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::{
-    fleet::{Backends, Services},
     guard::Guard,
     host::AddressRange,
+    located::{Backends, Services},
     matcher::PathMatcher,
     model::{PathMatch, Route, Scheme},
     pattern,
@@ -200,7 +200,7 @@ pub(crate) fn catch_all_regexes(services: &Services<'_>) {
         if let Some((beaten, _)) = routes()
             .find(|(_, other)| matches!(other.path, PathMatch::Prefix(_)) && shares_host(other))
         {
-            at.warn(format_args!("path_regex matches every path and wins over every path_prefix, such as {}: use path_prefix: /", beaten.place()));
+            at.warn(format_args!("path_regex matches every path and wins over every path_prefix, such as {}: use path_prefix: /", beaten.location()));
         }
     }
 }

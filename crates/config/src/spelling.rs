@@ -92,3 +92,18 @@ pub(crate) fn misleading(text: &str) -> Option<char> {
             || c.is_control() && *c != '\t'
     })
 }
+
+/// Returns a note to append to an error if `text` contains an invisible or lookalike character, or
+/// else an empty string.
+pub(crate) fn misleading_note(text: &str) -> String {
+    let is_unseen = |c: &char| !matches!(c, '\r' | '\n');
+    misleading(text)
+        .filter(is_unseen)
+        .map_or_else(String::new, |c| {
+            let code = u32::from(c);
+            format!(
+                "; the text contains the character U+{code:04X}, which is invisible or looks like \
+             another character: retype it"
+            )
+        })
+}

@@ -4,7 +4,7 @@ use fleet_rules::ids::ServiceName;
 
 use crate::{
     diff::{Shown, branch, leaf},
-    fleet::Services,
+    located::Services,
     model::Route,
     read::At,
     units::show_share,

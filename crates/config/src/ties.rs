@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use fleet_rules::ids::ServiceName;
 
 use crate::{
-    fleet::{ServiceRead, Services},
+    located::{ServiceRead, Services},
     model::Route,
     read::At,
     references::or_any,
@@ -33,7 +33,7 @@ pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
         })
     };
     let mut order = Vec::from_iter(services.iter().filter(|(_, service)| can_tie(service)));
-    order.sort_by_key(|(_, service)| service.place);
+    order.sort_by_key(|(_, service)| service.position);
     order.into_iter().map(|(name, _)| name.clone()).collect()
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
             at.warn(format_args!(
                 "ties with {}: requests that match both routes go to that route, because it \
                  comes first in the file",
-                first.place()
+                first.location()
             ));
         }
     }

@@ -13,7 +13,11 @@ use serde_saphyr::{
     UserMessageFormatter,
 };
 
-use crate::{error::ConfigErrors, read::misleading_note, secrets, spelling::Span};
+use crate::{
+    error::ConfigErrors,
+    secrets,
+    spelling::{Span, misleading_note},
+};
 
 /// The maximum size of a fleet file in bytes, chosen so that it fits into one gRPC message to an
 /// agent.
@@ -126,7 +130,7 @@ fn parse(text: &str, underscores: bool) -> Result<Node, Error> {
 }
 
 fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> ConfigErrors {
-    let place = error.location().map(|at| (at.line(), at.column()));
+    let location = error.location().map(|at| (at.line(), at.column()));
     let text = match error.original_error() {
         Error::Budget { .. }
         | Error::AliasReplayLimitExceeded { .. }
@@ -151,7 +155,7 @@ fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> Config
         | Error::UnknownAnchor { .. } => error.render_with_formatter(&UserMessageFormatter),
         _ => "this is not a valid YAML key or value: put it in quotation marks".to_owned(),
     };
-    let Some((line, column)) = place else {
+    let Some((line, column)) = location else {
         return ConfigErrors::single(source, 0, text.replace('\n', " "));
     };
     let suffix = format!(" at line {line}, column {column}");

@@ -516,3 +516,12 @@ pub(crate) fn region(at: &At<'_>) -> Option<RegionName> {
     let name = RegionName::new(at.text()?);
     name.inspect_err(|error| at.error(error)).ok()
 }
+
+/// Checks that the YAML key `name` is a valid header name. Errors are reported at the location of
+/// `value`, the key's value.
+pub(crate) fn field_name(name: &str, value: &At<'_>) -> Option<String> {
+    header_name(&At {
+        value: &Value::Text(name.to_owned()),
+        ..value.clone()
+    })
+}

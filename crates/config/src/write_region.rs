@@ -7,7 +7,7 @@ use fleet_rules::{ids::RegionName, moves::Interchangeable};
 
 use crate::{
     access::is_none,
-    fleet::{Pops, ServiceRead, Services},
+    located::{Pops, ServiceRead, Services},
     read::At,
     tree::Value,
 };

@@ -31,6 +31,13 @@ use crate::{
     view::Eye,
 };
 
+/// The maximum number of pages to fetch, which allows a million items. The limit prevents an
+/// endless loop if a server never ends its list.
+pub(crate) const MAX_PAGES: usize = 1000;
+
+/// The number of items requested in each page of a list call.
+pub(crate) const PAGE_SIZE: u32 = 1000;
+
 /// A future that completes when the user interrupts the command.
 pub type Interrupt = Pin<Box<dyn Future<Output = ()> + Send>>;
 

@@ -49,7 +49,7 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(40);
 
 /// The interval between redraws when nothing happens, which keeps the displayed ages up to date.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// A future for the control plane's response to a change that the user made, such as an override or
 /// a drain. It yields the output or error message to show.
@@ -130,7 +130,7 @@ pub(crate) async fn show(
                     screen.size = frame.area().as_size();
                     draw::picture(frame, &fleet, &screen, eye);
                 })?;
-                next = terminal.drawn + LOOK;
+                next = terminal.drawn + CHECK_EVERY;
             }
         }
     }

@@ -19,5 +19,4 @@ pub mod split;
 pub mod steering;
 pub mod step;
 pub mod throttle;
-pub mod trial;
 pub mod weights;

@@ -119,13 +119,13 @@ pub fn waits(queue: &QueueState) -> String {
 /// Describes a learned concurrency limit: its value, the throughput, the queue length and the
 /// rejected priorities.
 pub fn limit(limit: &Limit) -> String {
-    let places = limit.memory.places;
+    let slots = limit.memory.slots;
     let demand = &limit.demand;
     let wanted = demand.rate();
     let served = rate(demand.answered.min(wanted));
     let wanted = rate(wanted);
     let mut text = format!(
-        "has a concurrency limit of {places:.0} and serves {served} of {wanted} requests/s, with \
+        "has a concurrency limit of {slots:.0} and serves {served} of {wanted} requests/s, with \
          {:.0} queued",
         demand.waiting
     );

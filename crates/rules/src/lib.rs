@@ -23,8 +23,7 @@ pub mod time;
 
 pub use actions::{
     admission, alternatives, backpressure, blast_radius, breaker, controller, endpoints, health,
-    kinds, local, moves, plan, quota, rollout, slots, split, steering, step, throttle, trial,
-    weights,
+    kinds, local, moves, plan, quota, rollout, slots, split, steering, step, throttle, weights,
 };
 pub use diagnosis::{
     capacity, effect, heavy_clients, incident, outliers, queue, region, standby, verdict,

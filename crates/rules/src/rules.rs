@@ -81,7 +81,7 @@ pub use self::{exceptions::Exception, mechanisms::Mechanism};
 
 /// Remembers the first exception that has overruled a decision, so that operators can be told.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Overruled {
+pub struct Overruled {
     pub(crate) first: Option<Exception>,
     is_tentative: bool,
 }

@@ -123,10 +123,10 @@ impl Mix {
     /// are shed first: if the share `a` of the demand is admitted, those with a position below `a`
     /// pass.
     ///
-    /// `place` is the request's position among the requests of its own priority, also in [0, 1).
-    pub fn position(&self, priority: Priority, place: f64) -> f64 {
+    /// `position` is the request's position among the requests of its own priority, also in [0, 1).
+    pub fn position(&self, priority: Priority, position: f64) -> f64 {
         let before: f64 = self.0.0[..priority as usize].iter().sum();
-        before + self.0[priority] * place
+        before + self.0[priority] * position
     }
 
     /// Returns the share of the requests with this `priority` that are admitted when load is shed.
@@ -171,7 +171,7 @@ impl ShedKey {
     /// The position depends on `salt` and on `hour` (Unix time / 3600). Failover plans use the
     /// service name as the salt and throttles use the backend name, so that the region chosen for a
     /// request does not affect whether the request is throttled.
-    pub fn place(self, salt: Self, hour: u64) -> f64 {
+    pub fn position(self, salt: Self, hour: u64) -> f64 {
         let mixed = finish(self.0 ^ finish(salt.0 ^ finish(hour)));
         // Convert the hash to a number in [0, 1). Use only its top 53 bits, because that is the
         // precision of an `f64`.

@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use agent_core::{admit::departure, classify::Verdict};
+use agent_core::{admit::backend, classify::Verdict};
 use fleet_rules::FailureKind;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
@@ -69,7 +69,7 @@ impl<B> ResponseBody<B> {
             .filter(|call| call.grpc && call.permit.is_confined_write());
         let ending = awaited.map_or(Ending::Never, |call| {
             let shared = call.endpoint.backend.shared.clone();
-            Ending::When(Box::pin(departure::due(shared, true)))
+            Ending::When(Box::pin(backend::due(shared, true)))
         });
         response.map(|inner| Self {
             inner,

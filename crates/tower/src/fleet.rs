@@ -13,7 +13,10 @@ use std::{
 
 use agent_core::{
     admit::gate::CoreGate,
-    config::{configuration::ConfigSource, persist, state_dir::StateDir},
+    config::{
+        configuration::ConfigSource,
+        persist::{self, StateDir},
+    },
     fleet::{
         control::Control,
         credentials::Credentials,
@@ -34,7 +37,7 @@ const MAX_SHARDS: usize = 16;
 
 /// The interval at which the background thread checks whether health check results from the control
 /// plane have expired.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// How long shutdown waits for the `Goodbye` message to be sent to the control plane. Without that
 /// message, the control plane reports this process as lost for a while.
@@ -147,7 +150,7 @@ impl Fleet {
     /// the wait may never end if the control plane is unreachable.
     pub async fn ready(&self) {
         while !self.is_ready() {
-            sleep(LOOK / 10).await;
+            sleep(CHECK_EVERY / 10).await;
         }
     }
 
@@ -325,9 +328,9 @@ async fn run(
 /// because this process runs no health checks of its own.
 async fn expire_findings(control: &Shared) {
     loop {
-        sleep(LOOK).await;
+        sleep(CHECK_EVERY).await;
         let mut control = control.lock();
         let now = control.clock.now();
-        control.look_at_probes(now);
+        control.check_probes(now);
     }
 }

@@ -3,7 +3,6 @@
 
 pub mod access;
 mod diversions;
-mod edge;
 mod listed;
 pub mod metrics;
 pub mod port;

@@ -58,13 +58,13 @@ const ONLY_THIS_MACHINE: &str = "only the agent's own machine may read this page
 /// The settings of this machine that are currently in effect, such as listeners and limits, for
 /// display on the `/state` page.
 #[derive(Debug, Clone)]
-pub(crate) struct HostInForce {
+pub(crate) struct ActiveHost {
     pub(crate) host: SharedHost,
     /// The address that the agent listens on if the host file defines no listeners.
     pub(crate) listen: SocketAddr,
 }
 
-impl HostInForce {
+impl ActiveHost {
     /// Returns a JSON object with one member per host setting.
     fn settings(&self) -> Value {
         let mut config = self.host.load().config.clone();
@@ -88,7 +88,7 @@ impl HostInForce {
 pub(crate) async fn serve(
     socket: TcpListener,
     control: Shared,
-    host: HostInForce,
+    host: ActiveHost,
     access: AdminAccess,
     credentials: Option<Arc<Credentials>>,
     stopping: watch::Receiver<bool>,
@@ -100,7 +100,7 @@ pub(crate) async fn serve(
         Ok(socket) => socket,
         Err(error) => return tracing::error!("cannot serve the admin port: {error}"),
     };
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
         let (stream, address) = tokio::select! {
@@ -108,7 +108,7 @@ pub(crate) async fn serve(
             () = stopped(&mut finish) => break,
         };
         while connections.try_join_next().is_some() {}
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             continue;
         };
         let control = control.clone();
@@ -116,7 +116,7 @@ pub(crate) async fn serve(
         let host = host.clone();
         let credentials = credentials.clone();
         connections.spawn(async move {
-            let _place = place;
+            let _place = permit;
             let tls = || {
                 credentials
                     .as_ref()
@@ -171,7 +171,7 @@ fn answer(
     method: &Method,
     path: &str,
     control: &Shared,
-    host: &HostInForce,
+    host: &ActiveHost,
     credentials: Option<&Credentials>,
 ) -> Response<Full<Bytes>> {
     if !is_read(method) {

@@ -36,7 +36,7 @@ use response_cache::kept::COUNTED;
 use serde_json::{Value, json};
 
 use crate::{
-    admin::{diversions, edge},
+    admin::{diversions, metrics},
     attached::Serving,
 };
 
@@ -71,7 +71,7 @@ pub fn state(control: &Control) -> Value {
         "control_plane": link(control),
         "errors": errors(control),
         "services": services.map(|service_state| service(control, service_state, now)).collect::<Vec<_>>(),
-        "splits": edge::splits(control),
+        "splits": metrics::splits(control),
         "cache": {
             "bytes": control.store().bytes(),
             "max_bytes": control.store().limit(),
@@ -246,7 +246,7 @@ fn backend(control: &Control, backend_state: &BackendState, now: Timestamp) -> V
         "max_concurrency": backend_state.max_concurrency(),
         "unhealthy_endpoints": backend_state.backend.shared.addresses.unhealthy().0,
         "endpoints": endpoints(backend_state),
-        "discovery": edge::discovery(control, &backend_state.backend.name, now),
+        "discovery": metrics::discovery(control, &backend_state.backend.name, now),
         "avoided": diversions::avoided(&backend_state.backend, now),
         "moved_urls": backend_state.backend.shared.moved.count(),
         "accused": backend_state.blame.accused().iter().map(accused).collect::<Vec<_>>(),

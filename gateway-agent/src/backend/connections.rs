@@ -21,8 +21,7 @@ use crate::{
     backend::{
         auth_pool::AuthPool,
         endpoints::Share,
-        pool::Pool,
-        stalled::{Search, Wanted},
+        pool::{Pool, Search, Wanted},
     },
     config::host::SharedHost,
     limits::HeaderLimits,

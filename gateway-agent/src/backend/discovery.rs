@@ -28,7 +28,7 @@ use tokio::{
 use crate::config::host::SharedHost;
 
 /// How often to check for a new configuration and for stale endpoint lists.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// The source from which one backend's endpoints are discovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,7 +86,7 @@ pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Rece
         tokio::select! {
             biased;
             () = stopped(&mut stop) => return,
-            () = sleep(LOOK) => {}
+            () = sleep(CHECK_EVERY) => {}
         }
     }
 }

@@ -24,8 +24,7 @@ use self::view::View;
 use crate::backend::{
     connections::Connections,
     pinned::Tie,
-    pool::Pool,
-    stalled::{Search, Wanted},
+    pool::{Pool, Search, Wanted},
 };
 
 /// The maximum number of requests that a core aborts in one periodic cleanup because their clients
@@ -282,8 +281,7 @@ impl Endpoints {
 
     fn evict_one(&self) -> bool {
         let ours = |pool: &Pool| pool.is_of_backend(&self.shared);
-        self.connections
-            .evict_one(&self.search, Wanted::Place, ours)
+        self.connections.evict_one(&self.search, Wanted::Slot, ours)
     }
 
     /// Closes connections that have exceeded the idle timeout. If requests have failed to get a

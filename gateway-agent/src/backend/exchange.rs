@@ -22,8 +22,7 @@ use tokio::time::Instant;
 
 use crate::backend::{
     connection::Connection,
-    pool::Load,
-    stalled::{Stands, Wanted},
+    pool::{Load, Stands, Wanted},
     upload::{Progress, UploadFault},
 };
 
@@ -70,7 +69,7 @@ impl Exchange {
     /// concurrency slot or a connection.
     pub(crate) fn has(&self, wanted: Wanted) -> bool {
         match wanted {
-            Wanted::Place => self.permit.is_some(),
+            Wanted::Slot => self.permit.is_some(),
             Wanted::Connection => self.connection.is_own(),
         }
     }
@@ -221,7 +220,7 @@ impl SendingPermit {
         if let Some(permit) = &*self.permit().borrow() {
             permit.stop_waiting();
             if lasted >= NOTICED {
-                permit.give_back_place();
+                permit.give_back_slot();
             }
         }
     }
@@ -254,7 +253,7 @@ impl SendingPermit {
 impl Stands for Uploading {
     fn stands_since(&self, wanted: Wanted) -> Option<Instant> {
         let evicted = self.permit.borrow().is_none();
-        let frees = wanted == Wanted::Place || self.own_connection;
+        let frees = wanted == Wanted::Slot || self.own_connection;
         (frees && !evicted).then(|| self.progress.stands_since())?
     }
 

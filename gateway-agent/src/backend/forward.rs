@@ -5,40 +5,51 @@
 //! starts once the client's data has been sent. Whatever then remains of the `total` timeout
 //! applies to the response body. Streams (gRPC, server-sent events) pause by design, so only their
 //! idle timeout ends them.
+//!
+//! A request that an HTTP/2 endpoint did not process is resent.
+//! Healthy servers close connections with GOAWAY after a number of requests or a time, and some requests are always in
+//! flight then. The resend is therefore part of the same attempt: it goes to the same endpoint at once, uses no retry
+//! budget, and is not a failure. If the endpoint keeps rejecting the request, the attempt fails like any other.
+//!
+//! REFUSED_STREAM [proves nothing](Failure::is_refused_stream), so only a repeatable request is resent after it.
 
-use std::{rc::Rc, time::Duration};
+use std::{ops::ControlFlow, rc::Rc, time::Duration};
 
 use agent_core::{
     admit::{
         backend::BackendIndex,
+        counts::recorder::Tally,
+        latency::overdue::NOTICED,
         permit::{PendingOutcome, Permit},
         rejection::RejectionReason,
     },
     classify,
 };
 use fleet_config::{Retry, Timeouts};
-use fleet_rules::outcome::{FailureKind, OutcomeClass};
+use fleet_rules::{
+    outcome::{FailureKind, OutcomeClass},
+    rules::Mechanism,
+};
 use futures_util::FutureExt;
 use http::{Request, Response};
-
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use crate::{
     backend::{
         connection::Connection,
-        deliver::deliver,
+        deliver::{self, Measure, NextFrame, deliver},
         exchange::{Exchange, SendingPermit},
         failure::Failure,
-        first_byte::{self, Measure, NextFrame},
-        lookout::Cancelled,
-        pool::{Load, Pool},
+        pool::{Load, Pool, Protocol},
         retry_copy::RetryCopy,
-        send::attempt,
-        unprocessed,
-        upload::Upload,
+        send::{attempt, attempt_afresh, protocol_of},
+        upload::{Progress, Upload},
     },
-    request::{agent_error::AgentError, body::BoxedResponse, trip::Trip},
+    request::{
+        agent_error::AgentError, body::BoxedResponse, deadline::Deadline, hanging::ShutWatch,
+        retries::NextTry, trip::Trip,
+    },
 };
 
 /// The context and retry options for one attempt at a request.
@@ -131,19 +142,18 @@ pub(crate) fn forward(
         });
         let attempted = match attempt(&pool, &timeouts, request, started, &call, &sending).await {
             Ok(answered) if call.trip.destination.first_byte.is_none() => Ok(answered),
-            Err(failed) if !unprocessed::may_resend(&failed, &call) => Err(failed),
+            Err(failed) if !may_resend(&failed, &call) => Err(failed),
             // The remaining steps are rare, and share one box to keep every request's future small.
             attempted => {
                 let rest = async {
                     let answered = match attempted {
                         Ok(answered) => answered,
                         Err(failed) => {
-                            unprocessed::resend(failed, &pool, &timeouts, started, &call, &sending)
-                                .await?
+                            resend(failed, &pool, &timeouts, started, &call, &sending).await?
                         }
                     };
                     let at = (started, &progress);
-                    first_byte::hold(answered, &pool, &timeouts, at, (&call, &sending)).await
+                    deliver::hold(answered, &pool, &timeouts, at, (&call, &sending)).await
                 };
                 rest.boxed_local().await
             }
@@ -289,4 +299,201 @@ impl Failed {
             again,
         }
     }
+}
+
+/// The minimum interval between checks on a request that is waiting for response headers. The
+/// interval grows to an eighth of the time waited, so that checking on long polls costs little.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
+/// connection has stopped receiving data, the connection is flagged for replacement. If the breaker
+/// of the request's region has opened, or its endpoint seems to be at fault, the request is moved.
+#[derive(Debug)]
+pub(crate) struct Lookout<'a> {
+    sending: &'a SendingPermit,
+    pool: &'a Rc<Pool>,
+    connection: &'a Connection,
+    call: &'a Call<'a>,
+    /// A copy of the request to send elsewhere, or `None` if the request may not be moved.
+    spare: Option<&'a RetryCopy>,
+    shut: ShutWatch,
+    /// Whether the endpoint's statistics know that this request hangs.
+    is_noted: bool,
+}
+
+impl<'a> Lookout<'a> {
+    pub(crate) fn new(
+        sending: &'a SendingPermit,
+        pool: &'a Rc<Pool>,
+        connection: &'a Connection,
+        call: &'a Call<'a>,
+        spare: Option<&'a RetryCopy>,
+    ) -> Self {
+        Self {
+            sending,
+            pool,
+            connection,
+            call,
+            spare: spare.filter(|_| call.may_move && call.may_repeat),
+            shut: ShutWatch::default(),
+            is_noted: false,
+        }
+    }
+
+    /// Returns how long the request waits for response headers before it is first checked for a
+    /// dead connection or an open breaker.
+    pub(crate) fn first(&self) -> Duration {
+        match self.spare {
+            Some(_) => CHECK_INTERVAL,
+            None => NOTICED,
+        }
+    }
+
+    /// Returns whether the request has been given somewhere else to go.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.call.trip.has_moved()
+    }
+
+    /// Checks on a request that has waited for response headers for the duration `owed`. Returns
+    /// `Break` if the request should stop waiting because it has somewhere else to go. Returns
+    /// `Continue` with the total wait time at which to check again, or with `None` if no further
+    /// check is needed.
+    pub(crate) fn check(&mut self, owed: Duration) -> ControlFlow<(), Option<Duration>> {
+        if owed < self.first() {
+            return ControlFlow::Continue(Some(self.first()));
+        }
+        let hangs = self.sending.with(|permit| permit.hangs(owed));
+        if hangs == Some(true) {
+            self.connection.note_overdue();
+            let (balance, now) = (self.pool.balance(), self.pool.now());
+            balance.waited_at_least(owed, now);
+            if !std::mem::replace(&mut self.is_noted, true) {
+                balance.note_hang(now.saturating_sub(owed));
+            }
+        }
+        if let Some(spare) = self.spare {
+            let Call { trip, refused, .. } = *self.call;
+            let other = self.sending.with(|permit| {
+                let is_shut = self.shut.has_lasted(permit, trip.core.gate.now());
+                if hangs == Some(false) || !spare.body().is_whole() {
+                    None
+                } else if is_shut {
+                    trip.leave_paid(permit, refused, &mut self.shut)
+                        .map(NextTry::Elsewhere)
+                } else {
+                    trip.leave_endpoint(permit, self.pool, owed)
+                        .map(NextTry::Here)
+                }
+            });
+            if other.is_some() {
+                trip.moved.set(other);
+                return ControlFlow::Break(());
+            }
+        }
+        let goes_on = self.spare.is_some() || !self.connection.is_own();
+        ControlFlow::Continue(goes_on.then(|| owed + CHECK_INTERVAL.max(owed / 8)))
+    }
+}
+
+/// A guard that, when dropped, records the outcome of a gRPC call that the client has cancelled
+/// because its deadline expired. The guard is needed because the client's timer races with the
+/// agent's timer, and the recorded outcome must be the same whichever fires first.
+pub(crate) struct Cancelled<'a> {
+    pub(crate) deadline: &'a Deadline,
+    pub(crate) sending: &'a SendingPermit,
+    pub(crate) load: &'a Load,
+    pub(crate) progress: &'a Progress,
+    pub(crate) started: Instant,
+}
+
+impl Drop for Cancelled<'_> {
+    fn drop(&mut self) {
+        let permit = self.sending.end().filter(|_| self.deadline.runs_out());
+        let Some((mut permit, since)) = permit.zip(self.progress.owed_since(self.started)) else {
+            return;
+        };
+        let waited = since.elapsed();
+        // If the backend's normal latency is not known yet, there is no way to tell whether the
+        // backend was too slow. In that case, return early so that the call counts as an ordinary
+        // client disconnect.
+        let Some(had_time) = permit.had_time(waited) else {
+            return;
+        };
+        permit.waited_for(waited);
+        if had_time {
+            let class = OutcomeClass::Failure(FailureKind::Timeout);
+            self.load.judge_attempt(class, &mut permit);
+            self.load.observe(waited, Instant::now());
+            permit.finish(class, None);
+        }
+    }
+}
+
+/// The maximum number of times that one request is resent because its HTTP/2 connection closed
+/// before processing it. More than one is allowed because servers close a connection after a set
+/// number of requests, so a burst can exhaust several connections in a row.
+const MAX_AFTER_CLOSE: u8 = 3;
+
+/// The maximum number of times that a repeatable request is resent after REFUSED_STREAM. The limit
+/// is low because the endpoint may be overloaded, or the request may have crashed its server.
+const MAX_AFTER_REFUSED_STREAM: u8 = 1;
+
+/// Returns whether a failed request may be resent to the same endpoint. That is allowed a few times
+/// for an HTTP/2 request that the endpoint turned away, if the request is safe to resend (see
+/// [`Failed::again`]) and its body is still available.
+pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
+    let limit = match &failed.why {
+        why if why.is_go_away() => MAX_AFTER_CLOSE,
+        why if why.is_refused_stream() => MAX_AFTER_REFUSED_STREAM,
+        // The request is safe to resend, because the connection closed while the request was still
+        // queued in the agent.
+        Failure::Reset(error) if error.is_canceled() => MAX_AFTER_CLOSE,
+        _ => 0,
+    };
+    call.trip.resends.get() < limit
+        && failed.again.as_ref().is_some_and(|request| {
+            protocol_of(request) == Protocol::Http2 && request.body().is_whole()
+        })
+        && Mechanism::RetryUnprocessed.decides()
+}
+
+/// Resends a request that an HTTP/2 endpoint did not process, for as long as [`may_resend`] allows.
+/// The resends get no timeouts of their own: they share those of the original attempt, which began
+/// at `started`.
+pub(super) async fn resend(
+    mut failed: Failed,
+    pool: &Rc<Pool>,
+    timeouts: &Timeouts,
+    mut started: Instant,
+    call: &Call<'_>,
+    sending: &SendingPermit,
+) -> Result<Answered, Failed> {
+    let trip = call.trip;
+    let mut spent = Duration::ZERO;
+    while may_resend(&failed, call)
+        && let Some(mut request) = failed.again.take()
+    {
+        let owed_since = request.body().progress().owed_since(started);
+        spent += owed_since.map_or(Duration::ZERO, |since| since.elapsed());
+        started = Instant::now();
+        let mut timeouts = timeouts.within(spent);
+        if let Some(deadline) = trip.deadline {
+            timeouts = deadline.bound(timeouts);
+            deadline.pass_on(request.headers_mut());
+        }
+        if failed.why.is_refused_stream() {
+            trip.note_possible_duplicate(request.headers());
+        }
+        trip.resends.update(|count| count + 1);
+        if let Some(upstream) = sending.with(|permit| trip.table.upstream(permit.backend())) {
+            upstream.count(&trip.core, Tally::Retry);
+        }
+        request.body().restart();
+        failed =
+            match attempt_afresh(pool, Protocol::Http2, &timeouts, request, call, sending).await {
+                Ok(answered) => return Ok(answered),
+                Err(failed) => failed,
+            };
+    }
+    Err(failed)
 }

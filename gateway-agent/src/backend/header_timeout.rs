@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::backend::{
     exchange::SendingPermit,
-    lookout::{LOOK_EVERY, Lookout},
+    forward::{CHECK_INTERVAL, Lookout},
     upload::Progress,
 };
 
@@ -137,7 +137,7 @@ impl<'a> Wait<'a> {
         let first = if self.progress.ended() {
             self.lookout.as_ref().map_or(NOTICED, Lookout::first)
         } else {
-            LOOK_EVERY
+            CHECK_INTERVAL
         };
         let until = self.since + self.limit.min(first);
         HeaderWithin {
@@ -172,12 +172,12 @@ impl<'a> Wait<'a> {
         if overdue.is_some_and(|overdue| owed >= overdue) {
             *overdue = self.sending.and_then(|sending| sending.owed_for(owed));
         }
-        let look = match self.lookout.as_mut().map(|lookout| lookout.look(owed)) {
+        let check_at = match self.lookout.as_mut().map(|lookout| lookout.check(owed)) {
             Some(ControlFlow::Break(())) => return Ok(()),
-            Some(ControlFlow::Continue(look)) => look,
+            Some(ControlFlow::Continue(check_at)) => check_at,
             None => None,
         };
-        let next = look.into_iter().chain(*overdue).min();
+        let next = check_at.into_iter().chain(*overdue).min();
         Err(owed_since + next.map_or(self.limit, |next| next.min(self.limit)))
     }
 }

@@ -1,10 +1,15 @@
 //! Tracks connection-level state of an HTTP/2 backend connection: the backend's stream limit, and
 //! when data last arrived. Data also shows that the server still has its address, which lets a
 //! replacement inherit the connection's age as proof for an address that DNS no longer lists.
+//!
+//! A backend may send only a limited number of control frames and empty frames, as a client
+//! may. Otherwise a backend could flood the agent, because h2 acknowledges PING and
+//! SETTINGS frames and accepts empty frames without limit.
 
 use std::{
     cell::{Cell, RefCell},
     fmt,
+    io::{self, IoSlice},
     pin::Pin,
     rc::{Rc, Weak},
     task::{Context, Poll},
@@ -13,11 +18,19 @@ use std::{
 
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::Notify,
+    time::Instant,
+};
 
 use crate::{
-    backend::{frame_limited::FrameLimited, pool::Open, upload::Upload},
-    serve::executor::Holding,
+    backend::{pool::Open, still_readable::StillReadable, upload::Upload},
+    serve::{
+        executor::Holding,
+        frame_limit::{DATA, FrameLimit, Frames, HEADERS, RST_STREAM},
+    },
+    stream::Stream,
 };
 
 /// How long data from a server shows that the server still has its address. The response on an old
@@ -161,5 +174,123 @@ impl Http2State {
 impl fmt::Debug for Http2State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Http2State").field(&self.received).finish()
+    }
+}
+
+/// The number of additional HTTP/2 frames that a backend may send for each request without being
+/// treated as flooding the agent. These frames cover the response headers, trailers, a reset and
+/// window updates.
+const FRAMES_PER_REQUEST: u32 = 4;
+
+/// An HTTP/2 backend connection that fails if the backend floods it with control frames or empty
+/// frames.
+#[derive(Debug)]
+pub(crate) struct FrameLimited {
+    inner: StillReadable,
+    received: Rc<Received>,
+    came: FrameLimit,
+    sent: Frames,
+    /// The number of additional frames that the backend may send in response to the frames that the
+    /// agent has sent since the last read. The next read credits this number to `came`, the limiter
+    /// for incoming frames.
+    owed: u32,
+}
+
+impl FrameLimited {
+    /// Wraps a newly opened connection.
+    pub(crate) fn new(inner: Stream, received: Rc<Received>) -> Self {
+        Self {
+            inner: inner.into(),
+            received,
+            came: FrameLimit::of_backend(Instant::now()),
+            sent: Frames::behind_preface(),
+            owed: 0,
+        }
+    }
+
+    fn note(&mut self, mut sent: &[u8]) {
+        while let Some(frame) = self.sent.next(&mut sent) {
+            let answers = match frame.kind {
+                HEADERS => FRAMES_PER_REQUEST,
+                DATA => 1,
+                _ => 0,
+            };
+            self.owed = self.owed.saturating_add(answers);
+            if frame.accepts_settings() {
+                self.received.settle();
+            }
+            if frame.kind == RST_STREAM {
+                self.came.gave_up(frame.stream);
+            }
+        }
+    }
+}
+
+impl Drop for FrameLimited {
+    /// Wakes any requests that are waiting for the backend's HTTP/2 settings, because the settings
+    /// can no longer arrive once the connection is dropped.
+    fn drop(&mut self) {
+        self.received.settle();
+    }
+}
+
+impl AsyncRead for FrameLimited {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        let read = Pin::new(&mut self.inner).poll_read(cx, into);
+        let came = &mut into.filled_mut()[before..];
+        if !came.is_empty() {
+            let owed = std::mem::take(&mut self.owed);
+            let now = Instant::now();
+            self.received.at(now);
+            self.came.read_all(came, now, owed)?;
+        }
+        read
+    }
+}
+
+impl AsyncWrite for FrameLimited {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.inner).poll_write(cx, bytes);
+        if let Poll::Ready(Ok(count)) = written {
+            self.note(&bytes[..count]);
+        }
+        written
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.inner).poll_write_vectored(cx, slices);
+        if let Poll::Ready(Ok(mut count)) = written {
+            for slice in slices {
+                let here = slice.len().min(count);
+                self.note(&slice[..here]);
+                count -= here;
+            }
+        }
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }

@@ -1,7 +1,6 @@
 //! The upstream side of the proxy: connections to endpoints, forwarding a request to one of them,
 //! and recording the outcome for the backend.
 
-mod abandoned;
 pub(crate) mod auth_pool;
 pub(crate) mod broken;
 pub(crate) mod connection;
@@ -12,12 +11,9 @@ pub(crate) mod discovery;
 pub(crate) mod endpoints;
 pub(crate) mod exchange;
 pub(crate) mod failure;
-pub(crate) mod first_byte;
 pub(crate) mod forward;
-pub(crate) mod frame_limited;
 pub(crate) mod header_timeout;
 pub(crate) mod http2_state;
-pub(crate) mod lookout;
 pub(crate) mod pinned;
 pub(crate) mod pool;
 pub(crate) mod relay;
@@ -26,9 +22,7 @@ pub(crate) mod reset_on_close;
 pub(crate) mod retry;
 pub(crate) mod retry_copy;
 pub(crate) mod send;
-pub(crate) mod stalled;
 pub(crate) mod still_readable;
 pub(crate) mod tls;
-mod unprocessed;
 pub(crate) mod upload;
 pub(crate) mod watchdog;

@@ -15,7 +15,7 @@ use std::{
 };
 
 use agent_core::{
-    admit::{counts::responses::ServedResponse, departure},
+    admit::{backend, counts::responses::ServedResponse},
     classify,
 };
 use bytes::Bytes;
@@ -29,9 +29,9 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use self::{silence::Silence, streamed::Streamed};
 use crate::{
     backend::{
+        deliver::NextFrame,
         exchange::Exchange,
-        first_byte::NextFrame,
-        stalled::{Stands, Wanted},
+        pool::{Stands, Wanted},
         watchdog::Watchdog,
     },
     request::deadline,
@@ -329,7 +329,7 @@ impl Relay {
 
     fn must_leave(&mut self, cx: &mut Context<'_>) -> bool {
         if let (Leaving::Later { is_write }, Some(exchange)) = (&self.leaving, &self.exchange) {
-            let due = departure::due(exchange.shared().clone(), *is_write);
+            let due = backend::due(exchange.shared().clone(), *is_write);
             self.leaving = Leaving::When(due.boxed_local());
         }
         let Leaving::When(due) = &mut self.leaving else {

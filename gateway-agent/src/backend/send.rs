@@ -1,23 +1,38 @@
 //! Writes a request to a pooled or new connection, and waits for the response headers.
+//!
+//! A request is abandoned when its client has disconnected or been sent elsewhere.
+//! Most backends keep working on a request after the connection has closed, so cancelling the
+//! request would hide load that is still there. While the backend has a learned (adaptive)
+//! concurrency limit, an abandoned request therefore stays open and still counts towards that
+//! limit.
+//!
+//! A trial request that hangs is resent to another region. The original stays open too, because only its
+//! response can tell a cold region from a dead one.
 
-use std::{pin::pin, rc::Rc, time::Duration};
+use std::{
+    pin::{Pin, pin},
+    rc::Rc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
 use fleet_config::Timeouts;
 use futures_util::FutureExt;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
-use tokio::time::{Instant, timeout};
+use tokio::{
+    task::spawn_local,
+    time::{Instant, timeout},
+};
 
 use crate::backend::{
-    abandoned::KeptOpen,
     broken,
     connection::{Connection, Unsent},
     exchange::SendingPermit,
     failure::Failure,
-    forward::{Answered, Call, Failed},
-    header_timeout::{Limit, Wait, header_limit},
-    lookout::Lookout,
+    forward::{Answered, Call, Failed, Lookout},
+    header_timeout::{Alarm, HeaderWithin, Limit, Wait, header_limit},
     pool::{ConnectError, Pool, Protocol, wait_for_turn},
     replay_body::Retention,
     retry_copy::RetryCopy,
@@ -313,4 +328,83 @@ pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
 /// arrived. On a reused connection, this suggests that the endpoint had already closed it as idle.
 fn went_stale(why: &Failure, connection: &Connection) -> bool {
     matches!(why, Failure::Reset(error) if !error.is_parse()) && connection.is_closed()
+}
+
+/// How long a backend request stays open after its client has disconnected, before it is cancelled.
+const KEPT_FOR: Duration = Duration::from_secs(10);
+
+/// How much longer it stays open if its client or route is capped. The cap must count such requests for
+/// as long as they occupy a worker, and it also bounds their number.
+const CAPPED_KEPT_FOR: Duration = Duration::from_secs(50);
+
+/// How long a trial request stays open after it has been resent.
+const TRIAL_KEPT_FOR: Duration = Duration::from_secs(3);
+
+/// A future that waits for a backend's response headers. Dropping it before it completes means that
+/// the client has disconnected. The backend request may then be kept open in the background, so
+/// that it still counts towards the backend's concurrency limit.
+pub(super) struct KeptOpen<'a, F: Future<Output = Sent> + 'static> {
+    pub(super) header: Option<HeaderWithin<'a, Pin<Box<F>>>>,
+    /// The connection pool of the request's endpoint, needed to keep the request counted as load
+    /// after its client disconnects. `None` if the wait for response headers has ended, or if the
+    /// request must be cancelled as soon as its client disconnects.
+    pub(super) pool: Option<&'a Rc<Pool>>,
+}
+
+impl<F: Future<Output = Sent>> Future for KeptOpen<'_, F> {
+    type Output = (Option<Sent>, Alarm);
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let ended = ready!(
+            self.header
+                .as_mut()
+                .map_or(Poll::Pending, |header| Pin::new(header).poll(cx))
+        );
+        if self.pool.take().is_some() && ended.0.is_none() {
+            self.keep_trial();
+        }
+        Poll::Ready(ended)
+    }
+}
+
+impl<F: Future<Output = Sent>> KeptOpen<'_, F> {
+    fn keep_trial(&mut self) {
+        if let Some((sent, wait)) = self.header.take().map(HeaderWithin::into_parts)
+            && wait.lookout.is_some_and(|lookout| lookout.has_moved())
+            && let Some(trial) = wait.sending.and_then(SendingPermit::detach_trial)
+        {
+            spawn_local(async move {
+                if let Ok(Ok(response)) = timeout(TRIAL_KEPT_FOR, sent).await {
+                    trial.responded(response.status().as_u16());
+                }
+            });
+        }
+    }
+}
+
+impl<F: Future<Output = Sent>> Drop for KeptOpen<'_, F> {
+    fn drop(&mut self) {
+        if let Some(pool) = self.pool
+            && let Some((sent, wait)) = self.header.take().map(HeaderWithin::into_parts)
+            && wait.progress.ended()
+            && let Some(slot) = wait
+                .sending
+                .and_then(|sending| sending.with(|permit| permit.keep_slot()))
+        {
+            let load = pool.occupy();
+            spawn_local(async move {
+                let mut sent = sent;
+                let mut ended = timeout(KEPT_FOR, &mut sent).await;
+                if ended.is_err() && slot.is_capped() {
+                    ended = timeout(CAPPED_KEPT_FOR, sent).await;
+                }
+                if let Ok(Ok(response)) = ended
+                    && response.status().as_u16() < 400
+                {
+                    slot.served();
+                }
+                drop(load);
+            });
+        }
+    }
 }

@@ -31,7 +31,7 @@ use self::{files::Files, gateway_secrets::GatewaySecrets};
 use crate::serve::tls::{self, ServerTls};
 
 /// How often to check the host file and its certificates for changes.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// A shared handle to the active settings from the host file (`--host-config`), which are swapped
 /// when the file is reloaded.
@@ -76,10 +76,10 @@ impl Host {
             .map(|listener| listener.address)
     }
 
-    /// Returns the settings of the listener whose index in the host file is `place`, or the default
+    /// Returns the settings of the listener whose index in the host file is `index`, or the default
     /// settings if there is no such listener.
-    pub(crate) fn listener(&self, place: usize) -> Listener {
-        self.listeners.get(place).cloned().unwrap_or_default()
+    pub(crate) fn listener(&self, index: usize) -> Listener {
+        self.listeners.get(index).cloned().unwrap_or_default()
     }
 
     /// Returns whether `client` is a trusted proxy, whose `Forwarded` and `X-Forwarded-*` headers
@@ -246,7 +246,7 @@ pub(crate) async fn watch(
     if file.path.is_none() {
         return;
     }
-    let mut tick = interval(LOOK);
+    let mut tick = interval(CHECK_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// How often to check the fleet file for changes.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The size of the largest valid fleet file, in UTF-16 with a byte-order mark.
 const MAX_BYTES: u64 = 2 * fleet_config::MAX_FILE_BYTES as u64 + 2;
@@ -56,7 +56,7 @@ pub async fn watch(
     mut stop: watch::Receiver<bool>,
 ) {
     let mut seen = Ok(text);
-    let mut tick = interval(LOOK);
+    let mut tick = interval(CHECK_EVERY);
     loop {
         tokio::select! {
             _ = tick.tick() => {}

@@ -33,7 +33,7 @@ pub(crate) const AT_A_TIME: usize = 128;
 
 /// How often to re-evaluate whether this agent must health-check all endpoints itself because it has
 /// no control plane, which checks should run ahead of schedule, and which role checks it must run.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// How many times more often than usual an endpoint is health-checked if it refuses connections or
 /// was ejected for failing requests. Frequent checks return it to service sooner. The wait before a
@@ -56,20 +56,20 @@ struct ProbeTask {
 pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
     control.lock().extend(&Proxy);
     let changed = control.lock().probing.changed.clone();
-    let places = Rc::new(Semaphore::new(AT_A_TIME));
+    let permits = Rc::new(Semaphore::new(AT_A_TIME));
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::new();
-    let mut connection_checks = connections::Checks::new(places.clone());
+    let mut connection_checks = connections::Checks::new(permits.clone());
     let mut role_checks = roles::Checks::default();
     loop {
         role_checks.follow(&control, &host);
         tokio::select! {
             biased;
             () = stopped(&mut stop) => return,
-            () = sleep(LOOK) => {
+            () = sleep(CHECK_EVERY) => {
                 let mut control = control.lock();
                 let now = control.clock.now();
-                for target in control.look_at_probes(now) {
+                for target in control.check_probes(now) {
                     if let Some(ProbeTask { sooner, .. }) = running.get(&target) {
                         sooner.notify_one();
                     }
@@ -89,13 +89,13 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
             same
         });
         for (target, job) in jobs {
-            if let Entry::Vacant(place) = running.entry(target) {
-                let target = place.key().clone();
-                let places = places.clone();
+            if let Entry::Vacant(permit) = running.entry(target) {
+                let target = permit.key().clone();
+                let permits = permits.clone();
                 let sooner = Rc::new(Notify::new());
-                let how = (job.clone(), sooner.clone(), places);
+                let how = (job.clone(), sooner.clone(), permits);
                 let task = tasks.spawn_local(watch((control.clone(), host.clone()), target, how));
-                place.insert(ProbeTask { job, task, sooner });
+                permit.insert(ProbeTask { job, task, sooner });
             }
         }
     }
@@ -105,7 +105,7 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
 async fn watch(
     (control, host): (Shared, SharedHost),
     target: ProbeTarget,
-    (job, sooner, places): (Job, Rc<Notify>, Rc<Semaphore>),
+    (job, sooner, permits): (Job, Rc<Notify>, Rc<Semaphore>),
 ) {
     let interval = job.check.interval;
     let first_within = if control.lock().probing.is_unchecked(&target) {
@@ -124,7 +124,7 @@ async fn watch(
     let probe = async |address: Option<SocketAddr>| {
         // Wait until the limit on concurrent health checks allows another. Acquiring cannot fail,
         // because the semaphore is never closed.
-        let _place = places.acquire().await;
+        let _place = permits.acquire().await;
         // Health checks use the same TLS settings as requests.
         let tls = Dialing::of(&shared).tls.load_full();
         let limits = host.load().config.upstream;
@@ -136,7 +136,7 @@ async fn watch(
     loop {
         let now = Instant::now();
         let next = now + interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * uniform());
-        let soonest = now + (interval / SOONER).max(LOOK);
+        let soonest = now + (interval / SOONER).max(CHECK_EVERY);
         let mut addresses = shared.addresses.of(&target.endpoint);
         let has_several = addresses.len() > 1;
         let is_whole = !has_several || control.lock().probing.checks_all_addresses(&target);

@@ -16,9 +16,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use http_body::Body as _;
 use response_cache::{
     directives::Directives,
-    freshness, keeping,
+    freshness,
     key::{BaseUrl, Key},
-    sharing::{Asker, Credentials},
+    sharing::{self, Asker, Credentials},
 };
 
 use crate::request::{
@@ -315,7 +315,7 @@ impl Get {
     /// explicitly allow sharing.
     pub(crate) fn prevents_sharing(&self, response: &HeaderMap) -> Option<&Identifier> {
         let identifier = self.identifier.as_ref();
-        identifier.filter(|_| !keeping::is_marked(&freshness::directives(response)))
+        identifier.filter(|_| !sharing::is_marked(&freshness::directives(response)))
     }
 
     pub(crate) fn asker(&self) -> Asker<'_> {

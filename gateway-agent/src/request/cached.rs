@@ -12,14 +12,12 @@ use http::{HeaderMap, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use response_cache::{
-    conditional, flight,
-    flight::{Leading, Role},
-    freshness,
-    freshness::Use,
+    conditional,
+    flight::{self, Leading, Role},
+    freshness::{self, Use},
     kept::ServiceCache,
     key::BaseUrl,
-    store::{Charge, Generation},
-    stored::{Head, Stored, Times},
+    store::{Charge, Generation, Head, Stored, Times},
 };
 use tokio::time::Instant;
 
@@ -66,13 +64,13 @@ pub(crate) async fn run(
     };
     match Question::of(context, &asked) {
         Question::Get(get) if cache.kept.purpose().serve_fresh => {
-            cache.look(get, asked, record).await
+            cache.look_up(get, asked, record).await
         }
         Question::Get(get) => {
             let forward = Forward::because("bypass");
             cache.ask(get, asked, forward, record).await
         }
-        Question::Change(place) => cache.change(&place, asked, record).await,
+        Question::Change(base) => cache.change(&base, asked, record).await,
         Question::Other => {
             let mut response = cache.forward(asked, record).await?;
             answer::forwarded(response.headers_mut(), "bypass", false);
@@ -112,7 +110,7 @@ impl Cache {
     }
 
     /// Serves the request from the cache if a usable response is stored, and forwards it otherwise.
-    async fn look(
+    async fn look_up(
         &self,
         get: Box<Get>,
         mut asked: Box<ClientRequest>,
@@ -415,7 +413,7 @@ impl Cache {
     /// its URL, and for same-host URLs in `Location` and `Content-Location` (RFC 9111 §4.4).
     async fn change(
         &self,
-        place: &BaseUrl,
+        base: &BaseUrl,
         asked: Box<ClientRequest>,
         record: &mut RequestRecord,
     ) -> Result<Response<Body>, Rejection> {
@@ -424,11 +422,11 @@ impl Cache {
         let mut response = self.forward(asked, record).await?;
         if response.status().is_success() || response.status().is_redirection() {
             let store = &self.kept.store;
-            store.invalidate(&place.key(service.as_str(), query.as_deref()));
+            store.invalidate(&base.key(service.as_str(), query.as_deref()));
             for name in [header::LOCATION, header::CONTENT_LOCATION] {
                 let named = response.headers().get(name);
                 let named = named.map(super::rewrite::url_text);
-                if let Some(key) = named.and_then(|named| place.key_of(service.as_str(), &named)) {
+                if let Some(key) = named.and_then(|named| base.key_of(service.as_str(), &named)) {
                     store.invalidate(&key);
                 }
             }

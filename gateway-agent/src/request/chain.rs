@@ -15,7 +15,7 @@ use http::{Request, request::Parts};
 
 use crate::{
     backend::{pool::Pool, upload::Upload},
-    request::{client_address, context::Context, trip::Trip},
+    request::{client_request, context::Context, trip::Trip},
 };
 
 /// The trusted addresses of a route, in a fleet where at least one service has any.
@@ -75,7 +75,7 @@ pub(super) fn receive(context: &mut Context, parts: &mut Parts) {
     let headers = &mut parts.headers;
     let has_baggage = headers.contains_key("baggage");
     let is_from =
-        |ranges| has_baggage && client_address::is_within(ranges, &context.client, headers);
+        |ranges| has_baggage && client_request::is_within(ranges, &context.client, headers);
     let is_of_fleet = is_from(&trust.of_admins);
     let is_caller = (is_of_fleet || !trust.leaves_team) && is_from(&trust.of_service);
     let is_inside = is_of_fleet || is_caller;

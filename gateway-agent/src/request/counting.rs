@@ -36,7 +36,7 @@ pub(crate) struct Counting {
     answers: Arc<ResponseCounters>,
     /// A router for the active fleet file. It is set only while a rollout makes this agent route
     /// requests with a different, staged file.
-    in_force: Option<Router<usize>>,
+    active: Option<Router<usize>>,
     /// The rules that identify a client, for each route of the active fleet file.
     rankings: Vec<Ranking>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Counting {
 impl Counting {
     pub(crate) fn new(snapshot: &Snapshot) -> Self {
         let answers = snapshot.answers().clone();
-        let in_force = snapshot
+        let active = snapshot
             .is_staged()
             .then(|| Router::of(answers.fleet(), |entry| Some(entry.number)));
         let rankings = answers
@@ -54,7 +54,7 @@ impl Counting {
             .collect();
         Self {
             answers,
-            in_force,
+            active,
             rankings,
         }
     }
@@ -71,7 +71,7 @@ impl Counting {
         mut route: Option<usize>,
     ) -> Option<Counted<'_>> {
         let target = || validate::inspect(parts, &client.host.limits).ok();
-        if let Some(router) = &self.in_force {
+        if let Some(router) = &self.active {
             let has_header = |name: &str, value: &str| {
                 parts.headers.get_all(name).iter().any(|sent| sent == value)
             };

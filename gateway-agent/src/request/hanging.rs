@@ -20,7 +20,7 @@ use fleet_rules::{
 };
 
 use crate::{
-    backend::{endpoints::Endpoints, lookout::LOOK_EVERY, pool::Pool},
+    backend::{endpoints::Endpoints, forward::CHECK_INTERVAL, pool::Pool},
     request::trip::Trip,
 };
 
@@ -109,7 +109,7 @@ impl Trip<'_> {
                 .pick_accepted(Work::Requests, roll, tried, accepts)
         };
         let other = pick(&responds).or_else(|| is_out.then(|| pick(&is_in))?)?;
-        if !is_out && !pool.balance().hangs_twice(LOOK_EVERY) {
+        if !is_out && !pool.balance().hangs_twice(CHECK_INTERVAL) {
             addresses.ask_for_probe(pool.target(), sent, pool.now());
             return None;
         }

@@ -1,6 +1,7 @@
 //! Prepares headers for the next hop: removes hop-by-hop headers, and adds `Via` and the headers
 //! that describe the client.
 
+use crate::request::client_request::FORWARDED_PROTO;
 use bytes::Bytes;
 use fleet_rules::AgentId;
 use http::{
@@ -76,8 +77,6 @@ impl Via {
 }
 
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-/// The header that tells the backend which scheme the client used: `http` or `https`.
-pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// Trims whitespace around header values, because HTTP/2 clients treat a value with leading or
 /// trailing whitespace as malformed (RFC 9113 §8.2.1).

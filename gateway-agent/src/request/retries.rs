@@ -331,7 +331,7 @@ impl<'a> Attempts<'a> {
                 .ok()?;
             self.spent += wait;
         }
-        let next = self.place(cause, owed);
+        let next = self.choose_target(cause, owed);
         match &next {
             None => {
                 upstream.count(&self.trip.core, Tally::RetryRefused);

@@ -21,9 +21,9 @@ use crate::{
         agent_error::AgentError,
         client_request::{Client, ClientRequest},
         context::Context,
-        destination::Destination,
+        destination::{self, Destination},
         filter::{Notes, Stop, identity_headers},
-        forwarded_path, gateway,
+        gateway,
         upgrade::Offer,
         validate::{self, Invalid},
     },
@@ -242,7 +242,7 @@ fn find(
         Ok(sent)
     } else {
         let route = |path: &str| router.route(&request, path);
-        forwarded_path::choose(destination, client.trusted, sent, &target.path, route)
+        destination::choose(destination, client.trusted, sent, &target.path, route)
     };
     let fit = if router.evades_guard(&request, &merged, forwarded.unwrap_or(sent)) {
         let why = "some servers read this path as that of a route with other access";

@@ -25,8 +25,12 @@ use crate::{
     backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool, retry},
     core::{Retries, Upstream},
     request::{
-        agent_error::AgentError, client_address, client_request::ClientRequest, context::Context,
-        deadline::Deadline, rejection::Rejection, retries::NextTry,
+        agent_error::AgentError,
+        client_request::{self, ClientRequest},
+        context::Context,
+        deadline::Deadline,
+        rejection::Rejection,
+        retries::NextTry,
     },
     serve::caller::Caller,
 };
@@ -99,7 +103,7 @@ impl<'a> Trip<'a> {
         let ranking = &context.destination.ranking;
         let mut info = ranking.info(headers, class, is_read, || client.address_key(headers));
         ranking.verify(&mut info, |ranges| {
-            client_address::is_within(ranges, client, headers)
+            client_request::is_within(ranges, client, headers)
         });
         if let Some(member) = context.hop.as_ref().and_then(|hop| hop.inherited()) {
             ranking.inherit(&mut info, headers, member);

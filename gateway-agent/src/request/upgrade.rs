@@ -28,10 +28,9 @@ use tokio::time::{Duration, Instant};
 use crate::{
     backend::{
         connection::Connection,
-        deliver::deliver,
+        deliver::{Measure, deliver},
         exchange::Exchange,
         failure::Failure,
-        first_byte::Measure,
         forward::{Attempt, Call, Failed},
         header_timeout::{Alarm, Wait, header_limit},
         pool::{Pool, Switched},

@@ -19,11 +19,12 @@ use tokio::time::Instant;
 
 use crate::{
     config::host::Host,
-    serve::{
-        client_socket::REFUSED, idle::LAST_REQUEST, interim::Interim, refused::Refused,
-        tunnel::Tunnel,
-    },
+    serve::{idle::LAST_REQUEST, interim::Interim, refused::Refused, tunnel::Tunnel},
 };
+
+/// The method of the placeholder request that hyper receives instead of a rejected one. The
+/// placeholder makes hyper send the error in order, after the responses to earlier requests.
+pub(crate) const REFUSED: &str = "REFUSED";
 
 /// The assumed minimum size of an HTTP/2 DATA frame, in bytes. It is used to estimate how many
 /// frames a large response chunk is split into, because the flood protection must allow the client
@@ -46,7 +47,7 @@ const _: () = assert!(LAST_REQUEST.as_millis() <= REST_AFTER.as_millis());
 
 /// The lower bound on the interval between routine timeout checks, so that a very short configured
 /// timeout does not make every connection wake up constantly.
-const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
+const CHECK_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 
 /// The current state of a client connection, and the time when that state began.
 #[derive(Debug)]
@@ -235,7 +236,7 @@ impl Activity {
         // timeout, so the next check can wait that long.
         let shortest = limits.header_read_timeout.min(limits.keep_alive_timeout);
         let shortest = shortest.min(limits.body_idle_timeout).min(REST_AFTER);
-        let later = now + shortest.max(LOOK_AT_LEAST_EVERY);
+        let later = now + shortest.max(CHECK_AT_LEAST_EVERY);
         let next = [unread, due].into_iter().flatten().min();
         Health::Fine(next.map_or(later, |due| due.min(later)))
     }

@@ -51,9 +51,6 @@ const MAX_THROWN_AWAY: u32 = 16;
 const ENDS_WITH_REQUEST: Duration = Duration::from_millis(100);
 const HALF_CLOSED: Duration = Duration::from_millis(NOTICED.as_millis() as u64 / 2);
 
-/// The method of the placeholder request that hyper receives instead of a rejected one. The
-/// placeholder makes hyper send the error in order, after the responses to earlier requests.
-pub(crate) const REFUSED: &str = "REFUSED";
 const REFUSED_REQUEST: &[u8] = b"REFUSED * HTTP/1.1\r\n\r\n";
 
 thread_local! {

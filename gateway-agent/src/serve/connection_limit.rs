@@ -46,9 +46,9 @@ impl ConnectionLimit {
 
     /// Reserves a slot for a connection, unless `most` connections are already open.
     pub(crate) fn take(&self, most: usize) -> Option<ConnectionSlot> {
-        let place = ConnectionSlot(self.all.clone());
+        let client_slot = ConnectionSlot(self.all.clone());
         let taken = self.all.fetch_add(1, Relaxed);
-        (taken < most).then_some(place)
+        (taken < most).then_some(client_slot)
     }
 
     /// Reserves a slot for a connection from `address`, unless that address already has `most`
@@ -123,43 +123,45 @@ mod tests {
 
     #[test]
     fn there_are_so_many_places_and_a_freed_one_can_be_taken() {
-        let places = ConnectionLimit::default();
-        let mut taken: Vec<_> = (0..10).map_while(|_| places.take(10)).collect();
+        let client_slots = ConnectionLimit::default();
+        let mut taken: Vec<_> = (0..10).map_while(|_| client_slots.take(10)).collect();
         assert_eq!(taken.len(), 10);
-        assert!(places.take(10).is_none());
+        assert!(client_slots.take(10).is_none());
         taken.pop();
-        assert!(places.take(10).is_some());
+        assert!(client_slots.take(10).is_some());
     }
 
     #[test]
     fn an_address_has_fewer_and_they_are_its_own() {
-        let places = ConnectionLimit::default();
+        let client_slots = ConnectionLimit::default();
         let one = address("192.0.2.1");
-        let mut taken: Vec<_> = (0..3).map_while(|_| places.seat(one, 3)).collect();
+        let mut taken: Vec<_> = (0..3).map_while(|_| client_slots.seat(one, 3)).collect();
         assert_eq!(taken.len(), 3);
-        assert!(places.seat(one, 3).is_none());
+        assert!(client_slots.seat(one, 3).is_none());
         // An IPv4-mapped IPv6 address counts as the same client.
-        assert!(places.seat(address("::ffff:192.0.2.1"), 3).is_none());
-        assert!(places.seat(address("192.0.2.2"), 3).is_some());
+        assert!(client_slots.seat(address("::ffff:192.0.2.1"), 3).is_none());
+        assert!(client_slots.seat(address("192.0.2.2"), 3).is_some());
         taken.pop();
-        assert!(places.seat(one, 3).is_some());
+        assert!(client_slots.seat(one, 3).is_some());
     }
 
     #[test]
     fn all_addresses_of_one_64_are_one_client() {
-        let places = ConnectionLimit::default();
-        let _seat = places.seat(address("2001:db8::1"), 1).expect("it is free");
-        assert!(places.seat(address("2001:db8::ffff:2"), 1).is_none());
-        assert!(places.seat(address("2001:db8:0:1::1"), 1).is_some());
+        let client_slots = ConnectionLimit::default();
+        let _seat = client_slots
+            .seat(address("2001:db8::1"), 1)
+            .expect("it is free");
+        assert!(client_slots.seat(address("2001:db8::ffff:2"), 1).is_none());
+        assert!(client_slots.seat(address("2001:db8:0:1::1"), 1).is_some());
     }
 
     #[test]
     fn an_address_without_connections_is_forgotten() {
-        let places = ConnectionLimit::default();
+        let client_slots = ConnectionLimit::default();
         for n in 0..1000_u32 {
-            drop(places.seat(std::net::Ipv4Addr::from_bits(n).into(), 1));
+            drop(client_slots.seat(std::net::Ipv4Addr::from_bits(n).into(), 1));
         }
-        let known: usize = places
+        let known: usize = client_slots
             .by_address
             .0
             .iter()

@@ -93,9 +93,9 @@ impl Listeners {
     /// in the host file.
     pub(crate) fn by_core(self, cores: usize) -> Vec<Vec<(usize, TcpListener)>> {
         let mut by_core: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
-        for (place, port) in self.ports.into_iter().enumerate() {
+        for (index, port) in self.ports.into_iter().enumerate() {
             for (at, socket) in port.sockets.into_iter().enumerate() {
-                by_core[at % cores].push((place, socket));
+                by_core[at % cores].push((index, socket));
             }
         }
         by_core

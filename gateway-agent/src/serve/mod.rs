@@ -25,6 +25,5 @@ pub mod server;
 pub(crate) mod stalled_streams;
 pub(crate) mod tls;
 pub(crate) mod tunnel;
-mod unfinished;
 pub(crate) mod upkeep;
 mod websocket;

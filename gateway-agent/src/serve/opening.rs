@@ -35,7 +35,7 @@ pub(crate) struct Arrived {
     pub(crate) listener: usize,
     /// The host configuration that was active when the connection was accepted.
     pub(crate) host: Arc<Host>,
-    pub(crate) places: ConnectionLimit,
+    pub(crate) client_slots: ConnectionLimit,
     /// The guard that counts this connection against the limit on connections per client address.
     /// `None` if the address is not known yet, because it comes from a PROXY protocol header that
     /// is read later.
@@ -65,7 +65,7 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
         mut peer,
         listener,
         host,
-        places,
+        client_slots,
         seat,
     } = arrived;
     let listener = host.listener(listener);
@@ -80,7 +80,7 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
         }
     }
     let most = most_connections(&host, peer);
-    let seat = seat.or_else(|| places.seat(peer, most));
+    let seat = seat.or_else(|| client_slots.seat(peer, most));
     let too_many = || io::Error::other("too many connections from this client address");
     let seat = seat.ok_or_else(too_many)?;
     // Decide whether the client uses HTTPS. The PROXY header and the `forwarded_proto` setting take

@@ -18,7 +18,7 @@ pub use crate::core::Edge;
 use crate::{
     config::host::Host,
     core::Core,
-    limits::{BACKLOG, LOOK_FOR_IDLE, MAX_UNSENT_BYTES},
+    limits::{BACKLOG, IDLE_CHECK_EVERY, MAX_UNSENT_BYTES},
     serve::{
         connection,
         connection_limit::{AddressSlot, ConnectionLimit, ConnectionSlot},
@@ -64,11 +64,11 @@ impl Server {
         prepare: impl FnOnce() + Clone + Send + 'static,
     ) -> io::Result<Self> {
         let addresses = listeners.addresses();
-        let places = edge.places.clone();
+        let client_slots = edge.client_slots.clone();
         let count = gates.len();
         let mut cores = Vec::with_capacity(count);
         for (gate, sockets) in gates.into_iter().zip(listeners.by_core(count)) {
-            let runtime_places = places.clone();
+            let runtime_slots = client_slots.clone();
             let edge = edge.clone();
             let drain = drain.clone();
             let prepare = prepare.clone();
@@ -76,7 +76,7 @@ impl Server {
             let name = format!("core-{}", gate.core());
             thread::Builder::new().name(name).spawn(move || {
                 let core = (gate, count, edge);
-                if let Err(error) = run_core(core, sockets, &runtime_places, drain, prepare) {
+                if let Err(error) = run_core(core, sockets, &runtime_slots, drain, prepare) {
                     tracing::error!(%error, "cannot start a worker thread");
                 }
                 let _ = ended.send(());
@@ -104,7 +104,7 @@ impl Server {
 fn run_core(
     (gate, cores, edge): (CoreGate, usize, Edge),
     sockets: Vec<(usize, std::net::TcpListener)>,
-    places: &ConnectionLimit,
+    client_slots: &ConnectionLimit,
     mut drain: watch::Receiver<bool>,
     prepare: impl FnOnce(),
 ) -> io::Result<()> {
@@ -115,8 +115,8 @@ fn run_core(
     runtime.block_on(async {
         prepare();
         let listeners = sockets.into_iter();
-        let listeners =
-            listeners.map(|(place, socket)| Ok((place, TcpListener::from_std(socket)?)));
+        let listeners = listeners
+            .map(|(client_slot, socket)| Ok((client_slot, TcpListener::from_std(socket)?)));
         let listeners: Vec<_> = listeners.collect::<io::Result<_>>()?;
         let host = edge.host.clone();
         let core = Core::new(gate, cores, edge);
@@ -126,11 +126,11 @@ fn run_core(
         let upkeep = first.then(|| tokio::task::spawn_local(upkeep::run(core.clone())));
         let (open, mut all_closed) = mpsc::channel::<()>(1);
         let mut taking = JoinSet::new();
-        for (place, listener) in listeners {
+        for (client_slot, listener) in listeners {
             let door = Door {
                 core: core.clone(),
-                listener: place,
-                places: places.clone(),
+                listener: client_slot,
+                client_slots: client_slots.clone(),
                 open: open.clone(),
             };
             taking.spawn_local(door.take_all(listener));
@@ -161,7 +161,7 @@ fn run_core(
 
 /// Periodically closes a core's idle connections, and has its tunnels check their endpoints. Never returns.
 pub(crate) async fn sweep(core: Rc<Core>) {
-    let (mut idle, mut tunnels) = (interval(LOOK_FOR_IDLE), interval(LOOK_FOR_IDLE / 5));
+    let (mut idle, mut tunnels) = (interval(IDLE_CHECK_EVERY), interval(IDLE_CHECK_EVERY / 5));
     loop {
         tokio::select! {
             biased;
@@ -193,7 +193,7 @@ struct Door {
     core: Rc<Core>,
     /// The index of this listener in the host file.
     listener: usize,
-    places: ConnectionLimit,
+    client_slots: ConnectionLimit,
     /// A channel sender of which every client connection holds a clone. The channel closes when the
     /// last connection ends, which tells the core that its shutdown is complete.
     open: mpsc::Sender<()>,
@@ -225,7 +225,7 @@ impl Door {
         let host = self.core.edge.host.load_full();
         let most = self.core.edge.connections.unwrap_or(usize::MAX);
         let most = most.min(host.limits.max_connections as usize);
-        let Some(place) = self.places.take(most) else {
+        let Some(client_slot) = self.client_slots.take(most) else {
             return log_refusal(format_args!("reached the limit of {most} connections"));
         };
         // With the PROXY protocol, the client's address is not known yet, so the per-address limit
@@ -234,7 +234,7 @@ impl Door {
             None
         } else {
             let most = super::opening::most_connections(&host, peer.ip());
-            let Some(seat) = self.places.seat(peer.ip(), most) else {
+            let Some(seat) = self.client_slots.seat(peer.ip(), most) else {
                 return log_refusal(format_args!(
                     "reached the limit of {most} connections from {}",
                     peer.ip()
@@ -242,7 +242,7 @@ impl Door {
             };
             Some(seat)
         };
-        self.start(stream, peer, host, (place, seat));
+        self.start(stream, peer, host, (client_slot, seat));
     }
 
     fn start(
@@ -250,7 +250,7 @@ impl Door {
         stream: TcpStream,
         peer: SocketAddr,
         host: Arc<Host>,
-        (place, seat): (ConnectionSlot, Option<AddressSlot>),
+        (client_slot, seat): (ConnectionSlot, Option<AddressSlot>),
     ) {
         // Disable Nagle's algorithm. A failure is ignored, because it only makes responses slower.
         let _ = stream.set_nodelay(true);
@@ -263,10 +263,10 @@ impl Door {
             peer: peer.ip().to_canonical(),
             listener: self.listener,
             host,
-            places: self.places.clone(),
+            client_slots: self.client_slots.clone(),
             seat,
         };
-        let held = (self.open.clone(), place);
+        let held = (self.open.clone(), client_slot);
         let served = connection::serve(self.core.clone(), arrived);
         tokio::task::spawn_local(served.map(|()| drop(held)));
     }

@@ -17,7 +17,7 @@ use std::{
 };
 
 use agent_core::{
-    admit::{departure, permit::UpgradeSlot},
+    admit::{backend, permit::UpgradeSlot},
     dice::{random, uniform},
 };
 use bytes::{Buf, Bytes, BytesMut};
@@ -103,7 +103,7 @@ impl Tunnel {
             excluded: self.held.1.excluded.clone(),
         };
         joined
-            .run(drain, departure::due(self.held.1.shared.clone(), true))
+            .run(drain, backend::due(self.held.1.shared.clone(), true))
             .await;
         drop(self.held);
     }
@@ -130,7 +130,7 @@ impl<C: Io, B: Io> Joined<C, B> {
         let mut departure = pin!(departure);
         let mut close = pin!(None);
         let limits = self.limits();
-        let mut look = pin!(sleep_until(self.look_again(Instant::now())));
+        let mut check_timer = pin!(sleep_until(self.next_check(Instant::now())));
         let mut leave = pin!(goodbye_is_due(drain, limits.drain_timeout));
         let mut insist = pin!(None);
         let (excluded, mut pinged) = (self.excluded.clone(), Instant::now());
@@ -142,12 +142,12 @@ impl<C: Io, B: Io> Joined<C, B> {
                 // Copy data until the tunnel ends. An I/O error is not reported, because the
                 // outcome of the upgrade request was already recorded.
                 _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
-                () = look.as_mut() => {
+                () = check_timer.as_mut() => {
                     let now = Instant::now();
                     if self.overdue(now) {
                         return self.give_up(now);
                     }
-                    look.as_mut().reset(self.look_again(now));
+                    check_timer.as_mut().reset(self.next_check(now));
                 }
                 () = leave.as_mut(), if !self.leaving => {
                     self.leave();
@@ -226,7 +226,7 @@ impl<C: Io, B: Io> Joined<C, B> {
         self.runs.activity().limits()
     }
 
-    fn look_again(&self, now: Instant) -> Instant {
+    fn next_check(&self, now: Instant) -> Instant {
         let limits = self.limits();
         let idle = self.moved() + limits.stream_idle_timeout;
         idle.min(now + limits.body_idle_timeout)

@@ -18,14 +18,14 @@ use crate::{
 /// How often the agent checks whether backend host names must be resolved again, because of a new
 /// configuration, a failed connection or an expired DNS TTL. A name is looked up at most once per
 /// interval, however many connections fail.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The interval between routine DNS lookups and file checks. Up to 50% of random jitter is added.
 const REFRESH: Duration = Duration::from_secs(10);
 
 /// The interval between checks for newly configured sources of JWT verification keys. The interval
 /// is short because requests have to wait until those keys are fetched.
-const LOOK_FOR_KEYS: Duration = Duration::from_millis(250);
+const KEY_CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Runs the periodic refresh of DNS records, files and token keys. Never returns.
 pub(crate) async fn run(core: Rc<Core>) {
@@ -52,7 +52,7 @@ async fn refresh(core: &Core) {
             names.resolve_due(&snapshot).await;
         }
         tokio::select! {
-            () = sleep(LOOK) => {}
+            () = sleep(CHECK_EVERY) => {}
             () = core.edge.renew.notified() => due = Instant::now(),
         }
     }
@@ -79,7 +79,7 @@ async fn keep_keys(core: &Core) {
             }
         }
         while tasks.try_join_next().is_some() {}
-        sleep(LOOK_FOR_KEYS).await;
+        sleep(KEY_CHECK_EVERY).await;
     }
 }
 

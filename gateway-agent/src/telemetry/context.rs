@@ -126,8 +126,8 @@ impl Parent {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = [b'-'; LENGTH];
         let mut put = |at: usize, digits: usize, number: u128| {
-            for (place, byte) in text[at..at + digits].iter_mut().rev().enumerate() {
-                *byte = DIGITS[(number >> (4 * place)) as usize & 15];
+            for (index, byte) in text[at..at + digits].iter_mut().rev().enumerate() {
+                *byte = DIGITS[(number >> (4 * index)) as usize & 15];
             }
         };
         put(0, 2, 0);

@@ -36,7 +36,7 @@ const BATCH: usize = 512;
 pub(crate) struct Schedule {
     /// The interval at which the exporter checks the cores' queues for finished requests to export
     /// as spans.
-    pub(crate) look: Duration,
+    pub(crate) poll_every: Duration,
     /// The longest time that a span waits for its batch to fill. After this time, the partial batch
     /// is sent to the collector.
     pub(crate) batch: Duration,
@@ -52,7 +52,7 @@ pub(crate) struct Schedule {
 /// The timing of span exports in production. The retries for one batch can last a minute and a
 /// half, so that the batch survives a restart of the collector.
 pub(crate) const PACE: Schedule = Schedule {
-    look: Duration::from_millis(50),
+    poll_every: Duration::from_millis(50),
     batch: Duration::from_secs(5),
     call: Duration::from_secs(10),
     backoff: Duration::from_millis(500),
@@ -85,7 +85,7 @@ impl Exporter {
     pub(crate) async fn run(self, mut queues: Queues) {
         let channel = self.collector.connect_lazy();
         let mut client = TraceServiceClient::new(channel);
-        let mut tick = interval(self.pace.look);
+        let mut tick = interval(self.pace.poll_every);
         let mut spans: Vec<Span> = Vec::new();
         let mut oldest = None;
         let mut lost = false;

@@ -12,7 +12,6 @@
 //! | `context` | parses and writes `traceparent` and `tracestate` |
 //! | `record` | defines the data recorded about a request |
 //! | `request_record` | fills in the record while a request is in progress |
-//! | `recorded_body` | counts a response body's bytes and detects its end |
 //! | `setup` | holds the active settings, and each core's copy of them |
 //! | `outputs` | starts and stops the log writer and the span exporter |
 //! | `failure_limit` | limits the rate at which failures are logged |
@@ -27,7 +26,6 @@ pub(crate) mod failure_limit;
 mod line;
 pub(crate) mod outputs;
 pub(crate) mod record;
-pub(crate) mod recorded_body;
 pub(crate) mod request_record;
 pub(crate) mod setup;
 mod spans;

@@ -29,7 +29,7 @@ use crate::{
 const CLOSING: Duration = Duration::from_secs(3);
 
 /// The interval between checks for changed access log and tracing settings.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Manages the two telemetry outputs: the thread that writes the access log and the thread that
 /// exports spans.
@@ -183,7 +183,7 @@ impl Outputs {
 /// Applies changes to the host file's access log and tracing settings until `stop` is set, and then
 /// flushes the remaining log lines and spans.
 pub(crate) async fn run(mut outputs: Outputs, host: SharedHost, mut stop: watch::Receiver<bool>) {
-    let mut tick = interval(LOOK);
+    let mut tick = interval(CHECK_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

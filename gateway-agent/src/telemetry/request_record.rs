@@ -2,22 +2,25 @@
 //! once: at the end of the response, or on drop if the client disconnected.
 
 use std::{
+    pin::Pin,
     rc::Rc,
     sync::Arc,
+    task::{Context, Poll, ready},
     time::{Duration, Instant, SystemTime},
 };
 
 use agent_core::{admit::counts::diversion::DiversionReason, dice::uniform};
+use bytes::Bytes;
 use fleet_config::Endpoint;
 use fleet_rules::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
 use http::{HeaderMap, Method, Request, header, request::Parts};
-use http_body::Body as _;
+use http_body::{Body as _, Frame, SizeHint};
 
 use crate::{
-    backend::upload::Progress,
+    backend::{relay::Broken, upload::Progress},
     request::{
         agent_error::{AgentError, Detail, GRPC_STATUS, OURS},
         body::{Body, BoxedResponse},
@@ -25,13 +28,11 @@ use crate::{
     },
     serve::refused::Refused,
     telemetry::{
-        context,
-        context::{Flags, Parent, SpanId, TRACEPARENT, TRACESTATE, TraceId},
+        context::{self, Flags, Parent, SpanId, TRACEPARENT, TRACESTATE, TraceId},
         record::{
             AttemptRecord, CLIENT_GONE, MAX_ATTEMPTS, MAX_HOST, MAX_METHOD, MAX_PATH, MAX_STATE,
             MAX_USER_AGENT, Ours, Record, Trace, cut, cut_bytes,
         },
-        recorded_body::RecordedBody,
         setup::{Outlet, View},
     },
 };
@@ -59,7 +60,7 @@ impl RequestRecord {
     pub(crate) fn begin(view: Option<Rc<View>>, client: &Client, request: &Parts) -> Self {
         Self(view.map(|view| {
             let trace = view.tracing.is_some();
-            let trace = trace.then(|| place_in_trace(&view, &request.headers));
+            let trace = trace.then(|| join_trace(&view, &request.headers));
             let sampled = trace.as_ref().is_some_and(|trace| trace.flags.sampled());
             let recorded = view.log.is_some() || sampled;
             Running {
@@ -304,7 +305,7 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
 
 /// Continues the client's trace and keeps its sampling decision, or starts a new trace if the
 /// request has none.
-fn place_in_trace(view: &View, headers: &HeaderMap) -> Trace {
+fn join_trace(view: &View, headers: &HeaderMap) -> Trace {
     let span = SpanId::random();
     match Parent::of(headers) {
         Some(parent) => Trace {
@@ -415,4 +416,63 @@ fn is_written_down(view: &View, log: &Outlet, record: &mut Record, now: Instant)
     let through = view.let_failure_through(now);
     record.suppressed = through.unwrap_or(0);
     through.is_some()
+}
+
+/// A response body that notes the bytes sent, and how the response ended, in the request's record
+/// for the access log and traces.
+#[derive(Debug)]
+pub(crate) struct RecordedBody {
+    body: Body,
+    record: RequestRecord,
+}
+
+impl RecordedBody {
+    pub(crate) fn new(body: Body, record: RequestRecord) -> Self {
+        Self { body, record }
+    }
+
+    pub(crate) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
+        let next = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        match &next {
+            None => self.record.complete(),
+            Some(Err(broken)) => self.record.broke(broken.reason(), broken.ended_by()),
+            Some(Ok(frame)) => {
+                if let Some(data) = frame.data_ref() {
+                    self.record.sent(data.len());
+                }
+                let trailers = frame.trailers_ref();
+                if let Some(trailers) = trailers {
+                    self.record.trailers(trailers);
+                }
+                // Mark the response as complete now, because hyper does not poll a body again after
+                // its trailers or its last frame.
+                if trailers.is_some() || self.body.is_end_stream() {
+                    self.record.complete();
+                }
+            }
+        }
+        Poll::Ready(next)
+    }
+
+    pub(crate) fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    pub(crate) fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for RecordedBody {
+    /// Records the response as complete if the whole body was sent. This is needed because hyper
+    /// stops polling once it has read the declared length, so `poll_frame` may never see the end of
+    /// the body.
+    fn drop(&mut self) {
+        if self.body.size_hint().exact() == Some(0) {
+            self.record.complete();
+        }
+    }
 }

@@ -16,7 +16,7 @@ use crate::telemetry::{
 
 /// The interval at which the access log writer collects the request records that the cores have
 /// queued.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The amount of buffered log data, in bytes, that triggers a write.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -74,7 +74,7 @@ impl Writer {
             if !more {
                 return;
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(CHECK_INTERVAL);
         }
     }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use agent_core::{
-    config::{persist, state_dir::StateDir},
+    config::persist::{self, StateDir},
     fleet::stream::ControlPlane,
 };
 use fleet_rules::{AgentId, PopId};

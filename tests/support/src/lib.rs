@@ -26,7 +26,7 @@ pub const SOON: Duration = Duration::from_secs(60);
 const MIN_POLL: Duration = Duration::from_millis(5);
 const MAX_POLL: Duration = Duration::from_millis(50);
 
-/// Calls `look` repeatedly until it returns `Some`, and returns that value.
+/// Calls `probe` repeatedly until it returns `Some`, and returns that value.
 ///
 /// The deadline is never shorter than [`SOON`], so a test cannot use it to check how fast something
 /// happens.
@@ -37,12 +37,12 @@ const MAX_POLL: Duration = Duration::from_millis(50);
 pub async fn eventually<T>(
     what: &str,
     within: Duration,
-    mut look: impl AsyncFnMut() -> Option<T>,
+    mut probe: impl AsyncFnMut() -> Option<T>,
 ) -> T {
     let within = within.max(SOON);
     let start = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = probe().await {
             return found;
         }
         let waited = start.elapsed();
@@ -54,9 +54,9 @@ pub async fn eventually<T>(
 /// Calls [`eventually`] with a deadline of [`SOON`].
 ///
 /// # Panics
-/// Panics if `look` returns nothing in time.
-pub async fn soon<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
-    eventually(what, SOON, look).await
+/// Panics if `probe` returns nothing in time.
+pub async fn soon<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
+    eventually(what, SOON, probe).await
 }
 
 /// Waits until `holds` returns true, for at most [`SOON`].

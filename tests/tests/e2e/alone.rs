@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::config::{persist::DECISIONS, state_dir::StateDir};
+use agent_core::config::persist::{DECISIONS, StateDir};
 use e2e::{AgentStart, Fleet, FleetFile, eventually, settled};
 use rampmeter_api::v1::{self, BreakerState};
 use rampmeter_demo::{

@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_hours(24);
 
 /// A control plane with its own CA, and a directory for the agents' state.
-struct Place {
+struct Site {
     control_plane: ControlPlane,
     backend: ScriptedBackend,
     dir: TempDir,
@@ -33,7 +33,7 @@ struct Edge {
     admin: std::net::SocketAddr,
 }
 
-impl Place {
+impl Site {
     async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
@@ -193,11 +193,9 @@ fn edge(pop: &str, id: &str) -> Holder {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pop_joins_by_the_printed_command_and_restarts_by_it_when_the_token_is_spent() {
-    let place = Place::start().await;
-    let join = place.invitation(&["--uses", "1"]);
-    let first = place
-        .connected(place.launch(&join, &place.state("one")))
-        .await;
+    let site = Site::start().await;
+    let join = site.invitation(&["--uses", "1"]);
+    let first = site.connected(site.launch(&join, &site.state("one"))).await;
     assert!(
         first.id.starts_with("pop0-"),
         "the token names the POP: {}",
@@ -206,59 +204,57 @@ async fn a_pop_joins_by_the_printed_command_and_restarts_by_it_when_the_token_is
     let page = get(first.admin, "/metrics").await.expect("a page");
     expires_in_a_week(&page.body, "rampmeter_agent");
 
-    let mut second = place.launch(&join, &place.state("two"));
+    let mut second = site.launch(&join, &site.state("two"));
     second
         .line("used up")
         .await
         .expect("it says why it cannot join");
-    place.refuses("used up (1 of 1)").await;
+    site.refuses("used up (1 of 1)").await;
 
     let id = first.id.clone();
     drop(first);
-    let again = place
-        .connected(place.launch(&join, &place.state("one")))
-        .await;
+    let again = site.connected(site.launch(&join, &site.state("one"))).await;
     assert_eq!(again.id, id);
     drop(again);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_agent_goes_and_returns_with_a_new_token() {
-    let place = Place::start().await;
-    let join = place.invitation(&[]);
-    let state = place.state("one");
-    let mut agent = place.connected(place.launch(&join, &state)).await;
+    let site = Site::start().await;
+    let join = site.invitation(&[]);
+    let state = site.state("one");
+    let mut agent = site.connected(site.launch(&join, &state)).await;
     // Token times have a resolution of one second, and these three commands together take less than
     // that.
-    let before = place.invitation(&[]);
-    let revoked = place.rampctl(&["revoke", "agent", &agent.id, "--reason", "INC-42"]);
-    let after = place.invitation(&[]);
+    let before = site.invitation(&[]);
+    let revoked = site.rampctl(&["revoke", "agent", &agent.id, "--reason", "INC-42"]);
+    let after = site.invitation(&[]);
     assert!(revoked.status.success());
     agent
         .process
         .line("INC-42; the agent needs a new join token")
         .await
         .expect("it says why");
-    place.refuses("INC-42").await;
+    site.refuses("INC-42").await;
     drop(agent);
     // A token created before the revocation is rejected, even with an empty state directory.
     let id = revoked_agent(&state);
     let again = [&before[..], &["--id".to_owned(), id]].concat();
-    let mut agent = place.launch(&again, &place.state("two"));
+    let mut agent = site.launch(&again, &site.state("two"));
     agent
         .line("INC-42; create a new token")
         .await
         .expect("it says why");
     drop(agent);
-    place.connected(place.launch(&after, &state)).await;
+    site.connected(site.launch(&after, &state)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_listed_without_their_secrets_and_say_when_they_are_revoked() {
-    let place = Place::start().await;
-    let printed = |args: &[&str]| String::from_utf8(place.rampctl(args).stdout).expect("text");
+    let site = Site::start().await;
+    let printed = |args: &[&str]| String::from_utf8(site.rampctl(args).stdout).expect("text");
     let secret = printed(&["token", "create", "--name", "ana", "--role", "viewer"]);
-    place.invitation(&[]);
+    site.invitation(&[]);
     let listed = printed(&["token", "list"]);
     let rows: Vec<Vec<_>> = listed
         .lines()
@@ -275,32 +271,32 @@ async fn tokens_are_listed_without_their_secrets_and_say_when_they_are_revoked()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_was_off_for_80_days_comes_back_by_itself() {
-    let place = Place::start().await;
+    let site = Site::start().await;
     let now = SystemTime::now();
     let then = Validity {
         from: now - 87 * DAY,
         until: now - 80 * DAY,
     };
-    let state = place.state("one");
+    let state = site.state("one");
     let folder = Folder::open(&state.join("pki")).expect("made");
-    let authority = place.authority();
+    let authority = site.authority();
     let old = certificate(&authority, &edge("pop0", "edge-1"), then);
     folder.write("cert.pem", &old).expect("written");
     folder.write("ca.pem", authority.pem()).expect("written");
-    let url = place.control_plane.url().replace("http:", "https:");
+    let url = site.control_plane.url().replace("http:", "https:");
     let arguments = ["--control-plane", &url, "--id", "edge-1", "--pop", "pop0"];
     let arguments = arguments.map(str::to_owned);
-    place.connected(place.launch(&arguments, &state)).await;
+    site.connected(site.launch(&arguments, &state)).await;
     assert_ne!(folder.read("cert.pem").expect("readable"), Some(old));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_certificate_and_another_agents_name_are_refused_at_both_ends() {
-    let place = Place::start().await;
+    let site = Site::start().await;
     let now = SystemTime::now();
-    let ours = place.authority();
+    let ours = site.authority();
     let (stranger, _) = Authority::create(now).expect("made");
-    let url = place.control_plane.url().replace("http:", "https:");
+    let url = site.control_plane.url().replace("http:", "https:");
     let name = edge("pop0", "edge-1");
     let cases = [
         (
@@ -317,30 +313,26 @@ async fn a_foreign_certificate_and_another_agents_name_are_refused_at_both_ends(
         ),
     ];
     for (state, signer, id, why) in cases {
-        let state = place.state(state);
+        let state = site.state(state);
         let folder = Folder::open(&state.join("pki")).expect("made");
         let pem = certificate(signer, &name, Validity::of_machine(now));
         folder.write("cert.pem", pem).expect("written");
         folder.write("ca.pem", ours.pem()).expect("written");
         let arguments = ["--control-plane", &url, "--id", id, "--pop", "pop0"];
-        let mut agent = place.launch(&arguments.map(str::to_owned), &state);
+        let mut agent = site.launch(&arguments.map(str::to_owned), &state);
         agent.line(why).await.expect("it says why");
     }
-    place.refuses("not signed by this fleet's CA").await;
+    site.refuses("not signed by this fleet's CA").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_replaced_under_load_and_no_request_fails() {
-    let place = Place::start().await;
-    let join = place.invitation(&[]);
-    let state = place.state("one");
-    let agent = place.connected(place.launch(&join, &state)).await;
+    let site = Site::start().await;
+    let join = site.invitation(&[]);
+    let state = site.state("one");
+    let agent = site.connected(site.launch(&join, &state)).await;
     // A second agent joins and then stays offline while the CA is replaced.
-    drop(
-        place
-            .connected(place.launch(&join, &place.state("off")))
-            .await,
-    );
+    drop(site.connected(site.launch(&join, &site.state("off"))).await);
     let kept = Folder::open(&state.join("pki")).expect("there");
     let trusts = |roots: identity::Roots| {
         let kept = &kept;
@@ -357,19 +349,17 @@ async fn the_authority_is_replaced_under_load_and_no_request_fails() {
         ..Load::new(vec![Target::new("edge", agent.address)])
     };
     let traffic = load.start();
-    trusts(rotation::prepare(&place.pki()).expect("made")).await;
+    trusts(rotation::prepare(&site.pki()).expect("made")).await;
     let before = kept.read("cert.pem").expect("readable");
-    trusts(rotation::switch(&place.pki()).expect("switched")).await;
+    trusts(rotation::switch(&site.pki()).expect("switched")).await;
     eventually("the certificate is renewed", SOON, || async {
         settled(kept.read("cert.pem").ok()? != before)
     })
     .await;
-    place
-        .connected(place.launch(&join, &place.state("off")))
-        .await;
-    trusts(rotation::finish(&place.pki()).expect("done")).await;
+    site.connected(site.launch(&join, &site.state("off"))).await;
+    trusts(rotation::finish(&site.pki()).expect("done")).await;
     eventually("enough requests have arrived", SOON, || async {
-        settled(place.backend.receipts().count() > 100)
+        settled(site.backend.receipts().count() > 100)
     })
     .await;
     let records = traffic.stop().await;
@@ -377,29 +367,28 @@ async fn the_authority_is_replaced_under_load_and_no_request_fails() {
     assert_eq!((failed.count(), records.len() > 100), (0, true));
     drop(agent);
     // The agent can reconnect because its certificate is from the new CA.
-    let url = place.control_plane.url().replace("http:", "https:");
+    let url = site.control_plane.url().replace("http:", "https:");
     let arguments = ["--control-plane", &url, "--pki"].map(str::to_owned);
     let pki = state.join("pki").display().to_string();
-    place
-        .connected(place.launch(&[&arguments[..], &[pki]].concat(), &state))
+    site.connected(site.launch(&[&arguments[..], &[pki]].concat(), &state))
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_has_joined_serves_though_its_certificate_is_damaged() {
-    let place = Place::start().await;
-    let join = place.invitation(&[]);
-    let state = place.state("one");
-    let agent = place.connected(place.launch(&join, &state)).await;
+    let site = Site::start().await;
+    let join = site.invitation(&[]);
+    let state = site.state("one");
+    let agent = site.connected(site.launch(&join, &state)).await;
     eventually("the configuration is kept", SOON, || async {
         settled(state.join("config").exists())
     })
     .await;
     drop(agent);
     std::fs::write(state.join("pki/cert.pem"), "").expect("written");
-    let url = place.control_plane.url().replace("http:", "https:");
+    let url = site.control_plane.url().replace("http:", "https:");
     let arguments = ["--control-plane", &url].map(str::to_owned);
-    let mut agent = place.launch(&arguments, &state);
+    let mut agent = site.launch(&arguments, &state);
     let line = agent.line(" listening on ").await.expect("it serves");
     let address = line.split([' ', ',']).nth(4).expect("an address");
     let reply = get(address.parse().expect("an address"), "/pay/").await;
@@ -408,16 +397,15 @@ async fn an_agent_that_has_joined_serves_though_its_certificate_is_damaged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_insecure_plain_text_works_beside_tls() {
-    let place = Place::start().await;
-    let reply = get(place.control_plane.http, "/metrics")
+    let site = Site::start().await;
+    let reply = get(site.control_plane.http, "/metrics")
         .await
         .expect("a page");
     assert_eq!(reply.status, 200);
     expires_in_a_week(&reply.body, "rampmeter_control");
-    let url = place.control_plane.url();
+    let url = site.control_plane.url();
     let arguments = ["--control-plane", &url, "--pop", "pop1"].map(str::to_owned);
-    place
-        .connected(place.launch(&arguments, &place.state("plain")))
+    site.connected(site.launch(&arguments, &site.state("plain")))
         .await;
 }
 
@@ -425,23 +413,23 @@ async fn with_insecure_plain_text_works_beside_tls() {
 async fn a_team_with_its_own_authority_needs_no_tokens() {
     let authority = OwnAuthority::create();
     let uri = "spiffe://prod.example/control-plane/a";
-    let place = Place::start_with(|folder| authority.equip(folder, uri)).await;
-    let url = place.control_plane.url().replace("http:", "https:");
+    let site = Site::start_with(|folder| authority.equip(folder, uri)).await;
+    let url = site.control_plane.url().replace("http:", "https:");
     let launch = |name: &str, uri: &str| {
-        let folder = Folder::open(&place.state(name)).expect("made");
+        let folder = Folder::open(&site.state(name)).expect("made");
         authority.equip(&folder, uri);
         let pki = folder.path("").display().to_string();
         let arguments = ["--control-plane", &url, "--pki", &pki].map(str::to_owned);
-        place.launch(&arguments, &place.state(&format!("{name}-state")))
+        site.launch(&arguments, &site.state(&format!("{name}-state")))
     };
     let agent = launch("one", "spiffe://prod.example/pop/pop0/agent/edge-1");
-    assert_eq!(place.connected(agent).await.id, "edge-1");
+    assert_eq!(site.connected(agent).await.id, "edge-1");
 
     let mut other = launch("two", "spiffe://test.example/pop/pop0/agent/edge-2");
     let why = "the certificate is for trust domain prod.example, but this fleet uses test.example";
     other.line(why).await.expect("it says why");
 
-    let folder = Folder::open(&place.state("ana")).expect("made");
+    let folder = Folder::open(&site.state("ana")).expect("made");
     authority.equip(&folder, "spiffe://prod.example/role/operator/ana");
     let path = |name| folder.path(name).display().to_string();
     let drain = [
@@ -460,6 +448,6 @@ async fn a_team_with_its_own_authority_needs_no_tokens() {
         .output()
         .expect("it runs");
     assert!(told.status.success(), "{told:?}");
-    let events = String::from_utf8(place.rampctl(&["events"]).stdout).expect("text");
+    let events = String::from_utf8(site.rampctl(&["events"]).stdout).expect("text");
     assert!(events.contains("ana"), "{events}");
 }

@@ -47,7 +47,7 @@ struct Size {
 
 /// The interval at which the test reads the assignment of health checks. Collecting the state of
 /// two hundred agents is slow, and blocks the thread that they share.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// Endpoints that count the health checks they receive.
 struct Endpoints(Vec<(SocketAddr, Arc<AtomicU64>)>);
@@ -173,7 +173,7 @@ fn probers(agents: &[Prober]) -> BTreeMap<String, Vec<usize>> {
 async fn shared_out(agents: &[Prober], endpoints: usize) {
     let each: Vec<_> = (0..POPS).collect();
     eventually("one prober in each POP", SOON, || async {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_EVERY).await;
         let probers = probers(agents);
         settled(probers.len() == endpoints && probers.values().all(|pops| *pops == each))
     })

@@ -83,10 +83,10 @@ async fn no_request_fails_while_files_and_certificates_change() {
         let certificate = files.change_certificate(round);
         agent.process.signal("HUP").expect("it runs");
         tokio::join!(
-            certificate_is_in_force(tls, &files, &certificate),
-            fleet_is_in_force(&agent, &files, round),
-            limit_is_in_force(&agent, round),
-            log_is_in_force(&traffic, &files, round),
+            certificate_is_active(tls, &files, &certificate),
+            fleet_is_active(&agent, &files, round),
+            limit_is_active(&agent, round),
+            log_is_active(&traffic, &files, round),
         );
         slowest = slowest.max(changed.elapsed());
         // Later connections must keep getting the new certificate.
@@ -130,7 +130,7 @@ fn duration() -> Duration {
 }
 
 /// Waits until new connections are served `certificate`.
-async fn certificate_is_in_force(
+async fn certificate_is_active(
     address: SocketAddr,
     files: &Files,
     certificate: &CertificateDer<'static>,
@@ -144,7 +144,7 @@ async fn certificate_is_in_force(
 
 /// Waits until this round's fleet file is active: its route has replaced the previous round's, and
 /// its endpoints and timeout apply.
-async fn fleet_is_in_force(agent: &Agent, files: &Files, round: usize) {
+async fn fleet_is_active(agent: &Agent, files: &Files, round: usize) {
     let status = async |path: String| agent.get(&path).await.expect("an answer").status;
     eventually("the new route", SOON, || async {
         settled(status(format!("/round-{round}/")).await == 200)
@@ -174,7 +174,7 @@ async fn fleet_is_in_force(agent: &Agent, files: &Files, round: usize) {
 
 /// Waits until this round's limit on the number of headers is active, using a request that only the
 /// larger limit allows.
-async fn limit_is_in_force(agent: &Agent, round: usize) {
+async fn limit_is_active(agent: &Agent, round: usize) {
     let expected = if round % 2 == 1 { 200 } else { 431 };
     let fields = (MAX_HEADERS[0] + MAX_HEADERS[1]) / 2;
     eventually("the new limit", SOON, || async {
@@ -191,7 +191,7 @@ async fn limit_is_in_force(agent: &Agent, round: usize) {
 
 /// Waits until this round's access log sampling is active: successful requests are either all
 /// logged or not at all. Failures are always logged.
-async fn log_is_in_force(traffic: &Traffic, files: &Files, round: usize) {
+async fn log_is_active(traffic: &Traffic, files: &Files, round: usize) {
     let read = || fs::read(files.access_log()).unwrap_or_default();
     eventually("the new sampling", SOON, || async {
         let before = read().len();

@@ -70,7 +70,7 @@ async fn losing_one_replica_or_both_fails_no_request() {
     let mut shared = Shared::start().await;
     let traffic = shared.fleet.load("pay", 100.0).start();
     shared.open_the_dead_one().await;
-    let witness = Witness::watch(&shared.fleet, "dead/us-east");
+    let observer = Observer::watch(&shared.fleet, "dead/us-east");
     let unserved = shared.serves(&traffic, 200).await;
     shared.fleet.control_planes[0].process.kill();
     let one_left = shared.serves(&traffic, 500).await;
@@ -97,7 +97,7 @@ async fn losing_one_replica_or_both_fails_no_request() {
     let back = shared.serves(&traffic, 200).await;
     let failed = [unserved, one_left, none_left, back].concat();
     assert!(failed.is_empty(), "{failed:?}");
-    assert_eq!(witness.went_back(), Vec::<String>::new());
+    assert_eq!(observer.went_back(), Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,7 +117,7 @@ async fn lose_redis(outage: Duration) {
     let traffic = shared.fleet.load("pay", 100.0).start();
     shared.open_the_dead_one().await;
     let before = shared.version_of("dead/us-east").await;
-    let witness = Witness::watch(&shared.fleet, "dead/us-east");
+    let observer = Observer::watch(&shared.fleet, "dead/us-east");
     shared.redis.kill();
     let lost = Instant::now();
     let mut failed = Vec::new();
@@ -141,7 +141,7 @@ async fn lose_redis(outage: Duration) {
     );
     failed.extend(shared.serves(&traffic, 200).await);
     assert!(failed.is_empty(), "{failed:?}");
-    assert_eq!(witness.went_back(), Vec::<String>::new());
+    assert_eq!(observer.went_back(), Vec::<String>::new());
     // The control plane makes new decisions again.
     shared.pay.behave(Behaviour::status(503));
     shared.everywhere("pay/us-east", BreakerState::Open).await;
@@ -187,7 +187,7 @@ async fn a_failover_by_sentinel_fails_no_request() {
     let traffic = shared.fleet.load("pay", 100.0).start();
     shared.open_the_dead_one().await;
     let before = shared.version_of("dead/us-east").await;
-    let witness = Witness::watch(&shared.fleet, "dead/us-east");
+    let observer = Observer::watch(&shared.fleet, "dead/us-east");
     master.kill();
     let killed = Instant::now();
     eventually("something is decided", SOON, || async {
@@ -214,7 +214,7 @@ async fn a_failover_by_sentinel_fails_no_request() {
         failed.is_empty() && all.iter().all(Record::is_served),
         "{failed:?}"
     );
-    assert_eq!(witness.went_back(), Vec::<String>::new());
+    assert_eq!(observer.went_back(), Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -225,7 +225,7 @@ async fn a_cluster_that_moves_a_slot_and_fails_over_fails_no_request() {
     let traffic = shared.fleet.load("pay", 100.0).start();
     shared.open_the_dead_one().await;
     let before = shared.version_of("dead/us-east").await;
-    let witness = Witness::watch(&shared.fleet, "dead/us-east");
+    let observer = Observer::watch(&shared.fleet, "dead/us-east");
     let groups: Vec<String> = cluster.first().run(&["KEYS", "rm:*:records"]);
     let has_it = |key: &&String| {
         let fields: Vec<String> = cluster.first().run(&["HKEYS", key]);
@@ -268,7 +268,7 @@ async fn a_cluster_that_moves_a_slot_and_fails_over_fails_no_request() {
     shared.serves(&traffic, 100).await;
     let (all, _) = traffic.next(0);
     assert!(all.iter().all(Record::is_served));
-    assert_eq!(witness.went_back(), Vec::<String>::new());
+    assert_eq!(observer.went_back(), Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -402,7 +402,7 @@ async fn a_redis_that_is_full_read_only_or_emptied_fails_no_request() {
     let shared = Shared::over_with(redis, &url, 2, stays_open).await;
     let traffic = shared.fleet.load("pay", 100.0).start();
     shared.open_the_dead_one().await;
-    let witness = Witness::watch(&shared.fleet, "dead/us-east");
+    let observer = Observer::watch(&shared.fleet, "dead/us-east");
     let run = |command: &[&str]| shared.redis.run::<String>(command);
     let faults = [
         (
@@ -432,7 +432,7 @@ async fn a_redis_that_is_full_read_only_or_emptied_fails_no_request() {
     shared.version_of("dead/us-east").await;
     shared.everywhere("pay/us-east", BreakerState::Closed).await;
     assert!(shared.serves(&traffic, 100).await.is_empty());
-    assert_eq!(witness.went_back(), Vec::<String>::new());
+    assert_eq!(observer.went_back(), Vec::<String>::new());
 }
 
 impl Shared {
@@ -566,12 +566,12 @@ async fn common_version(fleet: &Fleet, backend: &str) -> Option<(u64, u64)> {
 
 /// A background task that polls every agent's applied decision version, and records each time a
 /// version decreases, which must never happen.
-struct Witness {
+struct Observer {
     watching: JoinHandle<()>,
     went_back: Arc<Mutex<Vec<String>>>,
 }
 
-impl Witness {
+impl Observer {
     fn watch(fleet: &Fleet, backend: &'static str) -> Self {
         let went_back = Arc::new(Mutex::new(Vec::new()));
         let agents: Vec<_> = fleet

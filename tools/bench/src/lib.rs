@@ -12,7 +12,5 @@ pub mod idle;
 pub mod lab;
 pub mod load;
 pub mod machine;
-pub mod paced;
-pub mod peers;
 pub mod table;
 pub mod usage;

@@ -18,7 +18,7 @@ pub(crate) struct Names {
     /// The backend names: two for each service, in the order of [`REGIONS`].
     pub(crate) backends: Vec<String>,
     pub(crate) pops: Vec<PopId>,
-    places: HashMap<String, usize>,
+    indexes: HashMap<String, usize>,
 }
 
 impl Names {
@@ -38,24 +38,24 @@ impl Names {
             .iter()
             .enumerate()
             .chain(backends.iter().enumerate());
-        let places = all.map(|(i, name)| (name.clone(), i)).collect();
+        let indexes = all.map(|(i, name)| (name.clone(), i)).collect();
         let pop = |i| PopId::new(&format!("pop-{i:02}")).expect("a valid name");
         Self {
             services,
             backends,
             pops: (0..pops).map(pop).collect(),
-            places,
+            indexes,
         }
     }
 
     /// Returns the service index and the region index of a backend.
     pub(crate) fn find(&self, backend: &str) -> Option<(usize, usize)> {
-        let place = self.places.get(backend)?;
-        Some((place / REGIONS.len(), place % REGIONS.len()))
+        let index = self.indexes.get(backend)?;
+        Some((index / REGIONS.len(), index % REGIONS.len()))
     }
 
     pub(crate) fn find_service(&self, service: &str) -> Option<usize> {
-        self.places.get(service).copied()
+        self.indexes.get(service).copied()
     }
 
     /// Returns the text of the fleet file. The target service has short open and ramp durations, so

@@ -21,12 +21,12 @@ mod scenarios;
 mod schedule;
 mod service;
 mod session;
+mod shared;
 mod socket;
 mod statistics;
 mod time;
 mod traffic;
 mod wire;
-mod world;
 
 use std::{env, fs, path::PathBuf, process::ExitCode, sync::Arc, sync::atomic::Ordering::Relaxed};
 
@@ -45,7 +45,7 @@ use crate::{
     report::{Figure, Section},
     scenarios::Lab,
     session::Session,
-    world::World,
+    shared::Shared,
 };
 
 #[global_allocator]
@@ -110,15 +110,15 @@ async fn measure(options: Options) -> Result<bool, String> {
         control_planes.push(one);
     }
     let addresses = control_planes.iter().map(|one| one.address).collect();
-    let world = Arc::new(World::new(names, options.agents as usize, addresses));
+    let shared = Arc::new(Shared::new(names, options.agents as usize, addresses));
     let mut lab = Lab {
         options,
-        world,
+        shared,
         control_planes,
     };
     let mut sections = vec![connect(&lab).await];
     show(&lab.options, &sections);
-    let mut marks = lab.world.marks.iter();
+    let mut marks = lab.shared.marks.iter();
     if marks.all(|marks| marks.in_sync.load(Relaxed) == time::NEVER) {
         return Err("no agent got in sync, so there is nothing to measure".to_owned());
     }
@@ -160,19 +160,19 @@ async fn connect(lab: &Lab) -> Section {
     };
     for index in 0..agents as usize {
         let stream = |part: u64| Chance::new(seed, 2 * index as u64 + part);
-        let agent = Agent::new(index, &lab.world.names, load, stream(0));
-        let session = Session::new(lab.world.clone(), agent, index, stream(1));
+        let agent = Agent::new(index, &lab.shared.names, load, stream(0));
+        let session = Session::new(lab.shared.clone(), agent, index, stream(1));
         tokio::spawn(session.run());
     }
     let times = lab.in_sync(0).await;
     let mut section = Section::new(format!(
         "{agents} agents in {} POPs, {} backends in {} regions, {requests} requests/s for each agent; all connect at once",
         lab.options.pops,
-        lab.world.names.backends.len(),
+        lab.shared.names.backends.len(),
         REGIONS.len(),
     ));
-    lab.add_sync(&times, lab.world.sums.attempts.load(Relaxed), &mut section);
-    section.errors = lab.world.take_errors();
+    lab.add_sync(&times, lab.shared.sums.attempts.load(Relaxed), &mut section);
+    section.errors = lab.shared.take_errors();
     section
 }
 

@@ -11,7 +11,7 @@ use crate::{
     control_plane::ControlPlane,
     process::{cpu, machine_cpu, memory},
     report::Section,
-    world::World,
+    shared::Shared,
 };
 
 /// The values of all monotonic counters at one point in time.
@@ -27,8 +27,8 @@ pub(crate) struct Snapshot {
 
 const COUNTED: usize = 9;
 
-fn counted(world: &World) -> [&AtomicU64; COUNTED] {
-    let sums = &world.sums;
+fn counted(shared: &Shared) -> [&AtomicU64; COUNTED] {
+    let sums = &shared.sums;
     [
         &sums.requests,
         &sums.reports.messages,
@@ -43,13 +43,13 @@ fn counted(world: &World) -> [&AtomicU64; COUNTED] {
 }
 
 impl Snapshot {
-    pub(crate) fn new(control_planes: &[ControlPlane], world: &World) -> Self {
+    pub(crate) fn new(control_planes: &[ControlPlane], shared: &Shared) -> Self {
         Self {
             at: Instant::now(),
             control_planes: control_planes.iter().map(|one| cpu(one.pid())).collect(),
             own: cpu(process::id()),
             machine: machine_cpu(),
-            counts: counted(world).map(|count| count.load(Relaxed)),
+            counts: counted(shared).map(|count| count.load(Relaxed)),
         }
     }
 
@@ -70,9 +70,9 @@ impl Snapshot {
     }
 
     /// Returns the numbers of messages that all agents have sent and received since this snapshot.
-    pub(crate) fn messages_since(&self, world: &World) -> [f64; 2] {
-        let now = counted(world).map(|count| count.load(Relaxed));
-        [2, 4].map(|place| (now[place] - self.counts[place]) as f64)
+    pub(crate) fn messages_since(&self, shared: &Shared) -> [f64; 2] {
+        let now = counted(shared).map(|count| count.load(Relaxed));
+        [2, 4].map(|index| (now[index] - self.counts[index]) as f64)
     }
 
     /// Adds the fleet's steady-state CPU use, memory and message rates since this snapshot to
@@ -80,15 +80,15 @@ impl Snapshot {
     pub(crate) fn steady(
         &self,
         control_planes: &[ControlPlane],
-        world: &World,
+        shared: &Shared,
         section: &mut Section,
     ) {
         let seconds = self.at.elapsed().as_secs_f64();
         self.cpu(control_planes, section);
         add_memory(control_planes, section);
-        let now = counted(world).map(|count| count.load(Relaxed));
-        let a_second = |place: usize| (now[place] - self.counts[place]) as f64 / seconds;
-        let an_agent = |place| a_second(place) / world.marks.len() as f64;
+        let now = counted(shared).map(|count| count.load(Relaxed));
+        let a_second = |index: usize| (now[index] - self.counts[index]) as f64 / seconds;
+        let an_agent = |index| a_second(index) / shared.marks.len() as f64;
         section.add(
             "requests_per_second",
             "requests/s of the fleet",
@@ -116,7 +116,7 @@ impl Snapshot {
             an_agent(4),
         );
         section.add("bytes_down_per_agent", "an agent gets: B/s", an_agent(5));
-        let in_sync = world.sums.in_sync.load(Relaxed);
+        let in_sync = shared.sums.in_sync.load(Relaxed);
         section.add("agents_in_sync", "agents in sync", in_sync as f64);
     }
 
@@ -146,9 +146,9 @@ impl Snapshot {
 
     /// Adds the share of the simulation's timer wake-ups that were late. A high share means that
     /// the measured times are unreliable.
-    pub(crate) fn lateness(&self, world: &World, section: &mut Section) {
-        let now = counted(world).map(|count| count.load(Relaxed));
-        let [wakes, late] = [6, 7].map(|place| (now[place] - self.counts[place]) as f64);
+    pub(crate) fn lateness(&self, shared: &Shared, section: &mut Section) {
+        let now = counted(shared).map(|count| count.load(Relaxed));
+        let [wakes, late] = [6, 7].map(|index| (now[index] - self.counts[index]) as f64);
         let words = "simulation: wake-ups more than 20 ms late, %";
         section.add(
             "simulation_late_percent",

@@ -30,7 +30,7 @@ pub(crate) fn machine_cpu() -> Duration {
 fn busy_ticks_of(stat: &str) -> u32 {
     let all = stat.lines().next().unwrap_or_default().split_whitespace();
     let fields = all.skip(1).take(7).enumerate();
-    let busy = fields.filter(|(place, _)| !matches!(place, 3 | 4));
+    let busy = fields.filter(|(index, _)| !matches!(index, 3 | 4));
     busy.filter_map(|(_, field)| field.parse::<u32>().ok())
         .sum()
 }

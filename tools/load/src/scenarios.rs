@@ -13,10 +13,10 @@ use crate::{
     measure::{Snapshot, add_memory},
     options::{Options, Scenario},
     report::Section,
+    shared::{Shared, Situation},
     statistics::Times,
     time::{Micros, NEVER, SECOND},
     traffic::{Phase, Phases},
-    world::{Situation, World},
 };
 
 /// The maximum time to wait for all agents to get in sync with the control plane.
@@ -31,7 +31,7 @@ const CUT_OFF_FOR: Duration = Duration::from_secs(10);
 /// A running fleet: the simulated agents and the real control planes.
 pub(crate) struct Lab {
     pub(crate) options: Options,
-    pub(crate) world: Arc<World>,
+    pub(crate) shared: Arc<Shared>,
     pub(crate) control_planes: Vec<ControlPlane>,
 }
 
@@ -60,12 +60,12 @@ impl Lab {
 
     /// Waits until every agent has got in sync after `begin`, and returns how long each one took.
     pub(crate) async fn in_sync(&self, begin: Micros) -> Times {
-        let marks = &self.world.marks;
+        let marks = &self.shared.marks;
         loop {
             let times = marks.iter().map(|marks| marks.in_sync.load(Relaxed));
             let times = times.filter(|at| (begin..NEVER).contains(at));
             let times = Times::new(times.map(|at| at - begin).collect());
-            if times.len() == marks.len() || self.world.now() > begin + IN_SYNC_WITHIN {
+            if times.len() == marks.len() || self.shared.now() > begin + IN_SYNC_WITHIN {
                 return times;
             }
             sleep(Duration::from_millis(20)).await;
@@ -74,7 +74,7 @@ impl Lab {
 
     /// Adds the time that agents took to get in sync, and their connection attempts, to `section`.
     pub(crate) fn add_sync(&self, times: &Times, attempts: u64, section: &mut Section) {
-        let agents = self.world.marks.len();
+        let agents = self.shared.marks.len();
         let last = if times.len() == agents {
             times.quantile(1.0) / 1000.0
         } else {
@@ -99,7 +99,7 @@ impl Lab {
             phases: Phases(phases),
             cut_off: None,
         };
-        self.world.situation.send_replace(Arc::new(situation));
+        self.shared.situation.send_replace(Arc::new(situation));
     }
 
     async fn settle(&self, phase: Phase) {
@@ -109,12 +109,12 @@ impl Lab {
 
     async fn steady(&self, title: &str) -> Section {
         let mut section = Section::new(title);
-        self.world.take_errors();
-        let before = Snapshot::new(&self.control_planes, &self.world);
+        self.shared.take_errors();
+        let before = Snapshot::new(&self.control_planes, &self.shared);
         sleep(Duration::from_secs(self.options.seconds)).await;
-        before.steady(&self.control_planes, &self.world, &mut section);
-        before.lateness(&self.world, &mut section);
-        section.errors = self.world.take_errors();
+        before.steady(&self.control_planes, &self.shared, &mut section);
+        before.lateness(&self.shared, &mut section);
+        section.errors = self.shared.take_errors();
         section
     }
 
@@ -153,19 +153,19 @@ impl Lab {
 
     async fn restart(&mut self) -> Result<Section, String> {
         self.settle(Phase::CALM).await;
-        self.world.take_errors();
-        let attempts = || self.world.sums.attempts.load(Relaxed);
+        self.shared.take_errors();
+        let attempts = || self.shared.sums.attempts.load(Relaxed);
         let attempts_before = attempts();
         for one in &mut self.control_planes {
             one.kill().await;
         }
-        let begin = self.world.now();
+        let begin = self.shared.now();
         sleep(DOWN_FOR).await;
         for one in &mut self.control_planes {
             one.start().await?;
         }
-        let ready = micros_to_seconds(self.world.now() - begin);
-        let before = Snapshot::new(&self.control_planes, &self.world);
+        let ready = micros_to_seconds(self.shared.now() - begin);
+        let before = Snapshot::new(&self.control_planes, &self.shared);
         let times = self.in_sync(begin).await;
         let mut section = Section::new("killed and started again");
         section.add("ready_s", "control plane ready after, s", ready);
@@ -177,39 +177,39 @@ impl Lab {
             busiest,
         );
         before.cpu(&self.control_planes, &mut section);
-        before.lateness(&self.world, &mut section);
+        before.lateness(&self.shared, &mut section);
         add_memory(&self.control_planes, &mut section);
-        section.errors = self.world.take_errors();
+        section.errors = self.shared.take_errors();
         Ok(section)
     }
 
     async fn cut_off(&self) -> Section {
         self.settle(Phase::CALM).await;
-        let world = &self.world;
-        world.take_errors();
+        let shared = &self.shared;
+        shared.take_errors();
         let situation = Situation {
             phases: Phases(vec![Phase::CALM]),
             cut_off: Some(0),
         };
-        let before = Snapshot::new(&self.control_planes, world);
-        world.situation.send_replace(Arc::new(situation));
+        let before = Snapshot::new(&self.control_planes, shared);
+        shared.situation.send_replace(Arc::new(situation));
         sleep(CUT_OFF_FOR).await;
         let mut section = Section::new(format!("one POP is cut off for {CUT_OFF_FOR:?}"));
         before.cpu(&self.control_planes, &mut section);
-        let others = world.sums.in_sync.load(Relaxed);
+        let others = shared.sums.in_sync.load(Relaxed);
         section.add("others_in_sync", "agents in sync meanwhile", others as f64);
-        let attempts = || world.sums.attempts.load(Relaxed);
+        let attempts = || shared.sums.attempts.load(Relaxed);
         let attempts_before = attempts();
         self.announce(vec![Phase::CALM]);
-        let begin = world.now();
-        let agents = world.marks.len();
-        while (world.sums.in_sync.load(Relaxed) as usize) < agents
-            && world.now() < begin + IN_SYNC_WITHIN
+        let begin = shared.now();
+        let agents = shared.marks.len();
+        while (shared.sums.in_sync.load(Relaxed) as usize) < agents
+            && shared.now() < begin + IN_SYNC_WITHIN
         {
             sleep(Duration::from_millis(20)).await;
         }
-        let took = if world.sums.in_sync.load(Relaxed) as usize == agents {
-            micros_to_seconds(world.now() - begin)
+        let took = if shared.sums.in_sync.load(Relaxed) as usize == agents {
+            micros_to_seconds(shared.now() - begin)
         } else {
             f64::INFINITY
         };
@@ -219,7 +219,7 @@ impl Lab {
             "attempts to connect",
             (attempts() - attempts_before) as f64,
         );
-        section.errors = world.take_errors();
+        section.errors = shared.take_errors();
         section
     }
 }

@@ -22,9 +22,9 @@ use tonic_types::StatusExt as _;
 use crate::{
     agent::Agent,
     chance::Chance,
+    shared::{Shared, Situation},
     time::{MS, Micros, NEVER, micros},
     wire::Stream,
-    world::{Situation, World},
 };
 
 const HEARTBEAT: Micros = session::HEARTBEAT.as_micros() as Micros;
@@ -47,7 +47,7 @@ enum End {
 
 /// One agent and its connection.
 pub(crate) struct Session {
-    world: Arc<World>,
+    shared: Arc<Shared>,
     agent: Agent,
     /// This agent's index among all simulated agents.
     index: usize,
@@ -73,8 +73,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(world: Arc<World>, agent: Agent, index: usize, chance: Chance) -> Self {
-        let mut news = world.situation.subscribe();
+    pub(crate) fn new(shared: Arc<Shared>, agent: Agent, index: usize, chance: Chance) -> Self {
+        let mut news = shared.situation.subscribe();
         // Mark the situation as changed so that simulated requests begin with the first stream. A
         // real agent gets no traffic before it connects.
         news.mark_changed();
@@ -83,7 +83,7 @@ impl Session {
             instance: format!("{}-{index}", std::process::id()),
             situation,
             news,
-            world,
+            shared,
             agent,
             index,
             chance,
@@ -102,12 +102,12 @@ impl Session {
     /// Switches the agent to the most recently announced situation.
     fn adapt(&mut self) {
         self.situation = self.news.borrow_and_update().clone();
-        self.agent.expect(&self.situation.phases, self.world.now());
+        self.agent.expect(&self.situation.phases, self.shared.now());
     }
 
     /// Runs the agent forever, reconnecting whenever its stream closes.
     pub(crate) async fn run(mut self) {
-        let addresses = self.world.control_planes.clone();
+        let addresses = self.shared.control_planes.clone();
         for address in addresses.iter().cycle().skip(self.index % addresses.len()) {
             self.until_reachable().await;
             let end = self.call(*address).await;
@@ -121,19 +121,19 @@ impl Session {
                     (wait, why)
                 }
             };
-            self.world.error(why);
+            self.shared.error(why);
             sleep(wait).await;
         }
     }
 
     fn is_cut_off(&self) -> bool {
-        let pop = self.index % self.world.names.pops.len();
+        let pop = self.index % self.shared.names.pops.len();
         self.situation.cut_off == Some(pop)
     }
 
     async fn until_reachable(&mut self) {
         while self.is_cut_off() {
-            // `changed` cannot fail, because `World` keeps the sender alive.
+            // `changed` cannot fail, because `Shared` keeps the sender alive.
             let _ = self.news.changed().await;
             self.adapt();
         }
@@ -141,7 +141,7 @@ impl Session {
 
     /// Connects to `address` and runs one stream until it closes. Returns why the stream closed.
     async fn call(&mut self, address: std::net::SocketAddr) -> End {
-        let sums = &self.world.sums;
+        let sums = &self.shared.sums;
         sums.attempts.fetch_add(1, Relaxed);
         let from = Ipv4Addr::new(127, 0, 1, 1 + (self.index % SOURCES) as u8);
         let mut stream = match timeout(PATIENCE, Stream::open(from, address)).await {
@@ -157,7 +157,7 @@ impl Session {
             Ok(Err(status)) => return ended_by(&status),
             Ok(Ok(None)) => return End::Lost("the stream ended before Welcome".to_owned()),
             Ok(Ok(Some((first, size)))) => {
-                self.world.sums.received.add(size);
+                self.shared.sums.received.add(size);
                 match &first.message {
                     Some(Down::Welcome(welcome)) => self.welcome(welcome),
                     Some(Down::GoAway(go)) => return go_away(go),
@@ -171,7 +171,7 @@ impl Session {
         let mut sync = Sync::default();
         let end = self.talk(&mut stream, &mut sync).await;
         if sync.is_complete() {
-            self.world.sums.in_sync.fetch_sub(1, Relaxed);
+            self.shared.sums.in_sync.fetch_sub(1, Relaxed);
         }
         if self.is_cut_off() {
             // Keep the socket open during the partition, so that the control plane does not see the
@@ -183,8 +183,8 @@ impl Session {
 
     fn greet(&self, stream: &mut Stream) -> Result<(), String> {
         let (fleet, held) = if self.holds {
-            let mut held = self.world.held.lock();
-            (held.fleet.clone(), held.encoded(self.world.now()))
+            let mut held = self.shared.held.lock();
+            (held.fleet.clone(), held.encoded(self.shared.now()))
         } else {
             Default::default()
         };
@@ -200,7 +200,7 @@ impl Session {
             ..v1::Hello::default()
         };
         let size = stream.send_hello(&hello, &held)?;
-        self.world.sums.sent.add(size);
+        self.shared.sums.sent.add(size);
         Ok(())
     }
 
@@ -209,13 +209,13 @@ impl Session {
         self.acknowledge_within = within.unwrap_or_default();
         let after = welcome.heartbeat_after.and_then(|d| d.try_into().ok());
         self.heartbeat_after = micros(session::heard_within(after.unwrap_or_default()));
-        self.world.held.lock().enter(&welcome.fleet);
+        self.shared.held.lock().enter(&welcome.fleet);
         self.agent.welcome(welcome);
     }
 
     async fn talk(&mut self, stream: &mut Stream, sync: &mut Sync) -> End {
-        let world = self.world.clone();
-        let mut heard = world.now();
+        let shared = self.shared.clone();
+        let mut heard = shared.now();
         let mut beat = heard;
         let mut reported = 0;
         let mut unanswered = 0;
@@ -226,7 +226,7 @@ impl Session {
         let timer = sleep_until(Instant::now());
         tokio::pin!(timer);
         loop {
-            let now = world.now();
+            let now = shared.now();
             if self.is_cut_off() {
                 return End::Lost("cut off".to_owned());
             }
@@ -244,7 +244,7 @@ impl Session {
                 beat = now + HEARTBEAT;
             }
             let phases = &self.situation.phases;
-            self.agent.turn(&world.names, phases, now, &mut up);
+            self.agent.turn(&shared.names, phases, now, &mut up);
             self.note();
             if now >= self.acknowledge_at {
                 up.push(self.acknowledge(now));
@@ -258,22 +258,22 @@ impl Session {
                 // Sending fails only if the stream has closed, and `receive` below returns the
                 // reason.
                 if let Ok(size) = stream.send(&message) {
-                    world.sums.sent.add(size);
+                    shared.sums.sent.add(size);
                     if is_report {
                         reported = now;
-                        world.sums.reports.add(size);
+                        shared.sums.reports.add(size);
                     }
                 }
             }
             if reported == now
-                && let Some(message) = self.agent.report_latency(&world.names, now)
+                && let Some(message) = self.agent.report_latency(&shared.names, now)
                 && let Ok(size) = stream.send(&message)
             {
-                world.sums.sent.add(size);
+                shared.sums.sent.add(size);
             }
             let wake = self.agent.next_turn().min(beat);
             let wake = wake.min(self.acknowledge_at);
-            let deadline = world.instant(wake).into();
+            let deadline = shared.instant(wake).into();
             if timer.deadline() != deadline {
                 timer.as_mut().reset(deadline);
             }
@@ -282,9 +282,9 @@ impl Session {
                 biased;
                 received = stream.receive() => received,
                 () = &mut timer => {
-                    let late = world.now().saturating_sub(wake) > LATE;
-                    world.sums.wakes.fetch_add(1, Relaxed);
-                    world.sums.late_wakes.fetch_add(u64::from(late), Relaxed);
+                    let late = shared.now().saturating_sub(wake) > LATE;
+                    shared.sums.wakes.fetch_add(1, Relaxed);
+                    shared.sums.late_wakes.fetch_add(u64::from(late), Relaxed);
                     continue;
                 }
                 _ = self.news.changed() => {
@@ -297,12 +297,12 @@ impl Session {
                 Ok(None) => return End::Lost("the control plane ended the stream".to_owned()),
                 Err(status) => return ended_by(&status),
             };
-            world.sums.received.add(size);
-            heard = world.now();
+            shared.sums.received.add(size);
+            heard = shared.now();
             unanswered = 0;
             if let Some(allowances) = &message.allowances {
                 self.agent
-                    .take_baselines(&allowances.baselines, &world.names);
+                    .take_baselines(&allowances.baselines, &shared.names);
             }
             match &message.message {
                 Some(Down::Heartbeat(beat)) if (first_nonce..nonce).contains(&beat.nonce) => {}
@@ -311,7 +311,7 @@ impl Session {
                 Some(message) => {
                     // Clamp the arrival time, because the agent has already been simulated up to
                     // `now` and cannot go back.
-                    let arrived = stream.arrival.get().map(|at| world.at_unix(at));
+                    let arrived = stream.arrival.get().map(|at| shared.at_unix(at));
                     let arrived = arrived.map_or(heard, |at| at.clamp(now, heard));
                     self.take(message, arrived, sync, &mut up);
                 }
@@ -322,8 +322,8 @@ impl Session {
     }
 
     fn take(&mut self, message: &Down, now: Micros, sync: &mut Sync, up: &mut Vec<Up>) {
-        let world = self.world.clone();
-        let names = &world.names;
+        let shared = self.shared.clone();
+        let names = &shared.names;
         let phases = &self.situation.phases;
         let was_complete = sync.is_complete();
         match message {
@@ -338,10 +338,10 @@ impl Session {
             }
             Down::Decisions(decided) => {
                 if self.agent.decide(decided, names, phases, now) {
-                    let shut = &world.marks[self.index].shut;
+                    let shut = &shared.marks[self.index].shut;
                     shut.fetch_min(now, Relaxed);
                 }
-                world.held.lock().keep(decided, now);
+                shared.held.lock().keep(decided, now);
                 self.decisions_sequence = self.decisions_sequence.max(decided.sequence);
                 self.applied = now;
                 let wait = session::acknowledge_after(self.acknowledge_within, self.chance.share());
@@ -359,8 +359,8 @@ impl Session {
             up.push(self.acknowledge(now));
         }
         if sync.is_complete() && !was_complete {
-            world.marks[self.index].in_sync.store(now, Relaxed);
-            world.sums.in_sync.fetch_add(1, Relaxed);
+            shared.marks[self.index].in_sync.store(now, Relaxed);
+            shared.sums.in_sync.fetch_add(1, Relaxed);
         }
     }
 
@@ -378,7 +378,7 @@ impl Session {
 
     fn note(&mut self) {
         let noted = self.agent.noted();
-        let sums = &self.world.sums;
+        let sums = &self.shared.sums;
         sums.requests.fetch_add(noted.requests, Relaxed);
         if noted.failed > 0 {
             sums.failed.fetch_add(noted.failed, Relaxed);

@@ -19,8 +19,8 @@ impl Times {
     /// Returns the quantile `share` (0 to 1) of the durations in milliseconds, or infinity if the
     /// list is empty.
     pub(crate) fn quantile(&self, share: f64) -> f64 {
-        let place = (self.0.len() as f64 * share).ceil() as usize;
-        let time = self.0.get(place.saturating_sub(1));
+        let index = (self.0.len() as f64 * share).ceil() as usize;
+        let time = self.0.get(index.saturating_sub(1));
         time.map_or(f64::INFINITY, |time| *time as f64 / MS as f64)
     }
 }

@@ -16,8 +16,8 @@ use anyhow::{Context, anyhow};
 use crate::{
     gateways::Side,
     model::Stage,
+    scenario::{AgentKind, Scenario},
     score::Score,
-    world::{AgentKind, World},
 };
 
 /// The percentage of occupied workers at or above which a backend counts as busy.
@@ -26,26 +26,26 @@ const BUSY: f64 = 80.0;
 /// The scores of all gateways in one scenario.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Compared {
-    pub(crate) world: World,
+    pub(crate) scenario: Scenario,
     /// The score of each gateway, in the order of [`Side::ALL`].
     pub(crate) scores: [Score; 4],
 }
 
 impl Compared {
-    pub(crate) fn run(world: &World) -> anyhow::Result<Self> {
-        let stage = Arc::new(Stage::new(world.clone()));
+    pub(crate) fn run(scenario: &Scenario) -> anyhow::Result<Self> {
+        let stage = Arc::new(Stage::new(scenario.clone()));
         let mut scores = [Score::default(); 4];
         for (score, side) in scores.iter_mut().zip(Side::ALL) {
             *score = Score::of(&stage, &side.simulate(&stage, None)?);
         }
-        let world = world.clone();
-        Ok(Self { world, scores })
+        let scenario = scenario.clone();
+        Ok(Self { scenario, scores })
     }
 
     /// Returns the score that Rampmeter should at least match: that of standalone Envoy if the
     /// agents are Envoys, and otherwise that of the plain proxy.
     pub(crate) fn baseline(&self) -> f64 {
-        self.scores[if self.world.kind == AgentKind::Envoy {
+        self.scores[if self.scenario.kind == AgentKind::Envoy {
             2
         } else {
             1
@@ -77,28 +77,28 @@ impl Compared {
 }
 
 /// Compares the gateways in every scenario, and returns the results in the same order.
-pub(crate) fn all(worlds: &[World]) -> anyhow::Result<Vec<Compared>> {
-    each_with_progress(worlds, Compared::run)
+pub(crate) fn all(scenarios: &[Scenario]) -> anyhow::Result<Vec<Compared>> {
+    each_with_progress(scenarios, Compared::run)
 }
 
 /// Returns one gateway's score in each scenario, in the order of `worlds`.
-pub(crate) fn scores(worlds: &[World], side: Side) -> anyhow::Result<Vec<Score>> {
-    let run = |world: &World| {
-        let stage = Arc::new(Stage::new(world.clone()));
+pub(crate) fn scores(scenarios: &[Scenario], side: Side) -> anyhow::Result<Vec<Score>> {
+    let run = |scenario: &Scenario| {
+        let stage = Arc::new(Stage::new(scenario.clone()));
         Ok(Score::of(&stage, &side.simulate(&stage, None)?))
     };
-    each(worlds, run, |_| {})
+    each(scenarios, run, |_| {})
 }
 
 /// Like [`each`], but shows the progress if standard error is a terminal.
 pub(crate) fn each_with_progress<T: Send>(
-    worlds: &[World],
-    run: impl Fn(&World) -> anyhow::Result<T> + Sync,
+    scenarios: &[Scenario],
+    run: impl Fn(&Scenario) -> anyhow::Result<T> + Sync,
 ) -> anyhow::Result<Vec<T>> {
     let is_shown = io::stderr().is_terminal();
-    let results = each(worlds, run, |done| {
+    let results = each(scenarios, run, |done| {
         if is_shown {
-            eprint!("\r{done} of {} runs", worlds.len());
+            eprint!("\r{done} of {} runs", scenarios.len());
         }
     });
     if is_shown {
@@ -110,19 +110,19 @@ pub(crate) fn each_with_progress<T: Send>(
 /// Calls `run` with every scenario, and returns the results in the order of `worlds`. `done` is called
 /// with the number of finished scenarios.
 pub(crate) fn each<T: Send>(
-    worlds: &[World],
-    run: impl Fn(&World) -> anyhow::Result<T> + Sync,
+    scenarios: &[Scenario],
+    run: impl Fn(&Scenario) -> anyhow::Result<T> + Sync,
     done: impl Fn(usize) + Sync,
 ) -> anyhow::Result<Vec<T>> {
     let next = AtomicUsize::new(0);
     let finished = AtomicUsize::new(0);
     // Run the largest scenarios first, so that no core idles while a long one finishes.
-    let mut order: Vec<_> = worlds.iter().enumerate().collect();
-    order.sort_by_key(|(_, world)| Reverse(world.agents + world.rate as usize / 5));
+    let mut order: Vec<_> = scenarios.iter().enumerate().collect();
+    order.sort_by_key(|(_, scenario)| Reverse(scenario.agents + scenario.rate as usize / 5));
     let work = || {
         let mut results = Vec::new();
-        while let Some(&(at, world)) = order.get(next.fetch_add(1, Relaxed)) {
-            let compared = run(world).with_context(|| format!("seed {}", world.seed));
+        while let Some(&(at, scenario)) = order.get(next.fetch_add(1, Relaxed)) {
+            let compared = run(scenario).with_context(|| format!("seed {}", scenario.seed));
             results.push((at, compared?));
             done(finished.fetch_add(1, Relaxed) + 1);
         }
@@ -133,7 +133,11 @@ pub(crate) fn each<T: Send>(
     thread::scope(|scope| {
         let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         for thread in threads {
-            results.extend(thread.join().map_err(|_| anyhow!("a world panicked"))??);
+            results.extend(
+                thread
+                    .join()
+                    .map_err(|_| anyhow!("a scenario panicked"))??,
+            );
         }
         anyhow::Ok(())
     })?;

@@ -1,7 +1,6 @@
 //! The kinds of gateway that are compared, and how to run a scenario through each one in virtual
 //! time.
 
-pub(crate) mod cluster;
 mod envoy;
 pub(crate) mod links;
 mod operator;
@@ -28,7 +27,7 @@ use crate::{
         backends::Backends,
         callers::{self, Run},
     },
-    world::AgentKind,
+    scenario::AgentKind,
 };
 
 /// The seconds between starting a fleet and its first request, which is enough for a thousand
@@ -59,9 +58,9 @@ impl Side {
     /// Runs a scenario in virtual time on the current thread. The same scenario always gives the
     /// same result.
     pub(crate) fn simulate(self, stage: &Arc<Stage>, log: Option<&Log>) -> anyhow::Result<Run> {
-        fastrand::seed(stage.world.seed);
+        fastrand::seed(stage.scenario.seed);
         let runtime = paused_runtime()?;
-        let (run, decisions) = simulation::watch(&stage.world.off, || {
+        let (run, decisions) = simulation::watch(&stage.scenario.off, || {
             runtime.block_on(async {
                 let clock = Clock::start(LEAD);
                 let _logging = log.map(|log| log.record(clock));
@@ -77,14 +76,14 @@ impl Side {
             log.count_decisions(backends.clock.get());
         }
         match self {
-            Self::Rampmeter if backends.stage.world.kind == AgentKind::Envoy => {
+            Self::Rampmeter if backends.stage.scenario.kind == AgentKind::Envoy => {
                 callers::run(
                     &backends,
                     Rc::new(steered::envoy::Envoys::start(&backends).await?),
                 )
                 .await
             }
-            Self::Rampmeter if backends.stage.world.kind == AgentKind::Haproxy => {
+            Self::Rampmeter if backends.stage.scenario.kind == AgentKind::Haproxy => {
                 callers::run(
                     &backends,
                     Rc::new(steered::haproxy::HaProxys::start(&backends).await?),

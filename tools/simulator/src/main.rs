@@ -12,11 +12,11 @@ mod model;
 mod regression;
 mod report;
 mod rules;
+mod scenario;
 mod score;
 mod sizes;
 #[cfg(test)]
 mod tests;
-mod world;
 
 use std::{
     io::{self, Write},
@@ -33,11 +33,11 @@ use crate::{
     model::Stage,
     regression::commands::{Compare, Earnings, Record},
     rules::Rule,
-    sizes::{Harm, Size},
-    world::{
-        AgentKind, ORDINARY, PRODUCTION, World,
+    scenario::{
+        AgentKind, ORDINARY, PRODUCTION, Scenario,
         named::{NAMED, TABLE},
     },
+    sizes::{Harm, Size},
 };
 
 #[global_allocator]
@@ -82,7 +82,7 @@ enum Command {
     },
     /// Generate faults of several replicas, their agents and their store, and check the invariants. Fails
     /// if a scenario violates one
-    #[command(after_help = World::KEYS)]
+    #[command(after_help = Scenario::KEYS)]
     Check {
         /// Settings for all scenarios. With end=70, a quicker run checks mainly the time of the faults
         #[arg(value_name = "KEY=VALUE")]
@@ -97,22 +97,22 @@ enum Command {
     /// Show one scenario as a timeline, with the log lines and the rules that decided
     Replay(One),
     /// Run one named scenario with many seeds
-    #[command(after_help = World::KEYS)]
+    #[command(after_help = Scenario::KEYS)]
     Repeat {
         /// Scenario names from `list` joined by +, followed by settings
         #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
-        world: Vec<String>,
+        scenario: Vec<String>,
         /// The number of seeds, starting at 1
         #[arg(long, default_value_t = 21, value_parser = value_parser!(u32).range(1..=100_000))]
         seeds: u32,
     },
     /// Send one named scenario's requests through fleets of different sizes, and count the requests
     /// that failed, those that failed or took over 1.5 s (hurt), and the control plane's ejections
-    #[command(after_help = World::KEYS)]
+    #[command(after_help = Scenario::KEYS)]
     Sizes {
         /// Scenario names from `list` joined by +, followed by settings
         #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
-        world: Vec<String>,
+        scenario: Vec<String>,
         /// The fleets, each as AGENTSxCORES
         #[arg(long, value_delimiter = ',', default_value = "2x1,12x16")]
         fleets: Vec<Size>,
@@ -159,11 +159,11 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = World::KEYS)]
+#[command(after_help = Scenario::KEYS)]
 struct One {
     /// A seed, ordinary:SEED, production:SEED, or scenario names from `list` joined by +, followed by settings
     #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
-    world: Vec<String>,
+    scenario: Vec<String>,
     /// The seed for a named scenario
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -195,14 +195,15 @@ impl Command {
                 kind,
             } => {
                 let draw = if ordinary {
-                    World::draw_ordinary
+                    Scenario::draw_ordinary
                 } else {
-                    World::draw
+                    Scenario::draw
                 };
-                let worlds = (u64::from(first)..).map(|seed| World { kind, ..draw(seed) });
-                let worlds = worlds
-                    .filter(|world| !(defaults && world.tell) && (!small || world.is_small()));
-                let compared = compare::all(&Vec::from_iter(worlds.take(count as usize)))?;
+                let scenarios = (u64::from(first)..).map(|seed| Scenario { kind, ..draw(seed) });
+                let scenarios = scenarios.filter(|scenario| {
+                    !(defaults && scenario.tell) && (!small || scenario.is_small())
+                });
+                let compared = compare::all(&Vec::from_iter(scenarios.take(count as usize)))?;
                 let replay = format!("{COMMAND} replay {}", if ordinary { ORDINARY } else { "" });
                 report::summary(out, &compared, worst, &replay)?;
             }
@@ -227,30 +228,30 @@ impl Command {
                     writeln!(out, "Violation: {violation}")?;
                 }
             }
-            Self::Repeat { world, seeds } => {
-                report::seeds(out, &compare::all(&with_seeds(&world, seeds)?)?)?;
+            Self::Repeat { scenario, seeds } => {
+                report::seeds(out, &compare::all(&with_seeds(&scenario, seeds)?)?)?;
             }
             Self::Sizes {
-                world,
+                scenario,
                 fleets,
                 seeds,
                 first,
                 side,
             } => {
                 let seeds = (u64::from(first)..).take(seeds as usize);
-                let worlds = seeds.map(|seed| World::parse(&world, seed));
-                let worlds = worlds.collect::<anyhow::Result<Vec<_>>>()?;
+                let scenarios = seeds.map(|seed| Scenario::parse(&scenario, seed));
+                let scenarios = scenarios.collect::<anyhow::Result<Vec<_>>>()?;
                 let rows = fleets
                     .into_iter()
-                    .map(|size| Ok((size, Harm::of(&worlds, size, side)?)));
+                    .map(|size| Ok((size, Harm::of(&scenarios, size, side)?)));
                 report::sizes(out, &rows.collect::<anyhow::Result<Vec<_>>>()?)?;
             }
             Self::Table { seeds } => {
-                let mut worlds = Vec::new();
+                let mut scenarios = Vec::new();
                 for row in TABLE {
-                    worlds.extend(with_seeds(&Vec::from_iter(row.split(' ')), seeds)?);
+                    scenarios.extend(with_seeds(&Vec::from_iter(row.split(' ')), seeds)?);
                 }
-                let compared = compare::all(&worlds)?;
+                let compared = compare::all(&scenarios)?;
                 let rows = TABLE.iter().copied().zip(compared.chunks(seeds as usize));
                 report::table(out, rows)?;
             }
@@ -264,8 +265,8 @@ impl Command {
             }
             Self::Score { side, seed } => {
                 let text = io::read_to_string(io::stdin())?;
-                let worlds = text.lines().map(|line| World::parse_line(line, seed));
-                let scores = compare::scores(&worlds.collect::<Result<Vec<_>, _>>()?, side)?;
+                let scenarios = text.lines().map(|line| Scenario::parse_line(line, seed));
+                let scores = compare::scores(&scenarios.collect::<Result<Vec<_>, _>>()?, side)?;
                 for (score, line) in scores.iter().zip(text.lines()) {
                     writeln!(
                         out,
@@ -297,9 +298,9 @@ impl Command {
 impl One {
     /// Parses the scenario, prints its settings to `out`, and prepares it to run.
     fn stage(&self, out: &mut impl Write) -> anyhow::Result<Arc<Stage>> {
-        let world = World::parse(&self.world, self.seed)?;
-        write!(out, "{world}")?;
-        Ok(Arc::new(Stage::new(world)))
+        let scenario = Scenario::parse(&self.scenario, self.seed)?;
+        write!(out, "{scenario}")?;
+        Ok(Arc::new(Stage::new(scenario)))
     }
 }
 
@@ -307,10 +308,12 @@ impl One {
 fn check(out: &mut impl Write, first: u64, count: u32, settings: &[String]) -> anyhow::Result<()> {
     let seeds = first..first + u64::from(count);
     let words = |seed: u64| [&[format!("{PRODUCTION}{seed}")], settings].concat();
-    let worlds = seeds.clone().map(|seed| World::parse(&words(seed), seed));
-    let worlds = worlds.collect::<anyhow::Result<Vec<_>>>()?;
-    let found = compare::each_with_progress(&worlds, |world| {
-        let stage = Arc::new(Stage::new(world.clone()));
+    let scenarios = seeds
+        .clone()
+        .map(|seed| Scenario::parse(&words(seed), seed));
+    let scenarios = scenarios.collect::<anyhow::Result<Vec<_>>>()?;
+    let found = compare::each_with_progress(&scenarios, |scenario| {
+        let stage = Arc::new(Stage::new(scenario.clone()));
         Ok(Side::Rampmeter.simulate(&stage, None)?.violations)
     })?;
     let failed = Vec::from_iter(seeds.zip(found).filter(|(_, found)| !found.is_empty()));
@@ -328,11 +331,11 @@ fn check(out: &mut impl Write, first: u64, count: u32, settings: &[String]) -> a
     Ok(writeln!(out, "{summary}")?)
 }
 
-fn with_seeds(words: &[impl AsRef<str>], seeds: u32) -> anyhow::Result<Vec<World>> {
-    let world = World::parse(words, 0)?;
-    let with = |seed: u32| World {
+fn with_seeds(words: &[impl AsRef<str>], seeds: u32) -> anyhow::Result<Vec<Scenario>> {
+    let scenario = Scenario::parse(words, 0)?;
+    let with = |seed: u32| Scenario {
         seed: seed.into(),
-        ..world.clone()
+        ..scenario.clone()
     };
     Ok((1..=seeds).map(with).collect())
 }

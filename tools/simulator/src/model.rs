@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::world::{
-    World,
+use crate::scenario::{
+    Scenario,
     calls::{self, Call},
     map::Map,
 };
@@ -20,23 +20,23 @@ use crate::world::{
 /// A scenario together with the network map and the requests generated from its seed.
 #[derive(Debug)]
 pub(crate) struct Stage {
-    pub(crate) world: World,
+    pub(crate) scenario: Scenario,
     pub(crate) map: Map,
     pub(crate) calls: Vec<Call>,
 }
 
 impl Stage {
-    pub(crate) fn new(world: World) -> Self {
+    pub(crate) fn new(scenario: Scenario) -> Self {
         Self {
-            map: Map::of(&world),
-            calls: calls::of(&world),
-            world,
+            map: Map::of(&scenario),
+            calls: calls::of(&scenario),
+            scenario,
         }
     }
 
     /// Returns the regions in the agent's order of preference.
     pub(crate) fn order(&self, agent: usize) -> &[usize] {
-        self.map.order(self.world.pop_of(agent))
+        self.map.order(self.scenario.pop_of(agent))
     }
 }
 

@@ -8,9 +8,9 @@
 
 pub(crate) mod commands;
 mod difference;
+mod listing;
 mod report;
 mod results;
-mod scenarios;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,10 +18,10 @@ use fleet_rules::rules::simulation::Decisions;
 
 use self::{
     difference::{Difference, FIGURES, Figures},
+    listing::Listed,
     results::Runs,
-    scenarios::Scenario,
 };
-use crate::{compare, gateways::Side, model::Stage, score::Score, world::World};
+use crate::{compare, gateways::Side, model::Stage, scenario::Scenario, score::Score};
 
 /// The number of seeds that are recorded for each scenario.
 const SEEDS: usize = 10;
@@ -44,25 +44,25 @@ impl Sample {
 }
 
 /// Simulates each scenario once, on all cores.
-fn samples(worlds: &[World]) -> anyhow::Result<Vec<Sample>> {
-    let run = |world: &World| {
-        let stage = Arc::new(Stage::new(world.clone()));
+fn samples(scenarios: &[Scenario]) -> anyhow::Result<Vec<Sample>> {
+    let run = |scenario: &Scenario| {
+        let stage = Arc::new(Stage::new(scenario.clone()));
         let run = Side::Rampmeter.simulate(&stage, None)?;
         let score = Score::of(&stage, &run);
         Ok(Sample {
-            figures: FIGURES.map(|figure| figure.of(&score, world)),
+            figures: FIGURES.map(|figure| figure.of(&score, scenario)),
             decisions: run.decisions,
         })
     };
-    compare::each_with_progress(worlds, run)
+    compare::each_with_progress(scenarios, run)
 }
 
 /// Simulates each scenario with a number of `seeds`, from `first` on.
-fn all_seeds(scenarios: &[Scenario], first: u64, seeds: usize) -> anyhow::Result<Vec<Vec<Sample>>> {
-    let worlds = scenarios
+fn all_seeds(listing: &[Listed], first: u64, seeds: usize) -> anyhow::Result<Vec<Vec<Sample>>> {
+    let scenarios = listing
         .iter()
-        .flat_map(|one| (first..).take(seeds).map(|seed| one.world(seed, &[])));
-    Ok(samples(&Vec::from_iter(worlds))?
+        .flat_map(|one| (first..).take(seeds).map(|seed| one.scenario(seed, &[])));
+    Ok(samples(&Vec::from_iter(scenarios))?
         .chunks(seeds)
         .map(<[_]>::to_vec)
         .collect())
@@ -71,7 +71,7 @@ fn all_seeds(scenarios: &[Scenario], first: u64, seeds: usize) -> anyhow::Result
 /// One scenario in two versions.
 #[derive(Debug)]
 struct Pair<'a> {
-    scenario: &'a Scenario,
+    listed: &'a Listed,
     before: Runs,
     /// The rules that are off in the second version.
     off: Vec<&'static str>,
@@ -83,10 +83,10 @@ struct Pair<'a> {
 
 impl<'a> Pair<'a> {
     /// Sets the working tree beside recorded runs.
-    fn with_record(scenario: &'a Scenario, before: Runs, first: u64) -> Self {
+    fn with_record(listed: &'a Listed, before: Runs, first: u64) -> Self {
         let planned = (first..).take(SEEDS).map(|seed| (seed, None)).collect();
         Self {
-            scenario,
+            listed,
             before,
             off: Vec::new(),
             planned,
@@ -95,18 +95,13 @@ impl<'a> Pair<'a> {
     }
 
     /// Sets the working tree, whose runs are `samples`, beside itself without the rules in `off`.
-    fn without(
-        off: &[&'static str],
-        scenario: &'a Scenario,
-        samples: &[Sample],
-        first: u64,
-    ) -> Self {
+    fn without(off: &[&'static str], listed: &'a Listed, samples: &[Sample], first: u64) -> Self {
         // The runs that stay the same come last.
         let is_same = |sample: &Sample| !sample.depends_on(off);
         let mut runs = Vec::from_iter((first..).zip(samples.iter().cloned()));
         runs.sort_by_key(|(_, sample)| is_same(sample));
         Self {
-            scenario,
+            listed,
             before: Runs::of(&Vec::from_iter(
                 runs.iter().map(|(_, sample)| sample.clone()),
             )),
@@ -163,14 +158,14 @@ fn settle(pairs: &mut [Pair<'_>], seeds: usize, is_full: bool) -> anyhow::Result
     let rounds = ROUNDS.into_iter().filter(|_| !is_full);
     let mut open = Vec::from_iter(pairs);
     for seeds in rounds.chain([seeds]) {
-        let mut worlds = Vec::new();
+        let mut scenarios = Vec::new();
         for pair in &open {
             let unknown = pair.planned[pair.after.len()..seeds]
                 .iter()
                 .filter(|(_, known)| known.is_none());
-            worlds.extend(unknown.map(|(seed, _)| pair.scenario.world(*seed, &pair.off)));
+            scenarios.extend(unknown.map(|(seed, _)| pair.listed.scenario(*seed, &pair.off)));
         }
-        let mut simulated = samples(&worlds)?.into_iter();
+        let mut simulated = samples(&scenarios)?.into_iter();
         for pair in &mut open {
             let due = pair.planned[pair.after.len()..seeds].iter();
             pair.after

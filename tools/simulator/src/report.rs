@@ -13,9 +13,9 @@ use crate::{
     log::{Line, Log, STEP},
     model::{Stage, callers::Run},
     rules::Rule,
+    scenario::{AgentKind, Scenario},
     score::{Score, quantile},
     sizes::{Harm, Size},
-    world::{AgentKind, World},
 };
 
 /// The difference in percentage points beyond which Rampmeter counts as behind or ahead in a
@@ -121,7 +121,7 @@ pub(crate) fn table<'a>(
 ) -> io::Result<()> {
     writeln!(
         out,
-        "| world | Rampmeter (least–most) | refused / moved | plain | Envoy | told | wait in s: ours / plain / told |"
+        "| scenario | Rampmeter (least–most) | refused / moved | plain | Envoy | told | wait in s: ours / plain / told |"
     )?;
     writeln!(out, "|---|---|---|---|---|---|---|")?;
     for (name, runs) in rows {
@@ -150,17 +150,17 @@ pub(crate) fn summary(
 ) -> io::Result<()> {
     let mut groups = BTreeMap::<&str, Vec<&Compared>>::new();
     for compared in all {
-        for name in troubles(&compared.world) {
+        for name in troubles(&compared.scenario) {
             groups.entry(name).or_default().push(compared);
         }
     }
     writeln!(
         out,
-        "Good answers in time, in % of the demand; then the worlds in which Rampmeter is"
+        "Good answers in time, in % of the demand; then the scenarios in which Rampmeter is"
     )?;
     let baseline = if all
         .first()
-        .is_some_and(|run| run.world.kind == AgentKind::Envoy)
+        .is_some_and(|run| run.scenario.kind == AgentKind::Envoy)
     {
         "the same Envoy without it"
     } else {
@@ -173,11 +173,11 @@ pub(crate) fn summary(
     )?;
     writeln!(
         out,
-        "trouble    worlds  rampmeter   plain   envoy    told   behind  far behind  trades   ahead   worst"
+        "fault   scenarios  rampmeter   plain   envoy    told   behind  far behind  trades   ahead   worst"
     )?;
     // Summarise the scenarios without `capacity_rps` separately. That setting tells Rampmeter to
     // reject requests, which the plain proxy is not told to do.
-    let by_default = Vec::from_iter(all.iter().filter(|run| !run.world.tell));
+    let by_default = Vec::from_iter(all.iter().filter(|run| !run.scenario.tell));
     let sums = [("defaults", by_default), ("all", all.iter().collect())];
     let rows = groups.into_iter().chain(sums);
     for (name, group) in rows.filter(|(_, group)| !group.is_empty()) {
@@ -201,7 +201,7 @@ pub(crate) fn summary(
             "{name:10}{count:7}{rampmeter:11.1}{plain:8.1}{envoy:8.1}{told:8.1}{behind:9}{far:12}{trades:8}{ahead:8}{worst:+8.1}"
         )?;
     }
-    writeln!(out, "\nMeans of all worlds; latencies are medians:")?;
+    writeln!(out, "\nMeans of all scenarios; latencies are medians:")?;
     scores(
         out,
         &[0, 1, 2, 3].map(|side| (Side::ALL[side].name(), typical(all, side))),
@@ -212,14 +212,14 @@ pub(crate) fn summary(
         .collect();
     behind.sort_by(|a, b| a.lead().total_cmp(&b.lead()));
     for run in behind.iter().take(worst) {
-        let World {
+        let Scenario {
             seed,
             agents,
             regions,
             rate,
             kind,
             ..
-        } = &run.world;
+        } = &run.scenario;
         let rampmeter = run.scores[0].good;
         let plain = run.baseline();
         let kind = kind
@@ -228,7 +228,7 @@ pub(crate) fn summary(
         let kind = kind
             .map(|kind| format!(" kind={}", kind.get_name()))
             .unwrap_or_default();
-        let troubles = Vec::from_iter(troubles(&run.world)).join("+");
+        let troubles = Vec::from_iter(troubles(&run.scenario)).join("+");
         writeln!(
             out,
             "\n{:+.1}: {rampmeter:.1} against {plain:.1}; {troubles}, agents={agents} regions={regions} rate={rate:.0}\n    {replay}{seed}{kind}",
@@ -238,11 +238,11 @@ pub(crate) fn summary(
     Ok(())
 }
 
-fn troubles(world: &World) -> BTreeSet<&'static str> {
-    if world.troubles.is_empty() {
+fn troubles(scenario: &Scenario) -> BTreeSet<&'static str> {
+    if scenario.troubles.is_empty() {
         ["healthy"].into()
     } else {
-        world
+        scenario
             .troubles
             .iter()
             .map(|trouble| trouble.fault.name())
@@ -298,9 +298,9 @@ pub(crate) fn timeline(
         write!(out, "{name:>10}")?;
     }
     writeln!(out)?;
-    for step in 0..(stage.world.end / STEP).ceil() as u32 {
+    for step in 0..(stage.scenario.end / STEP).ceil() as u32 {
         let from = f64::from(step) * STEP;
-        let span = from..(from + STEP).min(stage.world.end);
+        let span = from..(from + STEP).min(stage.scenario.end);
         let during = |(_, run): &(&str, &Run)| Score::during(stage, run, span.clone());
         let steps: Vec<_> = runs.iter().map(during).collect();
         let Score {

@@ -10,7 +10,7 @@ use crate::{
         Stage,
         callers::{Answer, Outcome, Run},
     },
-    world::calls::{Call, Caller, PRIORITIES},
+    scenario::calls::{Call, Caller, PRIORITIES},
 };
 
 /// The latency allowance in seconds. A successful response counts as good if it arrives within this
@@ -26,7 +26,7 @@ pub(crate) struct Score {
     /// and the latency allowance, without moving needlessly.
     pub(crate) good: f64,
     /// The percentage of requests that would be good, had they not left their first region, or their
-    /// endpoint under session affinity, without a [reason](crate::world::World::reasons_to_leave).
+    /// endpoint under session affinity, without a [reason](crate::scenario::Scenario::reasons_to_leave).
     pub(crate) needless: f64,
     /// The number of users who had such a request.
     pub(crate) users_moved: f64,
@@ -47,7 +47,7 @@ pub(crate) struct Score {
     pub(crate) reads_served: f64,
     /// The percentage of writes that were served by a region other than the gateway's first.
     pub(crate) writes_moved: f64,
-    /// The percentage of writes that left a region which [still served them](crate::world::World::reasons_to_move_writes).
+    /// The percentage of writes that left a region which [still served them](crate::scenario::Scenario::reasons_to_move_writes).
     pub(crate) writes_astray: f64,
     /// The median latency of successful responses, in milliseconds.
     pub(crate) p50: f64,
@@ -64,7 +64,7 @@ pub(crate) struct Score {
 impl Score {
     /// Scores the requests that began after the warm-up.
     pub(crate) fn of(stage: &Stage, run: &Run) -> Self {
-        Self::during(stage, run, stage.world.warm..stage.world.end)
+        Self::during(stage, run, stage.scenario.warm..stage.scenario.end)
     }
 
     /// Returns the percentage of requests that succeeded in time, in whichever region.
@@ -84,7 +84,8 @@ impl Score {
             .collect();
         let answers = || calls.iter().map(|(_, outcome)| outcome.answer);
         let is_served = |(call, outcome): &(&Call, &Outcome)| {
-            let usual = stage.world.scale * stage.world.profile.usual(call.kind) * call.expense;
+            let usual =
+                stage.scenario.scale * stage.scenario.profile.usual(call.kind) * call.expense;
             outcome.answer.is_good() && outcome.took <= BEARABLE + TIMES_USUAL * usual
         };
         let moves = Moves::of(stage, run);

@@ -10,7 +10,7 @@ use crate::{
     gateways::Side,
     log::{Line, Log},
     model::Stage,
-    world::{World, calls::Caller},
+    scenario::{Scenario, calls::Caller},
 };
 
 /// The seconds after which a response counts as harm to its client, even if it is successful.
@@ -30,12 +30,12 @@ impl FromStr for Size {
         let (agents, cores) = text
             .split_once('x')
             .context("write a fleet as AGENTSxCORES, such as 12x16")?;
-        let mut world = World::default();
-        world.set(&format!("agents={agents}"))?;
-        world.set(&format!("cores={cores}"))?;
+        let mut scenario = Scenario::default();
+        scenario.set(&format!("agents={agents}"))?;
+        scenario.set(&format!("cores={cores}"))?;
         Ok(Self {
-            agents: world.agents,
-            cores: world.cores,
+            agents: scenario.agents,
+            cores: scenario.cores,
         })
     }
 }
@@ -61,14 +61,14 @@ pub(crate) struct Harm {
 
 impl Harm {
     /// Runs each scenario with a fleet of this size and kind, and adds up the harm.
-    pub(crate) fn of(worlds: &[World], size: Size, side: Side) -> anyhow::Result<Self> {
-        let resized = Vec::from_iter(worlds.iter().map(|world| World {
+    pub(crate) fn of(scenarios: &[Scenario], size: Size, side: Side) -> anyhow::Result<Self> {
+        let resized = Vec::from_iter(scenarios.iter().map(|scenario| Scenario {
             agents: size.agents,
             cores: size.cores,
-            pops: world.pops.min(size.agents),
-            ..world.clone()
+            pops: scenario.pops.min(size.agents),
+            ..scenario.clone()
         }));
-        let runs = compare::each(&resized, |world| Self::of_run(world, side), |_| {})?;
+        let runs = compare::each(&resized, |scenario| Self::of_run(scenario, side), |_| {})?;
         let sum = |count: fn(&Self) -> usize| runs.iter().map(count).sum();
         Ok(Self {
             requests: sum(|run| run.requests),
@@ -79,8 +79,8 @@ impl Harm {
         })
     }
 
-    fn of_run(world: &World, side: Side) -> anyhow::Result<Self> {
-        let stage = Arc::new(Stage::new(world.clone()));
+    fn of_run(scenario: &Scenario, side: Side) -> anyhow::Result<Self> {
+        let stage = Arc::new(Stage::new(scenario.clone()));
         let log = Log::default();
         let run = side.simulate(&stage, Some(&log))?;
         let mut harm = Self {
@@ -89,7 +89,7 @@ impl Harm {
             ..Self::default()
         };
         for (call, outcome) in stage.calls.iter().zip(&run.outcomes) {
-            if call.caller == Caller::User && call.at >= world.warm {
+            if call.caller == Caller::User && call.at >= scenario.warm {
                 let has_failed = !outcome.answer.is_good();
                 harm.requests += 1;
                 harm.failed += usize::from(has_failed);

@@ -28,15 +28,15 @@ use crate::{
     gateways::Side::{self, Envoy, Plain, Rampmeter},
     log::Log,
     model::Stage,
-    score::Score,
-    world::{
-        World,
+    scenario::{
+        Scenario,
         named::{NAMED, TABLE},
     },
+    score::Score,
 };
 
-fn parse(words: &str) -> anyhow::Result<World> {
-    World::parse(&Vec::from_iter(words.split(' ')), 1)
+fn parse(words: &str) -> anyhow::Result<Scenario> {
+    Scenario::parse(&Vec::from_iter(words.split(' ')), 1)
 }
 
 fn stage(words: &str) -> Arc<Stage> {
@@ -51,8 +51,8 @@ fn median_good(words: &str, span: std::ops::Range<f64>) -> f64 {
 /// Returns those three shares, lowest first.
 fn sorted_good(words: &str, span: std::ops::Range<f64>) -> [f64; 3] {
     let mut all = [1, 2, 3].map(|seed| {
-        let world = World::parse(&Vec::from_iter(words.split(' ')), seed).unwrap();
-        let stage = Arc::new(Stage::new(world));
+        let scenario = Scenario::parse(&Vec::from_iter(words.split(' ')), seed).unwrap();
+        let stage = Arc::new(Stage::new(scenario));
         Score::during(
             &stage,
             &Rampmeter.simulate(&stage, None).unwrap(),
@@ -70,10 +70,10 @@ fn score(side: Side, words: &str) -> Score {
 }
 
 /// Returns Rampmeter's score with the line `yaml` added to the service's configuration.
-fn score_with(world: &str, yaml: &str) -> Score {
-    let mut world = parse(world).unwrap();
-    world.yaml = yaml.into();
-    let stage = Arc::new(Stage::new(world));
+fn score_with(scenario: &str, yaml: &str) -> Score {
+    let mut scenario = parse(scenario).unwrap();
+    scenario.yaml = yaml.into();
+    let stage = Arc::new(Stage::new(scenario));
     Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap())
 }
 
@@ -126,10 +126,10 @@ fn a_run_repeats_although_the_fleet_file_changes_and_processes_crash() {
     assert_repeats("deploy+poison+errors checks=1 step=2 agents=8 warm=2 end=12");
 }
 
-fn assert_repeats(world: &str) {
+fn assert_repeats(scenario: &str) {
     let run = || {
         let log = Log::default();
-        let run = Rampmeter.simulate(&stage(world), Some(&log)).unwrap();
+        let run = Rampmeter.simulate(&stage(scenario), Some(&log)).unwrap();
         (run, log.lines())
     };
     let first = run();
@@ -148,8 +148,8 @@ fn assert_repeats(world: &str) {
 #[test]
 fn distance_and_work_add_up_to_the_latency() {
     for side in Side::ALL {
-        let world = "healthy layout=continents agents=1 pops=1 requests=fixed warm=2 end=6";
-        assert_near(score(side, world).p50, 22.0, 1.5);
+        let scenario = "healthy layout=continents agents=1 pops=1 requests=fixed warm=2 end=6";
+        assert_near(score(side, scenario).p50, 22.0, 1.5);
     }
     let moved = score(Plain, "route requests=fixed pops=1 warm=2 end=6");
     assert_near(moved.p50, 120.0, 1.5);
@@ -157,11 +157,11 @@ fn distance_and_work_add_up_to_the_latency() {
 
 #[test]
 fn an_endpoint_with_a_short_queue_serves_its_capacity_and_less_if_refusing_costs_work() {
-    let world = "flash cap=100 peak=200 queue=5 scale=1 lasts=inf";
-    assert_near(score(Plain, world).good, 50.0, 3.0);
+    let scenario = "flash cap=100 peak=200 queue=5 scale=1 lasts=inf";
+    assert_near(score(Plain, scenario).good, 50.0, 3.0);
     // Each rejection costs a quarter of a request, so the served rate s satisfies s + 0.25 × (200 −
     // s) = 100.
-    let costly = score(Plain, &format!("{world} refusal_cost=0.25"));
+    let costly = score(Plain, &format!("{scenario} refusal_cost=0.25"));
     assert_near(costly.good, 33.3, 3.0);
 }
 
@@ -228,13 +228,13 @@ fn impatient_users_leave_and_others_do_not_count() {
 
 #[test]
 fn drawn_worlds_span_the_ranges_and_are_valid() {
-    let worlds: Vec<_> = (1..=1000).map(World::draw).collect();
-    let has = |is: fn(&World) -> bool| worlds.iter().any(is);
+    let scenarios: Vec<_> = (1..=1000).map(Scenario::draw).collect();
+    let has = |is: fn(&Scenario) -> bool| scenarios.iter().any(is);
     assert!(has(|w| w.agents == 1) && has(|w| w.agents > 500) && has(|w| w.pops == 20));
     assert!(has(|w| w.rate < 2.0) && has(|w| w.rate > 3000.0) && has(|w| w.far > 0.29));
     assert!(has(|w| w.troubles.is_empty()) && has(|w| w.troubles.len() > 2) && has(|w| !w.plane));
-    for world in worlds {
-        assert_eq!(parse(&world.seed.to_string()).unwrap(), world);
+    for scenario in scenarios {
+        assert_eq!(parse(&scenario.seed.to_string()).unwrap(), scenario);
     }
 }
 
@@ -245,13 +245,13 @@ fn every_named_world_and_every_row_of_the_table_is_valid() {
         .map(|(name, ..)| *name)
         .filter(|name| *name != "trace");
     for words in names.chain(TABLE.iter().copied()) {
-        let world = parse(words).unwrap();
+        let scenario = parse(words).unwrap();
         let is_calm = [
             "healthy", "heavy", "polls", "unequal", "uploads", "queries", "stateful", "replicas",
         ]
         .iter()
         .any(|name| words.starts_with(name));
-        assert_eq!(world.troubles.is_empty(), is_calm, "{words}");
+        assert_eq!(scenario.troubles.is_empty(), is_calm, "{words}");
     }
 }
 
@@ -259,8 +259,8 @@ fn every_named_world_and_every_row_of_the_table_is_valid() {
 fn a_trace_is_read_from_a_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "\u{feff}4, 0\r\n10\r\n").unwrap();
-    let world = parse(&format!("trace times=2 rates={}", file.path().display())).unwrap();
-    let rates = [9.0, 10.5, 11.5, 12.5, 13.5].map(|at| world.demand(at));
+    let scenario = parse(&format!("trace times=2 rates={}", file.path().display())).unwrap();
+    let rates = [9.0, 10.5, 11.5, 12.5, 13.5].map(|at| scenario.demand(at));
     assert_eq!(rates, [10.0, 8.0, 0.0, 20.0, 8.0]);
 }
 
@@ -269,12 +269,12 @@ fn a_mistake_is_named() {
     for (words, error) in [
         (
             "pods",
-            "no world is named \"pods\": `worlds list` has the names",
+            "no scenario is named \"pods\": `worlds list` has the names",
         ),
         ("pod status", "\"status\" is no key=value"),
         (
             "pod peak=3",
-            "peak=3: this world has no such setting: --help lists them",
+            "peak=3: this scenario has no such setting: --help lists them",
         ),
         ("pod regions=4", "regions=4: \"4\" is no number from 1 to 3"),
         (
@@ -329,13 +329,13 @@ fn a_replay_shows_the_timeline_and_why_the_fleet_acted() {
 
 #[test]
 fn real_processes_and_nginx_agree_with_the_simulation() {
-    let world = "dead regions=2 rate=60 warm=2 end=6";
-    let simulated = [Rampmeter, Plain].map(|side| score(side, world).good);
+    let scenario = "dead regions=2 rate=60 warm=2 end=6";
+    let simulated = [Rampmeter, Plain].map(|side| score(side, scenario).good);
     // The simulator does not model a machine that stalls, so a run that disagrees is repeated.
     let agrees = (0..5).any(|_| {
-        let runs = crate::gateways::processes::run(&stage(world)).unwrap();
+        let runs = crate::gateways::processes::run(&stage(scenario)).unwrap();
         let lag = runs[0].lag.max(runs[1].lag);
-        let real = runs.map(|run| Score::of(&stage(world), &run).good);
+        let real = runs.map(|run| Score::of(&stage(scenario), &run).good);
         println!("{real:.1?} % good responses, with clients up to {lag:.2} s late");
         (real[0] - simulated[0]).abs() <= 20.0 && (real[1] - simulated[1]).abs() <= 5.0
     });

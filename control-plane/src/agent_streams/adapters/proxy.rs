@@ -20,7 +20,7 @@ use super::{
     weights::{OFFERED_FOR, Steering, TargetProxy},
 };
 use crate::{
-    agent_streams::{StreamContext, connection, receive_reports::ingest::Ingest},
+    agent_streams::{StreamContext, grpc, receive_reports::ingest::Ingest},
     aggregation::{
         AggregationContext,
         evaluation_queue::{EvaluationQueue, TrialReport},
@@ -401,7 +401,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         // Remove the proxy from the list of agents, and record that its connection was lost rather
         // than closed on purpose. Envoy and HAProxy never announce that they are disconnecting.
-        connection::forget(self.ctx.as_ref(), &self.session, false);
+        grpc::forget(self.ctx.as_ref(), &self.session, false);
         let who = &self.session.who;
         tracing::info!(agent = %who.agent, pop = %who.pop, "an agent disconnected");
     }

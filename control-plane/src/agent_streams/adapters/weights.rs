@@ -201,11 +201,12 @@ impl Steering {
         if weights.is_none() && shadowed.is_none() && leases.is_empty() {
             return None;
         }
-        let store_away = store_calls::unavailable_for(ctx).filter(|_| !isolation::is_isolated(ctx));
-        weights.take_if(|_| confinement.is_none() && store_away >= Some(STALE_AFTER));
+        let store_unreachable =
+            store_calls::unavailable_for(ctx).filter(|_| !isolation::is_isolated(ctx));
+        weights.take_if(|_| confinement.is_none() && store_unreachable >= Some(STALE_AFTER));
         if let Some(weights) = weights
             .as_mut()
-            .filter(|_| !asker.kind.can().refuses || store_away.is_some())
+            .filter(|_| !asker.kind.can().refuses || store_unreachable.is_some())
         {
             weights.lift_refusals();
         }

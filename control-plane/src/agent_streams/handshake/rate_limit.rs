@@ -56,7 +56,7 @@ const LAST_WHILE_LATE: Duration = Duration::from_secs(10);
 
 /// The maximum number of reserved admission times that are remembered for agents that were told to
 /// reconnect later. The limit exceeds the number of agents that one replica serves.
-const PLACES: usize = 20_000;
+const MAX_WAITING: usize = 20_000;
 
 /// A rate limiter for agent connections. An agent that arrives too early gets a reserved time at
 /// which to retry, so each agent needs only two attempts after a control plane restart.
@@ -89,8 +89,8 @@ impl HelloLimit {
         loop {
             let due = Instant::now() + MEASURED;
             tokio::time::sleep_until(due).await;
-            let mut places = self.0.lock();
-            places.follow(due.elapsed());
+            let mut turns = self.0.lock();
+            turns.follow(due.elapsed());
         }
     }
 
@@ -99,11 +99,11 @@ impl HelloLimit {
     pub(super) fn admit(&self, agent: &AgentId, backends: usize) -> Result<Duration, Status> {
         let each = (1.0 + backends as f64 / BACKENDS) / HELLOS_PER_SECOND;
         let each = Duration::from_secs_f64(each);
-        let mut places = self.0.lock();
-        match places.wait(agent, each, Instant::now()) {
+        let mut turns = self.0.lock();
+        match turns.wait(agent, each, Instant::now()) {
             None => Ok(Duration::ZERO),
-            Some(wait) if wait <= HELD && places.late <= VERY_LATE => {
-                places.taken.remove(agent);
+            Some(wait) if wait <= HELD && turns.late <= VERY_LATE => {
+                turns.taken.remove(agent);
                 Ok(wait)
             }
             Some(wait) => Err(grpc_errors::try_later(
@@ -142,36 +142,36 @@ impl AdmissionSlots {
         let each = each.mul_f64(self.slower);
         let overloaded = self.late > VERY_LATE;
         match self.taken.remove(agent) {
-            Some(place) if place > now + EARLY => {
-                self.taken.insert(agent.clone(), place);
-                return Some(place - now);
+            Some(turn_of) if turn_of > now + EARLY => {
+                self.taken.insert(agent.clone(), turn_of);
+                return Some(turn_of - now);
             }
             Some(_) if !overloaded => return None,
             Some(_) | None => {}
         }
         let burst = now.checked_sub(each * BURST).unwrap_or(now);
-        let place = if overloaded {
+        let turn_of = if overloaded {
             self.next.max(now + self.late)
         } else {
             self.next.max(burst)
         };
         let last = LAST.div_f64(self.slower).max(LAST_WHILE_LATE);
-        if place > now + last {
+        if turn_of > now + last {
             return Some(last.mul_f64(0.5 + jitter() / 2.0));
         }
-        self.next = place + each;
-        if place <= now {
+        self.next = turn_of + each;
+        if turn_of <= now {
             return None;
         }
-        if self.taken.len() >= PLACES {
+        if self.taken.len() >= MAX_WAITING {
             // The table of reserved admission times is full. Drop the reservations that have
             // passed, because their agents have presumably connected to another replica.
-            self.taken.retain(|_, place| *place > now);
+            self.taken.retain(|_, turn_of| *turn_of > now);
         }
-        if self.taken.len() < PLACES {
-            self.taken.insert(agent.clone(), place);
+        if self.taken.len() < MAX_WAITING {
+            self.taken.insert(agent.clone(), turn_of);
         }
-        Some(place - now)
+        Some(turn_of - now)
     }
 }
 
@@ -182,76 +182,76 @@ mod tests {
     #[test]
     fn agents_that_come_all_at_once_need_two_attempts_each() {
         let start = Instant::now();
-        let mut places = AdmissionSlots::from(start);
+        let mut turns = AdmissionSlots::from(start);
         let each = Duration::from_millis(2);
         let mut waits = Vec::new();
         for number in 0..3000 {
             let agent = AgentId::new(&format!("a{number}")).expect("a name");
-            waits.extend(places.wait(&agent, each, start).map(|wait| (agent, wait)));
+            waits.extend(turns.wait(&agent, each, start).map(|wait| (agent, wait)));
         }
         assert_eq!(waits.len(), 3000 - 1 - BURST as usize);
         let last = waits.iter().map(|(_, wait)| *wait).max();
         assert_eq!(last, Some(each * (3000 - 1 - BURST)));
         for (agent, wait) in waits {
-            assert_eq!(places.wait(&agent, each, start + wait), None);
+            assert_eq!(turns.wait(&agent, each, start + wait), None);
         }
-        assert!(places.taken.is_empty());
+        assert!(turns.taken.is_empty());
     }
 
     #[test]
     fn one_that_does_not_wait_keeps_its_place() {
         let start = Instant::now();
-        let mut places = AdmissionSlots::from(start);
-        places.next = start + Duration::from_secs(5);
+        let mut turns = AdmissionSlots::from(start);
+        turns.next = start + Duration::from_secs(5);
         let agent = AgentId::new("a").expect("a name");
         let each = Duration::from_millis(2);
         assert_eq!(
-            places.wait(&agent, each, start),
+            turns.wait(&agent, each, start),
             Some(Duration::from_secs(5))
         );
         let second = Duration::from_secs(1);
         assert_eq!(
-            places.wait(&agent, each, start + second),
+            turns.wait(&agent, each, start + second),
             Some(Duration::from_secs(4))
         );
-        assert_eq!(places.wait(&agent, each, start + 5 * second), None);
+        assert_eq!(turns.wait(&agent, each, start + 5 * second), None);
     }
 
     #[test]
     fn one_pause_turns_nobody_away() {
         let start = Instant::now();
-        let mut places = AdmissionSlots::from(start);
-        places.follow(Duration::from_secs(12));
+        let mut turns = AdmissionSlots::from(start);
+        turns.follow(Duration::from_secs(12));
         let agent = AgentId::new("a").expect("a name");
-        assert_eq!(places.wait(&agent, Duration::from_millis(2), start), None);
+        assert_eq!(turns.wait(&agent, Duration::from_millis(2), start), None);
     }
 
     #[test]
     fn a_control_plane_that_has_too_much_to_do_lets_in_fewer_and_then_none() {
         let start = Instant::now();
-        let mut places = AdmissionSlots::from(start);
+        let mut turns = AdmissionSlots::from(start);
         let each = Duration::from_millis(2);
         let agent = |name| AgentId::new(name).expect("a name");
-        assert_eq!(places.wait(&agent("a"), each, start), None);
+        assert_eq!(turns.wait(&agent("a"), each, start), None);
         for _ in 0..20 {
-            places.follow(Duration::from_millis(100));
+            turns.follow(Duration::from_millis(100));
         }
-        let before = places.next;
-        assert_eq!(places.wait(&agent("b"), each, start), None);
-        assert_eq!(places.next - before, 50 * each);
-        places.follow(Duration::from_secs(2));
-        places.follow(Duration::from_secs(2));
-        let wait = places
+        let before = turns.next;
+        assert_eq!(turns.wait(&agent("b"), each, start), None);
+        assert_eq!(turns.next - before, 50 * each);
+        turns.follow(Duration::from_secs(2));
+        turns.follow(Duration::from_secs(2));
+        let wait = turns
             .wait(&agent("c"), each, start)
             .expect("it has to wait");
         assert!(wait >= Duration::from_secs(2), "{wait:?}");
         // The process is still overloaded at the agent's reserved time, and recovers before the
         // next one.
         let later = start + wait;
-        let wait = places
+        let wait = turns
             .wait(&agent("c"), each, later)
             .expect("it has to wait again");
-        places.follow(Duration::ZERO);
-        assert_eq!(places.wait(&agent("c"), each, later + wait), None);
+        turns.follow(Duration::ZERO);
+        assert_eq!(turns.wait(&agent("c"), each, later + wait), None);
     }
 }

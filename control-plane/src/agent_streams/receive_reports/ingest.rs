@@ -117,13 +117,13 @@ impl Ingest {
     /// setting a throttle requires their reports. Backends whose policy does not allow throttling
     /// are skipped.
     fn ask_others(ctx: &Arc<StreamContext>, overloaded: &[BackendName], fleet: &ActiveConfig) {
-        let metered = |name: &&BackendName| {
+        let throttled = |name: &&BackendName| {
             let policy = fleet.policy(name);
             policy.is_some_and(|policy| policy.overload_throttle)
         };
-        let metered: Vec<_> = overloaded.iter().filter(metered).cloned().collect();
-        if !metered.is_empty() {
-            report_requests::for_throttle(Arc::clone(&ctx), &metered);
+        let throttled: Vec<_> = overloaded.iter().filter(throttled).cloned().collect();
+        if !throttled.is_empty() {
+            report_requests::for_throttle(Arc::clone(&ctx), &throttled);
         }
     }
 

@@ -78,7 +78,7 @@ struct Sums {
     queued: u64,
     in_flight: u64,
     open_locally: u32,
-    is_metered: bool,
+    is_throttled: bool,
 }
 
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ pub(super) struct AgentStatistics {
     /// The requests that this agent recently rejected because of the backend's throttle, the
     /// ramp-up after a recovery, or the agent's own limit. Rejections caused by the agent's own
     /// limit are stored in the `overloads` count.
-    pub(super) metered: Window,
+    pub(super) throttled: Window,
     pub(super) lately: LatestDemand,
     /// The remaining number of requests that will be accepted in this agent's reports, and the time
     /// at which that number was computed. This limit protects against implausible counts.
@@ -148,7 +148,7 @@ impl AgentStatistics {
 #[derive(Default)]
 struct PopAgents<'a> {
     /// The agents that saw failed or slow requests, with their outcome windows.
-    witnesses: Vec<(&'a AgentId, &'a Window)>,
+    reporters: Vec<(&'a AgentId, &'a Window)>,
     /// An arbitrary agent of this POP that has traffic, with its request outcomes. Used only if no
     /// other agent of the POP has traffic.
     any: Option<(&'a AgentId, &'a Window)>,
@@ -224,7 +224,7 @@ impl BackendStatistics {
             if !includes || agent.has_trouble || now.since(agent.newest) >= keep {
                 agent.compact(self.compacted);
             }
-            agent.metered.compact(now, span);
+            agent.throttled.compact(now, span);
             agent.forget_accused(keep, now);
         }
         self.rates.forget(now);
@@ -303,8 +303,8 @@ impl BackendStatistics {
             candidates: self.candidates(now, CANDIDATES_TOLD),
             directed: load::per_second(demand.directed, now),
             accepted: load::accepted(self.pops.iter().flat_map(|pop| &pop.total), now),
-            metered: if sums.is_metered {
-                self.metered()
+            throttled: if sums.is_throttled {
+                self.throttled()
             } else {
                 Window::default()
             },
@@ -322,7 +322,7 @@ impl BackendStatistics {
             sums.queued += agent.queued;
             sums.in_flight += agent.in_flight;
             sums.open_locally += u32::from(agent.is_open);
-            sums.is_metered |= !agent.metered.is_empty();
+            sums.is_throttled |= !agent.throttled.is_empty();
         }
         sums
     }
@@ -344,19 +344,19 @@ impl BackendStatistics {
                 let total = pop.total.clone()?;
                 let count = agents.heard.len();
                 let mut alone;
-                if let (1, Some((id, window)), []) = (count, agents.any, &agents.witnesses[..]) {
+                if let (1, Some((id, window)), []) = (count, agents.any, &agents.reporters[..]) {
                     alone = window.clone();
                     if self.agents[id].compacted != self.compacted.at {
                         alone.compact(self.compacted.at, self.compacted.keep);
                     }
-                    agents.witnesses.push((id, &alone));
+                    agents.reporters.push((id, &alone));
                 }
                 let name = pop.name.clone();
                 let view = PopView::of_total(
                     name,
                     total,
                     count,
-                    &agents.witnesses,
+                    &agents.reporters,
                     policy,
                     baseline,
                     since,
@@ -386,7 +386,7 @@ impl BackendStatistics {
             let heard = agent.last_report - agent.flight;
             pop.heard.push(heard);
             if agent.has_trouble {
-                pop.witnesses.push((id, &agent.window));
+                pop.reporters.push((id, &agent.window));
             } else {
                 pop.heard_well.push(heard);
             }

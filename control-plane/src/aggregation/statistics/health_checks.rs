@@ -76,7 +76,7 @@ impl HealthCheckResults {
             let of_backend = backends.entry(name.clone()).or_default();
             let endpoint = of_backend.entry(probe.endpoint.clone()).or_default();
             let found = ProbeFinding::of(probe, prober, at, at + check.fresh_for());
-            if found.take_place(prober, endpoint, now) {
+            if found.replace_previous(prober, endpoint, now) {
                 news.push(name.clone());
             }
         }
@@ -151,7 +151,7 @@ impl ProbeFinding {
     /// Stores this health check result in place of the same agent's previous one. Returns whether
     /// the endpoint's health has changed. An endpoint without a previous result is assumed to have
     /// been healthy.
-    fn take_place(
+    fn replace_previous(
         mut self,
         prober: &AgentIdentity,
         endpoint: &mut BTreeMap<AgentId, Self>,

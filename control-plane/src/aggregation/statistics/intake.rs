@@ -208,7 +208,7 @@ impl BackendStatistics {
         pop.how.record(wire, now);
         let trouble = of_agent.record_slots(wire, now, pop.total.as_mut(), cut);
         of_agent.record_accused(wire, now, cut);
-        of_agent.record_metered(wire, now, cut);
+        of_agent.record_throttled(wire, now, cut);
         self.record_latency(wire, now, cut);
         trouble
     }

@@ -29,23 +29,23 @@ impl BackendStatistics {
     /// Returns the requests that agents rejected because of the backend's throttle, the ramp-up
     /// after a recovery, or their own limits. If there are several agents, the one with the most
     /// rejections at its own limit is treated as an outlier, and those rejections are left out.
-    pub(super) fn metered(&self) -> Window {
+    pub(super) fn throttled(&self) -> Window {
         let limited =
-            |agent: &AgentStatistics| agent.metered.total_since(Timestamp::default()).overloads;
+            |agent: &AgentStatistics| agent.throttled.total_since(Timestamp::default()).overloads;
         let busiest = self
             .agents
             .iter()
             .max_by_key(|(id, agent)| (limited(agent), *id));
         let busiest = busiest.filter(|_| self.agents.len() > 1).map(|(id, _)| id);
         let others = self.agents.iter().filter(|(id, _)| Some(*id) != busiest);
-        let own = busiest.map(|id| without_limited(&self.agents[id].metered));
-        Window::sum(others.map(|(_, agent)| &agent.metered).chain(&own))
+        let own = busiest.map(|id| without_limited(&self.agents[id].throttled));
+        Window::sum(others.map(|(_, agent)| &agent.throttled).chain(&own))
     }
 }
 
-fn without_limited(metered: &Window) -> Window {
+fn without_limited(throttled: &Window) -> Window {
     let mut left = Window::default();
-    for (slot, counts) in metered.slots() {
+    for (slot, counts) in throttled.slots() {
         let requests = counts.requests.saturating_sub(counts.overloads);
         let counts = Counts {
             requests,
@@ -60,7 +60,7 @@ impl AgentStatistics {
     /// Records the requests that an agent rejected because of the backend's throttle, the ramp-up
     /// after a recovery, or its own limit. All are counted as happening at `now`, which is accurate
     /// enough because an agent then reports ten times per second.
-    pub(super) fn record_metered(
+    pub(super) fn record_throttled(
         &mut self,
         wire: &v1::BackendReport,
         now: Timestamp,
@@ -91,7 +91,7 @@ impl AgentStatistics {
             overloads,
             ..Counts::default()
         };
-        self.metered.record(now, counts);
+        self.throttled.record(now, counts);
     }
 }
 

@@ -262,8 +262,8 @@ fn only_what_the_throttle_the_ramp_and_limits_refused_is_metered() {
         let intake = record(&figures, agent, wire, NOW);
         assert_eq!(intake.cut.count, 0);
     }
-    let metered = view(&figures, NOW).expect("activity").metered;
-    let total = metered.total_since(Timestamp::default());
+    let throttled = view(&figures, NOW).expect("activity").throttled;
+    let total = throttled.total_since(Timestamp::default());
     assert_eq!(
         (total.requests, total.overloads),
         (64, 4),
@@ -298,8 +298,8 @@ fn absurd_claims_of_demand_and_refusals_are_cut() {
         view.directed.0.map(|r| (r * 9.0).round()),
         [75.0, 25.0, 0.0, 0.0]
     );
-    let metered = view.metered.total_since(Timestamp::default());
-    assert_eq!(metered.requests, 200, "no more than was wanted");
+    let throttled = view.throttled.total_since(Timestamp::default());
+    assert_eq!(throttled.requests, 200, "no more than was wanted");
     for _ in 0..10 {
         let wire = v1::BackendReport {
             demand: u64::MAX,
@@ -309,8 +309,8 @@ fn absurd_claims_of_demand_and_refusals_are_cut() {
         record(&figures, "a", wire, NOW);
     }
     let view = self::view(&figures, NOW).expect("activity");
-    let metered = view.metered.total_since(Timestamp::default());
-    assert!(metered.requests <= BUDGET, "{}", metered.requests);
+    let throttled = view.throttled.total_since(Timestamp::default());
+    assert!(throttled.requests <= BUDGET, "{}", throttled.requests);
 }
 
 #[test]

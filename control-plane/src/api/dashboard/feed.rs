@@ -83,7 +83,7 @@ impl Feed {
             let next = Instant::now() + EVERY;
             states.mark_unchanged();
             let mut picture = self.picture.lock().await;
-            let changes = picture.0.look(&self.plane).await;
+            let changes = picture.0.refresh(&self.plane).await;
             picture.1 = Instant::now();
             // Ignore the error, because sending fails only if no dashboard is open.
             let _ = self.changes.send(changes);
@@ -100,13 +100,13 @@ impl Feed {
     /// changes. The stream ends when the client disconnects or its credential (`who`) becomes
     /// invalid.
     pub(super) async fn open(&self, who: Vec<Known>, lease: Arc<Lease>) -> Result<Body, Status> {
-        let place = self.room.clone().try_acquire_owned().map_err(|_| {
+        let permit = self.room.clone().try_acquire_owned().map_err(|_| {
             let message = format!("the limit of {READERS} open dashboards is reached");
             grpc_errors::try_later(message, Duration::from_secs(5))
         })?;
         let mut picture = self.picture.lock().await;
         if picture.1.elapsed() > EVERY || picture.0.is_empty() {
-            let changes = picture.0.look(&self.plane).await;
+            let changes = picture.0.refresh(&self.plane).await;
             picture.1 = Instant::now();
             let _ = self.changes.send(changes);
         }
@@ -129,7 +129,7 @@ impl Feed {
             // Extend the connection's deadline. This closure runs only after the previous update
             // was sent, which shows that the client is still reading.
             lease.extend(READ_WITHIN);
-            let _ = &place;
+            let _ = &permit;
             Ok::<_, !>(Frame::data(message))
         });
         Ok(Body::new(StreamBody::new(all)))

@@ -35,7 +35,7 @@ const EVENTS: usize = 100;
 
 /// The interval at which the store is polled for new events, in case the notification about an
 /// event was lost.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const CHECK_AGAIN: Duration = Duration::from_secs(2);
 
 /// The state of the fleet as it was last sent to dashboard readers.
 pub(super) struct DashboardState {
@@ -47,7 +47,7 @@ pub(super) struct DashboardState {
     events: Vec<(String, Value)>,
     news: watch::Receiver<u64>,
     /// When the store was last polled for new events, or `None` before the first poll.
-    looked: Option<Instant>,
+    refreshed: Option<Instant>,
     /// The JSON fields that are the same for every newly opened dashboard, such as the page's
     /// version and links.
     fixed: Map<String, Value>,
@@ -81,7 +81,7 @@ impl DashboardState {
             known: BTreeMap::new(),
             events: Vec::new(),
             news: plane.new_events.subscribe(),
-            looked: None,
+            refreshed: None,
             fixed,
             whole: None,
         }
@@ -110,7 +110,7 @@ impl DashboardState {
 
     /// Collects the fleet's current state, and returns the changes since the previous call as a
     /// server-sent event for open dashboards.
-    pub(super) async fn look(&mut self, plane: &Plane) -> Bytes {
+    pub(super) async fn refresh(&mut self, plane: &Plane) -> Bytes {
         let mut overview = self.reader.overview();
         let counts = endpoint_counts(plane, &overview.backends);
         shorten(&mut overview);
@@ -155,7 +155,7 @@ impl DashboardState {
         let down = named(region_outages(plane), |outage| outage.region.clone());
         compare("regionOutages", "RegionOutage", down);
         compare("hosts", "Host", named(hosts, |host| host.agent.clone()));
-        let drains = endpoint_drains::in_force(plane);
+        let drains = endpoint_drains::active(plane);
         let drained = |d: &v1::EndpointDrain| format!("{} {}", d.backend, d.endpoint);
         compare("endpointDrains", "EndpointDrain", named(drains, drained));
         let standbys = named(standbys(plane), |one| one.backend.clone());
@@ -198,13 +198,13 @@ impl DashboardState {
 
     /// Returns the events that have not been sent to open dashboards yet, newest first.
     async fn new_events(&mut self, plane: &Plane) -> Vec<Value> {
-        let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_AGAIN);
+        let is_due = self.refreshed.is_none_or(|at| at.elapsed() >= CHECK_AGAIN);
         // `has_changed` cannot fail, because `plane` keeps the sender of the `new_events` channel alive.
         if !is_due && !self.news.has_changed().unwrap_or_default() {
             return Vec::new();
         }
         self.news.mark_unchanged();
-        self.looked = Some(Instant::now());
+        self.refreshed = Some(Instant::now());
         let query = EventQuery {
             limit: EVENTS,
             ..EventQuery::default()
@@ -375,18 +375,21 @@ mod tests {
         };
         let mut known = BTreeMap::new();
         let decode = |encoded: &[u8]| fields("Backend", encoded);
-        let mut look = |now| Value::Object(changed(&mut known, &decode, now));
+        let mut refresh = |now| Value::Object(changed(&mut known, &decode, now));
         assert_eq!(
-            look(backend("a/x", 1, "it failed")),
+            refresh(backend("a/x", 1, "it failed")),
             serde_json::json!({"a/x": {"name": "a/x", "trips": 1, "lastChange": "it failed"}})
         );
-        assert_eq!(look(backend("a/x", 1, "it failed")), serde_json::json!({}));
         assert_eq!(
-            look(backend("a/x", 2, "")),
+            refresh(backend("a/x", 1, "it failed")),
+            serde_json::json!({})
+        );
+        assert_eq!(
+            refresh(backend("a/x", 2, "")),
             serde_json::json!({"a/x": {"trips": 2, "lastChange": null}})
         );
         assert_eq!(
-            look(backend("a/y", 0, "")),
+            refresh(backend("a/y", 0, "")),
             serde_json::json!({"a/x": null, "a/y": {"name": "a/y"}})
         );
     }

@@ -16,7 +16,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             && let Some((phase, estimate)) = learned.phase_and_workers(name)
         {
             let labels = of_region(name.service(), name.region());
-            limits.push((labels.clone(), limit.memory.places));
+            limits.push((labels.clone(), limit.memory.slots));
             phases.push((labels.and(phase.as_str()), true));
             workers.extend(estimate.map(|estimate| (labels.clone(), estimate)));
             latencies.push((labels, limit.memory.base));

@@ -39,14 +39,14 @@ impl EndpointService for Endpoints {
         from.keep_own(plane, &mut drains, |drain| &drain.backend)?;
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let lasting = fields::expiry(request.expires_in.as_ref())?;
-        let in_force = self.in_force().await?;
-        if in_force.len() + drains.len() > MOST {
+        let active = self.active().await?;
+        if active.len() + drains.len() > MOST {
             let message =
                 format!("at most {MOST} endpoints can be drained: drain a region instead");
             return Err(grpc_errors::precondition("TOO_MANY_DRAINS", message));
         }
         for drain in &mut drains {
-            check_others_remain(&fleet, drain, &in_force)?;
+            check_others_remain(&fleet, drain, &active)?;
             drain.expire_time = Some(timestamp(plane.clock.now() + lasting));
         }
         let mut response = v1::DrainEndpointResponse {
@@ -67,7 +67,7 @@ impl EndpointService for Endpoints {
         let request = request.into_inner();
         // Look for the endpoint among the active drains and not in the fleet file, because a
         // drained endpoint may have been removed from that file.
-        let mut drains = self.in_force().await?;
+        let mut drains = self.active().await?;
         drains.retain(|drain| {
             is_meant(&drain.endpoint, &request.endpoint)
                 && (request.backend.is_empty() || request.backend == drain.backend)
@@ -95,7 +95,7 @@ impl EndpointService for Endpoints {
         _: Request<v1::ListEndpointDrainsRequest>,
     ) -> Result<Response<v1::ListEndpointDrainsResponse>, Status> {
         let response = v1::ListEndpointDrainsResponse {
-            drains: endpoint_drains::in_force(self.0.as_ref()),
+            drains: endpoint_drains::active(self.0.as_ref()),
         };
         Ok(Response::new(response))
     }
@@ -113,10 +113,10 @@ impl EndpointService for Endpoints {
 
 impl Endpoints {
     /// Syncs with the store, and returns the active endpoint drains from all replicas.
-    async fn in_force(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
+    async fn active(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
         let exchanged = journal::share(self.0.as_ref()).await;
         exchanged.map_err(|error| grpc_errors::of_store(&error))?;
-        Ok(endpoint_drains::in_force(self.0.as_ref()))
+        Ok(endpoint_drains::active(self.0.as_ref()))
     }
 
     /// Stores new or cleared endpoint drains, and returns any warnings for the client. Waits until
@@ -211,12 +211,10 @@ fn targets(
 fn check_others_remain(
     fleet: &ActiveConfig,
     drain: &v1::EndpointDrain,
-    in_force: &[v1::EndpointDrain],
+    active: &[v1::EndpointDrain],
 ) -> Result<(), Status> {
     let name = lookup::backend(fleet, &drain.backend)?;
-    let drained = in_force
-        .iter()
-        .filter(|other| other.backend == drain.backend);
+    let drained = active.iter().filter(|other| other.backend == drain.backend);
     let is_drained = |endpoint: String| {
         drained
             .clone()

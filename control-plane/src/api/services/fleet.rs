@@ -91,6 +91,7 @@ impl FleetService for Reader {
     ) -> Result<Response<v1::GetFleetResponse>, Status> {
         Ok(Response::new(render::fleet(
             &self.plane,
+            render::agents(&self.plane),
             &sight(&self.plane, &request),
         )))
     }

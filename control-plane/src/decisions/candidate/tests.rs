@@ -67,11 +67,11 @@ impl Scene {
                 window.record(self.now, counts);
                 window.compact(self.now, self.policy.window);
             }
-            self.look();
+            self.evaluate();
         }
     }
 
-    fn look(&mut self) {
+    fn evaluate(&mut self) {
         let agents = ["a", "b"].map(|name| AgentId::new(name).expect("a valid name"));
         let view = PopView::of_agents(
             PopId::new("fra1").expect("a valid name"),
@@ -93,7 +93,7 @@ impl Scene {
             room: self.room,
             jitter: 0.5,
         };
-        self.beside.look(&samples, &self.policy, self.now);
+        self.beside.evaluate(&samples, &self.policy, self.now);
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) struct Peers(BTreeMap<ReplicaId, Peer>);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peer {
-    pub(super) register: v1::LimitRegister,
+    pub(super) snapshot: v1::LimitSnapshot,
     /// When the register arrived.
     at: Timestamp,
     /// The replica's share of the backend's traffic when it last counted.
@@ -45,7 +45,7 @@ pub(super) struct Fleet {
 impl Peer {
     /// Returns whether the register came with the agents' requests.
     pub(super) const fn forwards(&self) -> bool {
-        self.register.sequence > 0
+        self.snapshot.sequence > 0
     }
 
     fn is_fresh(&self, name: &ReplicaId, coverage: &Coverage, now: Timestamp) -> bool {
@@ -69,11 +69,11 @@ impl Peers {
     pub(super) fn insert(
         &mut self,
         replica: &ReplicaId,
-        register: v1::LimitRegister,
+        snapshot: v1::LimitSnapshot,
         now: Timestamp,
     ) {
         let peer = self.0.entry(replica.clone()).or_default();
-        (peer.register, peer.at) = (register, now);
+        (peer.snapshot, peer.at) = (snapshot, now);
     }
 
     /// Takes in a register that is repeated in every snapshot. It counts only if it has changed, as a running
@@ -81,15 +81,15 @@ impl Peers {
     pub(super) fn insert_repeated(
         &mut self,
         replica: &ReplicaId,
-        register: v1::LimitRegister,
+        snapshot: v1::LimitSnapshot,
         now: Timestamp,
     ) {
         let is_better = |known: &Peer| {
-            known.register == register
+            known.snapshot == snapshot
                 || (known.forwards() && now.since(known.at) < FORWARDED_COUNTS_FOR)
         };
         if !self.0.get(replica).is_some_and(is_better) {
-            self.insert(replica, register, now);
+            self.insert(replica, snapshot, now);
         }
     }
 
@@ -105,11 +105,11 @@ impl Peers {
             let counts = peer.is_fresh(name, coverage, now);
             let has_lapsed = std::mem::replace(&mut peer.counts, counts) && !counts;
             fleet.has_lost_requests |=
-                has_lapsed && peer.forwards() && peer.register.in_flight > 0.0;
+                has_lapsed && peer.forwards() && peer.snapshot.in_flight > 0.0;
             if counts && peer.forwards() {
-                fleet.measured.add(&Reported::read(&peer.register));
+                fleet.measured.add(&Reported::read(&peer.snapshot));
             } else if counts {
-                fleet.unmeasured += Demand::from(&peer.register);
+                fleet.unmeasured += Demand::from(&peer.snapshot);
             } else if coverage.misses(name, now) {
                 *lapsed.get_or_insert(0.0) += peer.share;
             } else {
@@ -125,7 +125,7 @@ impl Peers {
             .values_mut()
             .filter(|peer| peer.counts && seen.rate() > 0.0)
         {
-            peer.share = (1.0 - unseen) * Demand::from(&peer.register).rate() / seen.rate();
+            peer.share = (1.0 - unseen) * Demand::from(&peer.snapshot).rate() / seen.rate();
         }
         fleet.unmeasured += seen.times(unseen / (1.0 - unseen));
         fleet.unseen_share = unseen;
@@ -144,7 +144,7 @@ impl Peers {
     ) -> Option<&Peer> {
         let peers = self.0.iter().filter(|(_, peer)| peer.counts);
         let chosen = if coverage.has_older {
-            let loads = peers.map(|(name, peer)| (name, f64::from(peer.register.mean_in_flight)));
+            let loads = peers.map(|(name, peer)| (name, f64::from(peer.snapshot.mean_in_flight)));
             leader::choose(loads.chain([(me, own.demand.mean_in_flight)]))
         } else {
             let ranks = peers.filter_map(|(name, _)| Some((coverage.seniority(name, now)?, name)));

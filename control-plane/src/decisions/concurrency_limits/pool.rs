@@ -1,12 +1,17 @@
-//! Decides on one backend's concurrency limit and cap, from the requests of all replicas' agents.
+//! Decides on one backend's concurrency limit and cap, from the requests of all replicas' agents,
+//! and sends each agent its share.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use fleet_rules::{
     BackendName, Timestamp,
     backpressure::{
-        Bulkhead, Cap, Capacity, Estimates, Holders, LearnedState, Limit, LimitAlgorithm,
-        LimitInputs, Step,
+        Bulkhead, Cap, Capacity, DemandTracker, Estimates, Grant, Holders, LearnedState, Limit,
+        LimitAlgorithm, LimitInputs, Step,
     },
     breaker::StateName,
     report_requests::pace::hot_reports,
@@ -18,14 +23,13 @@ use rampmeter_api::v1;
 
 use super::{
     coverage::Coverage,
-    grants::Grants,
     peers::{Peer, Peers},
     reported::Reported,
     seconds,
     users::{self, USES_FOR, Users},
 };
 use crate::{
-    aggregation::AggregationContext,
+    aggregation::{AggregationContext, snapshots::Snapshots},
     state::{config, sessions::Session},
     store::ReplicaId,
 };
@@ -108,8 +112,8 @@ impl Pool {
             && is_young
             && !self.users.0.contains_key(&session.number)
         {
-            let before = self.brought.map_or(0.0, |brought| brought.places);
-            self.brought.insert(own).places += before;
+            let before = self.brought.map_or(0.0, |brought| brought.slots);
+            self.brought.insert(own).slots += before;
             self.restore(own);
         }
         let user = self.users.0.entry(session.number).or_default();
@@ -131,31 +135,31 @@ impl Pool {
     pub(super) fn learn(
         &mut self,
         replica: &ReplicaId,
-        register: v1::LimitRegister,
+        snapshot: v1::LimitSnapshot,
         now: Timestamp,
     ) {
-        let before = self.peers.get(replica).map(|peer| &peer.register);
+        let before = self.peers.get(replica).map(|peer| &peer.snapshot);
         if before
-            .is_some_and(|before| before.sequence > 0 && before.sequence + 1 != register.sequence)
+            .is_some_and(|before| before.sequence > 0 && before.sequence + 1 != snapshot.sequence)
         {
             self.algorithm.forget_requests(seconds(now));
         }
         let known = before.and_then(|before| before.brought).unwrap_or_default();
-        if let Some(mut brought) = register.brought.map(LearnedState::from)
+        if let Some(mut brought) = snapshot.brought.map(LearnedState::from)
             && self.is_young(now)
         {
-            brought.places -= f64::from(known.places);
-            if brought.places > 0.0 {
+            brought.slots -= f64::from(known.places);
+            if brought.slots > 0.0 {
                 self.restore(brought);
             }
         }
-        if let Some(flow) = &register.flow {
+        if let Some(flow) = &snapshot.flow {
             for (at, step) in users::steps(flow, flow.now) {
                 self.algorithm.record(at, step);
             }
             self.take_in(flow, now);
         }
-        self.peers.insert(replica, register, now);
+        self.peers.insert(replica, snapshot, now);
     }
 
     fn take_in(&mut self, flow: &v1::FlowReport, now: Timestamp) {
@@ -176,7 +180,7 @@ impl Pool {
     fn restore(&mut self, brought: LearnedState) {
         if !self.has_followed {
             let known = self.restored.or(self.limit.map(|limit| limit.memory));
-            self.restored.insert(brought).places += known.map_or(0.0, |known| known.places);
+            self.restored.insert(brought).slots += known.map_or(0.0, |known| known.slots);
         }
     }
 
@@ -190,16 +194,16 @@ impl Pool {
     }
 
     /// Returns this replica's demand and limit, if they are worth repeating in every snapshot.
-    pub(super) fn repeated(&self, name: &BackendName) -> Option<v1::LimitRegister> {
+    pub(super) fn repeated(&self, name: &BackendName) -> Option<v1::LimitSnapshot> {
         let is_busy = self.limit.is_some() || self.own.demand.mean_in_flight >= REPEATED_FROM;
-        is_busy.then(|| self.register(name))
+        is_busy.then(|| self.snapshot(name))
     }
 
-    fn register(&self, name: &BackendName) -> v1::LimitRegister {
-        let mut register = v1::LimitRegister::from(self.own.demand);
-        register.backend = name.to_string();
-        register.memory = Some(self.algorithm.memory().into());
-        register
+    fn snapshot(&self, name: &BackendName) -> v1::LimitSnapshot {
+        let mut snapshot = v1::LimitSnapshot::from(self.own.demand);
+        snapshot.backend = name.to_string();
+        snapshot.memory = Some(self.algorithm.memory().into());
+        snapshot
     }
 
     /// Returns what the other replicas need of the decision that has just been made, or `None` if this
@@ -208,7 +212,7 @@ impl Pool {
         &mut self,
         name: &BackendName,
         now: Timestamp,
-    ) -> Option<v1::LimitRegister> {
+    ) -> Option<v1::LimitSnapshot> {
         let (steps, demand) = (std::mem::take(&mut self.unforwarded.steps), self.own.demand);
         let is_used =
             !steps.is_empty() || demand.in_flight > 0.0 || demand.rate() >= FORWARDED_FROM;
@@ -216,18 +220,18 @@ impl Pool {
             return None;
         }
         self.unforwarded.sequence += 1;
-        let mut register = self.register(name);
-        register.sequence = self.unforwarded.sequence;
-        register.estimates = self.limit.map(|_| self.algorithm.estimates().into());
-        register.brought = self
+        let mut snapshot = self.snapshot(name);
+        snapshot.sequence = self.unforwarded.sequence;
+        snapshot.estimates = self.limit.map(|_| self.algorithm.estimates().into());
+        snapshot.brought = self
             .brought
             .filter(|_| self.made.is_some_and(|made| now.since(made) < 2 * YOUNG))
             .map(Into::into);
         if let Some(cap) = self.cap {
-            (register.capped_key, register.capped_admitted) = (cap.key, cap.admitted as f32);
-            register.capped_slots = self.bulkhead.slots() as f32;
+            (snapshot.capped_key, snapshot.capped_admitted) = (cap.key, cap.admitted as f32);
+            snapshot.capped_slots = self.bulkhead.slots() as f32;
         }
-        let flow = register.flow.insert(v1::FlowReport::default());
+        let flow = snapshot.flow.insert(v1::FlowReport::default());
         flow.now = steps.last_key_value().map_or(0, |(at, _)| *at);
         for (at, step) in steps {
             let mut wire = v1::FlowStep::from(step);
@@ -237,8 +241,8 @@ impl Pool {
         flow.is_hot = now.since(self.own_hot_at) <= CALM;
         flow.capped_arrivals = std::mem::take(&mut self.unforwarded.capped_arrivals);
         flow.capped = self.capped;
-        self.own.write(&mut register);
-        Some(register)
+        self.own.write(&mut snapshot);
+        Some(snapshot)
     }
 
     /// Returns whether a decision is due: always while the backend [is hot](Self::is_hot), and otherwise once
@@ -303,9 +307,9 @@ impl Pool {
 
     fn set_limit(&mut self, mut terms: LimitInputs, leader: Option<&Peer>, now: Timestamp) {
         self.leads = leader.is_none();
-        let leader = leader.map(|peer| &peer.register);
+        let leader = leader.map(|peer| &peer.snapshot);
         let memory = leader
-            .and_then(|register| register.memory)
+            .and_then(|snapshot| snapshot.memory)
             .map(LearnedState::from);
         self.has_followed |= memory.is_some_and(|memory| memory.is_limiting);
         let restored = self.restored.take();
@@ -322,7 +326,7 @@ impl Pool {
             self.inherited = None;
         }
         let estimates = leader
-            .and_then(|register| register.estimates.as_ref())
+            .and_then(|snapshot| snapshot.estimates.as_ref())
             .map(Estimates::from);
         // Without a restored limit, the estimates of an earlier overload apply only in their steady state.
         let inherited = self
@@ -348,7 +352,7 @@ impl Pool {
             .bulkhead
             .decide(&holders, self.limit.as_ref(), seconds(now));
         if let Some(leader) = leader.filter(|leader| leader.forwards()) {
-            let capped = leader.register.cap();
+            let capped = leader.snapshot.cap();
             self.bulkhead
                 .follow(capped.map(|(cap, slots)| (cap.key, slots)), seconds(now));
             self.cap = capped.map(|(cap, _)| cap);
@@ -371,7 +375,7 @@ impl Pool {
         self.limit.filter(|limit| {
             limit.share < 1.0
                 || limit.demand.waiting > 0.0
-                || limit.demand.in_flight + 1.0 > limit.memory.places
+                || limit.demand.in_flight + 1.0 > limit.memory.slots
         })
     }
 }
@@ -382,4 +386,96 @@ fn has_drill(ctx: &AggregationContext, name: &BackendName) -> bool {
         let drill = seen.steering.drill.as_ref();
         drill.is_some_and(|drill| drill.state == DrillState::Running)
     })
+}
+
+/// An agent's share of a concurrency limit is sent again only if one of its values has changed by
+/// more than this fraction.
+const CHANGED: f64 = 0.05;
+
+/// What was last sent to each agent, keyed by session number.
+#[derive(Debug, Default)]
+pub(super) struct Grants(BTreeMap<u64, Granted>);
+
+#[derive(Debug, Clone, Copy)]
+struct Granted {
+    share: Option<Grant>,
+    replaces_throttle: bool,
+    cap: Option<Cap>,
+    at: Timestamp,
+}
+
+impl Pool {
+    /// Sends each agent its share of the backend's concurrency limit, if that share has changed.
+    /// Agents that are currently idle also get a share, because together they may receive most of
+    /// the requests.
+    pub(super) fn grant(
+        &mut self,
+        snapshots: &Snapshots,
+        name: &BackendName,
+        sessions: &[Arc<Session>],
+        now: Timestamp,
+    ) {
+        let live = BTreeSet::from_iter(sessions.iter().map(|session| session.number));
+        self.users.0.retain(|number, _| live.contains(number));
+        let is_throttled = snapshots
+            .get(name)
+            .is_some_and(|seen| seen.breaker.is_throttled_as_slow());
+        let replaces_throttle = is_throttled || self.limit.is_some_and(|limit| limit.share < 1.0);
+        let mut before = std::mem::take(&mut self.grants.0);
+        let idle = DemandTracker::default();
+        for session in sessions {
+            let user = self.users.0.get(&session.number);
+            let grant = self
+                .limit
+                .map(|limit| limit.grant(user.map_or(&idle, |user| &user.meter)));
+            let stands = |last: &Granted| {
+                let may_lag = user.is_none() && now.since(last.at) < CALM;
+                let same_share = match (last.share, grant) {
+                    (Some(last), Some(grant)) => may_lag || is_alike(&last, &grant),
+                    (last, grant) => last == grant,
+                };
+                let [was, is] = [last.cap, self.cap].map(Option::unwrap_or_default);
+                let same_cap = was.key == is.key
+                    && (was.admitted - is.admitted).abs() <= CHANGED * was.admitted;
+                last.replaces_throttle == replaces_throttle && same_share && same_cap
+            };
+            let last = before.remove(&session.number).filter(stands);
+            if last.is_none() {
+                let mut wire = grant.map(v1::LimitGrant::from).unwrap_or_default();
+                wire.backend = name.to_string();
+                wire.replaces_throttle = replaces_throttle;
+                if let Some(cap) = self.cap {
+                    (wire.capped_key, wire.capped_admitted) = (cap.key, cap.admitted as f32);
+                }
+                session.allowances.put_limit(Some(wire));
+            }
+            let sent = Granted {
+                share: grant,
+                replaces_throttle,
+                cap: self.cap,
+                at: now,
+            };
+            if self.is_restricted() {
+                self.grants.0.insert(session.number, last.unwrap_or(sent));
+            }
+        }
+    }
+}
+
+fn is_alike(a: &Grant, b: &Grant) -> bool {
+    let figures = |grant: &Grant| {
+        [
+            grant.slots,
+            grant.probes,
+            grant.latency,
+            grant.client_timeout.unwrap_or(0.0),
+        ]
+        .into_iter()
+        .chain(grant.chance)
+        .chain(grant.served)
+        .chain(grant.rejected)
+    };
+    figures(a)
+        .zip(figures(b))
+        .all(|(a, b)| (a - b).abs() <= CHANGED * a.max(CHANGED) && (a == 1.0) == (b == 1.0))
 }

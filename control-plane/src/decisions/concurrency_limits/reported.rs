@@ -70,33 +70,33 @@ impl Reported {
     }
 
     /// Adds this sum to a register that already has the demand.
-    pub(super) fn write(&self, register: &mut v1::LimitRegister) {
-        register.heard_ms = self.heard.map_or(0, Timestamp::as_millis);
+    pub(super) fn write(&self, snapshot: &mut v1::LimitSnapshot) {
+        snapshot.heard_ms = self.heard.map_or(0, Timestamp::as_millis);
         let longest = self.longest.0.iter().flatten();
-        register.longest_seconds = longest.map(Duration::as_secs_f32).collect();
+        snapshot.longest_seconds = longest.map(Duration::as_secs_f32).collect();
         let down = self.endpoints_down.0.into_iter().flatten();
-        register.endpoints_down = down.flat_map(<[u32; 2]>::from).collect();
-        let cap = register.cap().map(|(cap, _)| cap);
-        let flow = register.flow.get_or_insert_default();
+        snapshot.endpoints_down = down.flat_map(<[u32; 2]>::from).collect();
+        let cap = snapshot.cap().map(|(cap, _)| cap);
+        let flow = snapshot.flow.get_or_insert_default();
         flow.endpoints = self.median_endpoints();
         flow.set_holders(&self.holders, cap);
         let (kind, share) = self.heaviest().unwrap_or_default();
         ((flow.heavy_url, flow.heavy_group), flow.heavy_share) = (kind, share as f32);
     }
 
-    pub(super) fn read(register: &v1::LimitRegister) -> Self {
+    pub(super) fn read(snapshot: &v1::LimitSnapshot) -> Self {
         let mut sum = Self {
-            demand: register.into(),
-            heard: (register.heard_ms > 0).then(|| Timestamp::from_millis(register.heard_ms)),
+            demand: snapshot.into(),
+            heard: (snapshot.heard_ms > 0).then(|| Timestamp::from_millis(snapshot.heard_ms)),
             ..Self::default()
         };
-        let longest = register.longest_seconds.iter();
+        let longest = snapshot.longest_seconds.iter();
         sum.longest
             .extend(longest.filter_map(|seconds| Duration::try_from_secs_f32(*seconds).ok()));
-        let (down, _) = register.endpoints_down.as_chunks::<2>();
+        let (down, _) = snapshot.endpoints_down.as_chunks::<2>();
         sum.endpoints_down
             .extend(down.iter().copied().map(<(u32, u32)>::from));
-        if let Some(flow) = &register.flow {
+        if let Some(flow) = &snapshot.flow {
             sum.endpoints.push(flow.endpoints);
             sum.holders = flow.holders();
             let in_flight = f64::from(flow.heavy_share) * sum.demand.mean_in_flight;
@@ -127,10 +127,10 @@ mod tests {
         let agents = [agent(2.0, 0.0, 1), agent(4.0, 0.75, 5), agent(4.0, 0.75, 3)];
         let mut elsewhere = agents[1].clone();
         elsewhere.add(&agents[2]);
-        let mut register = v1::LimitRegister::from(elsewhere.demand);
-        elsewhere.write(&mut register);
+        let mut snapshot = v1::LimitSnapshot::from(elsewhere.demand);
+        elsewhere.write(&mut snapshot);
         let mut all = agents[0].clone();
-        all.add(&Reported::read(&register));
+        all.add(&Reported::read(&snapshot));
         assert_eq!(all.heard, Some(Timestamp::from_millis(1)));
         assert_eq!(all.longest.0[1], Some(Duration::from_secs(3)));
         assert_eq!(all.endpoints_down.0[1], Some((3, 9)));

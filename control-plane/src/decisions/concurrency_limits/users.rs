@@ -118,8 +118,8 @@ impl Users {
             }
             // An agent without recent requests cannot confirm how long the backend takes to respond. Neither can
             // one whose requests have all waited in its own queue, or have only just been sent.
-            let is_witness = demand.agents > ACTIVE_FROM && waited >= LEAST_WITNESSED;
-            sum.longest.extend(is_witness.then_some(waited));
+            let is_reporter = demand.agents > ACTIVE_FROM && waited >= LEAST_WITNESSED;
+            sum.longest.extend(is_reporter.then_some(waited));
             sum.endpoints_down.extend([user.endpoints_down]);
             if now.since(user.reported) < WITNESSED_FOR {
                 sum.holders.add(&user.holders);

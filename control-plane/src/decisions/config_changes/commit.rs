@@ -13,7 +13,9 @@ use crate::{
     state::{
         StateContext,
         config::{
-            ActiveConfig, disk_files::DiskFiles, history, in_words, merge, off_runtime, sync,
+            ActiveConfig,
+            history::{self, DiskFiles},
+            in_words, merge, off_runtime, sync,
         },
         events::{self, Caller},
         store_calls,
@@ -51,15 +53,15 @@ impl Revision {
         self.caller.actor.is_empty()
     }
 
-    /// Stores this fleet file in place of the active configuration (`in_force`), and returns the
+    /// Stores this fleet file in place of the active configuration (`active`), and returns the
     /// new revision number. Fails if another change was committed first.
     pub(crate) async fn commit(
         self,
         ctx: &DecisionContext,
-        in_force: Option<&Arc<ActiveConfig>>,
+        active: Option<&Arc<ActiveConfig>>,
         warnings: &[String],
     ) -> Result<u64, ApplyError> {
-        let current = in_force.map(|live| &**live);
+        let current = active.map(|live| &**live);
         let record = self.record(ctx, current);
         let expected = current.map_or(0, |live| live.revision);
         let mut summary = self.summary(ctx, current, &record);
@@ -91,7 +93,7 @@ impl Revision {
         if current.is_none() {
             *ctx.config_locks.history_began.lock() = Some(next.applied);
         }
-        sync::stored(ctx, in_force, next).await;
+        sync::stored(ctx, active, next).await;
         Ok(expected + 1)
     }
 

@@ -40,8 +40,8 @@ use crate::{
     state::{
         StateContext,
         config::{
-            ActiveConfig, digest, disk_files,
-            history::input_digest,
+            ActiveConfig, digest,
+            history::{self, input_digest},
             merge::{self, AT_START},
             off_runtime, refresh, sync,
         },
@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// The time for which the fleet file on disk must stay unchanged before it is applied.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The configuration in the store is polled once per this many checks of the fleet file. Polling is
 /// only a fallback for lost change notifications.
@@ -173,20 +173,20 @@ pub(crate) async fn watch(ctx: &DecisionContext, file: Option<ConfigFile>) {
     if let Some(file) = &mut file {
         file.take(ctx).await;
     }
-    let mut looks = 0_u32;
+    let mut checks = 0_u32;
     loop {
         if let Some(file) = &mut file {
-            file.look(ctx).await;
+            file.check(ctx).await;
         }
-        if looks.is_multiple_of(REFRESH_EVERY) {
+        if checks.is_multiple_of(REFRESH_EVERY) {
             // Ignore a failed refresh, because the store call already logs that the store is
             // unreachable.
             let _ = refresh(ctx).await;
         }
-        looks = looks.wrapping_add(1);
+        checks = checks.wrapping_add(1);
         // Notice a change early, so that the wait for a second, matching read begins early too.
         for _ in 0..4 {
-            if !pause(ctx, LOOK / 4).await {
+            if !pause(ctx, CHECK_EVERY / 4).await {
                 return;
             }
             if file
@@ -258,7 +258,7 @@ impl WatchedFile {
         }
     }
 
-    async fn look(&mut self, ctx: &DecisionContext) {
+    async fn check(&mut self, ctx: &DecisionContext) {
         let found = read(&self.file.path);
         let whole = self.seen == found;
         self.seen = found;
@@ -343,7 +343,7 @@ impl WatchedFile {
     fn follow_backup(&mut self, ctx: &StateContext, fleet: &Arc<ActiveConfig>) {
         if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
             let mut earlier = ConfigRecord::from(&**fleet);
-            earlier.digests.retain(|entry| disk_files::is_list(entry));
+            earlier.digests.retain(|entry| history::is_list(entry));
             earlier
                 .changes
                 .retain(|change| change.applied < own.applied);
@@ -505,8 +505,8 @@ impl WatchedFile {
         };
         // If the late file is the active configuration again, consider this disk fully caught up,
         // because the disk may never receive the files that were active in between.
-        let is_in_force = fleet.digests.first() == Some(&change.digest);
-        self.reached = Some(if is_in_force {
+        let is_active = fleet.digests.first() == Some(&change.digest);
+        self.reached = Some(if is_active {
             fleet.applied
         } else {
             change.applied

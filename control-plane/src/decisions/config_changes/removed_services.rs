@@ -82,8 +82,8 @@ impl InUse {
 /// Formats the services as `payments (45 requests/s), search (2 requests/s)`.
 impl fmt::Display for InUse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, (name, wanted)) in self.0.iter().enumerate() {
-            let comma = if place > 0 { ", " } else { "" };
+        for (index, (name, wanted)) in self.0.iter().enumerate() {
+            let comma = if index > 0 { ", " } else { "" };
             let digits = if *wanted < 10.0 { 1 } else { 0 };
             if *wanted > 0.0 {
                 write!(f, "{comma}{name} ({wanted:.digits$} requests/s)")?;

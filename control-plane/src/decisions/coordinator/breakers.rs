@@ -32,7 +32,7 @@ impl Coordinator {
     ) -> Result<Duration, StoreError> {
         let name = &state.name.clone();
         let figures = self.figures(&state);
-        let meters = self.meters(&state);
+        let throttles = self.throttles(&state);
         self.judge_endpoints(&state, fleet, &figures).await;
         let ctx = &self.ctx;
         let mut record = BackendRecord::of(state);
@@ -55,7 +55,7 @@ impl Coordinator {
             fleet,
             name,
             health: memory.health.as_ref(),
-            meters,
+            throttles,
             has_new_endpoints,
             is_wanted: figures.demand_milli > 0,
         };
@@ -75,8 +75,8 @@ impl Coordinator {
         observed.idle_interval = figures.is_idle().then_some(self.idle);
         let recent = &mut memory.recent_events;
 
-        let mut look = memory.controller.look(&observed, policy);
-        while let Some(decision) = look.next(&record.breaker, &around, now) {
+        let mut evaluate = memory.controller.evaluate(&observed, policy);
+        while let Some(decision) = evaluate.next(&record.breaker, &around, now) {
             if decision.wants_reports {
                 report_requests::for_verdict(std::sync::Arc::clone(ctx), name);
             }
@@ -85,11 +85,11 @@ impl Coordinator {
                 .await?
             {
                 Attempt::Done(step) => {
-                    look.applied(&step);
+                    evaluate.applied(&step);
                     send_leases(ctx.as_ref(), name, &step.happenings);
                 }
                 Attempt::Unchanged(step) => {
-                    look.applied(&step);
+                    evaluate.applied(&step);
                     report_suppressed(ctx.as_ref(), &record, recent, &step.happenings, now).await;
                 }
                 // Another replica committed first. `record` now holds that replica's breaker state,
@@ -98,7 +98,7 @@ impl Coordinator {
             }
             now = ctx.clock.now();
         }
-        let conclusion = look.finish(&record.breaker, now);
+        let conclusion = evaluate.finish(&record.breaker, now);
         memory
             .moved_reads
             .tell(ctx.as_ref(), name, conclusion.avoidance, now);
@@ -134,9 +134,9 @@ impl Coordinator {
         // Evaluate more often while traffic fails over to this region, because it may become
         // overloaded at any moment.
         Ok(if others.elsewhere.sends_callers {
-            conclusion.next_look.min(HOT)
+            conclusion.next_evaluation.min(HOT)
         } else {
-            conclusion.next_look
+            conclusion.next_evaluation
         })
     }
 
@@ -146,7 +146,7 @@ impl Coordinator {
 
     /// Returns whether this replica sets a backend's throttle. The throttle is derived from the
     /// concurrency limit while there is one, so the limit's leader then sets both.
-    fn meters(&self, state: &BackendState) -> bool {
+    fn throttles(&self, state: &BackendState) -> bool {
         let leads = self.ctx.concurrency_limits.leads(&state.name);
         leads.unwrap_or_else(|| {
             let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());

@@ -117,7 +117,7 @@ fn in_words<'a>(
             let text = format!(
                 "{endpoint} of {name} gets no requests {}, because health checks by {finders} \
                  fail: {why}",
-                health_checks::place(unhealthy)
+                health_checks::location(unhealthy)
             );
             (v1::EventKind::EndpointUnhealthy, text)
         }

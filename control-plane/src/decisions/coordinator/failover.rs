@@ -430,7 +430,7 @@ fn own_view(
     });
     let service = fleet.file.services.get(name);
     let throttle = service.and_then(|service| service.quota.as_ref());
-    let quotas = throttle.map(|throttle| ctx.quotas.register(name, throttle.rate));
+    let quotas = throttle.map(|throttle| ctx.quotas.snapshot(name, throttle.rate));
     match quotas.filter(|quotas| !quotas.is_empty()) {
         None => view,
         Some(quotas) => Some(ServiceView {

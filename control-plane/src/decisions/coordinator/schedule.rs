@@ -39,7 +39,7 @@ pub(super) struct Schedule<Name> {
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     due: Option<Instant>,
-    looked: Option<Instant>,
+    evaluated: Option<Instant>,
     /// Limits how often this entry may skip the minimum interval between evaluations. Holds the
     /// start of the current counting period, and the number of skips since then.
     hurried: Option<(Instant, u8)>,
@@ -78,10 +78,10 @@ impl<Name: Ord + Clone> Schedule<Name> {
             return;
         };
         let lately = entry.hurried.filter(|(since, _)| now < *since + CALM);
-        let (since, looks) = lately.unwrap_or((now, 0));
-        if looks < HURRIED {
-            entry.hurried = Some((since, looks + 1));
-            entry.looked = None;
+        let (since, evaluations) = lately.unwrap_or((now, 0));
+        if evaluations < HURRIED {
+            entry.hurried = Some((since, evaluations + 1));
+            entry.evaluated = None;
         }
     }
 
@@ -89,8 +89,8 @@ impl<Name: Ord + Clone> Schedule<Name> {
     /// already scheduled earlier.
     pub(super) fn at(&mut self, name: Name, at: Instant) {
         let entry = self.entries.entry(name.clone()).or_default();
-        let spaced = match entry.looked {
-            Some(looked) => at.max(looked + self.spacing),
+        let spaced = match entry.evaluated {
+            Some(evaluated) => at.max(evaluated + self.spacing),
             None => at,
         };
         if entry.due.is_some_and(|due| due <= spaced) {
@@ -122,16 +122,16 @@ impl<Name: Ord + Clone> Schedule<Name> {
             taken.extend(due.take(limit).cloned());
         }
         for name in &taken {
-            self.look(name, now);
+            self.evaluate(name, now);
         }
         taken
     }
 
     /// Records that `name` was evaluated, and removes it from the schedule.
-    fn look(&mut self, name: &Name, now: Instant) {
+    fn evaluate(&mut self, name: &Name, now: Instant) {
         self.urged.remove(name);
         let entry = self.entries.entry(name.clone()).or_default();
-        entry.looked = Some(now);
+        entry.evaluated = Some(now);
         if let Some(due) = entry.due.take() {
             self.order.remove(&(due, name.clone()));
         }
@@ -144,10 +144,13 @@ impl<Name: Ord + Clone> Schedule<Name> {
         let Some(entry) = self.entries.get(name) else {
             return false;
         };
-        if entry.looked.is_some_and(|looked| now < looked + spacing) {
+        if entry
+            .evaluated
+            .is_some_and(|evaluated| now < evaluated + spacing)
+        {
             return false;
         }
-        self.look(name, now);
+        self.evaluate(name, now);
         true
     }
 
@@ -196,13 +199,13 @@ mod tests {
     async fn a_few_looks_a_second_skip_the_spacing_when_a_decision_is_near() {
         let mut due = Schedule::default();
         for now in [Instant::now(), Instant::now() + CALM] {
-            let looks = (0..100).filter(|_| {
+            let evaluations = (0..100).filter(|_| {
                 due.urge(name("a/x"), now);
-                let looks = !due.take(now, 1).is_empty();
+                let evaluations = !due.take(now, 1).is_empty();
                 due.hurry(&name("a/x"), now);
-                looks
+                evaluations
             });
-            assert_eq!(looks.count(), 1 + usize::from(HURRIED));
+            assert_eq!(evaluations.count(), 1 + usize::from(HURRIED));
         }
     }
 

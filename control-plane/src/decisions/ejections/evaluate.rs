@@ -10,12 +10,12 @@ use std::{
 use fleet_config::{Kind, model::Service};
 use fleet_rules::{
     BackendName, Timestamp,
+    breaker::TrialCandidate,
     endpoints::{
         fleet::{Change, Inquiry},
         outliers::Peers,
     },
     traffic::{Subject, Table},
-    trial::TrialCandidate,
 };
 use rampmeter_api::v1::EventKind;
 

@@ -25,7 +25,7 @@ impl FleetEjections {
         };
         let listed = decided.ejections.endpoints.iter().filter_map(|(key, one)| {
             let detail = if one.is_out() {
-                format!("{}, because {}", words::place(one), words::why(one))
+                format!("{}, because {}", words::location(one), words::why(one))
             } else {
                 let left = one.returns_in(now)?.as_secs_f64().ceil();
                 format!("and gets its full share of requests in {left} s")

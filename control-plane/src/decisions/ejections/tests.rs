@@ -5,7 +5,7 @@ use fleet_rules::{
         outliers::Outlier,
     },
 };
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 use super::{evaluate::fit_one_machine, *};
 
@@ -43,8 +43,8 @@ fn with_ejection() -> FleetEjections {
     all
 }
 
-fn shared_by(replica: &str, copy: Vec<u8>) -> [(ReplicaId, UsageRegister); 1] {
-    let usage = UsageRegister {
+fn shared_by(replica: &str, copy: Vec<u8>) -> [(ReplicaId, UsageSnapshot); 1] {
+    let usage = UsageSnapshot {
         ejections: copy,
         ..Default::default()
     };
@@ -84,7 +84,7 @@ fn an_ejection_is_sent_again_before_it_expires() {
 fn a_restarted_leader_continues_from_the_copy_of_another_replica() {
     let (other, restarted) = (with_ejection(), FleetEjections::default());
     let me = ReplicaId::new("r1");
-    restarted.learn(&me, true, &shared_by("r2", other.register(true)), NOW);
+    restarted.learn(&me, true, &shared_by("r2", other.snapshot(true)), NOW);
     let state = restarted.state.lock();
     assert_eq!(state.backends, other.state.lock().backends);
     assert_eq!(state.follows_until, NOW);
@@ -98,7 +98,7 @@ fn the_first_replica_with_agents_decides_unless_it_is_too_old() {
         all.learn(&me, has_agents, &shared_by(replica, copy), NOW);
         all.state.lock().follows_until > NOW
     };
-    let copy = |has_agents| FleetEjections::default().register(has_agents);
+    let copy = |has_agents| FleetEjections::default().snapshot(has_agents);
     assert!(follows(true, "r1", copy(true)));
     assert!(follows(false, "r3", copy(true)));
     assert!(!follows(true, "r3", copy(true)));

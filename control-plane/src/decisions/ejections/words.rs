@@ -26,11 +26,11 @@ pub(super) fn event(
     let (kind, text) = match change {
         Change::Ejected => (
             EventKind::EndpointUnhealthy,
-            format!("is ejected {}, because {}", place(one), why(one)),
+            format!("is ejected {}, because {}", location(one), why(one)),
         ),
         Change::Rescoped => (
             EventKind::EndpointUnhealthy,
-            format!("is now avoided {}", place(one)),
+            format!("is now avoided {}", location(one)),
         ),
         Change::Returned(reason) => {
             let text = match reason {
@@ -51,10 +51,10 @@ pub(super) fn sentences(decided: &Decided, now: Timestamp) -> String {
             0 => "Trial requests are testing it, one at a time".to_owned(),
             seconds => format!("A trial request will test it in {seconds} s"),
         };
-        let (place, why) = (place(one), why(one));
+        let (location, why) = (location(one), why(one));
         let lasts = now.since(one.outlier.at).as_secs();
         text.push_str(&format!(
-            " The endpoint {address} has been ejected {place} for {lasts} s, because {why}. {next}."
+            " The endpoint {address} has been ejected {location} for {lasts} s, because {why}. {next}."
         ));
     }
     let more = decided.out().skip(EXPLAINED).count();
@@ -64,7 +64,7 @@ pub(super) fn sentences(decided: &Decided, now: Timestamp) -> String {
     text
 }
 
-pub(super) fn place(one: &Ejected) -> String {
+pub(super) fn location(one: &Ejected) -> String {
     if one.scope.is_everywhere {
         return "at every POP".to_owned();
     }

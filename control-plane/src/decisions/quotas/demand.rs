@@ -49,7 +49,7 @@ struct ServiceDemand {
 
 impl Quotas {
     /// Returns this replica's quota demand for a service, to be shared with other replicas.
-    pub(crate) fn register(&self, service: &ServiceName, rate: f64) -> Views {
+    pub(crate) fn snapshot(&self, service: &ServiceName, rate: f64) -> Views {
         let quotas = self.demand.lock();
         let own = quotas.get(service).map(|q| &q.own).into_iter().flatten();
         let sent = own.filter(|(key, view)| **key == 0 || view.wanted >= SENT_FROM * rate);

@@ -10,7 +10,7 @@ use rampmeter_api::v1;
 use crate::{decisions::DecisionContext, state::events, store::QuotaView};
 
 /// The minimum interval between two events about the same quota.
-pub(super) const APART: Duration = Duration::from_secs(60);
+pub(super) const EVENT_GAP: Duration = Duration::from_secs(60);
 
 /// How long to wait after a quota starts rejecting requests before writing the event that reports
 /// this. The wait lets the event show settled values, because measured rates lag behind the
@@ -51,15 +51,15 @@ pub(super) struct QuotaRejections {
     /// The number of requests rejected since rejections started.
     refused: f64,
     last_event: Option<Timestamp>,
-    /// The time at which `look` last updated the count of rejected requests.
-    looked: Timestamp,
+    /// The time at which `check` last updated the count of rejected requests.
+    checked: Timestamp,
 }
 
 impl QuotaRejections {
     /// Updates the quota's rejection state from `total`, its current fleet-wide rates. If an event
     /// about the start or end of rejections is due, returns the rates to show in the event, and the
     /// event.
-    pub(super) fn look(
+    pub(super) fn check(
         &mut self,
         total: QuotaView,
         now: Timestamp,
@@ -67,10 +67,13 @@ impl QuotaRejections {
         let refused = (total.wanted - total.admitted).max(0.0);
         let refusing = refused > REFUSED_RATE && refused > REFUSED_SHARE * total.wanted;
         if self.since.is_some() {
-            self.refused += refused * now.since(self.looked).as_secs_f64();
+            self.refused += refused * now.since(self.checked).as_secs_f64();
         }
-        self.looked = now;
-        if self.last_event.is_some_and(|last| now.since(last) < APART) {
+        self.checked = now;
+        if self
+            .last_event
+            .is_some_and(|last| now.since(last) < EVENT_GAP)
+        {
             return None;
         }
         let Some(since) = self.since else {
@@ -111,7 +114,10 @@ impl QuotaRejections {
     /// Returns whether this state can be dropped: the quota is not rejecting requests, and the
     /// minimum interval between events has passed since its last event.
     pub(super) fn is_over(&self, now: Timestamp) -> bool {
-        self.since.is_none() && self.last_event.is_none_or(|last| now.since(last) >= APART)
+        self.since.is_none()
+            && self
+                .last_event
+                .is_none_or(|last| now.since(last) >= EVENT_GAP)
     }
 }
 
@@ -184,7 +190,7 @@ mod tests {
         let mut events = Vec::new();
         for second in 0..300 {
             let admitted = if second % 2 == 0 { 500.0 } else { 700.0 };
-            if let Some((_, news)) = refusals.look(rates(700.0, admitted), at(second)) {
+            if let Some((_, news)) = refusals.check(rates(700.0, admitted), at(second)) {
                 events.push((second, news));
             }
         }
@@ -197,11 +203,11 @@ mod tests {
     fn rates_are_reported_once_they_are_those_that_callers_send() {
         let mut refusals = QuotaRejections::default();
         for (second, wanted) in [(0, 200.0), (1, 500.0), (2, 620.0), (4, 690.0)] {
-            assert_eq!(refusals.look(rates(wanted, 100.0), at(second)), None);
+            assert_eq!(refusals.check(rates(wanted, 100.0), at(second)), None);
         }
         let settled = rates(700.0, 100.0);
         let news = Some((settled, QuotaEvent::Exhausted));
-        assert_eq!(refusals.look(settled, at(5)), news);
+        assert_eq!(refusals.check(settled, at(5)), news);
     }
 
     #[test]
@@ -209,23 +215,23 @@ mod tests {
         let mut refusals = QuotaRejections::default();
         let burst = rates(700.0, 500.0);
         for (second, seen) in [(0, rates(300.0, 200.0)), (1, burst), (2, rates(90.0, 60.0))] {
-            assert_eq!(refusals.look(seen, at(second)), None);
+            assert_eq!(refusals.check(seen, at(second)), None);
         }
         let news = Some((burst, QuotaEvent::Exhausted));
-        assert_eq!(refusals.look(rates(0.0, 0.0), at(3)), news);
+        assert_eq!(refusals.check(rates(0.0, 0.0), at(3)), news);
     }
 
     #[test]
     fn the_end_is_reported_with_the_refused_requests() {
         let mut refusals = QuotaRejections::default();
-        assert_eq!(refusals.look(rates(100.0, 100.0), at(0)), None);
+        assert_eq!(refusals.check(rates(100.0, 100.0), at(0)), None);
         let mut reported = Vec::new();
         for second in 1..=66 {
-            reported.extend(refusals.look(rates(700.0, 500.0), at(second)));
+            reported.extend(refusals.check(rates(700.0, 500.0), at(second)));
         }
         assert_eq!(reported, [(rates(700.0, 500.0), QuotaEvent::Exhausted)]);
         assert!(!refusals.is_over(at(66)));
-        let over = refusals.look(rates(400.0, 399.9), at(67)).expect("news");
+        let over = refusals.check(rates(400.0, 399.9), at(67)).expect("news");
         let QuotaEvent::Recovered { lasted, refused } = over.1 else {
             panic!("{over:?}");
         };

@@ -1,6 +1,9 @@
 //! The loop that grants quota leases. A lease permits one agent to admit a certain rate for a
 //! limited time. Each pass of the loop updates every quota's token bucket from the agents' reports,
 //! computes each agent's rate, and sends only the leases that changed or are about to expire.
+//!
+//! The loop knows which agents' reports may be late. After an agent, its stream or this replica has
+//! stalled, several seconds of requests are reported at once and must not be mistaken for a burst.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,7 +26,6 @@ use super::{
     demand::{claim, sum},
     exhaustion::{self, QuotaRejections},
     fair::{of_replica, split},
-    late::LateAgents,
     participants::Participants,
 };
 use crate::{
@@ -73,10 +75,10 @@ const CHANGED: f64 = 0.01;
 const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The maximum number of quota events written for one service within the period
-/// [`exhaustion::APART`]. Without this limit, a quota that applies separately to each key (such as
+/// [`exhaustion::EVENT_GAP`]. Without this limit, a quota that applies separately to each key (such as
 /// each client) could produce thousands of events.
 ///
-/// [`exhaustion::APART`]: crate::decisions::quotas::exhaustion::APART
+/// [`exhaustion::EVENT_GAP`]: crate::decisions::quotas::exhaustion::APART
 const EVENTS: usize = 20;
 
 /// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
@@ -179,7 +181,7 @@ impl Granting {
             .own
             .iter()
             .map(|(agent, session)| (agent, session.is_silent(crew.now, VALID)));
-        self.late.look(agents, crew.now);
+        self.late.check(agents, crew.now);
         let mut outbox = Outbox::new();
         let mut news = Vec::new();
         for (name, service) in &fleet.file.services {
@@ -265,8 +267,8 @@ impl Granting {
             // Every replica tracks the quota's rejections, so that each knows which events have
             // been written. Only the replica whose name sorts first writes the events.
             let total = sum(others.iter().map(|(_, v)| v).chain([&found.view]));
-            let looked = of_quota.refusals.look(total, crew.now);
-            let due = looked.filter(|_| is_first(&ctx.name, others));
+            let checked = of_quota.refusals.check(total, crew.now);
+            let due = checked.filter(|_| is_first(&ctx.name, others));
             if let Some((rates, due)) = due.filter(|_| of_service.has_room_for_event(crew.now)) {
                 news.push((name.clone(), log_event(ctx.as_ref(), &pass, rates, due)));
             }
@@ -345,7 +347,7 @@ impl ServiceGrants {
 
     fn has_room_for_event(&mut self, now: Timestamp) -> bool {
         self.events
-            .retain(|event| now.since(*event) < exhaustion::APART);
+            .retain(|event| now.since(*event) < exhaustion::EVENT_GAP);
         let room = self.events.len() < EVENTS;
         if room {
             self.events.push_back(now);
@@ -379,13 +381,13 @@ impl Pass<'_> {
     /// * The store is unreachable, which affects all replicas. The estimate is then capped, because
     ///   the other replicas' agents may have moved to this replica.
     fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {
-        let is_apart = self.crew.is_apart;
+        let is_partitioned = self.crew.is_partitioned;
         let others = self
             .others
             .iter()
-            .filter(|(replica, _)| is_apart || !shares_counts(replica));
+            .filter(|(replica, _)| is_partitioned || !shares_counts(replica));
         let last = sum(others.map(|(_, view)| view));
-        let most = if is_apart {
+        let most = if is_partitioned {
             self.rate - self.crew.equal_parts(self.rate)
         } else {
             f64::INFINITY
@@ -516,7 +518,7 @@ impl QuotaState {
     /// without a valid lease).
     fn part(&mut self, pass: &Pass<'_>, own: Claim) -> f64 {
         let now = pass.crew.now;
-        let uncontested = if pass.crew.is_apart {
+        let uncontested = if pass.crew.is_partitioned {
             Some(pass.crew.equal_parts(pass.rate))
         } else {
             (pass.others.is_empty() && pass.asked).then_some(pass.rate)
@@ -604,5 +606,59 @@ fn log_event(ctx: &DecisionContext, pass: &Pass<'_>, total: QuotaView, news: Quo
     Bytes::from(event.encode_to_vec())
 }
 
+/// If two passes of the loop that grants quota leases are further apart than this, the replica is
+/// considered to have stalled, so agents' reports may arrive late. The value is twice the loop's
+/// longest regular interval.
+const STOOD_STILL: Duration = EVERY.saturating_mul(2);
+
+/// The time that an agent needs after a stall to report the request counts that have piled up: one
+/// and a half normal report intervals.
+const CATCHES_UP: Duration = Duration::from_millis(1_500);
+
+#[derive(Debug, Default)]
+pub(super) struct LateAgents {
+    /// The last time at which each agent was found to be stalled.
+    agents: BTreeMap<AgentId, Timestamp>,
+    checked: Option<Timestamp>,
+}
+
+impl LateAgents {
+    /// Records which agents are stalled, so that their next reports are treated as late. An agent
+    /// counts as stalled if it is silent or if this replica itself has stalled. Each item of
+    /// `agents` is an agent and whether it is silent.
+    pub(super) fn check<'a>(
+        &mut self,
+        agents: impl Iterator<Item = (&'a AgentId, bool)>,
+        now: Timestamp,
+    ) {
+        let before = self.checked.replace(now);
+        let stood_still = before.is_some_and(|before| now.since(before) > STOOD_STILL);
+        let stalled = agents.filter(|(_, is_silent)| stood_still || *is_silent);
+        self.agents
+            .extend(stalled.map(|(agent, _)| (agent.clone(), now)));
+        self.agents.retain(|_, at| now.since(*at) <= CATCHES_UP);
+    }
+
+    pub(super) fn has(&self, agent: &AgentId) -> bool {
+        self.agents.contains_key(agent)
+    }
+}
+
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod late_tests {
+    use super::*;
+
+    #[test]
+    fn reports_are_late_for_a_moment_after_a_silence_or_a_stall_of_the_replica() {
+        let agent = AgentId::new("a").unwrap();
+        let mut late = LateAgents::default();
+        let seconds = [10, 11, 12, 13, 16, 17, 18].into_iter().filter(|second| {
+            let now = Timestamp::from_millis(1000 * second);
+            late.check([(&agent, *second == 11)].into_iter(), now);
+            late.has(&agent)
+        });
+        assert_eq!(Vec::from_iter(seconds), [11, 12, 16, 17]);
+    }
+}

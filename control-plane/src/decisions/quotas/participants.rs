@@ -24,7 +24,7 @@ pub(super) struct Participants {
     pub(super) accompanied: bool,
     /// Whether this replica is cut off from the other replicas, and so cannot learn how much of
     /// each quota their agents use.
-    pub(super) is_apart: bool,
+    pub(super) is_partitioned: bool,
 }
 
 impl Participants {
@@ -50,7 +50,7 @@ impl Participants {
             now,
             known: u32::try_from(known).unwrap_or(u32::MAX),
             accompanied: ctx.peers.has_others(&ctx.name),
-            is_apart: ctx.shared_resources.is_apart(),
+            is_partitioned: ctx.shared_resources.is_partitioned(),
             own,
         }
     }

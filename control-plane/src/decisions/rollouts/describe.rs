@@ -110,7 +110,7 @@ fn headline(rollout: &Rollout) -> String {
         pop,
         ..
     } = rollout;
-    let place = match stage {
+    let location = match stage {
         0 => "before its first stage".to_owned(),
         1 => format!(
             "in stage 1 of {} ({})",
@@ -130,12 +130,12 @@ fn headline(rollout: &Rollout) -> String {
         RolloutState::Done if is_in_background(rollout) => {
             format!("is active as revision {revision}, and is still watched: {reason}")
         }
-        RolloutState::Running => format!("is {place}"),
-        RolloutState::Paused => format!("is paused {place} {reason}"),
+        RolloutState::Running => format!("is {location}"),
+        RolloutState::Paused => format!("is paused {location} {reason}"),
         RolloutState::Superseded => format!("was superseded {reason}"),
-        RolloutState::Aborted => format!("was aborted {place} {reason}"),
+        RolloutState::Aborted => format!("was aborted {location} {reason}"),
         RolloutState::Done => format!("is active as revision {revision}: {reason}"),
-        _ => format!("was rolled back {place}: {reason}"),
+        _ => format!("was rolled back {location}: {reason}"),
     };
     format!("rollout {id} {what}")
 }

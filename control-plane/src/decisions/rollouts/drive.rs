@@ -4,6 +4,7 @@
 //! first acts on them. While the store is unreachable, each replica may roll back based on its own
 //! agents' reports, and no replica advances to the next stage.
 
+use crate::decisions::rollouts::MOST_STAGE_TIMES;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -51,10 +52,6 @@ const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 /// How long to wait for a rollout's fleet file to arrive from another replica before the file is
 /// considered lost.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
-
-/// The maximum duration of a stage that waits for more requests, as a multiple of the configured
-/// stage duration.
-pub(super) const MOST_STAGE_TIMES: u32 = 5;
 
 /// The number of requests that the last stage waits for if a service with traffic loses a route.
 const FEW_REQUESTS: f64 = 3.0;
@@ -139,16 +136,16 @@ fn collect(ctx: &DecisionContext, rollout: &v1::Rollout, scope: &Scope) -> Optio
     let others = ctx.shared_resources.of_others(|usage| {
         let encoded = usage.rollouts.iter().chain([&usage.stage]);
         encoded
-            .flat_map(|bytes| v1::StageRegister::decode(&bytes[..]))
+            .flat_map(|bytes| v1::StageSnapshot::decode(&bytes[..]))
             .find(|theirs| theirs.rollout == rollout.id)
     });
     let is_leader = others.iter().all(|(replica, _)| *replica > ctx.name);
     let mut evidence = Evidence::default();
     let mut candidates = Vec::new();
-    let registers = others.into_iter().map(|(_, theirs)| theirs).chain([own]);
-    for mut register in registers.filter(|of| of.stage == describe::stage_of(rollout)) {
-        candidates.extend(register.candidates.drain(..).map(Candidate::from));
-        evidence.merge(register.into());
+    let snapshots = others.into_iter().map(|(_, theirs)| theirs).chain([own]);
+    for mut snapshot in snapshots.filter(|of| of.stage == describe::stage_of(rollout)) {
+        candidates.extend(snapshot.candidates.drain(..).map(Candidate::from));
+        evidence.merge(snapshot.into());
     }
     evidence
         .services

@@ -10,7 +10,8 @@ use fleet_config::model::{Backend, Fleet, Service};
 use fleet_rules::{BackendName, standby::Reachability};
 use rampmeter_api::v1;
 
-use super::{all, drive::MOST_STAGE_TIMES, scope::Scope, unchecked};
+use super::{all, scope::Scope, unchecked};
+use crate::decisions::rollouts::MOST_STAGE_TIMES;
 use crate::{
     decisions::{
         DecisionContext,

@@ -135,7 +135,7 @@ impl Plan {
         let (rollout, live_yaml) = (rollout.clone(), live_yaml.to_owned());
         config::off_runtime(file.yaml.len().max(live_yaml.len()), move || {
             let last_stage =
-                v1::StageRegister::decode(file.last_stage()).map_err(|_| NoPlan::Missing)?;
+                v1::StageSnapshot::decode(file.last_stage()).map_err(|_| NoPlan::Missing)?;
             let parse = |text: &str| documents.parse(text).ok_or(NoPlan::Missing);
             let intent = Intent::new(&file.predictions, rollout.allow_rejections);
             let plan = |base: &Arc<Fleet>, next: &Document, draft| Self {

@@ -13,7 +13,7 @@ use fleet_rules::Timestamp;
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{
-    store::UsageRegister,
+    store::UsageSnapshot,
     v1::{self, RolloutState},
 };
 use tokio::{sync::watch, time::Instant};
@@ -242,7 +242,7 @@ impl Queue {
     }
 
     /// Adds the first changes that wait for a rollout to this replica's message for other replicas.
-    pub(super) fn share(&self, usage: &mut UsageRegister) {
+    pub(super) fn share(&self, usage: &mut UsageSnapshot) {
         let entries = self.entries.lock();
         let present = entries.iter().filter(|entry| entry.is_present());
         let encoded = present.filter_map(|entry| {

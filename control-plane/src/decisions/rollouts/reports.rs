@@ -116,7 +116,7 @@ impl Reports {
         ctx: &StateContext,
         rollout: &v1::Rollout,
         scope: &Scope,
-    ) -> v1::StageRegister {
+    ) -> v1::StageSnapshot {
         let now = ctx.clock.now();
         let mut connected = None;
         let mut candidates = Vec::new();
@@ -141,11 +141,11 @@ impl Reports {
         }
         self.evidence
             .update(self.agents.values().map(|agent| &agent.report));
-        let mut register = v1::StageRegister::from(&self.evidence);
-        register.rollout = rollout.id.clone();
-        register.stage = super::describe::stage_of(rollout);
-        register.candidates = candidates;
-        register.counts_failover = true;
-        register
+        let mut snapshot = v1::StageSnapshot::from(&self.evidence);
+        snapshot.rollout = rollout.id.clone();
+        snapshot.stage = super::describe::stage_of(rollout);
+        snapshot.candidates = candidates;
+        snapshot.counts_failover = true;
+        snapshot
     }
 }

@@ -12,7 +12,7 @@ use fleet_rules::{
 use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{
-    store::UsageRegister,
+    store::UsageSnapshot,
     v1::{self, RolloutState},
 };
 use tokio::{
@@ -82,7 +82,7 @@ struct Stage {
     plan: Arc<Plan>,
     reports: Reports,
     /// The totals of `reports`, encoded for sharing with other replicas.
-    register: Vec<u8>,
+    snapshot: Vec<u8>,
     /// The request outcomes with the new and the old file at all replicas, for display.
     shown: [Counts; 2],
 }
@@ -160,7 +160,7 @@ impl State {
                     rollout,
                     plan,
                     reports: Reports::default(),
-                    register: Vec::new(),
+                    snapshot: Vec::new(),
                     shown: Default::default(),
                 },
             });
@@ -454,24 +454,24 @@ impl Rollouts {
         &self,
         ctx: &StateContext,
         rollout: &v1::Rollout,
-    ) -> Option<v1::StageRegister> {
+    ) -> Option<v1::StageSnapshot> {
         let mut state = self.state.lock();
         let stage = state.stage(rollout)?;
-        let register = stage.reports.sum(ctx, rollout, &stage.plan.scope);
-        stage.register = register.encode_to_vec();
-        Some(register)
+        let snapshot = stage.reports.sum(ctx, rollout, &stage.plan.scope);
+        stage.snapshot = snapshot.encode_to_vec();
+        Some(snapshot)
     }
 
     /// Adds the queued changes, and the totals that `gather` last computed, to this replica's message
     /// for other replicas.
-    pub(crate) fn share(&self, usage: &mut UsageRegister) {
+    pub(crate) fn share(&self, usage: &mut UsageSnapshot) {
         self.queues[0].share(usage);
         let state = self.state.lock();
         usage
             .rollouts
-            .extend(state.stages.iter().map(|stage| stage.register.clone()));
+            .extend(state.stages.iter().map(|stage| stage.snapshot.clone()));
         if let Some(oldest) = state.stages.iter().find(|stage| stage.rollout.is_open()) {
-            usage.stage.clone_from(&oldest.register);
+            usage.stage.clone_from(&oldest.snapshot);
         }
     }
 

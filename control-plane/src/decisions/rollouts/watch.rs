@@ -20,12 +20,12 @@ use rampmeter_api::{
 use super::{
     LONGEST, all,
     describe::{self, is_in_background},
-    drive::MOST_STAGE_TIMES,
     plan::{Plan, staged_file},
     scope::{LimitChanges, has_capacity},
     settled::Settled,
     store, unchecked, update_file,
 };
+use crate::decisions::rollouts::MOST_STAGE_TIMES;
 use crate::{
     decisions::{
         DecisionContext,

@@ -139,17 +139,17 @@ impl Baselines {
     }
 
     /// Returns the encoded snapshot for the other replicas, and forgets removed backends.
-    pub(super) fn register(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<u8> {
+    pub(super) fn snapshot(&mut self, fleet: &Fleet, now: Timestamp) -> Vec<u8> {
         if now.since(self.shared.1) >= SHARED_FOR {
             self.backends
                 .retain(|name, _| fleet.backend(name).is_some());
-            let mut register = v1::LatencyRegister {
+            let mut snapshot = v1::LatencySnapshot {
                 reports: std::mem::take(&mut self.unforwarded),
                 ..Default::default()
             };
             self.unforwarded_bytes = 0;
-            register.baselines = self.next_to_pass_on(now);
-            self.shared = (register.encode_to_vec(), now);
+            snapshot.baselines = self.next_to_pass_on(now);
+            self.shared = (snapshot.encode_to_vec(), now);
         }
         self.shared.0.clone()
     }
@@ -184,13 +184,13 @@ impl Baselines {
                 continue;
             }
             self.read.insert(replica.clone(), usage.latency.clone());
-            let register = v1::LatencyRegister::decode(&*usage.latency).unwrap_or_default();
-            for baselines in &register.baselines {
+            let snapshot = v1::LatencySnapshot::decode(&*usage.latency).unwrap_or_default();
+            for baselines in &snapshot.baselines {
                 if let Some((backend, _)) = self.backend(fleet, &baselines.backend, now) {
                     backend.learner.adopt(&baselines.list(), now);
                 }
             }
-            for report in &register.reports {
+            for report in &snapshot.reports {
                 if let Ok(pop) = PopId::new(&report.pop)
                     && let Some((backend, factor)) = self.backend(fleet, &report.backend, now)
                 {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{AgentId, BackendName, Timestamp};
-use rampmeter_api::store::DrainRegister;
+use rampmeter_api::store::DrainSnapshot;
 
 use super::Others;
 
@@ -29,21 +29,21 @@ impl Drains {
 
     /// Returns how many requests and connections this replica's agents still have at each drained
     /// backend, to share with other replicas. Expired reports are dropped first.
-    pub(super) fn register(&mut self, now: Timestamp) -> Vec<DrainRegister> {
+    pub(super) fn snapshot(&mut self, now: Timestamp) -> Vec<DrainSnapshot> {
         self.0.retain(|_, agents| {
             agents.retain(|_, (_, at)| now.since(*at) < VALID);
             !agents.is_empty()
         });
-        let register = |name: &BackendName| DrainRegister {
+        let snapshot = |name: &BackendName| DrainSnapshot {
             backend: name.to_string(),
             remaining: self.remaining(name, &[]),
         };
-        self.0.keys().map(register).collect()
+        self.0.keys().map(snapshot).collect()
     }
 
     pub(super) fn remaining(&self, name: &BackendName, others: &Others) -> u64 {
         let own = self.0.get(name).into_iter().flat_map(BTreeMap::values);
-        let others = others.iter().flat_map(|(_, register)| &register.drains);
+        let others = others.iter().flat_map(|(_, snapshot)| &snapshot.drains);
         let others = others.filter(|drain| drain.backend == name.as_str());
         own.map(|(count, _)| u64::from(*count))
             .chain(others.map(|drain| drain.remaining))

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{AgentId, BackendName, Timestamp};
-use rampmeter_api::store::EndpointsRegister;
+use rampmeter_api::store::EndpointsSnapshot;
 
 use super::Others;
 
@@ -39,38 +39,38 @@ impl Endpoints {
 
     /// Returns the number of ready endpoints of each backend, to share with other replicas. Expired
     /// reports, and backends for which `wanted` returns false, are dropped first.
-    pub(super) fn register(
+    pub(super) fn snapshot(
         &mut self,
         wanted: impl Fn(&BackendName) -> bool,
         now: Timestamp,
-    ) -> Vec<EndpointsRegister> {
+    ) -> Vec<EndpointsSnapshot> {
         self.0.retain(|name, _| wanted(name));
-        let registers = self.0.iter_mut().filter_map(|(name, ready)| {
+        let snapshots = self.0.iter_mut().filter_map(|(name, ready)| {
             ready.agents.retain(|_, (_, at)| now.since(*at) < VALID);
-            let register = EndpointsRegister {
+            let snapshot = EndpointsSnapshot {
                 backend: name.to_string(),
                 agents: u32::try_from(ready.agents.len()).unwrap_or(u32::MAX),
                 ready: median(ready.counts()).or(ready.last)?,
             };
-            Some(register)
+            Some(snapshot)
         });
-        registers.collect()
+        snapshots.collect()
     }
 
     /// Returns the median number of a backend's ready endpoints across all replicas, or `None` if
     /// no agent has ever reported one.
     pub(super) fn ready(&mut self, name: &BackendName, others: &Others) -> Option<u32> {
-        let registers = others.iter().flat_map(|(_, usage)| &usage.endpoints);
-        let theirs = Vec::from_iter(registers.filter(|register| register.backend == name.as_str()));
+        let snapshots = others.iter().flat_map(|(_, usage)| &usage.endpoints);
+        let theirs = Vec::from_iter(snapshots.filter(|snapshot| snapshot.backend == name.as_str()));
         let own = self.0.entry(name.clone()).or_default();
         let fresh = own.counts().chain(
             theirs
                 .iter()
-                .map(|register| (register.ready, register.agents)),
+                .map(|snapshot| (snapshot.ready, snapshot.agents)),
         );
         own.last = median(fresh)
             .or(own.last)
-            .or(theirs.first().map(|register| register.ready));
+            .or(theirs.first().map(|snapshot| snapshot.ready));
         own.last
     }
 }
@@ -110,8 +110,8 @@ mod tests {
             endpoints.record(name.clone(), &AgentId::new(agent).unwrap(), ready, start);
         }
         assert_eq!(endpoints.ready(&name, &[]), Some(20));
-        let register = endpoints.register(|_| true, start + 100 * VALID);
-        assert_eq!((register[0].ready, register[0].agents), (20, 0));
+        let snapshot = endpoints.snapshot(|_| true, start + 100 * VALID);
+        assert_eq!((snapshot[0].ready, snapshot[0].agents), (20, 0));
         assert_eq!(endpoints.ready(&name, &[]), Some(20));
     }
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use fleet_rules::{BackendName, ids::ServiceName};
 use futures_util::future::{OptionFuture, join};
 use prost::Message;
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 use super::slots;
 use crate::{
@@ -131,10 +131,10 @@ async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool
         me: &ctx.name,
         sessions: &sessions,
         agents_known: ctx.shared_resources.agents_known(ctx.peers.coverage(now).0),
-        is_apart: ctx.shared_resources.is_apart(),
+        is_partitioned: ctx.shared_resources.is_partitioned(),
         now,
     };
-    let mut own = UsageRegister::default();
+    let mut own = UsageSnapshot::default();
     ctx.rollouts.share(&mut own);
     own.split_changes = splits::urgent_changes(ctx);
     let splits = configured.splits.iter().filter_map(|name| {
@@ -145,38 +145,38 @@ async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool
     {
         let state = &mut *ctx.shared_resources.state.lock();
         state.splits.follow(running);
-        own.splits = state.splits.register(now);
+        own.splits = state.splits.snapshot(now);
         let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
-        own.endpoints = state.endpoints.register(is_wanted, now);
+        own.endpoints = state.endpoints.snapshot(is_wanted, now);
         own.slots = if *ctx.shutting_down.borrow() {
             state.slots.release()
         } else {
             state.slots.claim(&configured.limits, &round, &state.others)
         };
-        own.callers = state.callers.register(now);
-        own.loads = state.loads.register(now);
-        own.drains = state.drains.register(now);
-        own.quotas = state.quotas.register();
+        own.callers = state.callers.snapshot(now);
+        own.loads = state.loads.snapshot(now);
+        own.drains = state.drains.snapshot(now);
+        own.quotas = state.quotas.snapshot();
     }
     let is_busy = configured.has_quotas_or_loads
         || !configured.splits.is_empty()
-        || own != UsageRegister::default();
+        || own != UsageSnapshot::default();
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
     own.unrouted = ctx.route_usage.unrouted(now).encode_to_vec();
     own.region = ctx.region.to_owned();
     let (fleet, baselines) = (ctx.config(), &ctx.shared_resources.baselines);
     if let Some(fleet) = &fleet {
-        own.latency = baselines.lock().register(&fleet.file, now);
+        own.latency = baselines.lock().snapshot(&fleet.file, now);
     }
     let has_agents = ctx.sessions.count() > 0;
-    own.ejections = ctx.ejections.register(has_agents);
+    own.ejections = ctx.ejections.snapshot(has_agents);
     let has_others = ctx.peers.has_others(&ctx.name);
     ctx.concurrency_limits.share(ctx, has_others, &mut own);
-    own.attempts = ctx.traffic.register(has_others, now);
-    let (write_regions, is_switching) = ctx.write_regions.register();
+    own.attempts = ctx.traffic.snapshot(has_others, now);
+    let (write_regions, is_switching) = ctx.write_regions.snapshot();
     own.write_regions = write_regions;
     let others = if has_others {
-        own.connections = ctx.standbys.register(now);
+        own.connections = ctx.standbys.snapshot(now);
         let shared = store_calls::read(ctx, "usage", ctx.store.share_usage(own));
         // A lost hint only delays the other replicas.
         let hint = OptionFuture::from(wakes_others.then(|| ctx.store.hint_usage()));
@@ -184,8 +184,8 @@ async fn pass(ctx: &DecisionContext, configured: &Configured, wakes_others: bool
     } else {
         Some(Vec::new())
     };
-    for (_, register) in others.iter().flatten() {
-        splits::learn(ctx, &register.split_changes);
+    for (_, snapshot) in others.iter().flatten() {
+        splits::learn(ctx, &snapshot.split_changes);
     }
     if let Some(others) = &others {
         ctx.ejections.learn(&ctx.name, has_agents, others, now);

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{Priority, Timestamp, heavy_clients, ids::ServiceName, plan::RegionOrder};
 use rampmeter_api::{
-    store::{CallerRegister, CallersRegister},
+    store::{CallerSnapshot, CallersSnapshot},
     v1,
 };
 
@@ -106,7 +106,7 @@ impl HeavyClients {
 
     /// Drops the counts of clients with few requests, and of POP groups that no longer shed load.
     /// Returns the remaining counts, to be shared with other replicas.
-    pub(super) fn register(&mut self, now: Timestamp) -> Vec<CallersRegister> {
+    pub(super) fn snapshot(&mut self, now: Timestamp) -> Vec<CallersSnapshot> {
         self.0.retain(|_, of_origin| {
             of_origin.fade(now);
             let own = &mut of_origin.own;
@@ -115,24 +115,24 @@ impl HeavyClients {
             own.callers.extend(callers.into_iter().take(KEPT));
             own.all.iter().sum::<f64>() >= 0.5
         });
-        let register = |((service, order), of_origin): (&Origin, &OriginClients)| {
-            let mut register = CallersRegister {
+        let snapshot = |((service, order), of_origin): (&Origin, &OriginClients)| {
+            let mut snapshot = CallersSnapshot {
                 service: service.to_string(),
                 order: order.iter().map(ToString::to_string).collect(),
                 requests: of_origin.own.all.to_vec(),
                 ..Default::default()
             };
             for ((priority, key_hash), requests) in &of_origin.own.callers {
-                let caller = CallerRegister {
+                let caller = CallerSnapshot {
                     priority: *priority as u32,
                     key_hash: *key_hash,
                     requests: *requests,
                 };
-                register.callers.push(caller);
+                snapshot.callers.push(caller);
             }
-            register
+            snapshot
         };
-        self.0.iter().map(register).collect()
+        self.0.iter().map(snapshot).collect()
     }
 
     /// Adds the other replicas' request counts to this replica's, to find the clients that send a
@@ -140,14 +140,14 @@ impl HeavyClients {
     pub(super) fn learn(&mut self, others: &Others) {
         for ((service, order), of_origin) in &mut self.0 {
             let mut counts = of_origin.own.clone();
-            let registers = others.iter().flat_map(|(_, register)| &register.callers);
-            for register in registers.filter(|register| register.service == service.as_str()) {
+            let snapshots = others.iter().flat_map(|(_, snapshot)| &snapshot.callers);
+            for snapshot in snapshots.filter(|snapshot| snapshot.service == service.as_str()) {
                 if order
                     .iter()
                     .map(|region| region.as_str())
-                    .eq(&register.order)
+                    .eq(&snapshot.order)
                 {
-                    counts.add(register);
+                    counts.add(snapshot);
                 }
             }
             of_origin.heavy = counts.heavy();
@@ -172,11 +172,11 @@ impl OriginClients {
 }
 
 impl Counts {
-    fn add(&mut self, register: &CallersRegister) {
-        for (all, more) in self.all.iter_mut().zip(&register.requests) {
+    fn add(&mut self, snapshot: &CallersSnapshot) {
+        for (all, more) in self.all.iter_mut().zip(&snapshot.requests) {
             *all += more;
         }
-        for caller in &register.callers {
+        for caller in &snapshot.callers {
             let key = (caller.priority as usize, caller.key_hash);
             *self.callers.entry(key).or_default() += caller.requests;
         }
@@ -200,7 +200,7 @@ impl Counts {
 mod tests {
     use std::assert_matches;
 
-    use rampmeter_api::store::UsageRegister;
+    use rampmeter_api::store::UsageSnapshot;
 
     use super::*;
     use crate::store::ReplicaId;
@@ -231,11 +231,11 @@ mod tests {
         let mut other = HeavyClients::default();
         report(&mut one, 150, 7, 1.0);
         report(&mut other, 50, 8, 0.1);
-        let register = UsageRegister {
-            callers: one.register(NOW),
+        let snapshot = UsageSnapshot {
+            callers: one.snapshot(NOW),
             ..Default::default()
         };
-        other.learn(&[(ReplicaId::new("one"), register)]);
+        other.learn(&[(ReplicaId::new("one"), snapshot)]);
         assert_eq!(report(&mut other, 0, 8, 0.0), [(7, 0.75)]);
     }
 

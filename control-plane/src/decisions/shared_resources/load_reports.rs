@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use fleet_rules::{AgentId, BackendName, Timestamp, ids::ServiceName, load::LoadLimiter};
-use rampmeter_api::{store::LoadRegister, v1};
+use rampmeter_api::{store::LoadSnapshot, v1};
 
 use super::Others;
 use crate::store::ReplicaId;
@@ -85,14 +85,14 @@ impl Loads {
 
     /// Returns each backend's self-reported load, to share with other replicas. Expired load values
     /// are dropped first.
-    pub(super) fn register(&mut self, now: Timestamp) -> Vec<LoadRegister> {
+    pub(super) fn snapshot(&mut self, now: Timestamp) -> Vec<LoadSnapshot> {
         self.own.retain(|_, of_backend| {
             of_backend.fade(now);
             of_backend.loads.retain(|_, (_, at)| now.since(*at) < VALID);
             now.since(of_backend.reported) < 5 * VALID
         });
         let all = self.own.iter();
-        all.map(|(name, own)| own.register(name)).collect()
+        all.map(|(name, own)| own.snapshot(name)).collect()
     }
 
     /// Updates each backend's rate limit from the load seen across all replicas, and returns the
@@ -104,20 +104,20 @@ impl Loads {
         others: &Others,
         now: Timestamp,
     ) -> Vec<ServiceName> {
-        let mut registers = BTreeMap::<String, Vec<(&ReplicaId, LoadRegister)>>::new();
-        for (replica, register) in others {
-            for load in &register.loads {
-                let of_backend = registers.entry(load.backend.clone()).or_default();
+        let mut snapshots = BTreeMap::<String, Vec<(&ReplicaId, LoadSnapshot)>>::new();
+        for (replica, snapshot) in others {
+            for load in &snapshot.loads {
+                let of_backend = snapshots.entry(load.backend.clone()).or_default();
                 of_backend.push((replica, load.clone()));
             }
         }
         for (name, own) in &mut self.own {
-            let all = registers.entry(name.to_string()).or_default();
-            let mine = own.register(name);
+            let all = snapshots.entry(name.to_string()).or_default();
+            let mine = own.snapshot(name);
             own.follow(all.iter().map(|(_, load)| load).chain([&mine]), now);
-            all.push((me, own.register(name)));
+            all.push((me, own.snapshot(name)));
         }
-        let limits = registers.iter().filter_map(|(name, all)| {
+        let limits = snapshots.iter().filter_map(|(name, all)| {
             let (_, first) = all.iter().min_by_key(|(replica, _)| *replica)?;
             let limit = LoadLimit {
                 load: first.fleet_load,
@@ -146,12 +146,12 @@ impl BackendLoad {
         );
     }
 
-    fn register(&self, name: &BackendName) -> LoadRegister {
+    fn snapshot(&self, name: &BackendName) -> LoadSnapshot {
         // Use the median, so that a single agent among several cannot skew the load.
         let mut loads: Vec<f64> = self.loads.values().map(|(load, _)| *load).collect();
         loads.sort_by(f64::total_cmp);
 
-        LoadRegister {
+        LoadSnapshot {
             backend: name.to_string(),
             load: loads
                 .get(loads.len().saturating_sub(1) / 2)
@@ -165,7 +165,7 @@ impl BackendLoad {
         }
     }
 
-    fn follow<'a>(&mut self, replicas: impl Iterator<Item = &'a LoadRegister>, now: Timestamp) {
+    fn follow<'a>(&mut self, replicas: impl Iterator<Item = &'a LoadSnapshot>, now: Timestamp) {
         let mut sum = 0.0;
         let mut agents = 0.0;
         let mut answers = 0.0;
@@ -183,7 +183,7 @@ impl BackendLoad {
 
 #[cfg(test)]
 mod tests {
-    use rampmeter_api::store::UsageRegister;
+    use rampmeter_api::store::UsageSnapshot;
 
     use super::*;
 
@@ -223,13 +223,13 @@ mod tests {
     fn a_replica_without_agents_plans_with_the_limit_of_the_other() {
         let mut one = reported(&[1.2]);
         let mut other = Loads::default();
-        let register = UsageRegister {
-            loads: one.register(NOW),
+        let snapshot = UsageSnapshot {
+            loads: one.snapshot(NOW),
             ..Default::default()
         };
         let changed = other.learn(
             &ReplicaId::new("another"),
-            &[(ReplicaId::new("one"), register)],
+            &[(ReplicaId::new("one"), snapshot)],
             NOW,
         );
         assert_eq!(changed, [ServiceName::new("pay").unwrap()]);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use fleet_rules::ids::ServiceName;
-use rampmeter_api::store::QuotaCountsRegister;
+use rampmeter_api::store::QuotaCountsSnapshot;
 
 use super::Others;
 use crate::{aggregation::statistics::quotas::QuotaCounts, store::ReplicaId};
@@ -28,7 +28,7 @@ pub(super) struct Quotas {
     /// This replica's request counts that have not yet been sent to other replicas, keyed by
     /// service and quota key. Each comes with the rate that its quota allows.
     unsent: BTreeMap<(ServiceName, u64), (QuotaCounts, f64)>,
-    batches: VecDeque<Vec<QuotaCountsRegister>>,
+    batches: VecDeque<Vec<QuotaCountsSnapshot>>,
     batch: u64,
     /// For each other replica, the sequence number of the newest batch of request counts that has
     /// been read, so that no batch is counted twice.
@@ -54,13 +54,13 @@ impl Quotas {
 
     /// Puts the unsent request counts into a new numbered batch, and returns the most recent
     /// batches to share with other replicas.
-    pub(super) fn register(&mut self) -> Vec<QuotaCountsRegister> {
+    pub(super) fn snapshot(&mut self) -> Vec<QuotaCountsSnapshot> {
         self.batch += 1;
         let mut unsent = Vec::from_iter(std::mem::take(&mut self.unsent));
         let used = |(counts, rate): &(QuotaCounts, f64)| counts.wanted / rate;
         unsent.sort_by(|(_, a), (_, b)| used(b).total_cmp(&used(a)));
         let entries = unsent.into_iter().take(KEYS);
-        let entries = entries.map(|((service, key), (counts, _))| QuotaCountsRegister {
+        let entries = entries.map(|((service, key), (counts, _))| QuotaCountsSnapshot {
             batch: self.batch,
             service: service.to_string(),
             key_hash: key,
@@ -86,16 +86,16 @@ impl Quotas {
             self.of_others.clear();
         }
         let before = std::mem::take(&mut self.read);
-        for (replica, register) in others {
+        for (replica, snapshot) in others {
             let read = before.get(replica).copied().unwrap_or_default();
-            let newest = register.quotas.iter().map(|entry| entry.batch).max();
+            let newest = snapshot.quotas.iter().map(|entry| entry.batch).max();
             let newest = newest.unwrap_or(read);
             self.read.insert(replica.clone(), newest);
             // Read all of the other replica's batches of request counts if its batch number went
             // down. That replica has then restarted under its old name, and numbers its batches
             // from 1 again.
             let read = if newest < read { 0 } else { read };
-            for entry in register.quotas.iter().filter(|entry| entry.batch > read) {
+            for entry in snapshot.quotas.iter().filter(|entry| entry.batch > read) {
                 let wanted = entry.wanted;
                 let admitted = entry.admitted;
                 let of_service = self.of_others.entry(entry.service.clone()).or_default();
@@ -107,7 +107,7 @@ impl Quotas {
 
 #[cfg(test)]
 mod tests {
-    use rampmeter_api::store::UsageRegister;
+    use rampmeter_api::store::UsageSnapshot;
 
     use super::*;
 
@@ -127,11 +127,11 @@ mod tests {
                 admitted: 2.0,
             };
             writer.exchange(&pay, [(7, counts, 10.0)].into_iter());
-            let register = UsageRegister {
-                quotas: writer.register(),
+            let snapshot = UsageSnapshot {
+                quotas: writer.snapshot(),
                 ..Default::default()
             };
-            let others = [(ReplicaId::new("writer"), register)];
+            let others = [(ReplicaId::new("writer"), snapshot)];
             (0..reads).for_each(|_| reader.learn(&others));
             for (_, counts) in reader.exchange(&pay, std::iter::empty()) {
                 total += counts;

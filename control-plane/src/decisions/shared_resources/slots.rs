@@ -18,7 +18,7 @@ mod numbers;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use fleet_rules::{BackendName, Timestamp, shed::ShedKey, slots};
-use rampmeter_api::{store::SlotsRegister, v1};
+use rampmeter_api::{store::SlotsSnapshot, v1};
 
 use super::Others;
 use crate::{state::sessions::Session, store::ReplicaId};
@@ -37,7 +37,7 @@ pub(super) struct Round<'a> {
     pub(super) agents_known: u32,
     /// Whether this replica is cut off from the store, and so cannot read how much of each
     /// concurrency limit the other replicas have claimed.
-    pub(super) is_apart: bool,
+    pub(super) is_partitioned: bool,
     pub(super) now: Timestamp,
 }
 
@@ -100,7 +100,7 @@ impl Round<'_> {
     fn rank(&self, name: &str) -> u64 {
         let turn = self.now.as_millis() / TURN.as_millis() as u64;
         let name = ShedKey::of(name.as_bytes());
-        name.place(name, turn).to_bits()
+        name.position(name, turn).to_bits()
     }
 }
 
@@ -130,14 +130,14 @@ impl Slots {
         limits: &[(BackendName, u32)],
         round: &Round<'_>,
         others: &Others,
-    ) -> Vec<SlotsRegister> {
+    ) -> Vec<SlotsSnapshot> {
         let mut before = std::mem::take(&mut self.0);
         let claim = |(name, limit): &(BackendName, u32)| {
             let mut pool = before.remove(name).unwrap_or_default();
             pool.limit = *limit;
-            let register = pool.claim(name, round, others);
+            let snapshot = pool.claim(name, round, others);
             self.0.insert(name.clone(), pool);
-            register
+            snapshot
         };
         limits.iter().map(claim).collect()
     }
@@ -145,14 +145,14 @@ impl Slots {
     /// Releases the unused part of this replica's share of each concurrency limit during shutdown.
     /// Returns the shares that the replica still claims, which cover requests that may be in
     /// flight. Those claims expire together with the replica's usage data in the store.
-    pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
+    pub(super) fn release(&mut self) -> Vec<SlotsSnapshot> {
         let pools = std::mem::take(&mut self.0).into_iter();
         let claims = pools.map(|(name, pool)| {
             let holders = pool.holders.values();
             let used =
                 sum(holders.map(|holder| holder.in_flight.max(holder.wanted).min(holder.occupied)));
 
-            SlotsRegister {
+            SlotsSnapshot {
                 backend: name.to_string(),
                 claimed: used.saturating_add(pool.reserved),
                 ..Default::default()
@@ -169,7 +169,7 @@ impl Slots {
         for (name, pool) in &mut self.0 {
             match others {
                 Some(others) => pool.usable = pool.claimed.min(pool.unclaimed(name, others)),
-                None if round.is_apart => {
+                None if round.is_partitioned => {
                     pool.part = pool.equal_parts(round);
                     pool.usable = pool.part;
                 }
@@ -184,9 +184,9 @@ impl Slots {
 fn claims<'a>(
     name: &'a BackendName,
     others: &'a Others,
-) -> impl Iterator<Item = (&'a ReplicaId, &'a SlotsRegister)> {
-    others.iter().filter_map(move |(replica, register)| {
-        let mut slots = register.slots.iter();
+) -> impl Iterator<Item = (&'a ReplicaId, &'a SlotsSnapshot)> {
+    others.iter().filter_map(move |(replica, snapshot)| {
+        let mut slots = snapshot.slots.iter();
         Some((replica, slots.find(|slots| slots.backend == name.as_str())?))
     })
 }
@@ -219,7 +219,7 @@ impl Pool {
         sum(self.holders.values().map(|holder| holder.occupied)).saturating_add(self.reserved)
     }
 
-    fn claim(&mut self, name: &BackendName, round: &Round<'_>, others: &Others) -> SlotsRegister {
+    fn claim(&mut self, name: &BackendName, round: &Round<'_>, others: &Others) -> SlotsSnapshot {
         let mut before = std::mem::take(&mut self.holders);
         let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
         self.holders = round.live().map(holder).collect();
@@ -229,7 +229,7 @@ impl Pool {
         // they may still be sending requests. Reserve at most half of the limit, because those
         // agents may instead be dead.
         self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
-        let mut own = SlotsRegister {
+        let mut own = SlotsSnapshot {
             backend: name.to_string(),
             agents: u32::try_from(self.holders.len()).unwrap_or(u32::MAX),
             wanted: sum(self.holders.values().map(|holder| holder.wanted))

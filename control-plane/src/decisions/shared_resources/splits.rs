@@ -8,7 +8,7 @@ use fleet_rules::{
     AgentId, Timestamp,
     split::{Comparison, Outcomes, OutcomesByAgent, UserGroups, Verdict},
 };
-use rampmeter_api::{store::SplitRegister, v1};
+use rampmeter_api::{store::SplitSnapshot, v1};
 
 use super::Others;
 use crate::{decisions::splits::SplitName, store::ReplicaId};
@@ -71,13 +71,13 @@ impl Splits {
         new[1].failed + new[1].slow > 0.0
     }
 
-    pub(super) fn register(&self, now: Timestamp) -> Vec<SplitRegister> {
-        let registers = self
+    pub(super) fn snapshot(&self, now: Timestamp) -> Vec<SplitSnapshot> {
+        let snapshots = self
             .0
             .iter()
             .filter_map(|((service, target), (resumed, seen))| {
                 let seen = seen.as_ref()?;
-                let register = SplitRegister {
+                let snapshot = SplitSnapshot {
                     service: service.to_string(),
                     target: target.to_string(),
                     resumed_ms: resumed.as_millis(),
@@ -85,9 +85,9 @@ impl Splits {
                     worst: seen.agents.worst().figures(now),
                     worst_users: seen.users.worst(now).figures(now),
                 };
-                Some(register)
+                Some(snapshot)
             });
-        registers.collect()
+        snapshots.collect()
     }
 
     /// Returns the recent request outcomes of a traffic split across all replicas: first for the
@@ -112,7 +112,7 @@ impl Splits {
     ) -> Vec<(SplitName, Verdict)> {
         let seen = self.0.iter().filter(|(_, (_, seen))| seen.is_some());
         let own = seen.filter(|(name, _)| {
-            self.registers(name, others)
+            self.snapshots(name, others)
                 .all(|(replica, _)| replica > me)
         });
         let verdicts = own.filter_map(|(name, _)| {
@@ -136,8 +136,8 @@ impl Splits {
             worst_agent: own.agents.worst(),
             worst_users: own.users.worst(now),
         });
-        for (_, register) in self.registers(name, others) {
-            let [all, agent, users] = [&register.all, &register.worst, &register.worst_users]
+        for (_, snapshot) in self.snapshots(name, others) {
+            let [all, agent, users] = [&snapshot.all, &snapshot.worst, &snapshot.worst_users]
                 .map(|figures| Comparison::from_figures(figures, now));
             merged.all = merged.all.merged(&all, now);
             merged.worst_users = merged.worst_users.merged(&users, now);
@@ -148,14 +148,14 @@ impl Splits {
         merged
     }
 
-    fn registers<'a>(
+    fn snapshots<'a>(
         &self,
         name: &'a SplitName,
         others: &'a Others,
-    ) -> impl Iterator<Item = (&'a ReplicaId, &'a SplitRegister)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a ReplicaId, &'a SplitSnapshot)> + use<'a> {
         let resumed = self.0.get(name).map(|(resumed, _)| resumed.as_millis());
         others.iter().filter_map(move |(replica, usage)| {
-            let is_same = |split: &&SplitRegister| {
+            let is_same = |split: &&SplitSnapshot| {
                 split.service == name.0.as_str()
                     && split.target == name.1.as_str()
                     && Some(split.resumed_ms) == resumed

@@ -56,7 +56,7 @@ impl Activity {
         fleet: &Fleet,
     ) -> (BTreeMap<BackendName, IdleBackend>, Vec<Check>) {
         let now = ctx.clock.now();
-        let drains = endpoint_drains::in_force(ctx);
+        let drains = endpoint_drains::active(ctx);
         let drained = BTreeSet::from_iter(drains.iter().map(|one| (&*one.backend, &*one.endpoint)));
         let (mut idle, mut wanted) = (BTreeMap::new(), Vec::new());
         self.0.retain(|name, _| fleet.backend(name).is_some());

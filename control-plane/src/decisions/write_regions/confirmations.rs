@@ -73,11 +73,11 @@ pub(super) fn share(
         let mut all = BTreeSet::from_iter(own.iter().cloned());
         all.extend(agents.missing.iter().filter(lacks).take(NAMED).cloned());
         for (replica, listed) in &agents.of_others {
-            let register = state
+            let snapshot = state
                 .others
                 .iter()
                 .find(|(name, _)| name.as_str() == replica);
-            let mut switches = register.iter().flat_map(|(_, other)| &other.switches);
+            let mut switches = snapshot.iter().flat_map(|(_, other)| &other.switches);
             match switches.find(|one| (&one.service, one.term) == (&key.0, key.1)) {
                 Some(progress) => all.extend(progress.unconfirmed_agents.iter().cloned()),
                 None if listed.is_empty() => all.extend([format!("those of replica {replica}")]),
@@ -93,7 +93,7 @@ pub(super) fn share(
         });
     }
     let recent = state.recent.keys();
-    let own = v1::WriteRegionsRegister {
+    let own = v1::WriteRegionsSnapshot {
         changes: (recent.filter_map(|one| published.decisions.get(one).cloned())).collect(),
         switches,
         claims,

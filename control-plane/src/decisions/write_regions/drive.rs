@@ -17,7 +17,7 @@ use super::{
     confirmations::unconfirmed,
     moves, placement,
     publish::{publish, publish_with},
-    roles, service_of, status,
+    roles, service_of,
     switch::{self, Progress, Stage},
     with_write_region,
 };
@@ -272,7 +272,7 @@ fn end(
     let stage = stage(ctx, fleet, record, &unconfirmed)?;
     let orders = service_of(fleet, record).map(|(name, _)| fleet.orders(name));
     let orders = orders.unwrap_or_default();
-    let regions = status::list(placement::regions(running.target.as_ref()?, &orders));
+    let regions = moves::list(placement::regions(running.target.as_ref()?, &orders));
     let mut ended = switch::ended(record, stage, &unconfirmed, &regions)?;
     // The named replica records the event, and all replicas end a switch that follows the role.
     if let Some(switch) = ended

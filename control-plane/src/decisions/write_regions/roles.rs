@@ -13,9 +13,9 @@ const CHECKERS: usize = 3;
 /// by rendezvous hashing, so it spreads the services, and changes little when an agent leaves.
 pub(super) fn checkers<'a>(service: &str, agents: &[(&'a AgentId, &PopId)]) -> Vec<&'a AgentId> {
     let salt = ShedKey::of(service.as_bytes());
-    let place = |agent: &AgentId| ShedKey::of(agent.as_str().as_bytes()).place(salt, 0);
+    let position = |agent: &AgentId| ShedKey::of(agent.as_str().as_bytes()).position(salt, 0);
     let mut ranked = agents.to_vec();
-    ranked.sort_by_cached_key(|(agent, _)| place(agent).to_bits());
+    ranked.sort_by_cached_key(|(agent, _)| position(agent).to_bits());
     let mut pops = BTreeSet::new();
     let (first_of_pop, others): (Vec<_>, Vec<_>) =
         ranked.into_iter().partition(|(_, pop)| pops.insert(*pop));

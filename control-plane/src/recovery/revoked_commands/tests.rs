@@ -269,7 +269,7 @@ async fn authors(plane: &Plane) -> Vec<String> {
     let mut all = Vec::from_iter(over.map(|over| over.actor));
     all.extend(drains.map(|drain| drain.actor));
     all.extend(
-        endpoint_drains::in_force(plane)
+        endpoint_drains::active(plane)
             .into_iter()
             .map(|one| one.actor),
     );

@@ -97,7 +97,7 @@ pub(super) fn describe(name: &BackendName, faulty: &[Faulty], rows: &[EndpointRo
             state,
             Some(EndpointState::Drained | EndpointState::Unhealthy)
         ) {
-            let treatment = one.ejection.as_ref().map(place).map_err(|why| *why);
+            let treatment = one.ejection.as_ref().map(location).map_err(|why| *why);
             groups.entry(treatment).or_default().push(one);
         }
     }
@@ -107,9 +107,9 @@ pub(super) fn describe(name: &BackendName, faulty: &[Faulty], rows: &[EndpointRo
         let subject = Subject { name, addresses };
         let evidence = ejections::evidence(&first.outlier);
         match treatment {
-            Ok(place) => Cause {
+            Ok(location) => Cause {
                 avoided_since: (group.iter().map(|one| one.outlier.at).max()).unwrap_or_default(),
-                ..subject.ejected(&evidence, &place, first.serves_others)
+                ..subject.ejected(&evidence, &location, first.serves_others)
             },
             Err(why) => {
                 let can_drain = row(first).is_some_and(|row| row.endpoint.ends_with(&row.address));
@@ -128,7 +128,7 @@ pub(super) fn describe(name: &BackendName, faulty: &[Faulty], rows: &[EndpointRo
     causes
 }
 
-fn place(scope: &Scope) -> String {
+fn location(scope: &Scope) -> String {
     match scope.pops.len() {
         _ if scope.is_everywhere => "for the whole fleet".to_owned(),
         1 => format!("for the POP {}", some_of(&scope.pops)),
@@ -174,10 +174,10 @@ impl Subject<'_> {
         }
     }
 
-    fn ejected(&self, evidence: &str, place: &str, serves_others: bool) -> Cause {
+    fn ejected(&self, evidence: &str, location: &str, serves_others: bool) -> Cause {
         let (mut cause, it) = (self.cause("ejected", evidence), self.pronoun());
         cause.mitigation = format!(
-            "Rampmeter has ejected {it} {place}, and brings {it} back when trial requests succeed."
+            "Rampmeter has ejected {it} {location}, and brings {it} back when trial requests succeed."
         );
         if serves_others {
             let first = self.addresses[0];

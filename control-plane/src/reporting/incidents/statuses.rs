@@ -267,7 +267,7 @@ pub(super) fn causes(
 }
 
 fn advise(cause: &mut Cause, service: &ServiceName, source: Source) {
-    let place = match source {
+    let location = match source {
         Source::Agents => {
             cause.advice = format!(
                 "Check the redirects and access rules of {service} in the fleet file, because no endpoint is known to send these responses"
@@ -292,6 +292,6 @@ fn advise(cause: &mut Cause, service: &ServiceName, source: Source) {
         _ => "",
     };
     cause.advice = format!(
-        "Check the latest deployment of {place}{also}; `rampctl routes {service}` shows the status codes"
+        "Check the latest deployment of {location}{also}; `rampctl routes {service}` shows the status codes"
     );
 }

@@ -15,8 +15,7 @@ use rampmeter_api::{
 use super::{
     advice::advice,
     causes::{Cause, Effect, percent},
-    facts::{Facts, State},
-    writes::{Fault, Kind},
+    facts::{Facts, Fault, Kind, State},
 };
 use crate::{
     aggregation::statistics::SPAN,

@@ -90,8 +90,8 @@ pub(super) fn advance(
         if situation.is_failing || trials > 0 {
             outage.failure_ms = now.as_millis();
         }
-        let last_look = outage.time();
-        follow(&mut outage, situation, last_look, now);
+        let last_evaluation = outage.time();
+        follow(&mut outage, situation, last_evaluation, now);
         count(&mut outage, situation, now);
         changed.push(outage);
     }
@@ -172,7 +172,12 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
 }
 
 /// Updates the outage's state and cause, and closes it once the backend is back to normal.
-fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp, now: Timestamp) {
+fn follow(
+    outage: &mut OutageRecord,
+    situation: &Situation,
+    last_evaluation: Timestamp,
+    now: Timestamp,
+) {
     outage.shadow = situation.is_shadow;
     let Some(state) = situation.state else {
         if outage.unrestricted_ms == 0 {
@@ -183,7 +188,7 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
         if !situation.is_returning || waited >= RETURNS_WITHIN {
             // End the outage now, but at most `LONGEST_STEP` after the record's last update,
             // because the real end time is unknown after a long gap between updates.
-            let mut end = now.min(last_look + LONGEST_STEP);
+            let mut end = now.min(last_evaluation + LONGEST_STEP);
             // An overload is over with its last fault, although its limit and its averages linger.
             if !has_been_down(outage) && outage.failure_ms > 0 {
                 end = end.min(Timestamp::from_millis(outage.failure_ms));

@@ -224,7 +224,7 @@ fn cause(seen: &BackendSnapshot, is_unhealthy: bool, now: Timestamp) -> OutageCa
     match most {
         // If the backend is throttled for being slow, report slowness as the cause rather than the
         // backend's ordinary background errors.
-        _ if breaker.is_metered_for_slowness() => OutageCause::Slow,
+        _ if breaker.is_throttled_as_slow() => OutageCause::Slow,
         None | Some(OutageCause::Abandoned) if breaker.slow && !breaker.is_steady() => {
             OutageCause::Slow
         }

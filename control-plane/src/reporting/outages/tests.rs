@@ -30,7 +30,7 @@ fn down(cause: OutageCause, since: u64) -> Situation {
 struct Watcher(Table<OutageRecord>);
 
 impl Watcher {
-    fn look(&mut self, second: u64, situation: &Situation, trials: (&str, u64)) {
+    fn check(&mut self, second: u64, situation: &Situation, trials: (&str, u64)) {
         let latest = latest(&mut self.0, EAST);
         for outage in advance(latest, EAST, situation, trials, at(second)) {
             self.0.put(outage);
@@ -38,7 +38,7 @@ impl Watcher {
     }
 
     fn watch(&mut self, seconds: std::ops::Range<u64>, situation: &Situation) {
-        seconds.for_each(|second| self.look(second, situation, ("a", 0)));
+        seconds.for_each(|second| self.check(second, situation, ("a", 0)));
     }
 
     fn said(&self, second: u64) -> Vec<String> {
@@ -66,7 +66,7 @@ fn eleven_minutes_later_it_has_its_start_its_cause_and_what_it_cost() {
                 second / 20 * 20,
             )
         };
-        watcher.look(second, &situation, ("a", u64::from(second % 20 == 0)));
+        watcher.check(second, &situation, ("a", u64::from(second % 20 == 0)));
         if second == 1 {
             assert!(watcher.said(1)[0].ends_with("12 requests failed, 30 moved"));
         }
@@ -174,8 +174,8 @@ fn copies_of_two_replicas_merge_to_one_outage_with_the_trials_of_both() {
     };
     let mut a = Watcher::default();
     let mut b = Watcher::default();
-    a.look(1, &situation, ("a", 2));
-    b.look(2, &situation, ("b", 3));
+    a.check(1, &situation, ("a", 2));
+    b.check(2, &situation, ("b", 3));
     let [of_a, of_b] = [&a, &b].map(|watcher| watcher.0.all().next().unwrap().clone());
     let mut one = of_a.clone();
     let mut other = of_b.clone();
@@ -186,9 +186,9 @@ fn copies_of_two_replicas_merge_to_one_outage_with_the_trials_of_both() {
 
     // A third replica missed the breaker's first opening.
     let mut late = Watcher::default();
-    late.look(9, &down(OutageCause::Overload, 8), ("c", 0));
+    late.check(9, &down(OutageCause::Overload, 8), ("c", 0));
     late.0.put(one);
-    late.look(10, &situation, ("c", 0));
+    late.check(10, &situation, ("c", 0));
     assert_eq!(late.0.all().map(super::start).collect::<Vec<_>>(), [at(0)]);
 }
 

@@ -162,8 +162,8 @@ impl Reader<'_> {
             {
                 let views = seen.figures.endpoints.iter();
                 let why = health_checks::why(views.filter(|view| view.endpoint == url));
-                let place = health_checks::place(&unhealthy);
-                let detail = format!("{place}, because its checks fail: {why}");
+                let location = health_checks::location(&unhealthy);
+                let detail = format!("{location}, because its checks fail: {why}");
                 all.insert(url, (State::Unhealthy, detail, None));
             }
         }

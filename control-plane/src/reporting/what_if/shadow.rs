@@ -93,7 +93,7 @@ impl Estimator {
         record::add_to_hour(&mut journal.shadow_traffic, name.as_str(), &second);
     }
 
-    pub(super) fn end_look(&mut self) {
+    pub(super) fn end_evaluation(&mut self) {
         self.before = std::mem::take(&mut self.current);
     }
 }

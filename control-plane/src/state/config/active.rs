@@ -252,11 +252,11 @@ mod tests {
         assert_eq!(second.expect("valid").changes, [format!("{key}: 1s → 2s")]);
         let beside = set_candidate(&plane, &file("3s"), "test", "", 0, false).await;
         assert_eq!(beside.expect("valid").changes, [format!("{key}: 2s → 3s")]);
-        let in_force = plane.config().expect("a configuration");
-        assert!(in_force.candidate_differs(&name));
+        let active = plane.config().expect("a configuration");
+        assert!(active.candidate_differs(&name));
         let targets = [
             config::latency_target(&plane, &name),
-            in_force
+            active
                 .candidate
                 .as_ref()
                 .and_then(|all| all.policy(&name)?.latency_target),

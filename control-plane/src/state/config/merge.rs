@@ -9,10 +9,7 @@ use std::time::Duration;
 
 use fleet_rules::Timestamp;
 
-use super::{
-    disk_files::DiskFiles,
-    history::{self, input_digest},
-};
+use super::history::{self, DiskFiles, input_digest};
 use crate::store::{ConfigChange, ConfigRecord};
 
 /// Marks a configuration change that a replica made by applying its fleet file at start-up. The

@@ -11,9 +11,8 @@ use fleet_rules::Timestamp;
 
 use super::{
     ActiveConfig, ConfigLocks,
-    disk_files::DiskFiles,
     fork::{self, Fork},
-    history,
+    history::{self, DiskFiles},
     merge::{self, Disks, merge},
     off_runtime,
 };

@@ -5,31 +5,19 @@ use prost::Message;
 use rampmeter_api::store as stored;
 
 use super::{
-    Decoded, by_priority, finite, parse, read_by_priority, read_order,
-    view::{latency, read_latency},
+    Decoded, Entry, Field, parse,
+    view::{deltas, read_latency},
 };
 use crate::store::{CallerView, QuotaView, ServiceView};
 
 /// Encodes one replica's statistics for a service (demand and request outcomes), to be shared with
 /// other replicas through the store.
 pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
-    let origin = |(order, demand): (&RegionOrder, &ByPriority)| stored::OriginRegister {
-        order: order.iter().map(|region| region.to_string()).collect(),
-        demand_rps: by_priority(demand),
-    };
-    let quota = |(key, quota): (&u64, &QuotaView)| stored::QuotaRegister {
-        key_hash: *key,
-        wanted_rps: quota.wanted,
-        admitted_rps: quota.admitted,
-        agents: quota.agents,
-        fair: true,
-    };
     let (drill_id, drill) = view.drill.clone().unwrap_or_default();
     let rates = view.rates;
     let recent = view.recent;
-    let (latency_index_deltas, latency_counts) = latency(&view.latency);
-    stored::ServiceRegister {
-        origins: view.origins.iter().map(origin).collect(),
+    stored::ServiceSnapshotRecord {
+        origins: view.origins.write(),
         succeeded_milli: milli(rates.succeeded),
         failed_milli: milli(rates.failed),
         refused_milli: milli(rates.refused),
@@ -47,9 +35,9 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
         recent_shed: whole(recent.shed),
         recent_shadowed: whole(recent.shadowed),
         over_quota_milli: milli(rates.over_quota),
-        latency_index_deltas,
-        latency_counts,
-        quotas: view.quotas.iter().map(quota).collect(),
+        latency_index_deltas: deltas(&view.latency),
+        latency_counts: view.latency.iter().map(|(_, count)| *count).collect(),
+        quotas: view.quotas.write(),
     }
     .encode_to_vec()
 }
@@ -57,56 +45,72 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
 /// Decodes the statistics for a service (demand and request outcomes) that one replica wrote to the
 /// store.
 pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView> {
-    let register: stored::ServiceRegister = parse("service snapshot", bytes)?;
-    let origin = |origin: &stored::OriginRegister| -> Decoded<_> {
-        let demand = read_by_priority("a POP group's demand", &origin.demand_rps)?;
-        Ok((read_order(&origin.order)?, demand))
-    };
-    let quota = |quota: &stored::QuotaRegister| -> Decoded<_> {
-        let read = QuotaView {
-            wanted: finite("a quota's demand", quota.wanted_rps)?,
-            admitted: finite("a quota's admitted rate", quota.admitted_rps)?,
-            agents: quota.agents,
-        };
-        Ok((quota.key_hash, read))
-    };
-    let answered = register
+    let snapshot: stored::ServiceSnapshotRecord = parse("service snapshot", bytes)?;
+    let answered = snapshot
         .drill_succeeded
-        .saturating_add(register.drill_failed);
+        .saturating_add(snapshot.drill_failed);
     let drill = CallerView {
-        succeeded: register.drill_succeeded as f64,
-        failed: register.drill_failed as f64,
-        refused: register.drill_requests.saturating_sub(answered) as f64,
-        shed: register.drill_shed as f64,
-        shadowed: register.drill_shadowed as f64,
+        succeeded: snapshot.drill_succeeded as f64,
+        failed: snapshot.drill_failed as f64,
+        refused: snapshot.drill_requests.saturating_sub(answered) as f64,
+        shed: snapshot.drill_shed as f64,
+        shadowed: snapshot.drill_shadowed as f64,
         over_quota: 0.0,
     };
     Ok(ServiceView {
-        origins: register
-            .origins
-            .iter()
-            .map(origin)
-            .collect::<Decoded<_>>()?,
+        origins: Field::read("origins", snapshot.origins)?,
         rates: CallerView {
-            succeeded: from_milli(register.succeeded_milli),
-            failed: from_milli(register.failed_milli),
-            refused: from_milli(register.refused_milli),
-            shed: from_milli(register.shed_milli),
-            shadowed: from_milli(register.shadowed_milli),
-            over_quota: from_milli(register.over_quota_milli),
+            succeeded: from_milli(snapshot.succeeded_milli),
+            failed: from_milli(snapshot.failed_milli),
+            refused: from_milli(snapshot.refused_milli),
+            shed: from_milli(snapshot.shed_milli),
+            shadowed: from_milli(snapshot.shadowed_milli),
+            over_quota: from_milli(snapshot.over_quota_milli),
         },
         recent: CallerView {
-            succeeded: register.recent_succeeded as f64,
-            failed: register.recent_failed as f64,
-            refused: register.recent_refused as f64,
-            shed: register.recent_shed as f64,
-            shadowed: register.recent_shadowed as f64,
+            succeeded: snapshot.recent_succeeded as f64,
+            failed: snapshot.recent_failed as f64,
+            refused: snapshot.recent_refused as f64,
+            shed: snapshot.recent_shed as f64,
+            shadowed: snapshot.recent_shadowed as f64,
             over_quota: 0.0,
         },
-        drill: (!register.drill_id.is_empty()).then_some((register.drill_id, drill)),
-        latency: read_latency(&register.latency_index_deltas, &register.latency_counts)?,
-        quotas: register.quotas.iter().map(quota).collect::<Decoded<_>>()?,
+        drill: (!snapshot.drill_id.is_empty()).then_some((snapshot.drill_id, drill)),
+        latency: read_latency(&snapshot.latency_index_deltas, &snapshot.latency_counts)?,
+        quotas: Field::read("quotas", snapshot.quotas)?,
     })
+}
+
+impl Entry<RegionOrder, stored::OriginSnapshot> for ByPriority {
+    fn write(&self, order: &RegionOrder) -> stored::OriginSnapshot {
+        stored::OriginSnapshot {
+            order: order.write(),
+            demand_rps: Field::write(self),
+        }
+    }
+
+    fn read(stored: stored::OriginSnapshot) -> Decoded<(RegionOrder, Self)> {
+        Ok((
+            Field::read("order", stored.order)?,
+            Field::read("demand", stored.demand_rps)?,
+        ))
+    }
+}
+
+impl Entry<u64, stored::QuotaSnapshot> for QuotaView {
+    fn write(&self, key: &u64) -> stored::QuotaSnapshot {
+        mirror! {
+            @write self, stored::QuotaSnapshot { wanted = wanted_rps, admitted = admitted_rps, agents }
+            { key_hash: *key, fair: true, }
+        }
+    }
+
+    fn read(stored: stored::QuotaSnapshot) -> Decoded<(u64, Self)> {
+        Ok((
+            stored.key_hash,
+            mirror!(@read stored, Self { wanted = wanted_rps, admitted = admitted_rps, agents }),
+        ))
+    }
 }
 
 /// Converts a rate to a whole number of thousandths for storage, so that 1.5 becomes 1500. NaN

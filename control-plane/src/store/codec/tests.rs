@@ -219,12 +219,12 @@ fn window() -> impl Strategy<Value = Window> {
 }
 
 fn pop_view() -> impl Strategy<Value = PopView> {
-    let witness = (agent(), window()).prop_map(|(agent, window)| AgentView { agent, window });
+    let reporter = (agent(), window()).prop_map(|(agent, window)| AgentView { agent, window });
     let parts = (
         pop(),
         any::<u32>(),
         window(),
-        vec(witness, 0..3),
+        vec(reporter, 0..3),
         [timestamp(), timestamp()],
     );
     parts.prop_map(
@@ -297,7 +297,7 @@ fn view() -> impl Strategy<Value = ReplicaView> {
             candidates,
             directed: load.0,
             accepted: load.1,
-            metered: load.2,
+            throttled: load.2,
             endpoints,
             waiting: rates[0],
             second_retry_after: max_retry_after,
@@ -442,16 +442,16 @@ proptest! {
 }
 
 /// Returns the decoding error for a backend snapshot that has been modified by `damage`.
-fn complaint(damage: impl FnOnce(&mut stored::Register)) -> String {
-    let mut register = stored::Register::default();
-    damage(&mut register);
-    let refused = decode_view(&register.encode_to_vec());
+fn complaint(damage: impl FnOnce(&mut stored::BackendSnapshotRecord)) -> String {
+    let mut snapshot = stored::BackendSnapshotRecord::default();
+    damage(&mut snapshot);
+    let refused = decode_view(&snapshot.encode_to_vec());
     refused.expect_err("it is damaged").to_string()
 }
 
 #[test]
 fn values_out_of_range_are_named() {
-    let slot = |index_delta, requests| stored::PopRegister {
+    let slot = |index_delta, requests| stored::PopSnapshot {
         pop: "fra1".to_owned(),
         total: vec![stored::Slot {
             index_delta,

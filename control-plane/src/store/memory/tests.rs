@@ -5,10 +5,10 @@ use bytes::Bytes;
 use super::MemoryStore;
 use crate::store::{
     About, EVENTS_PAGE, EventQuery, EventsKept, ReplicaId, Store,
-    testing::contract::{Place, contract},
+    testing::contract::{Fixture, contract},
 };
 
-impl Place for MemoryStore {
+impl Fixture for MemoryStore {
     async fn join(&self, replica: &str) -> Arc<dyn Store> {
         Arc::new(MemoryStore::join(self, ReplicaId::new(replica)))
     }

@@ -105,12 +105,12 @@ impl Sentinels {
             }
             answer
         };
-        let place = || logins[0].addr().to_string();
+        let location = || logins[0].addr().to_string();
         match timeout(within, asked).await {
             Ok(Ok(fields)) => named(&fields).ok_or_else(|| {
                 let why = format!(
                     "sentinel {} returned no address for master {:?}",
-                    place(),
+                    location(),
                     self.name
                 );
                 StoreError::Unavailable(why)
@@ -119,13 +119,13 @@ impl Sentinels {
                 let name = &self.name;
                 let why = format!(
                     "sentinel {} does not monitor a master named {name:?}",
-                    place()
+                    location()
                 );
                 Err(StoreError::Wrong(why))
             }
-            Ok(Err(error)) => Err(self.explain(&place(), &error)),
+            Ok(Err(error)) => Err(self.explain(&location(), &error)),
             Err(_) => {
-                let why = format!("sentinel {} did not respond", place());
+                let why = format!("sentinel {} did not respond", location());
                 Err(StoreError::Unavailable(why))
             }
         }
@@ -147,21 +147,21 @@ impl Sentinels {
         command.query_async(&mut connection).await
     }
 
-    fn explain(&self, place: &str, error: &RedisError) -> StoreError {
+    fn explain(&self, location: &str, error: &RedisError) -> StoreError {
         match Fault::of(error) {
             _ if is_refused_login(error) => StoreError::Wrong(format!(
-                "sentinel {place} rejected the login: set --store-sentinel-password, and also \
+                "sentinel {location} rejected the login: set --store-sentinel-password, and also \
                  --store-sentinel-user if the sentinel has ACL users"
             )),
             _ if error.code() == Some("NOPERM") => StoreError::Wrong(format!(
-                "the user of sentinel {place} is not allowed to look up the master; on each \
+                "the user of sentinel {location} is not allowed to look up the master; on each \
                  sentinel, run: ACL SETUSER … &{SWITCHED} +sentinel|master +subscribe"
             )),
-            Fault::Wrong(why) => StoreError::Wrong(format!("sentinel {place}: {why}")),
+            Fault::Wrong(why) => StoreError::Wrong(format!("sentinel {location}: {why}")),
             Fault::Link(why) | Fault::Command(why) => {
-                StoreError::Unavailable(format!("sentinel {place}: {why}"))
+                StoreError::Unavailable(format!("sentinel {location}: {why}"))
             }
-            Fault::Late => StoreError::Unavailable(format!("sentinel {place} did not respond")),
+            Fault::Late => StoreError::Unavailable(format!("sentinel {location} did not respond")),
         }
     }
 

@@ -54,7 +54,7 @@ struct RecordReply {
     body: Option<Vec<u8>>,
     /// Whether the store has lost a record that this replica has seen, and needs it sent again.
     wanted: bool,
-    registers: Vec<[Vec<u8>; 2]>,
+    snapshots: Vec<[Vec<u8>; 2]>,
 }
 
 /// A sync reply that is being assembled from the separate replies for each group of Redis keys.
@@ -131,9 +131,9 @@ impl RedisStore {
             call.arg(version.epoch).arg(version.revision).arg(body);
         }
         call.arg(ask.names.len());
-        for (about, register) in ask.names {
+        for (about, snapshot) in ask.names {
             let version = seen.version(&about).unwrap_or_default();
-            call.arg(about.as_str()).arg(register);
+            call.arg(about.as_str()).arg(snapshot);
             call.arg(version.epoch).arg(version.revision);
         }
         call
@@ -224,7 +224,7 @@ impl RedisStore {
             epoch,
             version: exists.then_some(reply.version),
             record: None,
-            others: views::<S>(&about, reply.registers, &mut found.corrupt),
+            others: views::<S>(&about, reply.snapshots, &mut found.corrupt),
         };
         // Prefer the cached record if it is at least as new, because this replica may have
         // committed after the reply was produced.
@@ -262,9 +262,9 @@ fn asks(mut request: SyncRequest) -> GroupRequests {
 fn ask_for<S: Subject>(asks: &mut GroupRequests, name: S, view: Option<&S::View>) {
     let about = name.into();
     let ask = asks.entry(Group::of(&about)).or_default();
-    let register = ask.names.entry(about).or_default();
+    let snapshot = ask.names.entry(about).or_default();
     if let Some(view) = view {
-        *register = S::encode_view(view);
+        *snapshot = S::encode_view(view);
     }
 }
 
@@ -285,11 +285,11 @@ fn offer<S: Subject>(asks: &mut GroupRequests, name: S, held: &S::Record) {
 
 fn views<S: Subject>(
     about: &About,
-    registers: Vec<[Vec<u8>; 2]>,
+    snapshots: Vec<[Vec<u8>; 2]>,
     corrupt: &mut Vec<Corrupt>,
 ) -> Vec<(ReplicaId, S::View)> {
     let mut views = Vec::new();
-    for [replica, bytes] in registers {
+    for [replica, bytes] in snapshots {
         let replica = String::from_utf8_lossy(&replica).into_owned();
         match S::decode_view(&bytes) {
             Ok(view) => views.push((ReplicaId::new(&replica), view)),
@@ -323,18 +323,18 @@ fn group_reply(group: Group, answer: Value) -> RedisResult<GroupReply> {
 
 fn record_reply(answer: Value) -> RedisResult<RecordReply> {
     type Fields = (String, u64, u64, Option<Vec<u8>>, bool, Vec<Vec<u8>>);
-    let (name, epoch, revision, body, wanted, registers): Fields = from_redis_value(answer)?;
+    let (name, epoch, revision, body, wanted, snapshots): Fields = from_redis_value(answer)?;
     let about = About::parse(&name).map_err(|error| {
         let kind = ErrorKind::UnexpectedReturnType;
         RedisError::from((kind, "a record's name", error.to_string()))
     })?;
-    let mut registers = registers.into_iter();
-    let pairs = std::iter::from_fn(|| Some([registers.next()?, registers.next()?]));
+    let mut snapshots = snapshots.into_iter();
+    let pairs = std::iter::from_fn(|| Some([snapshots.next()?, snapshots.next()?]));
     Ok(RecordReply {
         about,
         version: Version { epoch, revision },
         body,
         wanted,
-        registers: pairs.collect(),
+        snapshots: pairs.collect(),
     })
 }

@@ -14,10 +14,10 @@ use test_support::RedisServer;
 use super::{RedisStore, Settings, Timeouts};
 use crate::store::{
     EventsKept, ReplicaId, Store,
-    testing::contract::{Place, contract},
+    testing::contract::{Fixture, contract},
 };
 
-impl Place for RedisServer {
+impl Fixture for RedisServer {
     async fn join(&self, replica: &str) -> Arc<dyn Store> {
         join(self, replica).await
     }

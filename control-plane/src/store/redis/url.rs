@@ -272,10 +272,10 @@ struct Hosts {
 /// master's name.
 fn hosts(url: &str, security: &str, sentinel: bool) -> Hosts {
     let (_, rest) = url.split_once("://").unwrap_or_default();
-    let (place, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let (user, hosts) = match place.rsplit_once('@') {
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let (user, hosts) = match authority.rsplit_once('@') {
         Some((user, hosts)) => (format!("{user}@"), hosts),
-        None => (String::new(), place),
+        None => (String::new(), authority),
     };
     let (master, db) = if sentinel {
         path.split_once('/').unwrap_or((path, ""))

@@ -19,7 +19,7 @@ use crate::store::{
 };
 
 /// A store under test, which any number of replicas can join.
-pub(in crate::store) trait Place {
+pub(in crate::store) trait Fixture {
     async fn join(&self, replica: &str) -> Arc<dyn Store>;
 
     /// Deletes all data, for a store that is reused by consecutive tests.
@@ -90,10 +90,10 @@ macro_rules! contract {
     (in_turn $start:expr; $($test:ident $(::<$subject:ty>)?),*) => {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn the_contract_holds() {
-            let place = $start;
+            let fixture = $start;
             $(
-                place.empty().await;
-                $crate::store::testing::contract::$test$(::<$subject>)?(&place).await;
+                fixture.empty().await;
+                $crate::store::testing::contract::$test$(::<$subject>)?(&fixture).await;
             )*
         }
     };
@@ -127,9 +127,9 @@ pub(in crate::store) use identity::{
 pub(in crate::store) use journal::the_journal_is_read_in_pages_without_removed_entries;
 
 pub(in crate::store) async fn versions_that_are_not_to_be_taken_over_are_outdone(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let store = place.join("a").await;
+    let store = fixture.join("a").await;
     let name = backend("pay/us");
     let done = name.commit(&*store, None, marked::<BackendName>(1), vec![]);
     let Ok(Commit::Done(version)) = done.await else {
@@ -153,10 +153,10 @@ pub(in crate::store) async fn versions_that_are_not_to_be_taken_over_are_outdone
 }
 
 pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let of = |moved_milli| {
         vec![DiversionView {
             backend: backend("pay/east"),
@@ -173,13 +173,13 @@ pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
     assert_eq!(b.share_diversions(of(3)).await, Ok(Vec::new()));
 }
 
-pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place: &impl Place) {
-    use rampmeter_api::store::{SlotsRegister, UsageRegister};
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(fixture: &impl Fixture) {
+    use rampmeter_api::store::{SlotsSnapshot, UsageSnapshot};
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let of = |claimed| {
-        let mut usage = UsageRegister::default();
-        let slots = SlotsRegister {
+        let mut usage = UsageSnapshot::default();
+        let slots = SlotsSnapshot {
             claimed,
             ..Default::default()
         };
@@ -193,9 +193,11 @@ pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place
     assert_eq!(b.share_usage(of(4)).await, by("a", 3));
 }
 
-pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(
+    fixture: &impl Fixture,
+) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let presence = |version: &str| Presence {
         authority: "5ed3".to_owned(),
         version: version.to_owned(),
@@ -232,9 +234,9 @@ pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(pla
     .await;
 }
 
-pub(in crate::store) async fn the_clock_never_goes_back(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn the_clock_never_goes_back(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let mut last = Timestamp::default();
     for n in 0..200 {
         let store = if n % 2 == 0 { &a } else { &b };
@@ -252,15 +254,15 @@ pub(in crate::store) async fn the_clock_never_goes_back(place: &impl Place) {
     }
 }
 
-pub(in crate::store) async fn a_sync_of_nothing_is_fine(place: &impl Place) {
-    let store = place.join("a").await;
+pub(in crate::store) async fn a_sync_of_nothing_is_fine(fixture: &impl Fixture) {
+    let store = fixture.join("a").await;
     let reply = sync(&*store, SyncRequest::default()).await;
     assert!(reply.backends.is_empty());
 }
 
-pub(in crate::store) async fn backends_and_services_share_a_sync(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn backends_and_services_share_a_sync(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let of_backend = backend("pay/us");
     let of_service = ServiceName::called("pay");
     let done = of_backend.commit(&*a, None, marked::<BackendName>(1), vec![]);
@@ -268,7 +270,7 @@ pub(in crate::store) async fn backends_and_services_share_a_sync(place: &impl Pl
     let done = of_service.commit(&*a, None, marked::<ServiceName>(2), vec![]);
     assert_matches!(done.await, Ok(Commit::Done(_)));
     let request = |requests| SyncRequest {
-        registers: vec![(of_backend.clone(), BackendName::view(requests))],
+        snapshots: vec![(of_backend.clone(), BackendName::view(requests))],
         services: vec![(of_service.clone(), Some(ServiceName::view(requests + 1)))],
         ..SyncRequest::default()
     };

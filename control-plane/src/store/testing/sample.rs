@@ -74,7 +74,7 @@ impl Sample for BackendName {
         };
         for (name, view) in asked {
             match view {
-                Some(view) => request.registers.push((name, view)),
+                Some(view) => request.snapshots.push((name, view)),
                 None => request.read.push(name),
             }
         }

@@ -12,7 +12,7 @@ use control_plane::store::{
     Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
 use fleet_rules::{BackendName, Steering, ids::ServiceName};
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 /// A store that can be switched off.
 pub(crate) struct Switched {
@@ -127,7 +127,7 @@ impl Store for Switched {
         self.inner.share_diversions(own)
     }
 
-    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
+    fn share_usage(&self, own: UsageSnapshot) -> Answer<'_, Vec<(ReplicaId, UsageSnapshot)>> {
         self.inner.share_usage(own)
     }
 

@@ -45,7 +45,7 @@ fn own_part(list: &[Endpoint]) -> Vec<Endpoint> {
     if list.len() > MAX_ADDRESSES {
         list.sort_by_cached_key(|one| {
             ShedKey::of(one.to_string().as_bytes())
-                .place(*SALT, 0)
+                .position(*SALT, 0)
                 .to_bits()
         });
         list.truncate(MAX_ADDRESSES);

@@ -182,8 +182,8 @@ impl Addresses {
             self.take_back(other, now);
         }
         let own = &target.ejections;
-        let place = REASONS.iter().position(|known| *known == reason);
-        own.reason.store(place.unwrap_or_default() as u8, Relaxed);
+        let index = REASONS.iter().position(|known| *known == reason);
+        own.reason.store(index.unwrap_or_default() as u8, Relaxed);
         let in_a_row = reason == EjectionReason::FailuresInARow;
         own.served_some.store(served_some && !in_a_row, Relaxed);
         let failures = if in_a_row && Mechanism::Probation.decides() {

@@ -63,8 +63,8 @@ fn a_core_may_have_more_than_its_part_of_connections_but_not_all() {
     const ALL: u32 = 128;
     let targets = known(&["10.0.0.1"]).targets();
     let fill = |own: &mut Vec<TargetConnection>| {
-        while let Some(place) = targets[0].count(own.len() as u32, ALL / 2, ALL) {
-            own.push(place);
+        while let Some(slot) = targets[0].count(own.len() as u32, ALL / 2, ALL) {
+            own.push(slot);
         }
         own.len()
     };

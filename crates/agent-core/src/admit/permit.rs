@@ -34,8 +34,7 @@ use crate::admit::{
     lease::{LateTrial, Lease},
     outliers::endpoints::FailedAt,
     rejection::RejectionReason,
-    service::{RequestInfo, ServiceShard},
-    writes::WriteInFlight,
+    service::{RequestInfo, ServiceShard, WriteInFlight},
 };
 pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 

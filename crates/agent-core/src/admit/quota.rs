@@ -194,7 +194,7 @@ impl Quota {
         match shard.entry(key) {
             Entry::Occupied(bucket) => self.take_from(bucket.get(), now),
             Entry::Vacant(_) if full || key == COMMON => self.take_from(&self.common, now),
-            Entry::Vacant(place) => self.take_from(place.insert(Bucket::default()), now),
+            Entry::Vacant(cell) => self.take_from(cell.insert(Bucket::default()), now),
         }
     }
 

@@ -56,8 +56,8 @@ mod tests {
         fn any_requests_in_a_row_split_by_their_share(
             start in any::<u64>(), share in 0.0..1.0f64, count in 1..5000usize,
         ) {
-            let places = ShedPositions(AtomicU64::new(start));
-            let below = (0..count).filter(|_| places.next() < share).count();
+            let positions = ShedPositions(AtomicU64::new(start));
+            let below = (0..count).filter(|_| positions.next() < share).count();
             let off = below as f64 - share * count as f64;
             prop_assert!(off.abs() < 4.0, "{below} of {count} at {share}");
         }

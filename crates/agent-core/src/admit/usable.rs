@@ -8,8 +8,7 @@ use fleet_rules::moves::{Interchangeable, Usable};
 use crate::admit::{
     backend::Backend,
     routing::{RegionRouting, Strategy},
-    service::{RequestInfo, Service},
-    writes::WriteInFlight,
+    service::{RequestInfo, Service, WriteInFlight},
 };
 
 static ONLY_REGION: LazyLock<Strategy> = LazyLock::new(|| Strategy::InOrder([0].into()));

@@ -5,4 +5,3 @@ pub mod bootstrap;
 pub mod configuration;
 pub mod persist;
 mod saved_addresses;
-pub mod state_dir;

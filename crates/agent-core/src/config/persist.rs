@@ -1,9 +1,23 @@
-//! Writes the last good configuration and decisions to the state directory.
+//! The state directory, which stores the agent's name, last good configuration and latest
+//! decisions, so that the agent can start while the control plane is unreachable.
+//!
+//! Files are replaced atomically (written to a temporary file, synced and renamed), and carry a
+//! length and a checksum. A damaged file is ignored with a warning, because it must not keep the
+//! agent from starting.
+//!
+//! Only the files' owner can read them, because the configuration and the backup contain every
+//! team's secrets.
 
-use std::{io, time::Duration};
+use std::{
+    fs::{self, File, Permissions},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use fleet_rules::AgentId;
-use prost::Message as _;
+use prost::Message;
 use rampmeter_api::v1;
 use tokio::{
     sync::watch,
@@ -15,7 +29,6 @@ use crate::{
     config::{
         configuration::{ConfigSource, FleetText},
         saved_addresses,
-        state_dir::{Saved, StateDir},
     },
     fleet::{
         control::{Control, Unsaved},
@@ -256,5 +269,297 @@ impl Changed {
     }
 }
 
+/// The first word of every state file, which includes the format version.
+const MAGIC: &str = "rampmeter-agent-1";
+
+/// The name of the file that holds the agent's name.
+const NAME: &str = "agent-id";
+
+/// The size of the largest state file that is loaded, in bytes. It allows for a fleet file plus
+/// some overhead.
+const MAX_BYTES: u64 = 64 << 20;
+
+/// The mode of every state file: only its owner can read and write it.
+const PRIVATE: u32 = 0o600;
+
+/// The directory in which one agent saves its state.
+#[derive(Debug, Clone)]
+pub struct StateDir {
+    path: PathBuf,
+}
+
+/// A message loaded from the state directory.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Saved<M> {
+    /// When the message was written, in Unix milliseconds.
+    pub unix_ms: u64,
+    /// The decoded message.
+    pub message: M,
+}
+
+impl StateDir {
+    /// Opens the directory, creating it if necessary. A full or read-only disk is not an error,
+    /// because existing files can still be read and writes are retried.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or written for any other reason.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        if let Err(error) = probe(path) {
+            if !is_the_disk(&error) {
+                return Err(error);
+            }
+            tracing::warn!(
+                path = %path.display(),
+                "cannot write to the state directory: {error}; starting with the files that it \
+                 already contains"
+            );
+        }
+        restrict_existing_files(path);
+        Ok(Self {
+            path: path.to_owned(),
+        })
+    }
+
+    /// Returns the agent's saved name. If there is none, saves and returns `fresh`.
+    ///
+    /// # Errors
+    /// Fails if the name cannot be saved.
+    pub fn agent_id(&self, fresh: AgentId) -> io::Result<AgentId> {
+        if let Some(kept) = self.kept_name() {
+            return Ok(kept);
+        }
+        self.keep_name(&fresh)?;
+        Ok(fresh)
+    }
+
+    /// Returns the agent's saved name, if there is one.
+    pub fn kept_name(&self) -> Option<AgentId> {
+        let path = self.path.join(NAME);
+        let text = bounded_files::read_without_timeout(&path, MAX_BYTES)
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        match text.map(|text| AgentId::new(text.trim())) {
+            Ok(Ok(id)) => return Some(id),
+            Ok(Err(error)) => {
+                tracing::warn!(path = %path.display(), "ignoring the saved agent name, which is invalid: {error}");
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(path = %path.display(), "ignoring the saved agent name, which cannot be read: {error}");
+            }
+        }
+        None
+    }
+
+    /// Saves the agent's name.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn keep_name(&self, name: &AgentId) -> io::Result<()> {
+        self.replace(NAME, format!("{name}\n").as_bytes())
+    }
+
+    /// Saves a message in the file `name`.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written. The previous version then remains.
+    pub fn save(&self, name: &str, message: &impl Message) -> io::Result<()> {
+        self.save_encoded(name, &message.encode_to_vec())
+    }
+
+    /// Like [`save`](Self::save), for a message that is already encoded.
+    pub(crate) fn save_encoded(&self, name: &str, body: &[u8]) -> io::Result<()> {
+        let head = format!(
+            "{MAGIC} {} {} {:016x}\n",
+            unix_ms(),
+            body.len(),
+            checksum(body)
+        );
+        self.replace(name, &[head.as_bytes(), body].concat())
+    }
+
+    /// Loads the message saved in the state file `name`. Returns `None` if the file is missing or
+    /// damaged, and logs a warning if it is damaged.
+    pub fn load<M: Message + Default>(&self, name: &str) -> Option<Saved<M>> {
+        let path = self.path.join(name);
+        match bounded_files::read_without_timeout(&path, MAX_BYTES) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::warn!(path = %path.display(), "cannot read a state file: {error}");
+                None
+            }
+            Ok(bytes) => {
+                let saved = decode(&bytes);
+                if saved.is_none() {
+                    tracing::warn!(path = %path.display(), "ignoring a state file that is damaged or has an unsupported format \
+                         version");
+                }
+                saved
+            }
+        }
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        // The directory may be missing if the disk was full when the agent started.
+        fs::create_dir_all(&self.path)?;
+        bounded_files::replace(&self.path, name, bytes, |_| {})?;
+        File::open(&self.path)?.sync_all()
+    }
+}
+
+/// Makes the state files that contain secrets readable only by their owner, because older releases
+/// created them with the process's umask. The directory and its other files are left unchanged,
+/// because the operator may use the directory for other things.
+fn restrict_existing_files(dir: &Path) {
+    for name in [CONFIG, BACKUP] {
+        for path in [dir.join(name), dir.join(format!("{name}.new"))] {
+            let is_exposed = fs::symlink_metadata(&path)
+                .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o077 != 0);
+            if is_exposed
+                && let Err(error) = fs::set_permissions(&path, Permissions::from_mode(PRIVATE))
+            {
+                tracing::warn!(path = %path.display(), "other users can read the secrets in this file, and its mode cannot be changed: {error}");
+            }
+        }
+    }
+}
+
+/// Checks that the state directory is writable, by creating and removing a temporary file in it. A
+/// missing directory is created first.
+fn probe(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path)?;
+    let probe = path.join(".probe");
+    File::create(&probe)?;
+    fs::remove_file(&probe)
+}
+
+/// Returns whether an error means that the disk is full, read-only or broken, rather than that the
+/// path is wrong.
+fn is_the_disk(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    /// The errno of an I/O error, which has no `ErrorKind` of its own.
+    const EIO: i32 = 5;
+    let full = matches!(
+        error.kind(),
+        StorageFull | ReadOnlyFilesystem | QuotaExceeded
+    );
+    full || error.raw_os_error() == Some(EIO)
+}
+
+fn decode<M: Message + Default>(bytes: &[u8]) -> Option<Saved<M>> {
+    let end = bytes.iter().take(128).position(|byte| *byte == b'\n')?;
+    let head = std::str::from_utf8(&bytes[..end]).ok()?;
+    let body = &bytes[end + 1..];
+    let mut words = head.split(' ');
+    let ours = words.next() == Some(MAGIC);
+    let unix_ms = words.next()?.parse().ok()?;
+    let length: usize = words.next()?.parse().ok()?;
+    let sum = u64::from_str_radix(words.next()?, 16).ok()?;
+    let whole = ours && length == body.len() && sum == checksum(body);
+    let message = M::decode(body).ok().filter(|_| whole)?;
+    Some(Saved { unix_ms, message })
+}
+
+/// Computes a 64-bit FNV-1a checksum, which detects disk corruption and incomplete files, but not
+/// tampering.
+fn checksum(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
+}
+
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod state_dir_tests {
+    use rampmeter_api::v1;
+
+    use super::*;
+
+    fn config() -> v1::Config {
+        v1::Config {
+            revision: 7,
+            yaml: "pops: {}\n".to_owned(),
+            ..v1::Config::default()
+        }
+    }
+
+    fn dir() -> (tempfile::TempDir, StateDir) {
+        let root = tempfile::tempdir().expect("a directory for the test");
+        let dir = StateDir::open(&root.path().join("state")).expect("it is writable");
+        (root, dir)
+    }
+
+    #[test]
+    fn saved_state_is_loaded_and_the_newest_wins() {
+        let (_root, dir) = dir();
+        assert_eq!(dir.load::<v1::Config>("config"), None);
+        dir.save("config", &v1::Config::default()).expect("saved");
+        dir.save("config", &config()).expect("saved");
+        let loaded = dir.load::<v1::Config>("config").expect("it was saved");
+        assert_eq!(loaded.message, config());
+        assert!(loaded.unix_ms > 0);
+    }
+
+    #[test]
+    fn files_with_secrets_are_private_also_when_an_older_release_wrote_them() {
+        let (_root, dir) = dir();
+        let mode = |name: &str| {
+            fs::metadata(dir.path.join(name))
+                .expect("it exists")
+                .permissions()
+                .mode()
+                & 0o777
+        };
+        let expose = |name: &str| {
+            let path = dir.path.join(name);
+            fs::write(&path, "old").expect("written");
+            fs::set_permissions(path, Permissions::from_mode(0o644)).expect("changed");
+        };
+        let names = ["config", "backup", "backup.new", "notes"];
+        names.into_iter().for_each(expose);
+        StateDir::open(&dir.path).expect("it is writable");
+        assert_eq!(names.map(mode), [0o600, 0o600, 0o600, 0o644]);
+
+        expose("config.new");
+        dir.save("config", &config()).expect("saved");
+        assert_eq!(mode("config"), 0o600);
+    }
+
+    #[test]
+    fn a_file_that_is_cut_or_changed_anywhere_is_ignored() {
+        let (_root, dir) = dir();
+        dir.save("config", &config()).expect("saved");
+        let path = dir.path.join("config");
+        let whole = fs::read(&path).expect("it was saved");
+        for at in 0..whole.len() {
+            fs::write(&path, &whole[..at]).expect("written");
+            assert_eq!(dir.load::<v1::Config>("config"), None, "cut at {at}");
+            // The timestamp is not covered by the checksum, so a change there may go unnoticed.
+            let is_time = (MAGIC.len() + 1..MAGIC.len() + 14).contains(&at);
+            let mut changed = whole.clone();
+            changed[at] ^= 1;
+            fs::write(&path, &changed).expect("written");
+            let loaded = dir.load::<v1::Config>("config");
+            assert!(is_time || loaded.is_none(), "changed at {at}");
+        }
+    }
+
+    #[test]
+    fn only_what_somebody_typed_keeps_an_agent_from_starting() {
+        let error = |errno| io::Error::from_raw_os_error(errno);
+        // EIO, ENOSPC, EROFS, EDQUOT.
+        assert!([5, 28, 30, 122].iter().all(|no| is_the_disk(&error(*no))));
+        // EACCES, ENOTDIR.
+        assert!(!is_the_disk(&error(13)) && !is_the_disk(&error(20)));
+    }
+
+    #[test]
+    fn an_agent_keeps_its_name_over_restarts() {
+        let (_root, dir) = dir();
+        let name = |name| AgentId::new(name).expect("a valid name");
+        assert_eq!(dir.agent_id(name("a")).expect("kept"), name("a"));
+        assert_eq!(dir.agent_id(name("b")).expect("kept"), name("a"));
+        fs::write(dir.path.join("agent-id"), "no name!").expect("written");
+        assert_eq!(dir.agent_id(name("c")).expect("kept"), name("c"));
+    }
+}

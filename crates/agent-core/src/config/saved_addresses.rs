@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use network::last_good;
 
-use super::state_dir::StateDir;
+use super::persist::StateDir;
 
 const FILE: &str = "addresses";
 

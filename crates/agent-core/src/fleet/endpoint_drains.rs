@@ -12,7 +12,7 @@ use rampmeter_api::{
     v1,
 };
 
-use crate::{config::state_dir::Saved, fleet::control::Control};
+use crate::{config::persist::Saved, fleet::control::Control};
 
 /// The endpoints that operators have drained (taken out of service), by backend, each with the time
 /// at which its drain expires.

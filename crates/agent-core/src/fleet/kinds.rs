@@ -196,10 +196,10 @@ impl Control {
             for one in kinds.iter().filter(|_| valid_for.is_some()) {
                 if !before.contains(&(one.kind, one.test)) {
                     let test_in = one.test_in.and_then(|time| time.try_into().ok());
-                    let place = agent.place(ShedKey::of(&one.kind.to_le_bytes()), one.test);
+                    let position = agent.position(ShedKey::of(&one.kind.to_le_bytes()), one.test);
                     moved.add(one.kind, now, state.local.configured.open_duration);
                     let due = later(test_in.unwrap_or_default());
-                    moved.test_at(one.kind, due + turn(place, message.agents));
+                    moved.test_at(one.kind, due + turn(position, message.agents));
                 }
             }
             self.agenda.awake.insert(state.backend.name.clone());

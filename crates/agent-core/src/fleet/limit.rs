@@ -152,7 +152,7 @@ impl LocalLimit {
                 .map(|share| share.clamp(1e-4, 1.0)),
             unix: clock::unix_ms() as f64 / 1e3,
             leader: granted.map(|grant| LearnedState {
-                places: grant.places,
+                slots: grant.slots,
                 base: grant.base,
                 is_limiting: true,
             }),
@@ -264,15 +264,15 @@ impl LocalLimit {
     /// Converts the granted concurrency limit, which may be fractional, to a whole number of slots
     /// for the next time step. A limit of 2.5, for example, alternates between 2 and 3.
     fn whole_slots(&mut self, grant: &Grant, in_flight: u32) -> u32 {
-        let whole = grant.places as u32;
+        let whole = grant.slots as u32;
         let step = STEP_MS as f64 / 1e3;
-        let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
+        let gained = (grant.slots.fract() - f64::from(in_flight > whole)) * step;
         self.credit = (self.credit + gained).clamp(-grant.latency, MOST_CREDIT);
-        let places = whole + u32::from(whole > 0 && self.credit > 0.0);
+        let slots = whole + u32::from(whole > 0 && self.credit > 0.0);
         if dice::uniform() < grant.probes * step {
-            places.max(in_flight + 1)
+            slots.max(in_flight + 1)
         } else {
-            places
+            slots
         }
     }
 

@@ -15,7 +15,7 @@ use fleet_rules::{
 
 use crate::{
     admit::lease::Lease,
-    config::state_dir::StateDir,
+    config::persist::StateDir,
     dice::{random, uniform},
 };
 
@@ -69,7 +69,7 @@ pub struct EvaluationInputs<'a> {
     pub idempotent: bool,
     /// Whether the control plane's decisions are up to date. If so, the local breaker leaves
     /// overload to the control plane's throttle.
-    pub metered: bool,
+    pub throttled: bool,
     /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
     /// The URLs, clients and endpoints whose requests are failing, so that the breaker can evaluate
@@ -165,7 +165,7 @@ impl Local {
         let lease_id = || uuid::Uuid::new_v4().to_string();
         let mut situation = Situation::new(agent, pop, lease_id, uniform());
         situation.retry_after = moment.retry_after;
-        situation.metered = moment.metered;
+        situation.throttled = moment.throttled;
         situation.alone = moment.alone;
         situation.queue = queue;
         situation.is_slow_for_fleet = is_slow_for_fleet;

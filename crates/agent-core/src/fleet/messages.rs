@@ -15,7 +15,7 @@ use rampmeter_api::{
 use crate::{
     admit::quota::Grant,
     clock::{nanos, unix_ms},
-    config::state_dir::Saved,
+    config::persist::Saved,
     fleet::{apply::Offer, control::Control},
 };
 

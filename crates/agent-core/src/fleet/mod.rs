@@ -4,7 +4,6 @@
 pub mod apply;
 pub mod backend_state;
 mod backup;
-mod baselines;
 mod contingency;
 pub mod control;
 #[cfg_attr(not(feature = "tls"), path = "credentials/without_tls.rs")]

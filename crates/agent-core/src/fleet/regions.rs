@@ -60,7 +60,7 @@ impl Control {
                     .failing(state.is_some_and(|state| state.local.breaker.is_failing(now)))
                     .drained(steering.is_some_and(|s| s.is_drained(region.as_str(), now)));
                 let mut standby = Standby::new(availability, queue);
-                standby.is_metered = rule.throttle().is_some();
+                standby.is_throttled = rule.throttle().is_some();
                 // The plan gives capacities as shares of this agent's demand, so that demand is 1.
                 if let Some(band) = plan.and_then(|(bands, _)| bands.regions().get(at)) {
                     standby.capacity = band.share + band.headroom;

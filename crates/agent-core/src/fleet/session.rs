@@ -217,13 +217,13 @@ impl<'a> Session<'a> {
     /// Reports the requests that this agent diverted or rejected on its own, unless the previous
     /// such report is still queued.
     fn report_diversions(&self) {
-        let Ok(place) = self.diversions.try_reserve() else {
+        let Ok(permit) = self.diversions.try_reserve() else {
             return;
         };
         let mut control = self.control.lock();
         let now = control.clock.now();
         if let Some(report) = control.take_diversions(now) {
-            place.send(report);
+            permit.send(report);
         }
     }
 

@@ -109,14 +109,14 @@ impl Dialer {
     async fn keep_connected(mut self, mut stop: watch::Receiver<bool>) {
         let mut next = 0;
         loop {
-            let (place, connected) = tokio::select! {
+            let (index, connected) = tokio::select! {
                 biased;
                 () = stopped(&mut stop) => return,
                 connected = self.connect(next % self.addresses.len()) => connected,
             };
-            let to = self.addresses[place].clone();
+            let to = self.addresses[index].clone();
             let end = match connected {
-                Ok(connection) => self.call((&to, place), connection, &mut stop).await,
+                Ok(connection) => self.call((&to, index), connection, &mut stop).await,
                 Err(end) => end,
             };
             self.control.lock().contact.is_rejected |=
@@ -129,8 +129,8 @@ impl Dialer {
             let wait = self.wait(&end);
             self.log(&to, &end, wait);
             next = match end {
-                End::Move(place) | End::Spread(place) => place,
-                _ => place + 1,
+                End::Move(index) | End::Spread(index) => index,
+                _ => index + 1,
             };
             tokio::select! {
                 biased;
@@ -145,9 +145,9 @@ impl Dialer {
     async fn connect(&self, first: usize) -> (usize, Result<Connection, End>) {
         let who = &self.control.lock().identity.clone();
         let mut others = Vec::new();
-        for place in (first + 1..self.addresses.len()).chain(0..first) {
+        for index in (first + 1..self.addresses.len()).chain(0..first) {
             others.push(
-                async move { Ok::<_, End>((place, self.addresses[place].connect(who).await?)) },
+                async move { Ok::<_, End>((index, self.addresses[index].connect(who).await?)) },
             );
         }
         let others = async {
@@ -157,14 +157,14 @@ impl Dialer {
         tokio::select! {
             biased;
             connected = self.addresses[first].connect(who) => (first, connected),
-            Ok((place, connection)) = others => (place, Ok(connection)),
+            Ok((index, connection)) = others => (index, Ok(connection)),
         }
     }
 
     /// Runs a stream to a control plane until it closes.
     async fn call(
         &mut self,
-        (to, place): (&ControlPlane, usize),
+        (to, index): (&ControlPlane, usize),
         connection: Connection,
         stop: &mut watch::Receiver<bool>,
     ) -> End {
@@ -187,13 +187,13 @@ impl Dialer {
                 self.attempts = 0;
                 let session = Session::begin(&self.control, to, &welcome, up, diversions);
                 let own =
-                    replicas::own(&self.control, &self.addresses, place, &mut self.is_settled);
+                    replicas::own(&self.control, &self.addresses, index, &mut self.is_settled);
                 let ended = tokio::select! {
                     biased;
                     ended = session.run(down, stop, self.addresses.len() > 1) => ended,
                     never = to.keep_valid(connection) => never,
-                    place = replicas::better(&self.control, &self.addresses, place) => End::Move(place),
-                    place = own => End::Spread(place),
+                    index = replicas::better(&self.control, &self.addresses, index) => End::Move(index),
+                    index = own => End::Spread(index),
                 };
                 self.alone = (Instant::now(), None);
                 ended

@@ -20,7 +20,7 @@ use rampmeter_api::v1;
 use self::clients::callers;
 use crate::{
     admit::{backend::Backend, counts::recorder::Tally, service::Service, snapshot::Snapshot},
-    fleet::{baselines, control::Control, link::Link},
+    fleet::{backend_state, control::Control, link::Link},
 };
 
 /// The minimum interval between two reports to the control plane of how many concurrent requests
@@ -42,7 +42,7 @@ pub(super) struct Usage {
     /// Whether the connected control plane grants this agent a share of the concurrency limits that
     /// are learned for backends.
     pub(super) grants_limits: bool,
-    pub(super) latency: baselines::Schedule,
+    pub(super) latency: backend_state::Schedule,
     limited: Vec<Limited>,
     /// The latest grant for each backend, which says how many concurrent requests (slots) the
     /// control plane allows this agent. A grant may arrive before the configuration that defines
@@ -59,7 +59,7 @@ pub(super) struct Usage {
     priorities: priorities::PriorityReports,
     /// When each of three kinds of usage report was last due, in this order: concurrency slots,
     /// busy clients together with backend load, and requests at drained backends.
-    looked: [Timestamp; 3],
+    checked: [Timestamp; 3],
 }
 
 /// This agent's usage of a backend whose concurrent requests are limited across the whole fleet by
@@ -195,9 +195,9 @@ impl Control {
             DRAINS_EVERY,
         ];
         let [slots, counts, drains] = std::array::from_fn(|at| {
-            let since = now.since(usage.looked[at]);
+            let since = now.since(usage.checked[at]);
             (since >= intervals[at]).then(|| {
-                usage.looked[at] = now;
+                usage.checked[at] = now;
                 since
             })
         });

@@ -20,8 +20,7 @@ use tokio::sync::Notify;
 pub(super) use self::state::WriteState;
 use self::state::{Inputs, Knowledge};
 use crate::{
-    admit::departure::WRITES_END_WITHIN, config::configuration::ConfigSource,
-    fleet::control::Control,
+    admit::backend::WRITES_END_WITHIN, config::configuration::ConfigSource, fleet::control::Control,
 };
 
 /// How long a new agent holds writes while it looks for a replica that has its store. The write region

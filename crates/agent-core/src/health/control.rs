@@ -21,7 +21,7 @@ impl Control {
         // removed no longer has endpoints marked as unhealthy.
         let backends: Vec<_> = self.backends.keys().cloned().collect();
         backends.iter().for_each(|name| self.apply_health(name));
-        self.look_for_unchecked();
+        self.find_unchecked();
     }
 
     /// Updates the health checks after the stream to the control plane was established (`up`) or
@@ -71,8 +71,8 @@ impl Control {
     /// has assigned to it. An agent that has lost the control plane checks every endpoint. A
     /// connected agent adds the endpoints at which its requests have failed. Returns the endpoints
     /// to check ahead of schedule.
-    pub fn look_at_probes(&mut self, now: Timestamp) -> Vec<ProbeTarget> {
-        if self.probing.look(now) {
+    pub fn check_probes(&mut self, now: Timestamp) -> Vec<ProbeTarget> {
+        if self.probing.check(now) {
             self.apply_all_health();
         }
         let mut ejected = BTreeSet::new();
@@ -92,14 +92,14 @@ impl Control {
         sooner.extend(ejected.iter().cloned());
         sooner.retain(|target| self.probing.is_ours(target));
         self.probing.eject(ejected);
-        self.look_for_unchecked();
+        self.find_unchecked();
         sooner
     }
 
     /// Updates the set of new endpoints that await their first health check, which this agent runs
     /// itself. An endpoint that is already known to be unhealthy is left to the agents assigned to
     /// check it.
-    fn look_for_unchecked(&mut self) {
+    fn find_unchecked(&mut self) {
         let mut unchecked = BTreeSet::new();
         for backend in &*self.probing.checked() {
             let Some(backend_state) = self.backends.get(backend) else {

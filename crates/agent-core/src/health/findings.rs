@@ -172,7 +172,7 @@ impl Findings {
         self.checked = checked.map(|backend| backend.name.clone()).collect();
         self.config = Some(config);
         self.by_file = by_file;
-        self.look(now);
+        self.check(now);
         self.changed.notify_one();
     }
 
@@ -201,13 +201,13 @@ impl Findings {
         } else {
             self.disconnected_at.or(Some(now))
         };
-        self.look(now);
+        self.check(now);
     }
 
     /// Updates the set of services whose endpoints this agent health-checks entirely by itself. A
     /// service joins the set if the agent runs from a local file, or has been without a control
     /// plane for `ALONE_AFTER` of the service's check intervals. Returns whether the set changed.
-    pub fn look(&mut self, now: Timestamp) -> bool {
+    pub fn check(&mut self, now: Timestamp) -> bool {
         let Some(config) = &self.config else {
             return false;
         };

@@ -42,9 +42,9 @@ impl Placed<'_> {
 /// the route can reach on one server.
 type Side<'p> = (&'p Placed<'p>, Area<'p>);
 
-/// Reports the routes that bypass another route's access rule. `places` has the file location of
+/// Reports the routes that bypass another route's access rule. `locations` has the file location of
 /// each service's routes.
-pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+pub(crate) fn check(fleet: &Fleet, locations: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let entries = || fleet.routes();
     if entries().all(|entry| Guard::of(entry.route).is_none()) {
         return;
@@ -52,7 +52,7 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
     let roots = Roots::new(fleet);
     let routes = Vec::from_iter(entries().map(|entry| Placed {
         entry,
-        at: &places[entry.name][entry.index],
+        at: &locations[entry.name][entry.index],
         guard: Guard::of(entry.route),
         reach: Reach::new(entry, &roots),
     }));
@@ -112,7 +112,7 @@ fn check_conditions(routes: &[Placed<'_>]) {
                 "matches the header {name}, which the access of {} sets but this route's access \
                  does not, so a client could forge the value: give this route the same access, \
                  so that the value is always verified",
-                other.place()
+                other.location()
             ));
         }
     }
@@ -187,7 +187,7 @@ fn bypass(
         });
         kinds.min()
     })?;
-    let guard = format!("the {} of {}", guard.key(), guarded.at.place());
+    let guard = format!("the {} of {}", guard.key(), guarded.at.location());
     let advice = if is_inside {
         "give this route its own access, or access: none if this is intended"
     } else {

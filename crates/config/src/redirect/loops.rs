@@ -19,9 +19,9 @@ use crate::{
 /// many.
 const MAX_HOPS: usize = 20;
 
-/// Reports each redirect that is part of a loop. `places` has the file location of each service's
+/// Reports each redirect that is part of a loop. `locations` has the file location of each service's
 /// routes.
-pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+pub(crate) fn check(fleet: &Fleet, locations: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let entries = fleet.routes();
     let redirects = Vec::from_iter(entries.filter(|entry| entry.route.redirect.is_some()));
     if redirects.is_empty() {
@@ -34,7 +34,7 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         let Some(redirect) = entry.route.redirect.as_ref().filter(|to| !is_hidden(to)) else {
             continue;
         };
-        let at = &places[entry.name][entry.index];
+        let at = &locations[entry.name][entry.index];
         if changes_nothing(redirect, entry.route) {
             at.error(
                 "redirect loop: the target is the requested URL itself; give another scheme, \

@@ -106,7 +106,7 @@ fn lists_options(route: &Route) -> bool {
 
 /// Warns about each route of a service with `cors` whose preflight requests would get 404 or go to
 /// a service without `cors`. Browsers would not send cross-origin requests to such a route.
-pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+pub(crate) fn warn_of_lost(fleet: &Fleet, locations: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let mut router = None;
     for entry in fleet.routes() {
         let route = entry.route;
@@ -115,7 +115,9 @@ pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<
         }
         let router = router.get_or_insert_with(|| Router::of(fleet, Some));
         if let Some(outcome) = lost_preflight(router, route)
-            && let Some(at) = places.get(entry.name).and_then(|all| all.get(entry.index))
+            && let Some(at) = locations
+                .get(entry.name)
+                .and_then(|all| all.get(entry.index))
         {
             at.warn(format_args!(
                 "a CORS preflight for this route {outcome}, so browsers will not send the request: \

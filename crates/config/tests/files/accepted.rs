@@ -70,8 +70,8 @@ fn without_a_meter_for_overload_its_threshold_is_the_one_for_failures() {
     };
     assert_eq!(overload(r#"{"failure_rate_threshold": "30%"}"#), 0.9);
     assert_eq!(overload(r#"{"overload_rate_threshold": "60%"}"#), 0.6);
-    let unmetered = r#"{"overload_throttle": false, "failure_rate_threshold": "30%"}"#;
-    assert_eq!(overload(unmetered), 0.3);
+    let unthrottled = r#"{"overload_throttle": false, "failure_rate_threshold": "30%"}"#;
+    assert_eq!(overload(unthrottled), 0.3);
     let written = r#"{"overload_throttle": false, "overload_rate_threshold": "60%"}"#;
     assert_eq!(overload(written), 0.6);
 }

@@ -14,7 +14,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Streaming;
 
 pub(super) use self::whole_region::whole_region;
-use super::{Io, read::PAGE_SIZE};
+use super::Io;
+use crate::commands::PAGE_SIZE;
 use crate::{
     cli::{Failover, Fault, Output, Why},
     client::Client,
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// The interval between polls of a running drill's state.
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How long the control plane may be unreachable before rampctl stops following a drill.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The maximum number of pages to read when searching a service's events for past drills. The
@@ -57,15 +58,15 @@ pub(super) async fn failover(
         events: Some(events),
         answered: Instant::now(),
     };
-    let mut look = interval(LOOK);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut poll = interval(CHECK_EVERY);
+    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut stopping = false;
     while drill.state() == DrillState::Running {
         tokio::select! {
             event = following.event() => if output == Output::Table {
                 io.print(&events::line(&event, io.eye()))?;
             },
-            _ = look.tick() => drill = following.look(drill).await?,
+            _ = poll.tick() => drill = following.poll(drill).await?,
             _ = &mut interrupted, if !stopping => {
                 stopping = true;
                 writeln!(io.notes, "stopping the drill")?;
@@ -146,7 +147,7 @@ impl Following<'_> {
     /// Fetches the drill's current state. If the call fails, returns `drill` unchanged, so that a
     /// brief outage of the control plane is tolerated. Returns an error if the drill is unknown or
     /// the control plane has not responded for the duration `PATIENCE`.
-    async fn look(&mut self, drill: Drill) -> Result<Drill, Failure> {
+    async fn poll(&mut self, drill: Drill) -> Result<Drill, Failure> {
         let request = self.client.request(GetDrillRequest {
             id: drill.id.clone(),
         });
@@ -173,7 +174,7 @@ impl Following<'_> {
         let answer = self.client.operator().stop_drill(request).await;
         match self.client.answer(answer) {
             Ok(answer) => Ok(answer.drill.unwrap_or(drill)),
-            Err(Failure::Refused(_)) => self.look(drill).await,
+            Err(Failure::Refused(_)) => self.poll(drill).await,
             Err(failure) => Err(left_alone(&drill, &failure)),
         }
     }

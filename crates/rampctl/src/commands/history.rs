@@ -10,7 +10,8 @@ use rampmeter_api::v1::{
     Outage,
 };
 
-use super::{Io, read::PAGE_SIZE};
+use super::Io;
+use crate::commands::PAGE_SIZE;
 use crate::{cli::Output, client::Client, failure::Failure, view::outages};
 
 /// The maximum number of pages to fetch when a command adds outages or graphs to its output.

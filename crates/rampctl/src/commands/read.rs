@@ -1,6 +1,8 @@
 //! Implements the read-only commands that show the state of the fleet. Also provides the paginated
 //! queries that these commands share with `rampctl top`.
 
+use crate::commands::MAX_PAGES;
+use crate::commands::PAGE_SIZE;
 use rampmeter_api::v1::{
     Backend, BreakerState, ExplainBackendRequest, GetFleetRequest, GetFleetResponse,
     GetServiceRequest, ListAgentsRequest, ListAgentsResponse, ListBackendsRequest,
@@ -20,13 +22,8 @@ use crate::{
     },
 };
 
-/// The number of items requested in each page of a list call.
-pub(crate) const PAGE_SIZE: u32 = 1000;
 /// The maximum number of events that the control plane includes in a backend's explanation.
 const HISTORY: usize = 20;
-/// The maximum number of pages to fetch, which allows a million items. The limit prevents an
-/// endless loop if a server never ends its list.
-pub(super) const MAX_PAGES: usize = 1000;
 /// The number of endpoints or routes that the page of a backend or service shows.
 const WORST: u32 = 10;
 

@@ -4,10 +4,9 @@ use rampmeter_api::v1::{
     ListEndpointsRequest, ListEndpointsResponse, ListRoutesRequest, ListRoutesResponse,
 };
 
-use super::{
-    Io,
-    read::{MAX_PAGES, PAGE_SIZE},
-};
+use super::Io;
+use crate::commands::MAX_PAGES;
+use crate::commands::PAGE_SIZE;
 use crate::{
     cli::{Output, Rows},
     client::Client,

@@ -11,7 +11,7 @@ use ratatui::{Frame, layout::Rect, style::Modifier, text::Line};
 use super::{
     fleet::Fleet,
     screen::{Page, Screen},
-    text::{line, look},
+    text::{line, style_of},
 };
 use crate::{
     style::{Tone, Word},
@@ -50,8 +50,8 @@ fn write(frame: &mut Frame<'_>, mut area: Rect, lines: impl IntoIterator<Item = 
         if area.height == 0 {
             return;
         }
-        let place = take(&mut area, 1);
-        frame.render_widget(line, place);
+        let rect = take(&mut area, 1);
+        frame.render_widget(line, rect);
     }
 }
 
@@ -110,7 +110,7 @@ fn keys(screen: &Screen, keys: &str, eye: Eye) -> Line<'static> {
     match screen.said.as_str() {
         "" => line(&[Word::new(keys, Tone::Faint)], eye.colour),
         said => line(&[Word::plain(said)], eye.colour)
-            .style(look(Tone::Plain, eye.colour).add_modifier(Modifier::BOLD)),
+            .style(style_of(Tone::Plain, eye.colour).add_modifier(Modifier::BOLD)),
     }
 }
 

@@ -21,11 +21,7 @@ use super::{
 use crate::{
     cli::{Output, Rows},
     client::Client,
-    commands::{
-        Io, drill, history,
-        read::{self, PAGE_SIZE},
-        traffic,
-    },
+    commands::{Io, PAGE_SIZE, drill, history, read, traffic},
     failure::Failure,
     follow::{self, Wanted},
     view::{self, drills, outages::Ongoing},

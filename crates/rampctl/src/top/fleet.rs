@@ -102,7 +102,7 @@ impl Fleet {
         self.heard = Some(now);
         self.silent = None;
         match news {
-            News::Backends(all) => self.look(all, now),
+            News::Backends(all) => self.refresh(all, now),
             News::Backend(one) => {
                 self.backends.insert(one.name.clone(), *one);
             }
@@ -132,7 +132,7 @@ impl Fleet {
         }
     }
 
-    fn look(&mut self, all: Vec<Backend>, now: SystemTime) {
+    fn refresh(&mut self, all: Vec<Backend>, now: SystemTime) {
         for backend in &all {
             let traffic = backend.traffic.unwrap_or_default();
             let figures = self.past.entry(backend.name.clone()).or_default();

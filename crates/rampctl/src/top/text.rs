@@ -10,7 +10,7 @@ use crate::style::{Tone, Word};
 
 /// Returns the ratatui style for a tone, matching the colours of rampctl's tables. If colour is
 /// off, bold and dim still apply.
-pub(super) fn look(tone: Tone, colour: bool) -> Style {
+pub(super) fn style_of(tone: Tone, colour: bool) -> Style {
     let plain = Style::new();
     match (tone, colour) {
         (Tone::Plain, _) => plain,
@@ -24,7 +24,7 @@ pub(super) fn look(tone: Tone, colour: bool) -> Style {
 }
 
 pub(super) fn span(word: &Word, colour: bool) -> Span<'static> {
-    Span::styled(word.text().to_owned(), look(word.tone(), colour))
+    Span::styled(word.text().to_owned(), style_of(word.tone(), colour))
 }
 
 pub(super) fn line(words: &[Word], colour: bool) -> Line<'static> {

@@ -61,7 +61,7 @@ pub(crate) fn with_more(
         }
     }
     if let Some(evidence) = &answer.evidence {
-        witnesses(&mut out, evidence, eye);
+        reporters(&mut out, evidence, eye);
     }
     if !answer.history.is_empty() {
         out += "\nHistory\n";
@@ -284,7 +284,7 @@ fn pace(p: &Policy, revision: u64) -> String {
     )
 }
 
-fn witnesses(out: &mut String, evidence: &Evidence, eye: Eye) {
+fn reporters(out: &mut String, evidence: &Evidence, eye: Eye) {
     if !evidence.pops.is_empty() {
         *out += "\nPOPs\n";
         let mut table = Table::new(&[

@@ -34,13 +34,13 @@ pub(crate) struct Asked {
     pub(crate) events: Vec<ListEventsRequest>,
     pub(crate) agents: Vec<ListAgentsRequest>,
     /// The active fleet file to return, or `None` for an empty one.
-    pub(crate) in_force: Option<String>,
+    pub(crate) active: Option<String>,
     /// The finished drills to report in the list of events.
     pub(crate) ended: Vec<Drill>,
     /// The state that the drill ends in after two polls. If `None`, the drill runs until it is
     /// stopped.
     pub(crate) drill_ends: Option<DrillState>,
-    looks: u32,
+    checks: u32,
     /// Whether to return empty messages, like a gRPC server that is not a control plane.
     pub(crate) hollow: bool,
     /// Whether requests to list the backends fail.
@@ -158,10 +158,10 @@ impl FleetService for Fake {
             return Err(Status::not_found(format!("no drill {id:?}")));
         }
         let mut asked = self.asked.lock();
-        asked.looks += 1;
+        asked.checks += 1;
         let state = match asked.drill_ends {
             _ if !asked.stopped.is_empty() => DrillState::Stopped,
-            Some(state) if asked.looks > 2 => state,
+            Some(state) if asked.checks > 2 => state,
             _ => DrillState::Running,
         };
         Ok(Response::new(GetDrillResponse {
@@ -354,7 +354,7 @@ impl OperatorService for Fake {
             yaml: self
                 .asked
                 .lock()
-                .in_force
+                .active
                 .clone()
                 .unwrap_or("pops: {}\n".into()),
             source: "file:/etc/fleet.yaml".into(),

@@ -391,7 +391,7 @@ async fn the_history_shows_who_changed_the_configuration_and_why() {
 #[tokio::test]
 async fn settings_are_listed_with_their_defaults() {
     let (fake, address) = Fake::start().await;
-    fake.asked.lock().in_force = Some(RIGHT.to_owned());
+    fake.asked.lock().active = Some(RIGHT.to_owned());
     let args = ["config", "--defaults"];
     let outcome = rampctl(address, &args).await;
     let expected = "\nservices.pay.limits.max_queue: 0\n";

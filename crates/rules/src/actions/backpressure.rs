@@ -4,9 +4,8 @@
 //! |---|---|
 //! | `cohorts` | groups requests by send time and measures their latency |
 //! | `demand` | tracks agents' request rates, requests in flight and queues |
-//! | `baseline` | keeps a backend's steady-state baseline |
 //! | `throughput` | finds the queues that latency does not show |
-//! | `model` | estimates a backend's workers and its latency without queueing |
+//! | `model` | estimates a backend's workers and its latency without queueing, and keeps its baseline |
 //! | `algorithm` | computes the limit |
 //! | `capacity` | remembers the workers from one overload to the next |
 //! | `capacity_tests` | schedules the experiments with a higher and a lower limit |
@@ -20,7 +19,6 @@
 //! second, and a request is in flight until its response begins.
 
 mod algorithm;
-mod baseline;
 mod bulkhead;
 mod capacity;
 mod capacity_tests;

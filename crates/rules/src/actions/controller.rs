@@ -115,7 +115,7 @@ impl Controller {
 
     /// Starts an evaluation of the backend, which decides whether its breaker or throttle should
     /// change. `policy` must be the [active policy](Self::policy_for).
-    pub fn look<'a>(
+    pub fn evaluate<'a>(
         &'a mut self,
         observed: &'a Observations<'a>,
         policy: &'a BreakerPolicy,

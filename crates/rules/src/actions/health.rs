@@ -90,7 +90,7 @@ impl Availability {
         };
         Self {
             admission,
-            failing: evidence.is_some_and(|e| !e.is_calm_without_worst_witness()),
+            failing: evidence.is_some_and(|e| !e.is_calm_without_worst_agent()),
             ..Self::of(breaker, None, policy, now)
         }
     }
@@ -171,7 +171,7 @@ pub struct Standby {
     pub(crate) availability: Availability,
     pub(crate) queue: QueueState,
     /// Whether the region is being throttled.
-    pub is_metered: bool,
+    pub is_throttled: bool,
     /// Whether traffic may fail over to this region.
     pub is_allowed: bool,
     /// The region's capacity in requests per second, or infinity if unknown.
@@ -184,7 +184,7 @@ impl Standby {
         Self {
             availability,
             queue,
-            is_metered: false,
+            is_throttled: false,
             is_allowed: true,
             capacity: f64::INFINITY,
         }
@@ -223,7 +223,7 @@ impl Standby {
         // it cannot keep traffic in a failing region.
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
-            self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
+            self.is_throttled || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
         if self.is_allowed
             && self.availability.can_serve()
             && !(is_full && Exception::FullStandby.decides())
@@ -239,7 +239,7 @@ impl BreakerPolicy {
     /// Returns the breaker policy that applies now. If no other region can serve (see
     /// [`is_alone`]), returns the [`alone`](Self::alone) variant, under which the breaker opens
     /// less readily. Otherwise returns this policy unchanged.
-    pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
+    pub fn active(&self, is_alone: bool) -> Cow<'_, Self> {
         if is_alone {
             Cow::Owned(self.alone())
         } else {
@@ -327,7 +327,7 @@ impl Evidence {
     /// Returns whether the backend shows no signs of a fault when the point of presence (POP) with
     /// the most failures is ignored. If there is only one POP, the agent with the most failures is
     /// ignored instead.
-    pub fn is_calm_without_worst_witness(&self) -> bool {
+    pub fn is_calm_without_worst_agent(&self) -> bool {
         self.score.nats < FAULT_SCORE
     }
 

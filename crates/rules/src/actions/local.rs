@@ -50,7 +50,7 @@ pub struct Situation<'a> {
     pub retry_after: Option<Duration>,
     /// Whether the control plane's decisions are up to date, so that the fleet's throttle handles
     /// overload.
-    pub metered: bool,
+    pub throttled: bool,
     /// Whether the service's other regions cannot replace this backend (see
     /// [`Alternatives::is_alone`]).
     pub alone: bool,
@@ -73,7 +73,7 @@ impl<'a> Situation<'a> {
             lease_id,
             jitter,
             retry_after: None,
-            metered: false,
+            throttled: false,
             alone: false,
             accused: &[],
             queue: QueueState::default(),
@@ -263,21 +263,21 @@ impl LocalBreaker {
         let (slow_call_duration, slow_call_factor) = self.slow_calls(situation);
         let mut judged_by = BreakerPolicy {
             // Only the control plane can throttle.
-            overload_throttle: self.policy.overload_throttle && situation.metered,
+            overload_throttle: self.policy.overload_throttle && situation.throttled,
             slow_call_duration,
             slow_call_factor,
 
             ..(*self.policy).clone()
         };
-        if situation.alone && situation.metered && Exception::FleetDecides.is_on() {
+        if situation.alone && situation.throttled && Exception::FleetDecides.is_on() {
             Exception::FleetDecides.count_if(|| self.is_failing(now));
             self.defer_to_fleet(&mut judged_by);
         }
         let mut happenings = Vec::new();
-        let mut look = self.controller.look(&observed, &judged_by);
-        while let Some(decision) = look.next(&self.breaker, situation, now) {
+        let mut evaluate = self.controller.evaluate(&observed, &judged_by);
+        while let Some(decision) = evaluate.next(&self.breaker, situation, now) {
             let step = self.breaker.step(decision.input, &self.policy, now);
-            look.applied(&step);
+            evaluate.applied(&step);
             self.wake_at = step.wake_at;
             happenings.extend(step.happenings);
             if let Some(next) = step.next {
@@ -367,7 +367,7 @@ impl LocalBreaker {
         let policy = &self.policy;
         if situation.is_slow_for_fleet {
             (None, 0.0)
-        } else if self.as_write_region.is_some() && !situation.metered {
+        } else if self.as_write_region.is_some() && !situation.throttled {
             (policy.slow_call_duration, policy.slow_call_factor)
         } else {
             (policy.slow_call_duration, 0.0)

@@ -22,7 +22,6 @@
 
 pub mod bands;
 mod change;
-mod headroom;
 mod priorities;
 pub mod strategy;
 mod waterfall;

@@ -89,7 +89,9 @@ impl Breaker {
                 },
             ),
             Input::Unwanted { pop } => stepping.close_unwanted(pop.as_ref()),
-            Input::Meter { admission, load } => stepping.throttle_for_slowness(admission, load),
+            Input::ThrottleSlow { admission, load } => {
+                stepping.throttle_for_slowness(admission, load)
+            }
             Input::Probe {
                 pop,
                 succeeded,

@@ -117,7 +117,7 @@ impl Load {
     /// and those of `suspects`, the agents whose failures no other agent confirms.
     pub fn of(
         view: &FleetView,
-        metered: &Window,
+        throttled: &Window,
         directed: ByPriority,
         suspects: &[Suspect],
         since: Timestamp,
@@ -129,20 +129,20 @@ impl Load {
             Self {
                 directed,
                 span: now.since(from),
-                ..Self::since(view, metered, suspects, from)
+                ..Self::since(view, throttled, suspects, from)
             }
         };
         let mut loads = (1..=seconds).map(|n| (n, load(n)));
         let found = loads.find(|(n, load)| load.wanted >= VOLUME || *n == seconds);
         let load = found.map(|(_, load)| load).unwrap_or_default();
-        let confirmed = confirmed(view, metered, since, now)
+        let confirmed = confirmed(view, throttled, since, now)
             || (load.is_overloaded() && !Exception::ThrottleOneAgent.decides());
         Self { confirmed, ..load }
     }
 
     pub(crate) fn since(
         view: &FleetView,
-        metered: &Window,
+        throttled: &Window,
         suspects: &[Suspect],
         from: Timestamp,
     ) -> Self {
@@ -150,7 +150,7 @@ impl Load {
         for pop in &view.pops {
             sent += trusted(pop, suspects, from);
         }
-        let refused = metered.total_since(from);
+        let refused = throttled.total_since(from);
         let limited = refused.overloads.min(refused.requests);
         let tried = sent.requests.saturating_add(limited);
         Self {

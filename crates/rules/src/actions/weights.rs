@@ -81,7 +81,7 @@ impl Region {
             recent,
             is_alone: policy.is_alone,
             has_wanted_ramp: policy.is_alone && !policy.ramp_duration.is_zero(),
-            has_tested_throttle: !breaker.is_metered_for_slowness(),
+            has_tested_throttle: !breaker.is_throttled_as_slow(),
             ..Self::default()
         }
     }
@@ -313,7 +313,7 @@ impl<'a> Spread<'a> {
     fn by_plan(&mut self, bands: &Bands) {
         let step = 1.0 / f64::from(POSITIONS);
         for position in (0..POSITIONS).map(|nth| (f64::from(nth) + 0.5) * step) {
-            let Some(AssignedRegion { region, within }) = bands.place(position) else {
+            let Some(AssignedRegion { region, within }) = bands.position(position) else {
                 let is_refused = !self.weights[self.home].is_out || self.rejection_helps(self.home);
                 self.leave(self.home, step, is_refused);
                 continue;

@@ -71,7 +71,7 @@ impl HeavyClients {
     /// positions are rejected first when load is shed, and heavy clients' requests are given the
     /// highest. `usual` is the position that the request would have without heavy clients. `next`
     /// returns values that spread a heavy client's requests evenly over [0, 1).
-    pub fn place(
+    pub fn position(
         &self,
         (priority, key): (Priority, Option<ShedKey>),
         usual: f64,
@@ -87,8 +87,8 @@ impl HeavyClients {
             None => light * usual,
             Some((_, own)) => {
                 let level = own * next();
-                let place = light + shares.map(|share| share.min(level)).sum::<f64>();
-                (place / (1.0 - self.unplanned)).min(1.0_f64.next_down())
+                let position = light + shares.map(|share| share.min(level)).sum::<f64>();
+                (position / (1.0 - self.unplanned)).min(1.0_f64.next_down())
             }
         }
     }
@@ -107,7 +107,7 @@ mod tests {
         keys.map(|key| {
             let evenly = (0..1000).map(|n| (f64::from(n) + 0.5) / 1000.0);
             evenly
-                .filter(|x| heavy.place((Priority::Normal, Some(key)), *x, || *x) < cut)
+                .filter(|x| heavy.position((Priority::Normal, Some(key)), *x, || *x) < cut)
                 .count()
         })
     }
@@ -127,7 +127,7 @@ mod tests {
         let heavy = HeavyClients::new([(Priority::Normal, key.bits(), 0.7)]).with_unplanned(0.375);
         let evenly = (0..70).map(|n| (f64::from(n) + 0.5) / 70.0);
         let admitted =
-            evenly.filter(|x| heavy.place((Priority::Normal, Some(key)), *x, || *x) < 0.8);
+            evenly.filter(|x| heavy.position((Priority::Normal, Some(key)), *x, || *x) < 0.8);
         assert_eq!(admitted.count(), 20);
     }
 

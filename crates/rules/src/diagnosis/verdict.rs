@@ -53,30 +53,19 @@ pub struct Verdict {
     pub seen: Counts,
 }
 
-/// Decides whether a backend is failing, fleet-wide or at single POPs. Only request outcomes after
-/// `since` count (see `Breaker::evidence_since`), and only up to the [maximum age of
-/// evidence](reach).
-pub fn judge(
-    view: &FleetView,
-    policy: &BreakerPolicy,
-    since: Timestamp,
-    now: Timestamp,
-) -> Verdict {
-    judge_with(view, policy, since, now, Known::default()).0
-}
-
 /// What is known about the agents, besides their outcomes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Known {
+pub struct Known {
     /// If set, every agent is assumed to have reported up to this time.
     pub(crate) heard: Option<Timestamp>,
     /// The number of agents whose local breakers are open.
     pub(crate) open_locally: u32,
 }
 
-/// Decides whether a backend is failing, like [`judge`]. `known` adds what is known about the
-/// agents beyond their reported outcomes. Also returns the exception that keeps the breaker closed.
-pub(crate) fn judge_with(
+/// Decides whether a backend is failing, fleet-wide or at single POPs. Only request outcomes after `since` count (see
+/// `Breaker::evidence_since`), and only up to the [maximum age of evidence](reach). Also returns the exception that keeps
+/// the breaker closed.
+pub fn judge(
     view: &FleetView,
     policy: &BreakerPolicy,
     since: Timestamp,
@@ -154,7 +143,7 @@ pub fn awaits_reports(
     };
     policy.overload_throttle
         && refused >= THROTTLED_VOLUME
-        && judge_with(view, policy, since, now, known).0.fleet
+        && judge(view, policy, since, now, known).0.fleet
 }
 
 fn weight((rule, verdict): &(&Rule, Verdict)) -> (bool, bool, usize, usize, bool) {
@@ -268,9 +257,9 @@ fn judge_by(
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
     // If the backend fails for everyone, the suspects were only the first to see it.
     suspects.retain(|_| !convicted);
-    let lone_witnesses = active.iter().filter(|pop| pop.has_single_reporter());
+    let lone_reporters = active.iter().filter(|pop| pop.has_single_reporter());
     if !convicted && blamed.is_none() {
-        suspects.extend(lone_witnesses.filter_map(|pop| lone_suspect(rule, pop, since)));
+        suspects.extend(lone_reporters.filter_map(|pop| lone_suspect(rule, pop, since)));
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
     let lone = |pop: &PopId| {
@@ -375,10 +364,10 @@ fn count_single_reporters(
 /// Checks a POP in which only one agent has traffic. If that agent's outcomes alone would open the
 /// breaker, returns it as a suspect: an agent whose failures nobody else confirms.
 fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect> {
-    let witness = pop.worst.first()?;
-    let score = rule.score(&witness.window, since);
+    let reporter = pop.worst.first()?;
+    let score = rule.score(&reporter.window, since);
     score.failing.then(|| Suspect {
-        agent: witness.agent.clone(),
+        agent: reporter.agent.clone(),
         pop: pop.pop.clone(),
         score,
     })

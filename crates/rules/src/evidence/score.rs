@@ -122,7 +122,7 @@ pub struct Rule {
     /// Whether a backend that rejects only some requests is throttled instead of having its breaker
     /// opened. If so, a series of rejections does not open the breaker as long as other requests
     /// are being served.
-    metered: bool,
+    throttled: bool,
     /// The time up to which all agents have reported their request outcomes. With the throttle
     /// enabled, overload responses that began after this time cannot open the breaker yet. The
     /// breaker waits because agents report successes up to a second later than failures, so the
@@ -163,7 +163,7 @@ impl Rule {
         // threshold below the normal rate would give a failure negative weight.
         let p1 = intolerable.clamp(0.001, 0.99);
         let p0 = baseline.tolerated(reason).min(p1 / 2.0);
-        let metered = reason == TripReason::OverloadRate && policy.overload_throttle;
+        let throttled = reason == TripReason::OverloadRate && policy.overload_throttle;
         let volume = u64::from(policy.min_request_volume);
         Some(Self {
             reason,
@@ -171,12 +171,12 @@ impl Rule {
             intolerable,
             bad: (p1 / p0).ln(),
             good: ((1.0 - p1) / (1.0 - p0)).ln(),
-            volume: if metered {
+            volume: if throttled {
                 volume.max(THROTTLED_VOLUME)
             } else {
                 volume
             },
-            metered,
+            throttled,
             known: Timestamp::from_millis(u64::MAX),
             partly_known: Timestamp::from_millis(u64::MAX),
             forgives: false,
@@ -205,14 +205,14 @@ impl Rule {
 
     /// Returns whether this rule counts overload responses while throttling is enabled. A backend
     /// that still serves some requests is then throttled instead of having its breaker opened.
-    pub(crate) const fn is_metered(&self) -> bool {
-        self.metered
+    pub(crate) const fn is_throttled(&self) -> bool {
+        self.throttled
     }
 
     /// Returns whether `score` would count as failing, if the backend did not still serve some requests.
     pub(crate) fn spares_overloaded(&self, score: &Score) -> bool {
         let counts = (score.requests, score.bad);
-        self.metered
+        self.throttled
             && !score.failing
             && self
                 .since_onset(0, counts, (CONVICT_SCORE, self.volume))
@@ -350,7 +350,7 @@ impl Rule {
             best = self.strongest_change(best, &sums.collect::<Vec<_>>(), bar);
         }
         let spare = best.requests.saturating_sub(bar.1);
-        if best.failing && self.metered && !late.is_down(self, best.onset, spare) {
+        if best.failing && self.throttled && !late.is_down(self, best.onset, spare) {
             best.failing = !Exception::StillServes.is_on();
         }
         best

@@ -231,11 +231,11 @@ impl Window {
         // Look for the time slot among the newest slots first, because most outcomes are recent and
         // this search touches the least memory.
         let is_older = |known: &Slot| known.index < slot.index;
-        let place = match self.slots.iter().rev().take(NEAR_END).position(is_older) {
+        let index = match self.slots.iter().rev().take(NEAR_END).position(is_older) {
             Some(newer) => self.slots.len() - newer,
             None => self.slots.partition_point(is_older),
         };
-        match self.slots.get_mut(place) {
+        match self.slots.get_mut(index) {
             Some(known) if known.index == slot.index => known.add(slot),
             _ => {
                 if self.slots.capacity() == 0 {
@@ -243,7 +243,7 @@ impl Window {
                     // plane keeps many for each agent and backend.
                     self.slots.reserve_exact(1);
                 }
-                self.slots.insert(place, slot);
+                self.slots.insert(index, slot);
             }
         }
     }

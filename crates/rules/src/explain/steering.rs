@@ -245,12 +245,12 @@ fn rehearsed(drill: &Drill) -> String {
         Fault::Dead => "failing to connect".to_owned(),
     };
     let pops: Vec<&str> = drill.pops.iter().map(|pop| pop.as_str()).collect();
-    let place = if pops.is_empty() {
+    let location = if pops.is_empty() {
         String::new()
     } else {
         format!(" at {}", pops.join(", "))
     };
-    format!("{share} requests to {}{place} {fault}", drill.backend)
+    format!("{share} requests to {}{location} {fault}", drill.backend)
 }
 
 fn by(actor: &str) -> &str {

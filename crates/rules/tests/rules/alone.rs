@@ -58,7 +58,7 @@ impl Scene {
             pops: vec![view],
             ..FleetView::default()
         };
-        let verdict = judge(&view, &self.policy, since, now);
+        let verdict = judge(&view, &self.policy, since, now, Default::default()).0;
         let input = Input::Tick {
             verdict: &verdict,
             retry_after: self.retry_after,

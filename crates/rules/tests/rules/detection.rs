@@ -252,7 +252,9 @@ fn one_broken_agent_with_most_of_the_traffic_convicts_nobody_else() {
             &world.setup.policy,
             Timestamp::default(),
             world.time(),
-        );
+            Default::default(),
+        )
+        .0;
         let suspects: Vec<_> = verdict.evidence.suspects.iter().map(|s| &s.agent).collect();
         let confirmed = verdict
             .evidence

@@ -283,7 +283,14 @@ fn view(events: &[Seen], serves: impl Fn(&Seen) -> bool) -> FleetView {
 }
 
 fn judged(view: &FleetView) -> Verdict {
-    judge(view, &policy(), Timestamp::default(), NOW)
+    judge(
+        view,
+        &policy(),
+        Timestamp::default(),
+        NOW,
+        Default::default(),
+    )
+    .0
 }
 
 /// The number of property test cases. This is enough to find a bug in any single comparison of the

@@ -174,7 +174,15 @@ fn where_overload_is_metered_refusals_convict_once_all_agents_have_reported() {
             ..BreakerPolicy::default()
         };
         let view = refusing(serves, Timestamp::from_millis(reported));
-        judge(&view, &policy, Timestamp::default(), now).fleet
+        judge(
+            &view,
+            &policy,
+            Timestamp::default(),
+            now,
+            Default::default(),
+        )
+        .0
+        .fleet
     };
     let never = |_| false;
     assert!(!fails(10_999, never, 0.9), "others may have been served");
@@ -193,7 +201,9 @@ fn silence_of_a_second_means_that_nothing_was_seen() {
             &policy,
             Timestamp::default(),
             Timestamp::from_millis(now),
+            Default::default(),
         )
+        .0
         .fleet
     };
     assert!(!fails(11_900));
@@ -252,7 +262,9 @@ fn nothing_seen_is_nothing_wrong() {
         &BreakerPolicy::default(),
         Timestamp::default(),
         Timestamp::default(),
-    );
+        Default::default(),
+    )
+    .0;
     assert!(!verdict.fleet && !verdict.thin && verdict.pops.is_empty());
     assert_eq!(verdict.evidence.rule, TripReason::FailureRate);
     assert_eq!(verdict.evidence.overall.nats, 0.0);

@@ -61,7 +61,7 @@ fn openings((pops, per_pop): (usize, usize), apart_ms: u64, errors: f64, span_ms
         let mut breaker = Breaker::new(1, start);
         observed.demand = Some(1e3 / apart_ms as f64);
         Controller::default()
-            .look(&observed, &policy)
+            .evaluate(&observed, &policy)
             .run(&mut breaker, &(), now);
         if !breaker.is_steady() {
             openings += 1;

@@ -62,7 +62,7 @@ fn judged_of(
         agents_known: known,
         agents_reporting: known,
     };
-    judge(&view, &policy, since, NOW)
+    judge(&view, &policy, since, NOW, Default::default()).0
 }
 
 #[test]

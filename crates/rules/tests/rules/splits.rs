@@ -29,7 +29,7 @@ fn rollback_beside(
     let mut dice = rng::Rng::new(seed);
     let agents =
         Vec::from_iter((0..20).map(|nth| AgentId::new(&format!("a{nth}")).expect("a name")));
-    let mut witnesses = OutcomesByAgent::default();
+    let mut reporters = OutcomesByAgent::default();
     let mut failures = 0;
     for nth in 0..seconds * RATE {
         let agent = dice.between(0, 19) as usize;
@@ -46,15 +46,15 @@ fn rollback_beside(
         let mut new = [Outcomes::default(); 2];
         new[version] = Outcomes::new([1.0, f64::from(u8::from(has_failed)), 0.0]);
         let now = Timestamp::from_millis(nth * 1000 / RATE);
-        witnesses.add(&agents[agent], new, now);
+        reporters.add(&agents[agent], new, now);
         users.add(
             std::iter::repeat_n(Outcomes::default(), group).chain([new[1]]),
             now,
         );
         if has_failed
-            && witnesses
+            && reporters
                 .all()
-                .verdict_without(&users.worst(now), &witnesses.worst(), now)
+                .verdict_without(&users.worst(now), &reporters.worst(), now)
                 .is_some()
         {
             return Some((nth as f64 / RATE as f64, failures));

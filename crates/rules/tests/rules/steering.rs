@@ -21,7 +21,7 @@ use crate::steer::{
 fn the_first_plan_is_committed_and_is_no_news() {
     let mut service = pair();
     assert!(service.tick(at(0)));
-    assert_eq!(service.in_force(), ["a b: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 1.000 0.000"]);
     assert!(service.take_events().is_empty());
     assert!(!service.tick(at(1000)));
     assert_eq!(service.wake_at, None);
@@ -35,7 +35,7 @@ fn a_failure_moves_traffic_at_once_and_is_reported_with_its_numbers() {
     service.set("a", dead());
     assert!(service.tick(at(10)));
     assert_eq!(
-        service.in_force(),
+        service.active(),
         ["a b: 0.000 0.800, shed 0.200", "b a: 1.000 0.000"]
     );
     assert_eq!(
@@ -132,7 +132,7 @@ fn a_ramp_is_followed_without_a_commit_for_each_percent() {
     }
     service.set("a", takes(4000.0));
     service.run(35_000, 40_000);
-    assert_eq!(service.in_force(), ["a b: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 1.000 0.000"]);
     assert!((10..120).contains(&commits), "{commits}");
 }
 
@@ -140,16 +140,16 @@ fn a_ramp_is_followed_without_a_commit_for_each_percent() {
 fn in_mode_manual_nothing_moves_until_somebody_approves() {
     let mut service = pair().manual();
     service.tick(at(0));
-    assert_eq!(service.in_force(), ["a b: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 1.000 0.000"]);
     let plan = service.steering.plan.as_ref().expect("a plan");
     assert!(plan.origins.values().all(|o| o.headrooms == [0.0, 0.0]));
     service.set("a", dead());
     assert!(service.tick(at(1000)));
-    assert_eq!(service.in_force(), ["a b: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 1.000 0.000"]);
     assert_eq!(service.proposed(), ["a b: 0.000 1.000"]);
     assert!(!service.tick(at(2000)));
     assert!(service.act(SteeringInput::Approve, at(3000)));
-    assert_eq!(service.in_force(), ["a b: 0.000 1.000"]);
+    assert_eq!(service.active(), ["a b: 0.000 1.000"]);
     assert!(service.proposed().is_empty());
     assert_eq!(
         service.take_events(),
@@ -169,12 +169,12 @@ fn in_mode_manual_the_way_back_is_approved_once_and_then_as_slow_as_ever() {
     service.act(SteeringInput::Approve, at(2000));
     service.set("a", takes(4000.0));
     service.run(3000, 10_000);
-    assert_eq!(service.in_force(), ["a b: 0.000 1.000"]);
+    assert_eq!(service.active(), ["a b: 0.000 1.000"]);
     assert_eq!(service.proposed(), ["a b: 1.000 0.000"]);
     service.act(SteeringInput::Approve, at(10_000));
-    assert_eq!(service.in_force(), ["a b: 0.020 0.980"]);
+    assert_eq!(service.active(), ["a b: 0.020 0.980"]);
     let homes = service.run(10_000, 30_000);
-    assert_eq!(service.in_force(), ["a b: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 1.000 0.000"]);
     assert!(
         homes.last().is_some_and(|(done, _)| *done > 19_000),
         "{homes:?}"
@@ -202,7 +202,7 @@ fn a_drain_moves_traffic_in_either_mode_and_runs_out() {
         service.act(SteeringInput::Drain(region("a"), Some(drain)), at(100));
         assert_eq!(service.wake_at, Some(at(60_100)));
         service.tick(at(150));
-        assert_eq!(service.in_force(), ["a b: 0.000 1.000"], "{mode:?}");
+        assert_eq!(service.active(), ["a b: 0.000 1.000"], "{mode:?}");
         service.tick(at(60_100));
         assert!(service.steering.drains.is_empty());
         assert_eq!(
@@ -251,12 +251,12 @@ fn in_mode_manual_displaced_requests_return_without_approval() {
     service.act(SteeringInput::Approve, at(2000));
     service.tick(at(3000));
     assert_eq!(
-        service.in_force(),
+        service.active(),
         ["a b: 0.000 1.000", "b a: 0.000 0.000, shed 1.000"]
     );
     service.seen.demand.insert(order("a b"), normal(0.0));
     service.run(4000, 8000);
-    assert_eq!(service.in_force()[1], "b a: 1.000 0.000");
+    assert_eq!(service.active()[1], "b a: 1.000 0.000");
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn learned_capacities_are_shown_and_shed_nothing() {
     service.tick(at(0));
     service.set("a", admits(0.0, crate::steer::unknown()));
     service.tick(at(1000));
-    assert_eq!(service.in_force(), ["a b: 0.000 1.000"]);
+    assert_eq!(service.active(), ["a b: 0.000 1.000"]);
     // A slightly lower learned capacity is not committed, because replicas' measurements may
     // differ.
     service.seen.learned = map(&[("b", 450.0)]);

@@ -137,7 +137,14 @@ fn verdict(weather: Weather, breaker: &Breaker, policy: &BreakerPolicy, now: Tim
             since,
         ));
     }
-    judge(&view, policy, breaker.evidence_since(), now)
+    judge(
+        &view,
+        policy,
+        breaker.evidence_since(),
+        now,
+        Default::default(),
+    )
+    .0
 }
 
 struct World {

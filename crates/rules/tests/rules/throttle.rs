@@ -247,8 +247,8 @@ fn when_it_takes_everything_again_everything_passes_within_two_seconds() {
             if scene.admission() == 1.0 {
                 scene.run(3);
             }
-            let metered = scene.admission();
-            assert!(metered < 0.7, "{} seed {seed}: {metered}", case.name);
+            let throttled = scene.admission();
+            assert!(throttled < 0.7, "{} seed {seed}: {throttled}", case.name);
             scene.set_capacity(1.5 * case.rate);
             scene.run(2);
             assert_eq!(scene.admission(), 1.0, "{} seed {seed}", case.name);
@@ -297,10 +297,10 @@ fn a_backend_at_its_limit_is_left_alone() {
 /// rejects.
 #[test]
 fn without_a_throttle_a_backend_that_works_to_refuse_flaps_and_with_one_it_serves() {
-    let minutes = |metered: bool| {
+    let minutes = |throttled: bool| {
         let mut setup = Setup::even(1, 20, 4, 400.0);
-        setup.policy.overload_throttle = metered;
-        if metered {
+        setup.policy.overload_throttle = throttled;
+        if throttled {
             setup.policy.overload_rate_threshold = PATIENT;
         }
         let mut scene = Scene::new(setup, Backend::new(500.0, 0.5));
@@ -310,20 +310,23 @@ fn without_a_throttle_a_backend_that_works_to_refuse_flaps_and_with_one_it_serve
         (scene.taken(170) / 200.0, scene.trips())
     };
     let (bare, flaps) = minutes(false);
-    let (metered, trips) = minutes(true);
+    let (throttled, trips) = minutes(true);
     println!(
         "three minutes at half capacity: {bare:.2} of what it can serve and {flaps} trips \
-         without the throttle, {metered:.2} and {trips} with it"
+         without the throttle, {throttled:.2} and {trips} with it"
     );
     assert!(bare < 0.5 && flaps >= 2, "{bare:.2}, {flaps} trips");
-    assert!(metered >= 0.9 && trips == 0, "{metered:.2}, {trips} trips");
+    assert!(
+        throttled >= 0.9 && trips == 0,
+        "{throttled:.2}, {trips} trips"
+    );
 }
 
 #[test]
 fn without_a_throttle_goodput_collapses_where_the_breaker_does_not_open() {
-    let goodput = |metered: bool| {
+    let goodput = |throttled: bool| {
         let mut setup = Setup::even(1, 20, 4, 400.0);
-        setup.policy.overload_throttle = metered;
+        setup.policy.overload_throttle = throttled;
         // With this threshold, the breaker stays closed as long as the backend accepts any
         // requests.
         setup.policy.overload_rate_threshold = PATIENT;
@@ -334,10 +337,10 @@ fn without_a_throttle_goodput_collapses_where_the_breaker_does_not_open() {
         scene.taken(50) / 200.0
     };
     let bare = goodput(false);
-    let metered = goodput(true);
-    println!("goodput {bare:.2} without the throttle, {metered:.2} with it");
+    let throttled = goodput(true);
+    println!("goodput {bare:.2} without the throttle, {throttled:.2} with it");
     assert!(bare < 0.5, "{bare:.2}");
-    assert!(metered >= 0.9, "{metered:.2}");
+    assert!(throttled >= 0.9, "{throttled:.2}");
 }
 
 #[test]

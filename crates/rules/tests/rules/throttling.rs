@@ -31,7 +31,14 @@ fn load(wanted: u64, tried: u64, accepted: u64) -> Load {
 }
 
 fn calm(policy: &BreakerPolicy, now: Timestamp) -> Verdict {
-    judge(&FleetView::default(), policy, Timestamp::default(), now)
+    judge(
+        &FleetView::default(),
+        policy,
+        Timestamp::default(),
+        now,
+        Default::default(),
+    )
+    .0
 }
 
 struct Scene {
@@ -50,7 +57,7 @@ impl Scene {
     }
 
     /// Creates a scene that has been throttled to the given share for a minute.
-    fn metered(admission: f64) -> Self {
+    fn throttled(admission: f64) -> Self {
         let mut scene = Self::new();
         scene.breaker.throttle = Some(Throttle {
             admission,
@@ -63,7 +70,7 @@ impl Scene {
 
     /// Advances time by `after` and steps the breaker. Returns the events, and whether there is a
     /// change to commit.
-    fn look(&mut self, after: Duration, load: &Load) -> (Vec<BreakerEvent>, bool) {
+    fn evaluate(&mut self, after: Duration, load: &Load) -> (Vec<BreakerEvent>, bool) {
         self.now = self.now + after;
         let verdict = calm(&self.policy, self.now);
         let input = Input::Tick {
@@ -88,7 +95,7 @@ impl Scene {
 #[test]
 fn a_tenth_more_than_it_takes_is_let_through() {
     let mut scene = Scene::new();
-    let (happened, changed) = scene.look(ms(0), &load(400, 400, 200));
+    let (happened, changed) = scene.evaluate(ms(0), &load(400, 400, 200));
     assert_eq!((scene.percent(), changed), (55, true));
     let expected = BreakerEvent::ThrottleSet {
         admission: 0.55,
@@ -123,20 +130,20 @@ fn traffic_without_an_overload_of_the_backend_is_not_metered() {
     ];
     for (what, load) in cases {
         let mut scene = Scene::new();
-        let (happened, changed) = scene.look(ms(0), &load);
+        let (happened, changed) = scene.evaluate(ms(0), &load);
         assert!(happened.is_empty() && !changed, "{what}: {happened:?}");
     }
 }
 
 #[test]
 fn it_falls_at_once_and_rises_by_a_tenth_with_each_look_while_nothing_is_refused() {
-    let mut scene = Scene::metered(0.6);
-    scene.look(ms(0), &load(400, 240, 50));
+    let mut scene = Scene::throttled(0.6);
+    scene.evaluate(ms(0), &load(400, 240, 50));
     assert_eq!(scene.percent(), 14);
-    let mut scene = Scene::metered(0.6);
+    let mut scene = Scene::throttled(0.6);
     let mut passed = Vec::new();
     for _ in 0..3 {
-        scene.look(ms(200), &load(400, 240, 240));
+        scene.evaluate(ms(200), &load(400, 240, 240));
         passed.push(scene.percent());
     }
     assert_eq!(passed, [66, 73, 80]);
@@ -144,8 +151,8 @@ fn it_falls_at_once_and_rises_by_a_tenth_with_each_look_while_nothing_is_refused
 
 #[test]
 fn it_ends_when_everything_passes_and_says_for_how_long_it_was() {
-    let mut scene = Scene::metered(0.99);
-    let (happened, _) = scene.look(ms(0), &load(400, 396, 396));
+    let mut scene = Scene::throttled(0.99);
+    let (happened, _) = scene.evaluate(ms(0), &load(400, 396, 396));
     assert_matches!(&happened[..], [BreakerEvent::ThrottleEnded(lasted)] if *lasted == Duration::from_mins(1), "{happened:?}");
     assert_eq!(scene.breaker.throttle, None);
 }
@@ -153,22 +160,25 @@ fn it_ends_when_everything_passes_and_says_for_how_long_it_was() {
 #[test]
 fn commits_are_two_hundred_milliseconds_and_a_point_apart() {
     let mut scene = Scene::new();
-    scene.look(ms(0), &load(400, 400, 300));
-    assert!(!scene.look(ms(199), &load(400, 400, 100)).1);
-    assert!(scene.look(ms(1), &load(400, 400, 100)).1);
-    let mut scene = Scene::metered(0.5);
-    assert!(!scene.look(ms(0), &load(400, 200, 181)).1, "half a point");
+    scene.evaluate(ms(0), &load(400, 400, 300));
+    assert!(!scene.evaluate(ms(199), &load(400, 400, 100)).1);
+    assert!(scene.evaluate(ms(1), &load(400, 400, 100)).1);
+    let mut scene = Scene::throttled(0.5);
+    assert!(
+        !scene.evaluate(ms(0), &load(400, 200, 181)).1,
+        "half a point"
+    );
 }
 
 #[test]
 fn once_steady_its_own_share_counts_and_not_the_share_that_came_of_it() {
     // A few heavy users are admitted, so 70 % of the requests pass instead of 50 %.
-    let mut scene = Scene::metered(0.5);
-    scene.look(ms(0), &load(400, 280, 200));
+    let mut scene = Scene::throttled(0.5);
+    scene.evaluate(ms(0), &load(400, 280, 200));
     assert_eq!(scene.percent(), 39, "or it would never fall far enough");
     // In the opposite case, only 30 % of the requests pass instead of 50 %.
-    let mut scene = Scene::metered(0.5);
-    scene.look(ms(0), &load(400, 120, 118));
+    let mut scene = Scene::throttled(0.5);
+    scene.evaluate(ms(0), &load(400, 120, 118));
     assert_eq!(scene.percent(), 54, "or it would never rise");
 }
 
@@ -176,13 +186,13 @@ fn once_steady_its_own_share_counts_and_not_the_share_that_came_of_it() {
 fn something_is_always_let_through() {
     let mut scene = Scene::new();
     for _ in 0..20 {
-        scene.look(ms(300), &load(400, 100, 0));
+        scene.evaluate(ms(300), &load(400, 100, 0));
     }
     assert_eq!(scene.percent(), 5);
     let mut seconds = 0;
     while scene.breaker.throttle.is_some() {
         let passed = u64::from(scene.percent());
-        scene.look(
+        scene.evaluate(
             Duration::from_secs(1),
             &load(1000, 10 * passed, 10 * passed),
         );
@@ -228,9 +238,9 @@ fn only_a_closed_circuit_is_metered_and_only_where_decisions_are_made() {
         ),
     ];
     for (what, change) in cases {
-        let mut scene = Scene::metered(0.5);
+        let mut scene = Scene::throttled(0.5);
         change(&mut scene);
-        let (happened, _) = scene.look(ms(0), &overload);
+        let (happened, _) = scene.evaluate(ms(0), &overload);
         assert_eq!(scene.breaker.throttle, None, "{what}");
         match what {
             "open" | "forced open" => assert!(happened.is_empty(), "{what}: {happened:?}"),
@@ -247,19 +257,19 @@ fn only_a_closed_circuit_is_metered_and_only_where_decisions_are_made() {
 fn in_shadow_it_is_recorded_and_everything_passes() {
     let mut scene = Scene::new();
     scene.policy.mode = Mode::Shadow;
-    scene.look(ms(0), &load(400, 400, 200));
+    scene.evaluate(ms(0), &load(400, 400, 200));
     assert_eq!(scene.percent(), 55);
     assert_eq!(scene.breaker.admission(&scene.policy, None, scene.now), 1.0);
 }
 
 #[test]
 fn refusals_that_one_witness_alone_sees_keep_no_throttle_up() {
-    let mut scene = Scene::metered(0.5);
+    let mut scene = Scene::throttled(0.5);
     let lone = Load {
         confirmed: false,
         ..load(400, 200, 182)
     };
-    scene.look(ms(0), &lone);
+    scene.evaluate(ms(0), &lone);
     assert!(scene.percent() > 50, "{} %", scene.percent());
 }
 
@@ -333,9 +343,9 @@ fn overload_needs_a_second_witness_where_there_is_one() {
             false,
         ),
     ];
-    for (witnesses, pops, confirmed) in cases {
+    for (reporters, pops, confirmed) in cases {
         let load = load_of(&view(pops), Timestamp::default());
-        assert_eq!(load.confirmed, confirmed, "{witnesses}");
+        assert_eq!(load.confirmed, confirmed, "{reporters}");
     }
     // The first agent to report must not yet be treated as the backend's only user.
     let mut first = Window::default();
@@ -353,16 +363,16 @@ fn overload_needs_a_second_witness_where_there_is_one() {
 
 #[test]
 fn refusals_of_the_throttle_are_wanted_and_those_of_limits_are_overloads() {
-    let mut metered = Window::default();
+    let mut throttled = Window::default();
     let refused = Counts {
         requests: 300,
         overloads: 20,
         ..Counts::default()
     };
-    metered.record(START, refused);
+    throttled.record(START, refused);
     let load = Load::of(
         &view(&[&[(200, 10)]]),
-        &metered,
+        &throttled,
         ByPriority::default(),
         &[],
         Timestamp::default(),
@@ -379,7 +389,9 @@ fn outcomes_of_a_suspect_do_not_count() {
         &BreakerPolicy::default(),
         Timestamp::default(),
         START,
-    );
+        Default::default(),
+    )
+    .0;
     let suspects = &verdict.evidence.suspects;
     assert_eq!(suspects.len(), 1, "{suspects:?}");
     let nothing = ByPriority::default();
@@ -405,20 +417,20 @@ fn demand(rates: [f64; 4]) -> Load {
 #[test]
 fn the_mix_is_committed_when_it_moved_and_not_when_chance_moved_it() {
     let mut scene = Scene::new();
-    assert!(scene.look(ms(0), &demand([100.0, 0.0, 100.0, 0.0])).1);
+    assert!(scene.evaluate(ms(0), &demand([100.0, 0.0, 100.0, 0.0])).1);
     assert_eq!(scene.breaker.mix, Mix::of(ByPriority([1.0, 0.0, 1.0, 0.0])));
     let nearly = [104.0, 0.0, 96.0, 0.0];
-    assert!(!scene.look(ms(0), &demand(nearly)).1, "two points");
-    scene.breaker.throttle = Scene::metered(0.5).breaker.throttle;
+    assert!(!scene.evaluate(ms(0), &demand(nearly)).1, "two points");
+    scene.breaker.throttle = Scene::throttled(0.5).breaker.throttle;
     let more = [106.0, 0.0, 94.0, 0.0];
     assert!(
-        scene.look(ms(0), &demand(more)).1,
+        scene.evaluate(ms(0), &demand(more)).1,
         "three points, and it is shed"
     );
     let mut scene = Scene::new();
     let few = [0.5, 0.0, 1.5, 0.0];
-    assert!(!scene.look(ms(0), &demand(few)).1, "5 of 20 requests");
-    assert!(!scene.look(ms(0), &demand([0.0; 4])).1, "nobody asks");
+    assert!(!scene.evaluate(ms(0), &demand(few)).1, "5 of 20 requests");
+    assert!(!scene.evaluate(ms(0), &demand([0.0; 4])).1, "nobody asks");
 }
 
 #[test]

@@ -160,7 +160,7 @@ impl World {
             agents_known: 100,
             agents_reporting: (self.coverage * 100.0) as u32,
         };
-        judge(&view, &self.policy, since, now)
+        judge(&view, &self.policy, since, now, Default::default()).0
     }
 
     fn tick(&mut self, options: &BTreeMap<&str, &str>, limited: bool, now: Timestamp) -> String {

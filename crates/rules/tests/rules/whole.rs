@@ -43,7 +43,7 @@ fn demand_beyond_the_write_regions_capacity_leaves_only_if_the_service_allows_it
             &[("a", takes(800.0)), ("b", takes(500.0))],
             &[("a b", 1000.0)],
         );
-        assert_eq!(with_writes(service, "a", setting).in_force(), [expected]);
+        assert_eq!(with_writes(service, "a", setting).active(), [expected]);
     }
 }
 
@@ -54,7 +54,7 @@ fn a_write_region_is_home_even_if_a_pop_prefers_another() {
         &[("a b", 900.0), ("b a", 100.0)],
     );
     let mut service = with_writes(service, "b", WhileDown);
-    assert_eq!(service.in_force(), ["a b: 0.000 1.000", "b a: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 0.000 1.000", "b a: 1.000 0.000"]);
     assert!(service.take_events().is_empty());
     assert!(service.steering.plan.unwrap().all_home());
 }
@@ -75,7 +75,7 @@ fn the_strictest_setting_offers_no_other_region() {
     let mut service = with_writes(pair(), "a", Never);
     service.set("a", dead());
     service.tick(at(1000));
-    assert_eq!(service.in_force(), ["a b: 1.000 0.000"]);
+    assert_eq!(service.active(), ["a b: 1.000 0.000"]);
     let origins = service.steering.plan.unwrap().origins;
     assert!(origins.values().all(|origin| origin.headrooms == [0.0; 2]));
 }
@@ -95,7 +95,7 @@ fn a_move_of_the_writes_is_proposed_once_and_withdrawn_when_it_is_made() {
         service.seen.writes = Some(writes_in(&service, "b", setting));
         service.tick(at(5000));
         assert!(service.proposed().is_empty());
-        let follows = service.in_force() == ["a b: 0.000 1.000"];
+        let follows = service.active() == ["a b: 0.000 1.000"];
         assert_eq!(follows, setting != ForRepeatable);
     }
 }

@@ -11,7 +11,7 @@ use fleet_rules::ids::BackendName;
 use tokio::time::Instant;
 
 use super::*;
-use crate::{backend::stalled::Stands, config::host::SharedHost};
+use crate::{backend::pool::Stands, config::host::SharedHost};
 
 /// A fake request whose client has been stalled since the given time. The flag records its
 /// eviction.

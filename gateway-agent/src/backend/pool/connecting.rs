@@ -38,11 +38,10 @@ use crate::{
         connection::{Connection, IdleHttp1, Multiplexed},
         connections::{Counted, closed, run},
         dial::{DialError, dial},
-        frame_limited::FrameLimited,
         header_timeout::Alarm,
-        http2_state::Http2State,
+        http2_state::{FrameLimited, Http2State},
+        pool::Wanted,
         reset_on_close::{Owes, ResetOnClose},
-        stalled::Wanted,
     },
     limits::{
         H2_BACKEND_WINDOW, H2_SEND_BUFFER, H2_STREAM_WINDOW, MAX_BUFFER_BYTES,
@@ -305,12 +304,12 @@ impl Pool {
     /// Counts a new connection against the connection limits, and makes room for it if necessary.
     async fn reserve(self: &Rc<Self>) -> Result<Open, ConnectError> {
         let counted = self.count().await?;
-        let mut place = self.count_at_address();
-        if place.is_none() && self.evict_one() {
+        let mut slot = self.count_at_address();
+        if slot.is_none() && self.evict_one() {
             closed().await;
-            place = self.count_at_address();
+            slot = self.count_at_address();
         }
-        Ok(self.reserved(counted, place.ok_or(ConnectError::Limit)?))
+        Ok(self.reserved(counted, slot.ok_or(ConnectError::Limit)?))
     }
 
     /// Counts a new connection against the connection limits, unless one of them is reached.
@@ -325,12 +324,12 @@ impl Pool {
         self.target.count(self.open.get(), part, all)
     }
 
-    fn reserved(self: &Rc<Self>, counted: Counted, place: TargetConnection) -> Open {
+    fn reserved(self: &Rc<Self>, counted: Counted, slot: TargetConnection) -> Open {
         self.open.update(|n| n + 1);
         Open {
             pool: self.clone(),
             _counted: counted,
-            _place: place,
+            _place: slot,
             established: None,
         }
     }

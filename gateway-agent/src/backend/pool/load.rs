@@ -28,7 +28,7 @@ use fleet_rules::{
 use tokio::time::Instant;
 
 use super::Pool;
-use crate::backend::stalled::Stands;
+use crate::backend::pool::Stands;
 
 /// A guard that counts one request in an endpoint's load. If it is dropped before response headers
 /// arrive, the request counts as abandoned.

@@ -14,7 +14,7 @@ use fleet_rules::shed::ShedKey;
 use http::{HeaderMap, header::CONTENT_TYPE};
 
 use super::{Relay, Source, streamed::Streamed};
-use crate::backend::first_byte::poll_first;
+use crate::backend::deliver::poll_first;
 
 /// The declared length up to which a body is expected to end quickly without any history. A backend
 /// that knows the length of a small body normally has that body ready.

@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{Relay, SharedRelay, Source};
 use crate::backend::{
-    first_byte::{Measure, NextFrame, poll_first},
+    deliver::{Measure, NextFrame, poll_first},
     header_timeout::{GRACE, LATE},
 };
 
@@ -227,7 +227,7 @@ impl Relay {
             }
             permit.shard.shared.streams().stayed_silent(streamed.kind);
         }
-        permit.give_back_place();
+        permit.give_back_slot();
         exchange.began(streamed.header_wait, streamed.header_at);
         streamed.enter(Phase::Silent);
         None

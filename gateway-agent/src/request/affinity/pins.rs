@@ -34,7 +34,7 @@ pub(super) struct Pins<'h>(pub(super) &'h str);
 /// Hashes a backend or endpoint to 16 bits, to name it in a session affinity cookie. So few bits
 /// cannot reveal an address to the client.
 pub(super) fn tag(key: ShedKey) -> u16 {
-    (key.place(ShedKey::of(b"pin"), 0) * 65_536.0) as u16
+    (key.position(ShedKey::of(b"pin"), 0) * 65_536.0) as u16
 }
 
 impl Pins<'_> {

@@ -4,7 +4,10 @@ use std::{fmt::Write, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
-use response_cache::{conditional, conditional::RangeWanted, stored::Stored};
+use response_cache::{
+    conditional::{self, RangeWanted},
+    store::Stored,
+};
 use tokio::time::Instant;
 
 use crate::request::{

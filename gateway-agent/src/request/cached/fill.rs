@@ -13,8 +13,7 @@ use response_cache::{
     flight::Leading,
     kept::ServiceCache,
     key::Key,
-    store::{Charge, Generation},
-    stored::{Charged, Head, Stored},
+    store::{Charge, Charged, Generation, Head, Stored},
 };
 
 use crate::{backend::relay::Broken, request::body::Body};

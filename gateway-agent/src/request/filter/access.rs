@@ -18,8 +18,7 @@ use crate::{
     config::external::External,
     request::{
         agent_error::AgentError,
-        client_address,
-        client_request::{Client, ClientRequest},
+        client_request::{self, Client, ClientRequest},
         context::Context,
     },
 };
@@ -119,7 +118,7 @@ fn admits(access: &fleet_config::Access, client: &Client, headers: &HeaderMap) -
     if client.trusted || !address.is_some_and(may_be_balancer) {
         return true;
     }
-    for hop in client_address::hops(headers) {
+    for hop in client_request::hops(headers) {
         if !access.admits(hop) {
             return false;
         }

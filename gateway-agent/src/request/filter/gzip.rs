@@ -21,10 +21,7 @@ use tokio::task::yield_now;
 
 use crate::{
     backend::relay::Broken,
-    request::{
-        body::{self, Body},
-        read_ahead::ReadAhead,
-    },
+    request::body::{self, Body, ReadAhead},
 };
 
 /// The smallest body that is compressed, in bytes. A smaller one fits into a single packet anyway.

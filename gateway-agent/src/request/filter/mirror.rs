@@ -45,7 +45,7 @@ struct Target {
     /// count also counts those requests.
     destination: Rc<Destination>,
     share: f64,
-    places: ShedPositions,
+    positions: ShedPositions,
 }
 
 impl Mirror {
@@ -53,7 +53,7 @@ impl Mirror {
         let target = |(destination, share)| Target {
             destination,
             share,
-            places: ShedPositions::default(),
+            positions: ShedPositions::default(),
         };
         (!targets.is_empty()).then(|| Self {
             targets: targets.into_iter().map(target).collect(),
@@ -79,7 +79,7 @@ impl Mirror {
             && length.is_some()
             && asked.upgrade.is_none()
             && !asked.grpc;
-        let is_drawn = |target: &&Target| is_copied && target.places.next() < target.share;
+        let is_drawn = |target: &&Target| is_copied && target.positions.next() < target.share;
         let drawn = Vec::from_iter(self.targets.iter().filter(is_drawn));
         if drawn.is_empty() {
             return Step::Done(Ok(()));

@@ -24,9 +24,15 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     request::{
-        attempts, body::BoxedResponse, call_end::CallEnd, client_request::ClientRequest,
-        context::Context, deadline::Deadline, destination::Destination, outage::is_outage,
-        rejection::Rejection, trip::Trip,
+        attempts,
+        body::{BoxedResponse, CallEnd},
+        client_request::ClientRequest,
+        context::Context,
+        deadline::Deadline,
+        destination::Destination,
+        outage::is_outage,
+        rejection::Rejection,
+        trip::Trip,
     },
     telemetry::request_record::RequestRecord,
 };
@@ -52,7 +58,7 @@ pub(crate) struct Split {
     salt: ShedKey,
     /// Generates a position between 0 and 1 for each request that identifies no user, in place of
     /// the user's hash. The position selects the split target.
-    places: ShedPositions,
+    positions: ShedPositions,
     usual: Cell<BaselineLatency>,
 }
 
@@ -122,7 +128,7 @@ impl Split {
             targets,
             key: key.and_then(|RequestKey::Header(name)| field(name)),
             salt: ShedKey::of(format!("split of {}", entry.name).as_bytes()),
-            places: ShedPositions::default(),
+            positions: ShedPositions::default(),
             usual: Cell::default(),
         })
     }
@@ -138,8 +144,9 @@ impl Split {
         asked: &ClientRequest,
     ) -> Option<&Rc<Destination>> {
         let user = self.user(context, &asked.parts.headers);
-        let place = user.map_or_else(|| self.places.next(), |user| user.place(self.salt, 0));
-        let target = self.targets.iter().find(|target| place < target.end)?;
+        let position =
+            user.map_or_else(|| self.positions.next(), |user| user.position(self.salt, 0));
+        let target = self.targets.iter().find(|target| position < target.end)?;
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 

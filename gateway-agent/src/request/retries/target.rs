@@ -81,7 +81,7 @@ impl Attempts<'_> {
     /// Chooses the target of a retry. The order of preference is a second endpoint of the same
     /// backend, another region, and then any other [endpoint](Self::endpoint). A request that was not
     /// sent prefers its region for as long as that may be reachable.
-    pub(super) fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
+    pub(super) fn choose_target(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
         let core = &self.trip.core;
         let service = self.trip.service();
         let info = &self.trip.info;

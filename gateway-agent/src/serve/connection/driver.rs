@@ -58,9 +58,9 @@ pub(super) async fn drive<C: GracefulConnection>(
     batched: Option<&Batched<Box<ClientSocket>>>,
 ) -> Ended {
     let mut bell = pin!(drain.bell());
-    let mut look = pin!(sleep_until(Instant::now()));
+    let mut check_timer = pin!(sleep_until(Instant::now()));
     // The waker that was last registered with the shutdown signal (`bell`) and the timeout timer
-    // (`look`). While the task's waker stays the same, those two futures need not be polled on
+    // (`check_timer`). While the task's waker stays the same, those two futures need not be polled on
     // every wake-up, which would be expensive.
     let mut registered: Option<Waker> = None;
     let mut draining = false;
@@ -92,16 +92,16 @@ pub(super) async fn drive<C: GracefulConnection>(
             let known = registered
                 .as_ref()
                 .is_some_and(|registered| registered.will_wake(cx.waker()));
-            if known && !look.is_elapsed() {
+            if known && !check_timer.is_elapsed() {
                 return Poll::Pending;
             }
             let rang = !draining && bell.as_mut().poll(cx).is_ready();
-            let looked = look.as_mut().poll(cx);
+            let timer_state = check_timer.as_mut().poll(cx);
             // Remember the registered waker only if tokio's cooperative budget is not used up.
             // Without budget, polling the shutdown signal and the timer registers no waker, so both
             // must be polled again next time.
             registered = has_budget_remaining().then(|| cx.waker().clone());
-            match looked {
+            match timer_state {
                 _ if rang => Poll::Ready(AfterPoll::Drains),
                 Poll::Ready(()) => Poll::Ready(AfterPoll::Look),
                 Poll::Pending => Poll::Pending,
@@ -116,7 +116,7 @@ pub(super) async fn drive<C: GracefulConnection>(
                 } else {
                     let now = Instant::now();
                     last_call = Some(now);
-                    look.as_mut().reset(now + LAST_REQUEST);
+                    check_timer.as_mut().reset(now + LAST_REQUEST);
                 }
             }
             AfterPoll::Over(ended) => return ended,
@@ -132,14 +132,14 @@ pub(super) async fn drive<C: GracefulConnection>(
                 }
                 match activity.check(now) {
                     Health::Resting(_) if !draining => return Ended::Resting,
-                    Health::Fine(next) | Health::Resting(next) => look.as_mut().reset(next),
+                    Health::Fine(next) | Health::Resting(next) => check_timer.as_mut().reset(next),
                     Health::Late => return Ended::Late,
                     Health::Dead => return Ended::Cut,
                     Health::Idle if draining => return Ended::Cut,
                     Health::Idle => {
                         connection.as_mut().graceful_shutdown();
                         draining = true;
-                        look.as_mut().reset(now + GOODBYE);
+                        check_timer.as_mut().reset(now + GOODBYE);
                     }
                 }
             }

@@ -39,7 +39,7 @@ async fn connected_to(host: Arc<Host>) -> (TcpStream, Rc<Drain>, impl Future<Out
         peer: peer.ip(),
         listener: 0,
         host,
-        places: ConnectionLimit::default(),
+        client_slots: ConnectionLimit::default(),
         seat: None,
     };
     (client, core.drain.clone(), serve(core, arrived))

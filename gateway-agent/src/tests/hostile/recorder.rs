@@ -75,7 +75,7 @@ impl Recorder {
 }
 
 async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
-    let place = {
+    let index = {
         let mut all = all.lock();
         all.push(Record::default());
         all.len() - 1
@@ -88,11 +88,11 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
             Ok(count) => count,
         };
         unread.extend_from_slice(&buffer[..count]);
-        all.lock()[place].bytes.extend_from_slice(&buffer[..count]);
+        all.lock()[index].bytes.extend_from_slice(&buffer[..count]);
         while let Some((request, length)) = whole(&unread) {
             unread.drain(..length);
             {
-                let record = &mut all.lock()[place];
+                let record = &mut all.lock()[index];
                 record.end = record.bytes.len() - unread.len();
                 record.whole.push(request);
             }

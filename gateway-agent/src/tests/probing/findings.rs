@@ -82,7 +82,7 @@ impl Rig {
 
     fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
-        self.findings.look(self.now);
+        self.findings.check(self.now);
     }
 
     fn probed(&mut self, port: u16, answer: Result<(), &str>) {

@@ -11,8 +11,8 @@ use super::{
     rig::{Rig, Scripted, Wire, fleet, within},
 };
 
-pub(super) fn limit(rig: &Rig, region: &str, places: u32) {
-    rig.backend(region).shared.set_learned_limit(Some(places));
+pub(super) fn limit(rig: &Rig, region: &str, slots: u32) {
+    rig.backend(region).shared.set_learned_limit(Some(slots));
 }
 
 pub(super) async fn holds(rig: &Rig, region: &str, count: u32) {

@@ -39,10 +39,7 @@ async fn a_stream_of_events_ends_cleanly_when_its_region_is_drained() {
 
 #[tokio::test(start_paused = true)]
 async fn connections_leave_in_the_last_two_thirds_of_the_time_unless_the_drain_ends() {
-    use agent_core::admit::{
-        backend::{Backend, BackendIndex},
-        departure::due,
-    };
+    use agent_core::admit::backend::{Backend, BackendIndex, due};
     let name = fleet_rules::BackendName::parse("s/r").unwrap();
     let shared = Backend::new(
         name,

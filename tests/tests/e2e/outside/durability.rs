@@ -34,7 +34,7 @@ enum Loss {
 
 /// The only component that still has the latest decisions after a data loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Witness {
+enum Observer {
     Replica,
     Agent,
 }
@@ -60,8 +60,8 @@ struct World {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn all_end_with_the_last_decisions_after_two_losses_and_restarts() {
     survives(vec![
-        (Loss::Everything, Witness::Agent),
-        (Loss::LatestWrites, Witness::Replica),
+        (Loss::Everything, Observer::Agent),
+        (Loss::LatestWrites, Observer::Replica),
     ])
     .await;
 }
@@ -69,30 +69,30 @@ async fn all_end_with_the_last_decisions_after_two_losses_and_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow: .ci/slow runs this test"]
 async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
-    let witnesses = |loss| [(loss, Witness::Replica), (loss, Witness::Agent)];
+    let observers = |loss| [(loss, Observer::Replica), (loss, Observer::Agent)];
     survives(
         [Loss::Everything, Loss::LatestWrites]
-            .map(witnesses)
+            .map(observers)
             .concat(),
     )
     .await;
 }
 
 /// Makes random decisions before each of the `faults`, which happen in a random order.
-async fn survives(mut faults: Vec<(Loss, Witness)>) {
+async fn survives(mut faults: Vec<(Loss, Observer)>) {
     let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().expect("a seed"));
     println!("RAMPMETER_SEED={seed}");
     let rng = &mut Rng::with_seed(seed);
     let mut world = World::start().await;
     rng.shuffle(&mut faults);
-    for (loss, witness) in faults {
+    for (loss, observer) in faults {
         world.redis.run::<()>(&["SAVE"]);
         // Stop one agent, so that it later returns with decisions that have since been undone.
         let absent = rng.usize(..2);
         world.agents[absent].process.kill();
         world.decide(rng).await;
         world.until_agreed(&[1 - absent]).await;
-        world.lose(loss, witness, 1 - absent, rng).await;
+        world.lose(loss, observer, 1 - absent, rng).await;
         world.until_agreed(&[0, 1]).await;
     }
 }
@@ -186,21 +186,21 @@ services:
         }
     }
 
-    async fn lose(&mut self, loss: Loss, witness: Witness, informed: usize, rng: &mut Rng) {
+    async fn lose(&mut self, loss: Loss, observer: Observer, informed: usize, rng: &mut Rng) {
         let replica = rng.usize(..2);
         let mut parts = vec![
             Part::Store,
             Part::Replica(replica),
             Part::Agent(1 - informed),
         ];
-        if witness == Witness::Agent {
+        if observer == Observer::Agent {
             parts.push(Part::Replica(1 - replica));
         }
-        if witness == Witness::Replica || rng.bool() {
+        if observer == Observer::Replica || rng.bool() {
             parts.push(Part::Agent(informed));
         }
         rng.shuffle(&mut parts);
-        println!("{loss:?} lost, {witness:?} knows; restarts: {parts:?}");
+        println!("{loss:?} lost, {observer:?} knows; restarts: {parts:?}");
         for part in &parts {
             match *part {
                 Part::Store => self.redis.kill(),
@@ -214,7 +214,7 @@ services:
         if loss == Loss::Everything {
             fs::remove_file(self.site.path("dump.rdb")).expect("it is there");
         }
-        if witness == Witness::Replica {
+        if observer == Observer::Replica {
             fs::remove_dir_all(&self.agents[informed].start.state_dir).expect("it is there");
         }
         for part in parts {

@@ -53,26 +53,26 @@ impl Lab {
     pub(super) async fn outage(&self, title: &str, failing: f64) -> Result<Section, String> {
         let serving = self.busy_target();
         self.settle(serving).await;
-        let world = &self.world;
-        let sums = &world.sums;
-        world.take_errors();
+        let shared = &self.shared;
+        let sums = &shared.sums;
+        shared.take_errors();
         sums.failed.store(0, Relaxed);
         sums.first_failure.store(NEVER, Relaxed);
-        for marks in &world.marks {
+        for marks in &shared.marks {
             marks.shut.store(NEVER, Relaxed);
         }
-        let begin = world.now() + NOTICE;
+        let begin = shared.now() + NOTICE;
         let fails = Phase {
             from: begin,
             failing,
             ..serving
         };
         self.announce(vec![serving, fails]);
-        sleep(Duration::from_micros(begin.saturating_sub(world.now()))).await;
-        let before = Snapshot::new(&self.control_planes, world);
+        sleep(Duration::from_micros(begin.saturating_sub(shared.now()))).await;
+        let before = Snapshot::new(&self.control_planes, shared);
         let shut = self.shut_everywhere(begin).await;
         let cpu = before.cpu_since(&self.control_planes);
-        let [up, down] = before.messages_since(world);
+        let [up, down] = before.messages_since(shared);
         let mut section = Section::new(title);
         section.add(
             "requests_failed",
@@ -135,17 +135,17 @@ impl Lab {
         );
         section.add("messages_up", "messages of all agents meanwhile", up);
         section.add("messages_down", "messages to all agents meanwhile", down);
-        before.lateness(world, &mut section);
+        before.lateness(shared, &mut section);
         // Keep the fault going for a while, so that the scenario also covers an open breaker.
         sleep(Duration::from_secs(2)).await;
         self.announce(vec![serving]);
-        let closed = self.closed(world.now()).await?;
+        let closed = self.closed(shared.now()).await?;
         section.add(
             "closed_s",
             "served in full again after its recovery, s",
             closed,
         );
-        section.errors = world.take_errors();
+        section.errors = shared.take_errors();
         self.announce(vec![Phase::CALM]);
         Ok(section)
     }
@@ -154,12 +154,12 @@ impl Lab {
     /// time at which each one did.
     async fn shut_everywhere(&self, begin: Micros) -> Vec<Micros> {
         loop {
-            let marks = self.world.marks.iter();
+            let marks = self.shared.marks.iter();
             let shut = marks.map(|marks| marks.shut.load(Relaxed));
             let shut: Vec<_> = shut.filter(|at| *at < NEVER).collect();
-            let connected = self.world.sums.in_sync.load(Relaxed) as usize;
+            let connected = self.shared.sums.in_sync.load(Relaxed) as usize;
             let done = !shut.is_empty() && shut.len() >= connected;
-            if done || self.world.now() > begin + DECIDED_WITHIN {
+            if done || self.shared.now() > begin + DECIDED_WITHIN {
                 return shut;
             }
             sleep(Duration::from_millis(2)).await;
@@ -171,7 +171,7 @@ impl Lab {
         self.settle(serving).await;
         let mut chance = Chance::new(self.options.seed, u64::MAX);
         let mut phases = vec![serving];
-        let begin = self.world.now() + NOTICE;
+        let begin = self.shared.now() + NOTICE;
         let mut from = begin;
         for failing in [1.0, 0.0].into_iter().cycle().take(2 * FLAPS) {
             phases.push(Phase {
@@ -182,30 +182,30 @@ impl Lab {
             let spread = MAX_FLAP - MIN_FLAP;
             from += MIN_FLAP + chance.number() % spread;
         }
-        self.world.take_errors();
-        self.world.sums.failed.store(0, Relaxed);
+        self.shared.take_errors();
+        self.shared.sums.failed.store(0, Relaxed);
         self.announce(phases);
-        let until = |at: Micros| Duration::from_micros(at.saturating_sub(self.world.now()));
+        let until = |at: Micros| Duration::from_micros(at.saturating_sub(self.shared.now()));
         sleep(until(begin)).await;
-        let before = Snapshot::new(&self.control_planes, &self.world);
+        let before = Snapshot::new(&self.control_planes, &self.shared);
         sleep(until(from)).await;
         let mut section = Section::new(format!(
             "one backend fails {FLAPS} times in {} s",
             (from - begin) / SECOND
         ));
-        let failed = self.world.sums.failed.load(Relaxed);
+        let failed = self.shared.sums.failed.load(Relaxed);
         section.add("requests_failed", "requests that failed", failed as f64);
         let opened = self.openings(begin).await?.len();
         section.add("openings", "decisions to open", opened as f64);
-        before.steady(&self.control_planes, &self.world, &mut section);
-        before.lateness(&self.world, &mut section);
+        before.steady(&self.control_planes, &self.shared, &mut section);
+        before.lateness(&self.shared, &mut section);
         let closed = self.closed(from).await?;
         section.add(
             "closed_s",
             "served in full again after the last failure, s",
             closed,
         );
-        section.errors = self.world.take_errors();
+        section.errors = self.shared.take_errors();
         self.announce(vec![Phase::CALM]);
         Ok(section)
     }
@@ -236,7 +236,7 @@ impl Lab {
         let mut opened = 0;
         for _ in 0..BURSTS {
             self.settle(before).await;
-            let begin = self.world.now() + NOTICE;
+            let begin = self.shared.now() + NOTICE;
             let busy = Phase {
                 from: begin,
                 failing,
@@ -244,12 +244,12 @@ impl Lab {
             };
             self.announce(vec![before, busy]);
             let end = begin + BURST_FOR;
-            sleep(Duration::from_micros(end.saturating_sub(self.world.now()))).await;
+            sleep(Duration::from_micros(end.saturating_sub(self.shared.now()))).await;
             opened += self.openings(begin).await?.len();
         }
         section.add("bursts", "bursts", BURSTS as f64);
         section.add("openings", "decisions to open", opened as f64);
-        section.errors = self.world.take_errors();
+        section.errors = self.shared.take_errors();
         self.announce(vec![Phase::CALM]);
         Ok(section)
     }
@@ -266,7 +266,7 @@ impl Lab {
     /// target's first region.
     async fn openings(&self, begin: Micros) -> Result<Vec<Micros>, String> {
         let request = v1::ListEventsRequest {
-            backend: self.world.names.backends[0].clone(),
+            backend: self.shared.names.backends[0].clone(),
             page_size: 100,
             ..v1::ListEventsRequest::default()
         };
@@ -279,7 +279,7 @@ impl Lab {
                 && event.to_state() == v1::BreakerState::Open
         });
         let times = opened.filter_map(|event| from_timestamp(&event.event_time?));
-        let times = times.map(|at| self.world.at_unix(Duration::from_millis(at.as_millis())));
+        let times = times.map(|at| self.shared.at_unix(Duration::from_millis(at.as_millis())));
         Ok(times.filter(|at| *at >= begin).collect())
     }
 
@@ -291,15 +291,15 @@ impl Lab {
     /// since `begin`.
     async fn closed(&self, begin: Micros) -> Result<f64, String> {
         let mut client = self.client().await?;
-        let name = self.world.names.backends[0].clone();
-        while self.world.now() < begin + CLOSED_WITHIN {
+        let name = self.shared.names.backends[0].clone();
+        while self.shared.now() < begin + CLOSED_WITHIN {
             let request = v1::GetBackendRequest { name: name.clone() };
             let answer = client.get_backend(request).await;
             let answer = answer.map_err(|status| format!("no backend: {}", status.message()))?;
             let backend = answer.into_inner().backend.unwrap_or_default();
             let closed = backend.state() == v1::BreakerState::Closed;
             if closed && backend.admission.is_none_or(|admission| admission >= 1.0) {
-                return Ok(micros_to_seconds(self.world.now().saturating_sub(begin)));
+                return Ok(micros_to_seconds(self.shared.now().saturating_sub(begin)));
             }
             sleep(Duration::from_millis(100)).await;
         }

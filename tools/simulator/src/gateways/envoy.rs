@@ -10,7 +10,7 @@ use crate::{
         backends::Backends,
         callers::{Answer, Gateways},
     },
-    world::{Place, calls::Call},
+    scenario::{Instance, calls::Call},
 };
 
 /// Envoy's default for `consecutive_5xx`.
@@ -93,7 +93,9 @@ impl Envoy {
         Self {
             upstream: Upstream::new(backends, CONNECT_TIMEOUT, ROUTE_TIMEOUT),
             hosts: ByEndpoint::new(backends),
-            sweeps: (0..backends.stage.world.agents).map(first_sweep).collect(),
+            sweeps: (0..backends.stage.scenario.agents)
+                .map(first_sweep)
+                .collect(),
         }
     }
 
@@ -101,8 +103,8 @@ impl Envoy {
     /// the mean.
     fn sweep(&self, gateway: usize, now: f64) {
         let mut rates = Vec::new();
-        for place in self.upstream.backends.stage.world.all_places() {
-            let host = self.hosts.get(gateway, place);
+        for instance in self.upstream.backends.stage.scenario.all_instances() {
+            let host = self.hosts.get(gateway, instance);
             let (good, all) = host.answers.take();
             if host.is_healthy() {
                 host.ejections.update(|count| count.saturating_sub(1));
@@ -132,21 +134,21 @@ impl Envoy {
 
     /// Picks a region according to its health, and then the less busy of two random hosts in that
     /// region.
-    pub(super) fn pick(&self, call: &Call, order: &[usize]) -> Place {
+    pub(super) fn pick(&self, call: &Call, order: &[usize]) -> Instance {
         let gateway = call.agent;
         let backends = &self.upstream.backends;
         let sweep = &self.sweeps[gateway];
         while sweep.get() <= backends.now() {
             self.sweep(gateway, sweep.replace(sweep.get() + INTERVAL));
         }
-        let world = &backends.stage.world;
-        let host = |place: &Place| self.hosts.get(gateway, *place);
-        let endpoints = world.endpoints_at(backends.now());
+        let scenario = &backends.stage.scenario;
+        let host = |instance: &Instance| self.hosts.get(gateway, *instance);
+        let endpoints = scenario.endpoints_at(backends.now());
         let healthy = |region| {
-            world
-                .places(region)
+            scenario
+                .instances(region)
                 .take(endpoints)
-                .filter(|place| host(place).is_healthy())
+                .filter(|instance| host(instance).is_healthy())
         };
         let share = |region| healthy(region).count() as f64 / endpoints as f64;
         let health = |region| (share(region) * OVERPROVISIONED).min(1.0);
@@ -160,29 +162,29 @@ impl Envoy {
         let by_health = by_health.filter(|_| !order.iter().all(|region| panics(*region)));
         let region = by_health.unwrap_or_else(|| order[fastrand::usize(..order.len())]);
         let usable: Vec<_> = if panics(region) || share(region) == 0.0 {
-            world.places(region).take(endpoints).collect()
+            scenario.instances(region).take(endpoints).collect()
         } else {
             healthy(region).collect()
         };
-        if world.sticky {
+        if scenario.sticky {
             let own = call.user as usize % endpoints;
             return *usable
                 .iter()
-                .find(|place| place.endpoint >= own)
+                .find(|instance| instance.endpoint >= own)
                 .unwrap_or(&usable[0]);
         }
         let [one, other] = [(); 2].map(|()| usable[fastrand::usize(..usable.len())]);
-        std::cmp::min_by_key(one, other, |place| host(place).in_flight.get())
+        std::cmp::min_by_key(one, other, |instance| host(instance).in_flight.get())
     }
 
-    pub(super) async fn send(&self, call: &Call, place: Place) -> Answer {
+    pub(super) async fn send(&self, call: &Call, instance: Instance) -> Answer {
         let backends = &self.upstream.backends;
-        let host = self.hosts.get(call.agent, place);
+        let host = self.hosts.get(call.agent, instance);
         host.in_flight.update(|count| count + 1);
         let _in_flight = InFlight(host);
-        let sent = self.upstream.send(call, place).await;
+        let sent = self.upstream.send(call, instance).await;
         host.record(sent.is_ok_and(|status| status < 500), backends.now());
-        let region = place.region;
+        let region = instance.region;
         sent.map_or(Answer::Broken, |status| Answer::From { region, status })
     }
 }

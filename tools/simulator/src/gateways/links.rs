@@ -21,7 +21,7 @@ use tonic::Status;
 
 use crate::{
     model::{Clock, Stage},
-    world::map::plane_is_back,
+    scenario::map::plane_is_back,
 };
 
 /// The minimum delay of a message, in seconds: one tick of the runtime's timer.
@@ -133,7 +133,7 @@ impl Wires {
         serve: impl FnOnce(BoxStream<'static, Up>) -> F + Send + 'static,
     ) -> BoxStream<'static, Down> {
         let now = self.clock.now();
-        if plane_is_back(&self.stage.world, now) > now {
+        if plane_is_back(&self.stage.scenario, now) > now {
             return futures_util::stream::pending().boxed();
         }
         let (to_plane, at_plane) = unbounded_channel();
@@ -166,9 +166,10 @@ impl Wires {
     /// Schedules `deliver` to run after the network delay between `agent` and the control plane, in
     /// either direction.
     pub(super) fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
-        let Stage { world, map, .. } = &*self.stage;
+        let Stage { scenario, map, .. } = &*self.stage;
         let now = self.clock.now();
-        let arrival = map.arrival_at_plane(world, world.pop_of(agent), now) + self.detour / 2.0;
+        let arrival =
+            map.arrival_at_plane(scenario, scenario.pop_of(agent), now) + self.detour / 2.0;
         if let Some(due) = self.clock.instant(arrival.max(now + LEAST)) {
             let deliver = Box::new(deliver);
             // Sending fails only when the runtime shuts down, which stops the delivery task.

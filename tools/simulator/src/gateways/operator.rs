@@ -10,11 +10,11 @@ use rampmeter_api::{
 };
 use tonic::{Code, Request, Status};
 
-use super::cluster::Cluster;
+use super::rampmeter::Cluster;
 use crate::{
     invariants::writes::{Move, Outcome, Placement},
     model::{Clock, Stage},
-    world::{
+    scenario::{
         REGIONS, SERVICE,
         orders::{Action, Order},
     },
@@ -33,8 +33,12 @@ pub(super) struct Operator<'a> {
 
 impl Operator<'_> {
     pub(super) async fn run(&self) {
-        let world = &self.stage.world;
-        for order in world.orders.iter().filter(|_| world.has_write_region()) {
+        let scenario = &self.stage.scenario;
+        for order in scenario
+            .orders
+            .iter()
+            .filter(|_| scenario.has_write_region())
+        {
             self.clock.reach(order.at).await;
             match order.action {
                 Action::Move { to, force } => self.move_writes(order, to, force).await,
@@ -94,7 +98,7 @@ impl Operator<'_> {
         let call = |replica: &WholeReplica| replica.clear_drain(request);
         // The end of a drain also returns the writes that an earlier drain of the region has moved.
         let is_first =
-            !self.stage.world.orders.iter().any(|earlier| {
+            !self.stage.scenario.orders.iter().any(|earlier| {
                 earlier.at < order.at && matches!(earlier.action, Action::Drain { .. })
             });
         let back = if is_first {
@@ -169,7 +173,7 @@ impl Operator<'_> {
             to,
             during: begun..self.clock.now(),
             outcome,
-            is_forced: force || self.stage.world.role_check,
+            is_forced: force || self.stage.scenario.role_check,
         });
         outcome
     }

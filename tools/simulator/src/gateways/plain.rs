@@ -10,7 +10,7 @@ use crate::{
         backends::Backends,
         callers::{Answer, Gateways},
     },
-    world::{Place, calls::Call},
+    scenario::{Instance, calls::Call},
 };
 
 /// nginx's `fail_timeout`: the seconds for which a failed endpoint is skipped.
@@ -33,43 +33,43 @@ impl Plain {
         Self {
             upstream: Upstream::new(backends, TIMEOUT, TIMEOUT),
             left_out: ByEndpoint::new(backends),
-            turns: vec![Default::default(); backends.stage.world.agents],
+            turns: vec![Default::default(); backends.stage.scenario.agents],
         }
     }
 
-    fn next(&self, call: &Call, order: &[usize], tried: &[Place]) -> Option<Place> {
+    fn next(&self, call: &Call, order: &[usize], tried: &[Instance]) -> Option<Instance> {
         let gateway = call.agent;
         let stage = &self.upstream.backends.stage;
         let now = self.upstream.backends.now();
         let (first, backups) = order.split_at(1);
-        let endpoints = stage.world.endpoints_at(now);
+        let endpoints = stage.scenario.endpoints_at(now);
         // nginx never skips an endpoint if it is the only one.
         let is_only = backups.is_empty() && endpoints == 1;
-        let may_use = |place: &Place| {
-            let until = self.left_out.get(gateway, *place).get();
-            !tried.contains(place) && (is_only || until.is_none_or(|until| until <= now))
+        let may_use = |instance: &Instance| {
+            let until = self.left_out.get(gateway, *instance).get();
+            !tried.contains(instance) && (is_only || until.is_none_or(|until| until <= now))
         };
         let mut groups = [first, backups].into_iter().zip(&self.turns[gateway]);
-        let place = groups.find_map(|(regions, turn)| {
+        let instance = groups.find_map(|(regions, turn)| {
             let all = regions.len() * endpoints;
-            if stage.world.sticky && all > 0 {
+            if stage.scenario.sticky && all > 0 {
                 turn.set(call.user as usize % all);
             }
-            let places = (0..all).map(|_| {
+            let instances = (0..all).map(|_| {
                 let at = turn.get() % all;
                 turn.set((at + 1) % all);
-                Place {
+                Instance {
                     region: regions[at / endpoints],
                     endpoint: at % endpoints,
                 }
             });
-            places.into_iter().find(may_use)
+            instances.into_iter().find(may_use)
         })?;
         // Only one request retries a failed endpoint. Other requests keep skipping the endpoint
         // until that request gets a response.
-        let left_out = self.left_out.get(gateway, place);
+        let left_out = self.left_out.get(gateway, instance);
         left_out.update(|until| until.map(|_| now + LEFT_OUT));
-        Some(place)
+        Some(instance)
     }
 
     /// Sends a request, trying the regions in the given order. `last` is set to each endpoint as it
@@ -78,17 +78,17 @@ impl Plain {
         &self,
         call: &Call,
         order: &[usize],
-        last: &Cell<Option<Place>>,
+        last: &Cell<Option<Instance>>,
     ) -> Answer {
         let mut tried = Vec::new();
-        while let Some(place) = self.next(call, order, &tried) {
-            last.set(Some(place));
-            let left_out = self.left_out.get(call.agent, place);
+        while let Some(instance) = self.next(call, order, &tried) {
+            last.set(Some(instance));
+            let left_out = self.left_out.get(call.agent, instance);
             let is_retrial = left_out.get().is_some();
-            match self.upstream.send(call, place).await {
+            match self.upstream.send(call, instance).await {
                 Ok(status) => {
                     left_out.update(|until| until.filter(|_| !is_retrial));
-                    let region = place.region;
+                    let region = instance.region;
                     return Answer::From { region, status };
                 }
                 Err(failure) => {
@@ -96,7 +96,7 @@ impl Plain {
                     if failure == Failure::Sent && !call.kind.method.is_idempotent() {
                         break;
                     }
-                    tried.push(place);
+                    tried.push(instance);
                 }
             }
         }

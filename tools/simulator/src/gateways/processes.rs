@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Context, ensure};
 use bench::{
+    gateway::nginx_program,
     machine::{free_address, listens},
-    peers::nginx_program,
 };
 use e2e::{AgentStart, ControlPlane, Process};
 use tokio::{
@@ -29,7 +29,7 @@ use crate::{
         callers::{self, Answer, Gateways, Run},
         http,
     },
-    world::{calls::Call, map::plane_is_back},
+    scenario::{calls::Call, map::plane_is_back},
 };
 
 /// The maximum number of agents, each of which is a process. `MOST_RATE` is the highest request
@@ -54,9 +54,9 @@ const PIECES: usize = 1024;
 
 /// Runs a scenario through Rampmeter and nginx at the same time.
 pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
-    let world = &stage.world;
-    let agents = world.agents;
-    let rate = stage.calls.len() as f64 / world.end;
+    let scenario = &stage.scenario;
+    let agents = scenario.agents;
+    let rate = stage.calls.len() as f64 / scenario.end;
     ensure!(
         agents <= MOST_AGENTS,
         "agents={agents}: at most {MOST_AGENTS} run as processes"
@@ -66,10 +66,10 @@ pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
         "{rate:.0} requests a second: at most {MOST_RATE} run in real time"
     );
     ensure!(
-        !world.streams
-            && world.endpoints_at(0.0) == world.endpoints
-            && !world.deploys()
-            && !world.has_downtimes(),
+        !scenario.streams
+            && scenario.endpoints_at(0.0) == scenario.endpoints
+            && !scenario.deploys()
+            && !scenario.has_downtimes(),
         "streams=1, and endpoints that start or stop, run only in virtual time"
     );
     let folder = tempfile::tempdir()?;
@@ -161,29 +161,31 @@ async fn listen<F: Future + 'static>(
 /// Starts all backend endpoints, and returns their addresses in index order.
 async fn start_endpoints(backends: &Rc<Backends>) -> anyhow::Result<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
-    for place in backends.stage.world.all_places() {
+    for instance in backends.stage.scenario.all_instances() {
         let backends = backends.clone();
         addresses.push(
-            listen(move |stream| http::serve(backends.clone(), place, stream, |_| ())).await?,
+            listen(move |stream| http::serve(backends.clone(), instance, stream, |_| ())).await?,
         );
     }
     Ok(addresses)
 }
 
 async fn start_rampmeter(backends: &Rc<Backends>, folder: &Path) -> anyhow::Result<Running> {
-    let Stage { world, map, .. } = &*backends.stage;
+    let Stage { scenario, map, .. } = &*backends.stage;
     let endpoints = start_endpoints(backends).await?;
     let file = folder.join("fleet.yaml");
-    let text = world.fleet_file(map, 0.0, |place| endpoints[world.index(place)].to_string());
+    let text = scenario.fleet_file(map, 0.0, |instance| {
+        endpoints[scenario.index(instance)].to_string()
+    });
     std::fs::write(&file, text)?;
     let plane = ControlPlane::start(&file, "memory").await?;
     let mut addresses = Vec::new();
     let mut processes = Vec::new();
-    for number in 0..world.agents {
-        let pop = world.pop_of(number);
+    for number in 0..scenario.agents {
+        let pop = scenario.pop_of(number);
         let id = format!("agent{number}");
         let pop_name = format!("pop{pop}");
-        let start = if world.plane {
+        let start = if scenario.plane {
             let backends = backends.clone();
             let plane = plane.address;
             let link = listen(move |stream| relay(backends.clone(), pop, stream, plane)).await?;
@@ -213,7 +215,7 @@ async fn relay(
     agent: TcpStream,
     plane: SocketAddr,
 ) -> anyhow::Result<()> {
-    let back = plane_is_back(&backends.stage.world, backends.now());
+    let back = plane_is_back(&backends.stage.scenario, backends.now());
     backends.clock.get().reach(back).await;
     let plane = TcpStream::connect(plane).await?;
     plane.set_nodelay(true)?;
@@ -232,13 +234,13 @@ async fn delay(
     mut from: tcp::OwnedReadHalf,
     mut to: tcp::OwnedWriteHalf,
 ) -> anyhow::Result<()> {
-    let Stage { world, map, .. } = &*backends.stage;
+    let Stage { scenario, map, .. } = &*backends.stage;
     let (sender, mut pieces) = mpsc::channel(PIECES);
     let read = async move {
         let mut piece = [0; 4096];
         while let length @ 1.. = from.read(&mut piece).await? {
             let clock = backends.clock.get();
-            let arrival = map.arrival_at_plane(world, pop, clock.now());
+            let arrival = map.arrival_at_plane(scenario, pop, clock.now());
             sender
                 .send((clock, arrival, piece[..length].to_vec()))
                 .await?;
@@ -268,19 +270,19 @@ async fn start_nginx(backends: &Rc<Backends>, folder: &Path) -> anyhow::Result<R
         writeln!(text, "{kind}_temp_path temporary;")?;
     }
     let mut addresses = Vec::new();
-    while addresses.len() < stage.world.agents {
+    while addresses.len() < stage.scenario.agents {
         let address = free_address()?;
         addresses.extend((!addresses.contains(&address)).then_some(address));
     }
     for (gateway, address) in addresses.iter().enumerate() {
         writeln!(text, "upstream of{gateway} {{")?;
         for (rank, region) in stage.order(gateway).iter().enumerate() {
-            for place in stage.world.places(*region) {
+            for instance in stage.scenario.instances(*region) {
                 let backup = if rank > 0 { " backup" } else { "" };
                 writeln!(
                     text,
                     "  server {}{backup};",
-                    endpoints[stage.world.index(place)]
+                    endpoints[stage.scenario.index(instance)]
                 )?;
             }
         }

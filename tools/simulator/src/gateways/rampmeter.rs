@@ -1,27 +1,54 @@
 //! Runs the real code of the control plane and the agents in the simulation, from request routing
 //! to the store. Client connections, TLS and the gRPC transport are left out.
+//!
+//! In the production layout, several replicas run, each at its own site, and share one store.
 
 mod agents;
 mod uplink;
 
-use std::{cell::RefCell, future::poll_fn, rc::Rc, sync::Arc};
+use std::{
+    cell::{Cell, RefCell},
+    future::poll_fn,
+    rc::Rc,
+    sync::Arc,
+};
 
-use control_plane::simulation::Replica;
+use anyhow::Context;
+use control_plane::{
+    simulation::{Replica, WholeReplica},
+    store::ReplicaId,
+};
 use fleet_rules::{Timestamp, rules::simulation};
-use futures_util::{FutureExt, future::try_join_all};
+use futures_util::{FutureExt, StreamExt, future::try_join_all, stream::BoxStream};
 use rampmeter_api::v1::{self, fleet_service_server::FleetService};
-use tokio::task::{AbortHandle, spawn_local};
+use tokio::{
+    sync::oneshot,
+    task::{AbortHandle, spawn_local},
+};
+use tonic::Status;
 
 use self::agents::AgentProcess;
-use super::{cluster::Cluster, links::Links, operator::Operator};
+use super::{
+    links::{Links, Wires},
+    operator::Operator,
+    store::Server,
+};
 use crate::{
+    invariants::Invariants,
     log::EXPLAIN,
     model::{
+        Clock, Stage,
         backends::Backends,
         callers::{self, Answer, Gateways, Run},
         http,
     },
-    world::{REGIONS, SERVICE, calls::Call, trouble::Fault},
+    scenario::{
+        REGIONS, SERVICE,
+        calls::Call,
+        map,
+        mishaps::{Interruption, Process},
+        trouble::Fault,
+    },
 };
 
 /// The simulated wall-clock time of the first request, in Unix milliseconds.
@@ -77,19 +104,25 @@ pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Re
 
 fn fleet_file(backends: &Backends) -> String {
     let stage = &backends.stage;
-    let world = &stage.world;
-    let address = |place| {
-        let replaced = world.generation(place, backends.now()) * world.all_places().count();
-        format!("127.0.0.1:{}", FIRST_PORT + replaced + world.index(place))
+    let scenario = &stage.scenario;
+    let address = |instance| {
+        let replaced =
+            scenario.generation(instance, backends.now()) * scenario.all_instances().count();
+        format!(
+            "127.0.0.1:{}",
+            FIRST_PORT + replaced + scenario.index(instance)
+        )
     };
-    stage.world.fleet_file(&stage.map, backends.now(), address)
+    stage
+        .scenario
+        .fleet_file(&stage.map, backends.now(), address)
 }
 
 impl Fleet {
     /// Starts a control plane and the agents.
     pub(super) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Rc<Self>> {
         let (stage, clock) = (&backends.stage, backends.clock.get());
-        let plane = match stage.world.replicas {
+        let plane = match stage.scenario.replicas {
             1 => Plane::Lone(start_replica(backends).await?.1),
             _ => Plane::Cluster(Cluster::start(stage.clone(), clock, &fleet_file(backends)).await?),
         };
@@ -115,8 +148,8 @@ impl Fleet {
 
     /// Sends the scenario's requests, and makes its changes to the fleet.
     pub(super) async fn run(self: &Rc<Self>, backends: &Rc<Backends>) -> anyhow::Result<Run> {
-        let world = &backends.stage.world;
-        let interruptions = (0..world.agents).map(|number| self.interrupt(backends, number));
+        let scenario = &backends.stage.scenario;
+        let interruptions = (0..scenario.agents).map(|number| self.interrupt(backends, number));
         let (mut run, ..) = tokio::try_join!(
             callers::run(backends, self.clone()),
             self.restart(backends),
@@ -138,9 +171,9 @@ impl Fleet {
         let Plane::Cluster(cluster) = &self.plane else {
             return Ok(());
         };
-        let (world, invariants) = (&backends.stage.world, &cluster.invariants);
+        let (scenario, invariants) = (&backends.stage.scenario, &cluster.invariants);
         let agents = async {
-            for step in 0..(world.end / CHECKED_EVERY) as u32 {
+            for step in 0..(scenario.end / CHECKED_EVERY) as u32 {
                 backends
                     .clock
                     .get()
@@ -165,7 +198,7 @@ impl Fleet {
             clock: backends.clock.get(),
             cluster,
         };
-        let replicas = invariants.check_replicas(world, cluster, held);
+        let replicas = invariants.check_replicas(scenario, cluster, held);
         tokio::join!(replicas, async { tokio::join!(agents, operator.run()) }).0
     }
 
@@ -191,10 +224,10 @@ impl Fleet {
 
     /// Restarts the control plane, adds endpoints or replaces the agents when the scenario says so.
     async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
-        let world = &backends.stage.world;
+        let scenario = &backends.stage.scenario;
         let clock = backends.clock.get();
-        for (nth, trouble) in world.troubles.iter().enumerate() {
-            let at = world.start_of(trouble);
+        for (nth, trouble) in scenario.troubles.iter().enumerate() {
+            let at = scenario.start_of(trouble);
             match (&trouble.fault, &self.plane) {
                 (Fault::PlaneRestart, Plane::Lone(links)) => {
                     clock.reach(at).await;
@@ -203,7 +236,7 @@ impl Fleet {
                 }
                 (Fault::ScaleOut { .. }, _) => {
                     clock.reach(at).await;
-                    while !self.apply(&fleet_file(backends)).await? && clock.now() < world.end {
+                    while !self.apply(&fleet_file(backends)).await? && clock.now() < scenario.end {
                         clock.reach(clock.now() + 1.0).await;
                     }
                 }
@@ -222,12 +255,12 @@ impl Fleet {
 
     /// Updates the fleet file whenever a deployment or a scale-down has removed or added endpoints.
     async fn deploy(&self, backends: &Backends) -> anyhow::Result<()> {
-        let world = &backends.stage.world;
-        if !world.deploys() {
+        let scenario = &backends.stage.scenario;
+        if !scenario.deploys() {
             return Ok(());
         }
         let mut applied = fleet_file(backends);
-        for second in 0..world.end as u32 {
+        for second in 0..scenario.end as u32 {
             backends.clock.get().reach(second.into()).await;
             let file = fleet_file(backends);
             if file != applied && self.apply(&file).await? {
@@ -243,11 +276,11 @@ impl Fleet {
         let clock = backends.clock.get();
         let plane = self.plane.clone();
         spawn_local(async move {
-            let world = &stage.world;
-            let mut at = world.warm + EXPLAINED_EVERY / 2.0;
-            while world.plane && at < world.end {
+            let scenario = &stage.scenario;
+            let mut at = scenario.warm + EXPLAINED_EVERY / 2.0;
+            while scenario.plane && at < scenario.end {
                 clock.reach(at).await;
-                for region in &REGIONS[..world.regions] {
+                for region in &REGIONS[..scenario.regions] {
                     let name = format!("{SERVICE}/{region}");
                     let request = tonic::Request::new(v1::ExplainBackendRequest { name });
                     let Some(reader) = plane.ask(async |replica| replica.reader()).await else {
@@ -255,8 +288,9 @@ impl Fleet {
                     };
                     // An explanation consults some rules, which must not count as their decisions.
                     let mut explaining = reader.explain_backend(request);
-                    let uncounted =
-                        poll_fn(|cx| simulation::watch(&world.off, || explaining.poll_unpin(cx)).0);
+                    let uncounted = poll_fn(|cx| {
+                        simulation::watch(&scenario.off, || explaining.poll_unpin(cx)).0
+                    });
                     if let Ok(explained) = uncounted.await {
                         tracing::info!("{EXPLAIN}{}", explained.get_ref().summary);
                     }
@@ -323,4 +357,176 @@ impl Drop for Connection {
 
 pub(crate) fn unix_ms(now: f64) -> u64 {
     (UNIX_ZERO + now * 1e3).round() as u64
+}
+
+pub(crate) struct Cluster {
+    stage: Arc<Stage>,
+    clock: Clock,
+    wires: Wires,
+    store: Arc<Server>,
+    sites: Vec<Site>,
+    pub(crate) invariants: Arc<Invariants>,
+}
+
+/// The place of one replica.
+#[derive(Default)]
+struct Site {
+    /// The process, or `None` while none runs.
+    replica: RefCell<Option<Arc<WholeReplica>>>,
+    is_frozen: Cell<bool>,
+    starts: Cell<u32>,
+}
+
+impl Cluster {
+    /// Starts the replicas with this fleet file, and schedules their faults.
+    pub(super) async fn start(
+        stage: Arc<Stage>,
+        clock: Clock,
+        file: &str,
+    ) -> anyhow::Result<Rc<Self>> {
+        let parsed = fleet_config::model::Fleet::parse_lenient(file, "fleet.yaml")?;
+        let service = parsed.service(SERVICE);
+        let most_trials = service
+            .breaker
+            .explicit
+            .trials
+            .then_some(service.breaker.half_open_max_trials);
+        let invariants = Arc::new(Invariants::new(&stage, clock, most_trials));
+        let cluster = Rc::new(Self {
+            wires: Wires::new(stage.clone(), clock),
+            store: Server::start(stage.clone(), clock, invariants.clone()),
+            sites: (0..stage.scenario.replicas)
+                .map(|_| Site::default())
+                .collect(),
+            stage,
+            clock,
+            invariants,
+        });
+        for nth in 0..cluster.sites.len() {
+            cluster.start_replica(nth);
+            spawn_local(cluster.clone().interrupt(nth));
+        }
+        // The last replica is beside the store.
+        let nearest = cluster.running().pop().context("no replica runs")?;
+        nearest.api().apply(file).await?;
+        Ok(cluster)
+    }
+
+    /// Starts a replica under a new name. The names keep the order of the sites.
+    fn start_replica(&self, nth: usize) {
+        let site = &self.sites[nth];
+        site.starts.update(|starts| starts + 1);
+        let name = ReplicaId::new(&format!("replica{nth}-{}", site.starts.get()));
+        let store = self.store.join(name.clone(), nth);
+        let unix = Timestamp::from_millis(unix_ms(self.clock.now()));
+        site.replica
+            .replace(Some(Arc::new(WholeReplica::start(name, store, unix))));
+    }
+
+    async fn interrupt(self: Rc<Self>, nth: usize) {
+        let site = &self.sites[nth];
+        let set_frozen = |is_frozen| {
+            site.is_frozen.set(is_frozen);
+            site.replica
+                .borrow()
+                .iter()
+                .for_each(|replica| replica.set_frozen(is_frozen));
+        };
+        for (during, how) in self.stage.scenario.interruptions(Process::Replica, nth) {
+            self.clock.reach(during.start).await;
+            tracing::info!("simulator: replica {nth}: {how:?}");
+            if how == Interruption::Freeze {
+                set_frozen(true);
+                self.clock.reach(during.end).await;
+                set_frozen(false);
+                continue;
+            }
+            if let Some(replica) = site.replica.take()
+                && how == Interruption::Restart
+            {
+                replica.shut_down().await;
+            }
+            self.clock.reach(during.end).await;
+            self.start_replica(nth);
+        }
+    }
+
+    /// Returns the replicas that an operator can reach.
+    pub(crate) fn running(&self) -> Vec<Arc<WholeReplica>> {
+        let awake = self.sites.iter().filter(|site| !site.is_frozen.get());
+        awake
+            .filter_map(|site| site.replica.borrow().clone())
+            .collect()
+    }
+
+    /// Returns the replicas' URLs in the order of an agent's address list.
+    pub(super) fn urls(&self, agent: usize) -> Vec<String> {
+        let (scenario, count) = (&self.stage.scenario, self.sites.len());
+        let first = usize::from(scenario.nearest_first) * scenario.pop_of(agent);
+        (0..count).map(|nth| url((first + nth) % count)).collect()
+    }
+
+    /// Returns the network between an agent and a replica's site, and the process at that site.
+    fn reach(&self, agent: usize, address: &str) -> Option<(Wires, Arc<WholeReplica>)> {
+        let scenario = &self.stage.scenario;
+        let nth = (0..self.sites.len()).find(|nth| url(*nth) == address)?;
+        let detour = map::to_replica(scenario, scenario.pop_of(agent), nth);
+        let replica = self.sites[nth].replica.borrow().clone()?;
+        Some((self.wires.with_detour(detour), replica))
+    }
+
+    /// Opens an agent's stream to the replica at `address`.
+    pub(super) fn call(
+        &self,
+        agent: usize,
+        address: &str,
+        up: BoxStream<'static, v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
+        let Some((wires, replica)) = self.reach(agent, address) else {
+            return futures_util::stream::iter([Err(Status::unavailable("connection refused"))])
+                .boxed();
+        };
+        // A stream must not keep a killed replica alive.
+        let (replica, invariants) = (Arc::downgrade(&replica), self.invariants.clone());
+        wires.stream(agent, up, |up| async move {
+            let down = replica.upgrade().map(|replica| replica.accept(up));
+            let observe = move |message: &Result<v1::ConnectResponse, Status>| {
+                if let (Ok(message), Some(replica)) = (message, replica.upgrade()) {
+                    invariants.sent(message, replica.is_isolated());
+                }
+            };
+            futures_util::stream::iter(down)
+                .flatten()
+                .inspect(observe)
+                .boxed()
+        })
+    }
+
+    /// Asks the replica at `address` for its status, on behalf of an agent.
+    /// Returns `None` if no process listens there.
+    pub(super) fn survey(
+        &self,
+        agent: usize,
+        address: &str,
+        request: v1::SurveyRequest,
+    ) -> Option<impl Future<Output = Option<v1::SurveyResponse>> + use<>> {
+        let (wires, replica) = self.reach(agent, address)?;
+        let replica = Arc::downgrade(&replica);
+        let travel = move || {
+            let (sender, arrived) = oneshot::channel();
+            wires.post(agent, move || sender.send(()).unwrap_or_default());
+            arrived
+        };
+        Some(async move {
+            travel().await.ok()?;
+            let response = replica.upgrade()?.survey(request);
+            let response = response.await?;
+            travel().await.ok()?;
+            Some(response)
+        })
+    }
+}
+
+fn url(replica: usize) -> String {
+    format!("http://replica{replica}.invalid:7700")
 }

@@ -19,14 +19,14 @@ use control_plane::{
 use fastrand::Rng;
 use fleet_rules::{BackendName, Steering, Timestamp, Version, ids::ServiceName};
 use parking_lot::Mutex;
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 use tokio::{sync::broadcast, time::sleep};
 
 use super::rampmeter::unix_ms;
 use crate::{
     invariants::Invariants,
     model::{Clock, Stage},
-    world::{map, mishaps::StoreFault, trouble::Fault},
+    scenario::{map, mishaps::StoreFault, trouble::Fault},
 };
 
 /// The store's server.
@@ -72,11 +72,11 @@ impl Server {
             promoted_at: Mutex::new(f64::NEG_INFINITY),
             invariants,
         });
-        let world = &server.stage.world;
-        for trouble in &world.troubles {
+        let scenario = &server.stage.scenario;
+        for trouble in &scenario.troubles {
             if let Fault::Store(StoreFault::Failover { loses }) = trouble.fault {
                 let (server, start, lasts) =
-                    (server.clone(), world.start_of(trouble), trouble.lasts);
+                    (server.clone(), scenario.start_of(trouble), trouble.lasts);
                 tokio::spawn(async move {
                     clock.reach((start - loses).max(clock.now())).await;
                     let copy = StoreCopy::of(&server.data);
@@ -111,9 +111,9 @@ impl Server {
 impl Path {
     /// Waits for a message to arrive in either direction. Returns `false` at once if the message is lost.
     async fn carry(&self) -> bool {
-        let world = &self.server.stage.world;
-        let mut round_trip = map::to_store(world, self.replica);
-        for (trouble, _) in world.troubles_at(self.server.clock.now()) {
+        let scenario = &self.server.stage.scenario;
+        let mut round_trip = map::to_store(scenario, self.replica);
+        for (trouble, _) in scenario.troubles_at(self.server.clock.now()) {
             let Fault::Store(fault) = trouble.fault else {
                 continue;
             };
@@ -220,7 +220,7 @@ impl Store for Handle {
         earlier_config(revision: u64) -> Option<ConfigRecord>;
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
         share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
-        share_usage(own: UsageRegister) -> Vec<(ReplicaId, UsageRegister)>;
+        share_usage(own: UsageSnapshot) -> Vec<(ReplicaId, UsageSnapshot)>;
         hint_usage() -> ();
         journal(request: JournalRequest) -> JournalReply;
         is_durable() -> bool;

@@ -20,8 +20,8 @@ use crate::{
         backends::Backends,
         callers::{Answer, Gateways},
     },
-    world::{
-        Place,
+    scenario::{
+        Instance,
         calls::{Call, PRIORITIES},
     },
 };
@@ -45,11 +45,11 @@ pub(super) struct Told {
 }
 
 /// A concurrency slot that one gateway's request occupies at an endpoint.
-struct Slot<'a>(&'a Told, usize, Place);
+struct Slot<'a>(&'a Told, usize, Instance);
 
 impl Told {
     pub(super) fn new(backends: &Rc<Backends>) -> Self {
-        let all = 0..backends.stage.world.agents;
+        let all = 0..backends.stage.scenario.agents;
         let prefer = |region| {
             all.clone()
                 .filter(|gateway| backends.stage.order(*gateway)[0] == region)
@@ -67,32 +67,34 @@ impl Told {
     /// Acquires a concurrency slot at the least busy endpoint, if that endpoint has one free.
     fn free_slot(&self, call: &Call) -> Option<Slot<'_>> {
         let backends = &self.upstream.backends;
-        let world = &backends.stage.world;
+        let scenario = &backends.stage.scenario;
         let region = backends.stage.order(call.agent)[0];
-        let endpoints = world.endpoints_at(backends.now());
-        let load = |place: &Place| {
+        let endpoints = scenario.endpoints_at(backends.now());
+        let load = |instance: &Instance| {
             (
-                self.in_flight.get(call.agent, *place).get(),
-                (place.endpoint + call.number) % world.endpoints,
+                self.in_flight.get(call.agent, *instance).get(),
+                (instance.endpoint + call.number) % scenario.endpoints,
             )
         };
-        let place = world
-            .places(region)
+        let instance = scenario
+            .instances(region)
             .take(endpoints)
-            .filter(|place| !world.sticky || place.endpoint == call.user as usize % endpoints)
+            .filter(|instance| {
+                !scenario.sticky || instance.endpoint == call.user as usize % endpoints
+            })
             .min_by_key(load)?;
         let maxconn =
-            (backends.workers(place, backends.now()).0 / self.gateways[region]).floor() + 1.0;
-        ((load(&place).0 as f64) < maxconn).then(|| {
+            (backends.workers(instance, backends.now()).0 / self.gateways[region]).floor() + 1.0;
+        ((load(&instance).0 as f64) < maxconn).then(|| {
             self.in_flight
-                .get(call.agent, place)
+                .get(call.agent, instance)
                 .update(|count| count + 1);
-            Slot(self, call.agent, place)
+            Slot(self, call.agent, instance)
         })
     }
 
     async fn slot(&self, call: &Call) -> Slot<'_> {
-        let has_priorities = self.upstream.backends.stage.world.priorities;
+        let has_priorities = self.upstream.backends.stage.scenario.priorities;
         let priority = PRIORITIES
             .iter()
             .position(|name| has_priorities && *name == call.priority);
@@ -111,10 +113,10 @@ impl Told {
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let Self(proxy, gateway, place) = *self;
+        let Self(proxy, gateway, instance) = *self;
         proxy
             .in_flight
-            .get(gateway, place)
+            .get(gateway, instance)
             .update(|count| count - 1);
         let mut queue = proxy.queues[gateway].borrow_mut();
         while queue

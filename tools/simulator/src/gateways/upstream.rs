@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::{
     model::backends::{Backends, Reply},
-    world::{Place, calls::Call},
+    scenario::{Instance, calls::Call},
 };
 
 /// The reason why a request got no response.
@@ -28,17 +28,18 @@ pub(super) struct ByEndpoint<T> {
 
 impl<T: Default> ByEndpoint<T> {
     pub(super) fn new(backends: &Backends) -> Self {
-        let world = &backends.stage.world;
-        let all = world.agents * world.regions * world.endpoints;
+        let scenario = &backends.stage.scenario;
+        let all = scenario.agents * scenario.regions * scenario.endpoints;
         Self {
             values: std::iter::repeat_with(T::default).take(all).collect(),
-            regions: world.regions,
-            endpoints: world.endpoints,
+            regions: scenario.regions,
+            endpoints: scenario.endpoints,
         }
     }
 
-    pub(super) fn get(&self, gateway: usize, place: Place) -> &T {
-        &self.values[(gateway * self.regions + place.region) * self.endpoints + place.endpoint]
+    pub(super) fn get(&self, gateway: usize, instance: Instance) -> &T {
+        &self.values
+            [(gateway * self.regions + instance.region) * self.endpoints + instance.endpoint]
     }
 }
 
@@ -61,16 +62,16 @@ impl Upstream {
     }
 
     /// Makes one attempt at a request, and returns the response's status.
-    pub(super) async fn send(&self, call: &Call, place: Place) -> Result<u16, Failure> {
-        let (idle, stops) = self.idle.get(call.agent, place);
-        let [stopped, crashed] = self.backends.watch(place);
-        if stops.replace(stopped.earlier) != stopped.earlier || self.backends.is_down(place) {
+    pub(super) async fn send(&self, call: &Call, instance: Instance) -> Result<u16, Failure> {
+        let (idle, stops) = self.idle.get(call.agent, instance);
+        let [stopped, crashed] = self.backends.watch(instance);
+        if stops.replace(stopped.earlier) != stopped.earlier || self.backends.is_down(instance) {
             idle.set(0);
         }
         if idle.get() == 0 {
-            let connect = self.backends.connect(call.agent, place.region);
+            let connect = self.backends.connect(call.agent, instance.region);
             let connected = timeout(self.connect_timeout, connect).await;
-            if connected.is_err() || self.backends.is_down(place) {
+            if connected.is_err() || self.backends.is_down(instance) {
                 return Err(Failure::Connect);
             }
         } else {
@@ -79,7 +80,7 @@ impl Upstream {
         let reply = tokio::select! {
             biased;
             () = crashed.happened() => return Err(Failure::Sent),
-            reply = timeout(self.answer_timeout, self.backends.ask(call, place)) => reply,
+            reply = timeout(self.answer_timeout, self.backends.ask(call, instance)) => reply,
         };
         match reply {
             Ok(Ok(Reply::Status(status, _))) => {

@@ -8,19 +8,19 @@ use tonic::Request;
 
 use super::Invariants;
 use crate::{
-    gateways::cluster::Cluster,
+    gateways::rampmeter::Cluster,
     model::{
         Stage,
         callers::{Answer, Run},
     },
-    score::Score,
-    world::{
-        World,
+    scenario::{
+        Scenario,
         failover::Interchangeable,
         mishaps::{Process, ProcessFault, SETTLES_WITHIN},
         partial::{Partial, Scope},
         trouble::Fault,
     },
+    score::Score,
 };
 
 /// The seconds after the last fault within which traffic must have returned, and `status` must be calm. A
@@ -39,7 +39,7 @@ const SERVED_BESIDE_FAULT: f64 = 90.0;
 
 /// The replicas must agree at one of this many moments, half a second apart, because a decision takes time
 /// to reach all of them.
-const LOOKS: u32 = 8;
+const CHECKS: u32 = 8;
 
 /// What one replica tells an operator.
 #[derive(Debug)]
@@ -56,16 +56,18 @@ impl Invariants {
     /// agents' decisions.
     pub(crate) async fn check_replicas(
         &self,
-        world: &World,
+        scenario: &Scenario,
         cluster: &Cluster,
         held: impl Fn() -> Vec<v1::Decision>,
     ) -> anyhow::Result<()> {
-        if world.end_of(Fault::is_in_rampmeter) + SETTLES_WITHIN > world.end {
+        if scenario.end_of(Fault::is_in_rampmeter) + SETTLES_WITHIN > scenario.end {
             return Ok(());
         }
         let mut untrue = Vec::new();
-        for look in (0..LOOKS).rev() {
-            self.clock.reach(world.end - f64::from(look) / 2.0).await;
+        for check in (0..CHECKS).rev() {
+            self.clock
+                .reach(scenario.end - f64::from(check) / 2.0)
+                .await;
             let (mut all, mut ignored) = (Vec::new(), None);
             for replica in cluster.running() {
                 let reader = replica.api().reader();
@@ -93,7 +95,7 @@ impl Invariants {
                     decisions: breakers.chain(replica.learned()).collect(),
                 });
             }
-            untrue = Vec::from_iter(all.iter().filter_map(|status| status.untruth(world)));
+            untrue = Vec::from_iter(all.iter().filter_map(|status| status.untruth(scenario)));
             let views = BTreeSet::from_iter(all.iter().map(|status| &status.decisions));
             untrue.extend((views.len() > 1).then(|| format!("the replicas disagree: {views:?}")));
             untrue.extend(ignored.map(|held| {
@@ -115,7 +117,7 @@ impl Invariants {
 
     /// Checks what clients got.
     pub(crate) fn check_clients(&self, stage: &Stage, run: &Run) {
-        let world = &stage.world;
+        let scenario = &stage.scenario;
         let harms_clients = |fault: &Fault| {
             let is_of_agent = matches!(
                 fault,
@@ -126,10 +128,14 @@ impl Invariants {
             );
             is_of_agent || !fault.is_in_rampmeter()
         };
-        if !world.troubles.iter().any(|one| harms_clients(&one.fault)) {
+        if !scenario
+            .troubles
+            .iter()
+            .any(|one| harms_clients(&one.fault))
+        {
             let score = Score::of(stage, run);
             // A switch may hold writes for longer than their clients wait.
-            let good = match (world.moves_writes(), world.has_write_region()) {
+            let good = match (scenario.moves_writes(), scenario.has_write_region()) {
                 (true, _) => score.reads_served,
                 (false, true) => score.served(),
                 (false, false) => score.good,
@@ -140,8 +146,8 @@ impl Invariants {
                 )
             });
         }
-        let last = Score::during(stage, run, world.end - LAST..world.end);
-        if is_calm(world) {
+        let last = Score::during(stage, run, scenario.end - LAST..scenario.end);
+        if is_calm(scenario) {
             let strays = self.strays(stage, run);
             self.require(last.served() >= ALL && strays == 0, || {
                 format!(
@@ -149,7 +155,8 @@ impl Invariants {
                     last.served(),
                 )
             });
-        } else if let Some(served) = lasting_fault(world).and_then(|it| avoiding(world, it, &last))
+        } else if let Some(served) =
+            lasting_fault(scenario).and_then(|it| avoiding(scenario, it, &last))
         {
             self.require(served >= SERVED_BESIDE_FAULT, || {
                 format!("only {served:.0} % is served, although the fault can be avoided")
@@ -159,16 +166,16 @@ impl Invariants {
 
     /// Counts the last requests that were served outside the region which gets them while all is well.
     fn strays(&self, stage: &Stage, run: &Run) -> usize {
-        let (world, placement) = (&stage.world, self.writes.lock().possible_placement());
+        let (scenario, placement) = (&stage.scenario, self.writes.lock().possible_placement());
         let all = stage.calls.iter().zip(&run.outcomes);
-        let last = all.filter(|(call, _)| call.at >= world.end - LAST);
+        let last = all.filter(|(call, _)| call.at >= scenario.end - LAST);
         let strays = last.filter(|(call, outcome)| {
             let Answer::From { region, .. } = outcome.answer else {
                 return false;
             };
             let first = stage.order(call.agent)[0];
             let is_write = !call.kind.method.is_safe();
-            if world.reads_follow_writes() || (is_write && world.has_write_region()) {
+            if scenario.reads_follow_writes() || (is_write && scenario.has_write_region()) {
                 !placement.allows(first, region)
             } else {
                 region != first
@@ -180,8 +187,8 @@ impl Invariants {
 
 /// Returns the percentage served among the requests that are allowed to avoid a lasting fault, or `None` if
 /// no request is.
-fn avoiding(world: &World, fault: Partial, score: &Score) -> Option<f64> {
-    match world.interchangeable {
+fn avoiding(scenario: &Scenario, fault: Partial, score: &Score) -> Option<f64> {
+    match scenario.interchangeable {
         _ if fault.scope != Scope::Region => Some(score.served()),
         Interchangeable::True => Some(score.served()),
         Interchangeable::ForRepeatable => Some(score.reads_served),
@@ -192,21 +199,21 @@ fn avoiding(world: &World, fault: Partial, score: &Score) -> Option<f64> {
 }
 
 impl Status {
-    /// Returns the first thing in this status that is not true at the end of `world`.
-    fn untruth(&self, world: &World) -> Option<String> {
+    /// Returns the first thing in this status that is not true at the end of `scenario`.
+    fn untruth(&self, scenario: &Scenario) -> Option<String> {
         let fleet = &self.fleet;
         // Agents that have handed over their traffic stay connected.
-        let rollouts = world
+        let rollouts = scenario
             .troubles
             .iter()
             .filter(|one| one.fault == Fault::NewAgents);
-        let agents = world.agents * (1 + rollouts.count());
+        let agents = scenario.agents * (1 + rollouts.count());
         let counts = [
             fleet.agents,
             fleet.agents_in_sync,
             fleet.replicas.len() as u32,
         ];
-        if counts.map(|count| count as usize) != [agents, agents, world.replicas] {
+        if counts.map(|count| count as usize) != [agents, agents, scenario.replicas] {
             return Some(format!(
                 "status counts {counts:?} agents, agents in sync and replicas"
             ));
@@ -215,17 +222,17 @@ impl Status {
             return Some("status says that the store is unavailable".to_owned());
         }
         let is_closed =
-            fleet.backends_open + fleet.backends_half_open == 0 && self.shut_pops < world.pops;
-        if is_calm(world) && !(is_closed && fleet.problems.is_empty()) {
+            fleet.backends_open + fleet.backends_half_open == 0 && self.shut_pops < scenario.pops;
+        if is_calm(scenario) && !(is_closed && fleet.problems.is_empty()) {
             return Some(format!(
                 "status is not calm: {:?} {:?}",
                 fleet.problems, self.decisions
             ));
         }
         // Nobody notices the fault of a region that gets no requests.
-        let may_be_idle =
-            world.reads_follow_writes() && (world.moves_writes() || world.primary == Some(1));
-        let fault = lasting_fault(world).filter(|_| !may_be_idle)?;
+        let may_be_idle = scenario.reads_follow_writes()
+            && (scenario.moves_writes() || scenario.primary == Some(1));
+        let fault = lasting_fault(scenario).filter(|_| !may_be_idle)?;
         // A region that fails its health checks gets no requests, so its breaker has no reason to open.
         let mut problems = fleet.problems.iter();
         let is_avoided = problems.any(|problem| problem.contains("health checks"));
@@ -249,22 +256,23 @@ impl Status {
 }
 
 /// Returns whether all faults ended long before the end of the scenario.
-fn is_calm(world: &World) -> bool {
-    world.end_of(|_| true) + RETURNS_WITHIN <= world.end
+fn is_calm(scenario: &Scenario) -> bool {
+    scenario.end_of(|_| true) + RETURNS_WITHIN <= scenario.end
 }
 
 /// Returns the backend's only fault, if it never ends, a standby can avoid it, and Rampmeter's own faults
 /// ended long ago.
-fn lasting_fault(world: &World) -> Option<Partial> {
-    let mut faults = world
+fn lasting_fault(scenario: &Scenario) -> Option<Partial> {
+    let mut faults = scenario
         .troubles
         .iter()
         .filter(|one| !one.fault.is_in_rampmeter());
     let only = faults.next().filter(|_| faults.next().is_none())?;
-    let is_avoidable = world.regions > 1 && !only.everywhere && only.lasts.is_infinite();
+    let is_avoidable = scenario.regions > 1 && !only.everywhere && only.lasts.is_infinite();
     match only.fault {
         Fault::Partial(partial) if is_avoidable && partial.share == 1.0 => {
-            (world.end_of(Fault::is_in_rampmeter) + RETURNS_WITHIN <= world.end).then_some(partial)
+            (scenario.end_of(Fault::is_in_rampmeter) + RETURNS_WITHIN <= scenario.end)
+                .then_some(partial)
         }
         _ => None,
     }

@@ -14,7 +14,9 @@ use std::{collections::BTreeMap, ops::Range};
 
 use crate::{
     model::Stage,
-    world::{REGIONS, World, failover::Interchangeable, mishaps::SETTLES_WITHIN, trouble::Fault},
+    scenario::{
+        REGIONS, Scenario, failover::Interchangeable, mishaps::SETTLES_WITHIN, trouble::Fault,
+    },
 };
 
 /// The seconds within which writes must follow a promotion.
@@ -33,7 +35,7 @@ impl Placement {
     /// Returns the placement that the fleet file declares.
     pub(crate) fn home(stage: &Stage) -> Self {
         let own = Self(std::array::from_fn(|first| 1 << first));
-        stage.world.primary.map_or(own, Self::all_in)
+        stage.scenario.primary.map_or(own, Self::all_in)
     }
 
     pub(crate) fn or(self, other: Self) -> Self {
@@ -90,7 +92,7 @@ impl Writes {
             outcome: Outcome::Accepted,
             is_forced: false,
         };
-        let promotions = stage.world.promotions.iter().map(|one| Move {
+        let promotions = stage.scenario.promotions.iter().map(|one| Move {
             to: Placement::all_in(one.to),
             during: one.done()..one.done() + FOLLOWS_WITHIN,
             outcome: Outcome::Accepted,
@@ -118,10 +120,10 @@ impl Writes {
 
     /// Describes the first request that went to a region that it may not use.
     pub(super) fn first_misplaced(&self, stage: &Stage) -> Option<String> {
-        let world = &stage.world;
+        let scenario = &stage.scenario;
         // The latest move that any agent has followed, and that each agent has.
         let (mut of_fleet, mut of_agents) = (0, BTreeMap::new());
-        for sent in self.sent.iter().filter(|_| world.has_write_region()) {
+        for sent in self.sent.iter().filter(|_| scenario.has_write_region()) {
             let Sent {
                 at, agent, region, ..
             } = *sent;
@@ -129,7 +131,7 @@ impl Writes {
             let begun = &self.moves[..self.moves.partition_point(|one| one.during.start <= at)];
             let name = REGIONS[region];
             if !sent.is_write {
-                let is_confined = world.interchangeable == Interchangeable::False;
+                let is_confined = scenario.interchangeable == Interchangeable::False;
                 if is_confined && !begun.iter().any(|one| one.to.allows(first, region)) {
                     return Some(format!("agent{agent} sent a read to {name} at {at:.3} s"));
                 }
@@ -138,7 +140,7 @@ impl Writes {
             let binds = |nth: &usize| {
                 let one = &begun[*nth];
                 let is_accepted = one.outcome == Outcome::Accepted && one.during.end < at;
-                (is_accepted || *nth == of_fleet) && !may_have_missed(world, one, sent)
+                (is_accepted || *nth == of_fleet) && !may_have_missed(scenario, one, sent)
             };
             let own = of_agents.entry(agent).or_insert(0);
             let least = (*own..begun.len()).rfind(binds).unwrap_or(*own);
@@ -158,15 +160,15 @@ impl Writes {
 }
 
 /// Returns whether a fault may have kept the news of a move from the agent that has `sent` a write.
-fn may_have_missed(world: &World, one: &Move, sent: &Sent) -> bool {
-    let faults = world
+fn may_have_missed(scenario: &Scenario, one: &Move, sent: &Sent) -> bool {
+    let faults = scenario
         .troubles
         .iter()
         .filter(|it| it.fault.is_in_rampmeter());
-    let mut periods = faults.map(|it| world.start_of(it)..world.start_of(it) + it.lasts);
+    let mut periods = faults.map(|it| scenario.start_of(it)..scenario.start_of(it) + it.lasts);
     let was_disturbed =
         periods.any(|it| it.start <= one.during.end && one.during.start <= it.end + SETTLES_WITHIN);
-    let is_unsettled = sent.at <= world.end_of(Fault::is_in_rampmeter) + SETTLES_WITHIN;
+    let is_unsettled = sent.at <= scenario.end_of(Fault::is_in_rampmeter) + SETTLES_WITHIN;
     one.is_forced && was_disturbed && is_unsettled
 }
 
@@ -177,12 +179,12 @@ mod tests {
     /// Returns whether the writes are accepted if a move to west runs from 20 to 22 s. Each write has its
     /// time, its agent and its region.
     fn holds(
-        world: &str,
+        scenario: &str,
         (outcome, is_forced): (Outcome, bool),
         sent: &[(f64, usize, usize)],
     ) -> bool {
-        let line = format!("{world} regions=2 interchangeable=unset warm=0 rate=1");
-        let stage = Stage::new(World::parse_line(&line, 1).unwrap());
+        let line = format!("{scenario} regions=2 interchangeable=unset warm=0 rate=1");
+        let stage = Stage::new(Scenario::parse_line(&line, 1).unwrap());
         let mut writes = Writes::new(&stage);
         writes.add(Move {
             to: Placement::all_in(1),
@@ -227,16 +229,16 @@ mod tests {
 
     #[test]
     fn an_agent_may_miss_a_forced_move_only_while_a_fault_may_cut_it_off() {
-        for (world, sent, expected) in [
+        for (scenario, sent, expected) in [
             ("kill", &[(23.0, 0, 1), (24.0, 1, 0)][..], true),
             ("replicas", &[(23.0, 0, 1), (24.0, 1, 0)], false),
             ("kill", &[(23.0, 0, 1), (24.0, 0, 0)], false),
             ("kill", &[(50.0, 1, 0)], false),
         ] {
             assert_eq!(
-                holds(world, (Accepted, true), sent),
+                holds(scenario, (Accepted, true), sent),
                 expected,
-                "{world} {sent:?}"
+                "{scenario} {sent:?}"
             );
         }
     }

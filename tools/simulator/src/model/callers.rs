@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::backends::Backends;
-use crate::world::{Place, calls::Call};
+use crate::scenario::{Instance, calls::Call};
 
 /// All gateways of one kind.
 pub(crate) trait Gateways: 'static {
@@ -55,7 +55,7 @@ pub(crate) struct Outcome {
     /// The share of workers in the gateway's first region that were busy when the request finished.
     pub(crate) busy: f64,
     /// The endpoint that got the last attempt.
-    pub(crate) place: Option<Place>,
+    pub(crate) instance: Option<Instance>,
 }
 
 /// The results of running one scenario through one kind of gateway.
@@ -83,7 +83,7 @@ pub(crate) async fn run(
     let mut calls = Vec::with_capacity(stage.calls.len());
     let mut lag = 0.0_f64;
     backends.schedule_downtimes();
-    let idle = Rc::new(Cell::new(match stage.world.loops {
+    let idle = Rc::new(Cell::new(match stage.scenario.loops {
         0 => usize::MAX,
         callers => callers,
     }));
@@ -92,7 +92,7 @@ pub(crate) async fn run(
         lag = lag.max(clock.now() - call.at);
         let gateways = gateways.clone();
         let call = call.clone();
-        let retries = stage.world.retries;
+        let retries = stage.scenario.retries;
         let backends = backends.clone();
         let idle = idle.clone();
         calls.push(spawn_local(async move {
@@ -108,7 +108,7 @@ pub(crate) async fn run(
                 answer,
                 took: (clock.now() - began - call.intended_wait()).max(0.0),
                 busy,
-                place: backends.reached(&call),
+                instance: backends.reached(&call),
             }
         }));
     }

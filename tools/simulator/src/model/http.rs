@@ -15,7 +15,7 @@ use super::{
     callers::Answer,
     process::Watch,
 };
-use crate::world::{Place, SERVICE, calls::Call, failover::ROLE_PATH};
+use crate::scenario::{Instance, SERVICE, calls::Call, failover::ROLE_PATH};
 
 const CALL: &str = "x-call";
 const REGION: &str = "x-region";
@@ -95,22 +95,22 @@ pub(crate) async fn exchange(
 /// `observe` is called when a client's request has been sent on it.
 pub(crate) async fn serve(
     backends: Rc<Backends>,
-    place: Place,
+    instance: Instance,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     observe: impl Fn(&Call),
 ) -> io::Result<()> {
-    let [stopped, crashed] = backends.watch(place);
+    let [stopped, crashed] = backends.watch(instance);
     tokio::select! {
         biased;
         () = crashed.happened() => Ok(()),
-        served = serve_requests(&backends, place, stream, stopped, observe) => served,
+        served = serve_requests(&backends, instance, stream, stopped, observe) => served,
     }
 }
 
 /// Does the work of [`serve`]. Once the endpoint has `stopped`, the connection closes after the current request.
 async fn serve_requests(
     backends: &Rc<Backends>,
-    place: Place,
+    instance: Instance,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     stopped: Watch,
     observe: impl Fn(&Call),
@@ -124,8 +124,8 @@ async fn serve_requests(
             () = stopped.happened() => return Ok(()),
         }
         let call = read_request(&mut stream, &mut read).await?;
-        let region = place.region;
-        let is_stream = backends.stage.world.streams && call.is_some();
+        let region = instance.region;
+        let is_stream = backends.stage.scenario.streams && call.is_some();
         if is_stream {
             let head = format!(
                 "HTTP/1.1 200 \r\n{REGION}: {region}\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -137,17 +137,17 @@ async fn serve_requests(
         let reply = match call {
             Some(call) => tokio::select! {
                 biased;
-                reply = backends.ask(call, place) => reply.unwrap_or(Reply::Reset),
+                reply = backends.ask(call, instance) => reply.unwrap_or(Reply::Reset),
                 // Gateways do not pipeline requests, so a completed read means that the connection
                 // has closed.
                 closed = read_more(&mut stream, &mut read) => return closed,
             },
             // A request without a call number is a role check or a health check.
             None if read.split(|byte| *byte == b' ').nth(1) == Some(ROLE_PATH.as_bytes()) => {
-                let has_role = backends.stage.world.claims_role(region, backends.now());
+                let has_role = backends.stage.scenario.claims_role(region, backends.now());
                 Reply::Status(if has_role { 200 } else { 503 }, 0)
             }
-            None if backends.is_dead(place, backends.now()) => Reply::Status(503, 0),
+            None if backends.is_dead(instance, backends.now()) => Reply::Status(503, 0),
             None => Reply::Status(200, 0),
         };
         if reply == Reply::Stalled {

@@ -4,7 +4,7 @@ use std::{cell::Cell, rc::Rc};
 
 use tokio::sync::Notify;
 
-use crate::world::{Place, World};
+use crate::scenario::{Instance, Scenario};
 
 /// Counts events, and wakes the tasks that wait for the next one. Unlike tokio's `watch` channel, it
 /// wakes them in the same order in every run.
@@ -87,10 +87,10 @@ impl Process {
 
     /// Counts a request that starts at `now`, and returns the factor by which it is slower because the
     /// process is cold.
-    pub(super) fn coldness(&mut self, world: &World, place: Place, now: f64) -> f64 {
+    pub(super) fn coldness(&mut self, scenario: &Scenario, instance: Instance, now: f64) -> f64 {
         let returned_at = Some(self.down_until).filter(|at| *at <= now);
-        let started_at = world
-            .started_at(place, now)
+        let started_at = scenario
+            .started_at(instance, now)
             .max(returned_at.unwrap_or(self.started_at));
         if started_at > self.started_at {
             (self.started_at, self.served) = (started_at, 0);
@@ -98,8 +98,8 @@ impl Process {
         if self.started_at == f64::NEG_INFINITY {
             return 1.0;
         }
-        let left = world.warms.saturating_sub(self.served);
+        let left = scenario.warms.saturating_sub(self.served);
         self.served += 1;
-        1.0 + (world.cold - 1.0) * f64::from(left) / f64::from(world.warms)
+        1.0 + (scenario.cold - 1.0) * f64::from(left) / f64::from(scenario.warms)
     }
 }

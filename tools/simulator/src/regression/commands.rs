@@ -14,15 +14,15 @@ use clap::{Args, value_parser};
 use super::{
     Pair, SEEDS, all_seeds,
     difference::Change,
+    listing::Listed,
     report,
     results::{Results, Runs},
-    scenarios::Scenario,
     settle,
 };
 use crate::{
     COMMAND,
     rules::Rule,
-    world::{ORDINARY, World},
+    scenario::{ORDINARY, Scenario},
 };
 
 /// The results that CI compares with.
@@ -38,8 +38,8 @@ pub(crate) struct Selection {
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Run this scenario instead of the listed ones, such as 'deploy agents=12'
-    #[arg(long, value_name = "WORLD")]
-    scenario: Vec<String>,
+    #[arg(long = "scenario", value_name = "SCENARIO")]
+    listed: Vec<String>,
     /// Run this many random ordinary days instead of the listed scenarios
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     ordinary: u16,
@@ -66,13 +66,12 @@ impl Selection {
     }
 
     fn is_whole_list(&self) -> bool {
-        self.only.is_empty() && self.scenario.is_empty() && self.ordinary == 0
+        self.only.is_empty() && self.listed.is_empty() && self.ordinary == 0
     }
 
-    fn scenarios(&self, first: u64, with_slow: bool) -> anyhow::Result<Vec<Scenario>> {
-        let listed = Scenario::listed()?;
-        let has =
-            |one: &Scenario, text: &String| one.line.contains(text) || one.group.contains(text);
+    fn listing(&self, first: u64, with_slow: bool) -> anyhow::Result<Vec<Listed>> {
+        let listed = Listed::listed()?;
+        let has = |one: &Listed, text: &String| one.line.contains(text) || one.group.contains(text);
         for text in &self.only {
             ensure!(
                 listed.iter().any(|one| has(one, text)),
@@ -87,15 +86,15 @@ impl Selection {
         let days = (first..)
             .take(self.ordinary.into())
             .map(|seed| format!("{ORDINARY}{seed}"));
-        for line in self.scenario.iter().cloned().chain(days) {
-            chosen.push(Scenario::parse("", &line)?);
+        for line in self.listed.iter().cloned().chain(days) {
+            chosen.push(Listed::parse("", &line)?);
         }
         Ok(chosen)
     }
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = World::KEYS)]
+#[command(after_help = Scenario::KEYS)]
 pub(crate) struct Compare {
     /// Compare the working tree with itself without these rules, instead of with recorded results
     #[arg(long, value_name = "RULE", value_delimiter = ',', value_parser = Rule::named, conflicts_with = "results")]
@@ -127,15 +126,15 @@ impl Compare {
         let first = self.selection.first_seed(recorded.first_seed, out)?;
         let is_paired = first == recorded.first_seed;
         let is_full = self.full || !is_paired;
-        let scenarios = self.selection.scenarios(recorded.first_seed, is_full)?;
+        let listing = self.selection.listing(recorded.first_seed, is_full)?;
         let mut pairs = Vec::new();
-        for scenario in &scenarios {
-            let line = &scenario.line;
-            let before = recorded.scenarios.get(line).cloned();
+        for listed in &listing {
+            let line = &listed.line;
+            let before = recorded.listing.get(line).cloned();
             let before = before.with_context(|| {
                 format!("the scenario {line:?} has no recorded results: run `{COMMAND} record`")
             })?;
-            pairs.push(Pair::with_record(scenario, before, first));
+            pairs.push(Pair::with_record(listed, before, first));
         }
         settle(&mut pairs, SEEDS, is_full)?;
         let findings = report::findings(&pairs, is_paired);
@@ -153,19 +152,19 @@ impl Compare {
 
     fn without_rules(&self, out: &mut impl Write) -> anyhow::Result<()> {
         let first = self.selection.first_seed(1, out)?;
-        let mut scenarios = self.selection.scenarios(first, self.full)?;
+        let mut listing = self.selection.listing(first, self.full)?;
         let off = Vec::from_iter(self.off.iter().map(|rule| rule.name));
         if self.selection.is_whole_list() && !self.full {
             // The first seed shows which scenarios have anything to do with these rules.
-            let mut firsts = all_seeds(&scenarios, first, 1)?.into_iter().flatten();
-            scenarios.retain(|_| firsts.next().is_some_and(|sample| sample.depends_on(&off)));
+            let mut firsts = all_seeds(&listing, first, 1)?.into_iter().flatten();
+            listing.retain(|_| firsts.next().is_some_and(|sample| sample.depends_on(&off)));
         }
         let seeds = self.seeds.map_or(SEEDS, usize::from);
-        let samples = all_seeds(&scenarios, first, seeds)?;
-        let pairs = scenarios
+        let samples = all_seeds(&listing, first, seeds)?;
+        let pairs = listing
             .iter()
             .zip(&samples)
-            .map(|(scenario, samples)| Pair::without(&off, scenario, samples, first));
+            .map(|(listed, samples)| Pair::without(&off, listed, samples, first));
         let mut pairs = Vec::from_iter(pairs);
         settle(&mut pairs, seeds, self.full)?;
         Ok(report::comparison(
@@ -184,7 +183,7 @@ fn read(path: &Path) -> anyhow::Result<Results> {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = World::KEYS)]
+#[command(after_help = Scenario::KEYS)]
 pub(crate) struct Record {
     /// The file to write. If only some scenarios run, it keeps the others [default: tools/simulator/results.txt]
     #[arg(long, value_name = "FILE")]
@@ -204,7 +203,7 @@ impl Record {
             .first_seed(kept.as_ref().map_or(1, |kept| kept.first_seed), out)?;
         let mut results = kept.unwrap_or(Results {
             first_seed,
-            scenarios: [].into(),
+            listing: [].into(),
         });
         ensure!(
             results.first_seed == first_seed,
@@ -212,14 +211,11 @@ impl Record {
             path.display(),
             results.first_seed
         );
-        let scenarios = self.selection.scenarios(first_seed, true)?;
-        for (scenario, samples) in scenarios
-            .iter()
-            .zip(all_seeds(&scenarios, first_seed, SEEDS)?)
-        {
+        let listing = self.selection.listing(first_seed, true)?;
+        for (listed, samples) in listing.iter().zip(all_seeds(&listing, first_seed, SEEDS)?) {
             results
-                .scenarios
-                .insert(scenario.line.clone(), Runs::of(&samples));
+                .listing
+                .insert(listed.line.clone(), Runs::of(&samples));
         }
         fs::write(path, results.to_string())
             .with_context(|| format!("cannot write {}", path.display()))?;
@@ -227,13 +223,13 @@ impl Record {
             out,
             "Scenarios recorded in {}: {}.",
             path.display(),
-            scenarios.len()
+            listing.len()
         )?)
     }
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = World::KEYS)]
+#[command(after_help = Scenario::KEYS)]
 pub(crate) struct Earnings {
     /// The rules to switch off, one at a time; all of them if none is named
     #[arg(value_name = "RULE", value_parser = Rule::named)]
@@ -251,25 +247,25 @@ pub(crate) struct Earnings {
 impl Earnings {
     pub(crate) fn run(&self, out: &mut impl Write) -> anyhow::Result<()> {
         let first = self.selection.first_seed(1, out)?;
-        let scenarios = self.selection.scenarios(first, false)?;
+        let listing = self.selection.listing(first, false)?;
         let rules = if self.rules.is_empty() {
             Rule::all().collect()
         } else {
             self.rules.clone()
         };
         let seeds = self.seeds.map_or(SEEDS, usize::from);
-        let samples = all_seeds(&scenarios, first, seeds)?;
+        let samples = all_seeds(&listing, first, seeds)?;
         let mut pairs = Vec::new();
         let mut deciding = Vec::new();
         let tried = self
             .most
             .map_or(usize::MAX, NonZeroUsize::get)
-            .min(scenarios.len());
+            .min(listing.len());
         for rule in &rules {
-            let all = scenarios
+            let all = listing
                 .iter()
                 .zip(&samples)
-                .map(|(scenario, samples)| Pair::without(&[rule.name], scenario, samples, first));
+                .map(|(listed, samples)| Pair::without(&[rule.name], listed, samples, first));
             let mut all = Vec::from_iter(all);
             let decisions = |pair: &Pair<'_>| pair.before.decisions.get(rule.name).copied();
             deciding.push(all.iter().filter_map(decisions).count());
@@ -278,9 +274,9 @@ impl Earnings {
         }
         settle(&mut pairs, seeds, false)?;
         let earnings = rules.into_iter().zip(deciding).zip(pairs.chunks(tried));
-        let earnings = earnings.map(|((rule, scenarios), pairs)| report::Earnings {
+        let earnings = earnings.map(|((rule, listing), pairs)| report::Earnings {
             rule,
-            scenarios,
+            listing,
             findings: report::findings(pairs, true),
         });
         Ok(report::earnings(out, &Vec::from_iter(earnings))?)

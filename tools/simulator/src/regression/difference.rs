@@ -5,8 +5,8 @@
 //! seeds it is that of the two means (Welch's test), which finds only larger differences.
 
 use crate::{
+    scenario::Scenario,
     score::{Score, mean},
-    world::World,
 };
 
 /// The multiple of its standard error that a difference must reach. A comparison makes several hundred
@@ -27,7 +27,7 @@ pub(super) struct Figure {
     pub(super) name: &'static str,
     pub(super) unit: &'static str,
     pub(super) decimals: usize,
-    read: fn(&Score, &World) -> f64,
+    read: fn(&Score, &Scenario) -> f64,
     is_higher_better: bool,
     /// The smallest difference that matters is `margin` plus `relative_margin` of the earlier value.
     margin: f64,
@@ -48,8 +48,8 @@ pub(super) const FIGURES: [Figure; 5] = [
     PERCENTAGE,
     Figure {
         name: "critical",
-        read: |score, world| {
-            if world.priorities {
+        read: |score, scenario| {
+            if scenario.priorities {
                 score.by_priority[0]
             } else {
                 0.0
@@ -87,9 +87,9 @@ pub(super) type Figures = [f64; FIGURES.len()];
 
 impl Figure {
     /// Returns the figure's value, rounded as it is recorded.
-    pub(super) fn of(&self, score: &Score, world: &World) -> f64 {
+    pub(super) fn of(&self, score: &Score, scenario: &Scenario) -> f64 {
         let scale = 10_f64.powi(self.decimals as i32);
-        ((self.read)(score, world) * scale).round() / scale
+        ((self.read)(score, scenario) * scale).round() / scale
     }
 }
 

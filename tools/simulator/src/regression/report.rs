@@ -29,8 +29,8 @@ pub(super) struct Finding<'a> {
 }
 
 impl Finding<'_> {
-    fn scenario(&self) -> &str {
-        self.pair.map_or(ALL_SCENARIOS, |pair| &pair.scenario.line)
+    fn listed(&self) -> &str {
+        self.pair.map_or(ALL_SCENARIOS, |pair| &pair.listed.line)
     }
 
     fn size(&self) -> f64 {
@@ -147,7 +147,7 @@ pub(super) fn comparison(
     for alike in findings.chunk_by(|a, b| a.change == b.change) {
         writeln!(out, "{}:", heading(alike[0].change))?;
         for finding in alike {
-            writeln!(out, "  {}\n    {}", finding.scenario(), finding.figures())?;
+            writeln!(out, "  {}\n    {}", finding.listed(), finding.figures())?;
             let rules = finding.pair.map(Pair::changed_rules).unwrap_or_default();
             let rules = rules
                 .iter()
@@ -174,7 +174,7 @@ pub(super) fn comparison(
 pub(super) struct Earnings<'a> {
     pub(super) rule: Rule,
     /// The number of scenarios in which the rule decided something.
-    pub(super) scenarios: usize,
+    pub(super) listing: usize,
     /// What changes without the rule.
     pub(super) findings: Vec<Finding<'a>>,
 }
@@ -188,7 +188,7 @@ pub(super) fn earnings(out: &mut impl Write, all: &[Earnings<'_>]) -> io::Result
             writeln!(
                 out,
                 "  {heading}: {}: {}",
-                finding.scenario(),
+                finding.listed(),
                 finding.figures()
             )?;
         }
@@ -205,7 +205,7 @@ pub(super) fn earnings(out: &mut impl Write, all: &[Earnings<'_>]) -> io::Result
     )?;
     for Earnings {
         rule,
-        scenarios,
+        listing,
         findings,
     } in all
     {
@@ -219,14 +219,14 @@ pub(super) fn earnings(out: &mut impl Write, all: &[Earnings<'_>]) -> io::Result
         .map(|change| count(findings, change));
         writeln!(
             out,
-            "{:30}{:>10}{scenarios:9}{worse:8}{better:8}{both:6}{perhaps_worse:15}{perhaps_better:16}",
+            "{:30}{:>10}{listing:9}{worse:8}{better:8}{both:6}{perhaps_worse:15}{perhaps_better:16}",
             rule.name,
             rule.kind()
         )?;
     }
     let exceptions = all.iter().filter(|one| one.rule.is_exception).count();
     let needed = all.iter().filter(|one| has_loss(&one.findings)).count();
-    let unused = all.iter().filter(|one| one.scenarios == 0).count();
+    let unused = all.iter().filter(|one| one.listing == 0).count();
     writeln!(
         out,
         "\nRules: {}, of which {exceptions} are exceptions. Needed by a scenario: {needed}. Never decided: {unused}.",

@@ -62,7 +62,7 @@ impl Runs {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Results {
     pub(super) first_seed: u64,
-    pub(super) scenarios: BTreeMap<String, Runs>,
+    pub(super) listing: BTreeMap<String, Runs>,
 }
 
 impl FromStr for Results {
@@ -77,21 +77,21 @@ impl FromStr for Results {
             .next()
             .and_then(|(line, _)| line.strip_prefix(HEADING)?.strip_suffix('.')?.parse().ok());
         let first_seed = first_seed.context("the file does not begin with its first seed")?;
-        let (mut scenarios, mut scenario) = (BTreeMap::new(), String::new());
+        let (mut listing, mut listed) = (BTreeMap::new(), String::new());
         for (line, number) in lines {
             if line.starts_with(' ') {
-                let read = scenarios
-                    .get_mut(&scenario)
+                let read = listing
+                    .get_mut(&listed)
                     .and_then(|runs: &mut Runs| runs.read_line(line));
                 ensure!(
                     read.is_some(),
                     "line {number} is neither a figure with {SEEDS} values nor a list of decisions"
                 );
             } else {
-                line.clone_into(&mut scenario);
+                line.clone_into(&mut listed);
                 let figures = vec![Figures::default(); SEEDS];
-                scenarios.insert(
-                    scenario.clone(),
+                listing.insert(
+                    listed.clone(),
                     Runs {
                         figures,
                         ..Runs::default()
@@ -101,7 +101,7 @@ impl FromStr for Results {
         }
         Ok(Self {
             first_seed,
-            scenarios,
+            listing,
         })
     }
 }
@@ -109,8 +109,8 @@ impl FromStr for Results {
 impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{HEADING}{}.", self.first_seed)?;
-        for (scenario, runs) in &self.scenarios {
-            writeln!(f, "\n{scenario}")?;
+        for (listed, runs) in &self.listing {
+            writeln!(f, "\n{listed}")?;
             for (at, figure) in FIGURES.iter().enumerate() {
                 if runs.figures.iter().any(|figures| figures[at] != 0.0) {
                     write!(f, "  {:13}", figure.name)?;
@@ -133,19 +133,18 @@ impl fmt::Display for Results {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{regression::scenarios::Scenario, rules::Rule};
+    use crate::{regression::listing::Listed, rules::Rule};
 
     #[test]
     fn the_recorded_results_match_the_listed_scenarios_and_the_named_rules() {
         let text = include_str!("../../results.txt");
         let results: Results = text.parse().unwrap();
         assert!(results.to_string() == text, "the file was edited by hand");
-        let mut listed =
-            Vec::from_iter(Scenario::listed().unwrap().into_iter().map(|one| one.line));
+        let mut listed = Vec::from_iter(Listed::listed().unwrap().into_iter().map(|one| one.line));
         listed.sort();
-        assert_eq!(Vec::from_iter(results.scenarios.keys().cloned()), listed);
+        assert_eq!(Vec::from_iter(results.listing.keys().cloned()), listed);
         for rule in results
-            .scenarios
+            .listing
             .values()
             .flat_map(|runs| runs.decisions.keys())
         {

@@ -7,7 +7,7 @@ use crate::{
         Stage,
         callers::{Answer, Outcome, Run},
     },
-    world::{Place, calls::Call},
+    scenario::{Instance, calls::Call},
 };
 
 /// For each region, the periods in which there is a reason to move.
@@ -19,28 +19,28 @@ pub(super) struct Moves<'a> {
     to_move_writes: Reasons,
     to_change_endpoint: Reasons,
     /// The endpoint that first served each sticky user in each region.
-    own_endpoints: BTreeMap<(u32, usize), Place>,
+    own_endpoints: BTreeMap<(u32, usize), Instance>,
 }
 
 impl<'a> Moves<'a> {
     pub(super) fn of(stage: &'a Stage, run: &Run) -> Self {
-        let world = &stage.world;
+        let scenario = &stage.scenario;
         let mut own_endpoints = BTreeMap::new();
         for (call, outcome) in stage.calls.iter().zip(&run.outcomes) {
-            if let Some(place) = outcome.place
-                && world.sticky
+            if let Some(instance) = outcome.instance
+                && scenario.sticky
                 && outcome.answer.is_good()
             {
                 own_endpoints
-                    .entry((call.user, place.region))
-                    .or_insert(place);
+                    .entry((call.user, instance.region))
+                    .or_insert(instance);
             }
         }
         Self {
             stage,
-            to_leave: [0, 1, 2].map(|region| world.reasons_to_leave(region)),
-            to_move_writes: [0, 1, 2].map(|region| world.reasons_to_move_writes(region)),
-            to_change_endpoint: [0, 1, 2].map(|region| world.reasons_to_change_endpoint(region)),
+            to_leave: [0, 1, 2].map(|region| scenario.reasons_to_leave(region)),
+            to_move_writes: [0, 1, 2].map(|region| scenario.reasons_to_move_writes(region)),
+            to_change_endpoint: [0, 1, 2].map(|region| scenario.reasons_to_change_endpoint(region)),
             own_endpoints,
         }
     }
@@ -54,9 +54,9 @@ impl<'a> Moves<'a> {
     /// Returns whether a request left its region, or its user's endpoint, without a reason.
     pub(super) fn is_needless(&self, call: &Call, outcome: &Outcome) -> bool {
         let own = outcome
-            .place
-            .and_then(|place| self.own_endpoints.get(&(call.user, place.region)));
-        let has_changed_endpoint = own.is_some_and(|own| Some(*own) != outcome.place);
+            .instance
+            .and_then(|instance| self.own_endpoints.get(&(call.user, instance.region)));
+        let has_changed_endpoint = own.is_some_and(|own| Some(*own) != outcome.instance);
         (self.has_left_region(call, outcome) && !self.has_reason(&self.to_leave, call, outcome))
             || (has_changed_endpoint && !self.has_reason(&self.to_change_endpoint, call, outcome))
     }

@@ -25,29 +25,29 @@ fn a_sustained_overload_rejects_at_once_and_keeps_the_workers_busy() {
 
 #[test]
 fn a_slow_backend_with_idle_workers_keeps_its_clients_although_they_retry_at_once() {
-    let world =
+    let scenario =
         "cold times=7 lasts=16 requests=completions deadline=5.6 retries=3 rate=15 end=40 agents=2";
-    let good = score(Rampmeter, world).good;
+    let good = score(Rampmeter, scenario).good;
     assert!(good > 80.0, "{good}");
 }
 
 #[test]
 fn the_endpoints_of_a_full_backend_are_not_ejected_in_turn() {
-    let world = "over agents=16 cores=1 endpoints=2 cap=12 rate=7 peak=24 scale=5 requests=even deadline=5 \
+    let scenario = "over agents=16 cores=1 endpoints=2 cap=12 rate=7 peak=24 scale=5 requests=even deadline=5 \
                  priorities=1 warm=28 end=98";
-    let good = score(Rampmeter, world).good;
+    let good = score(Rampmeter, scenario).good;
     assert!(good > 46.0, "{good}");
 }
 
-/// Returns the scores of `world` with and without the remembered capacity.
-fn with_and_without_memory(world: &str) -> [Score; 2] {
-    ["", " off=limit.remembered"].map(|off| score(Rampmeter, &format!("{world}{off}")))
+/// Returns the scores of `scenario` with and without the remembered capacity.
+fn with_and_without_memory(scenario: &str) -> [Score; 2] {
+    ["", " off=limit.remembered"].map(|off| score(Rampmeter, &format!("{scenario}{off}")))
 }
 
 #[test]
 fn critical_requests_wait_less_in_the_second_overload() {
-    let world = format!("cold+again {FLEET} peak=320 times=4 1.lasts=8 end=53");
-    let [with, without] = with_and_without_memory(&world);
+    let scenario = format!("cold+again {FLEET} peak=320 times=4 1.lasts=8 end=53");
+    let [with, without] = with_and_without_memory(&scenario);
     assert!(
         with.critical_p99 < 0.75 * without.critical_p99,
         "{with:?} {without:?}"

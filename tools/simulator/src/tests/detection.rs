@@ -8,19 +8,19 @@ use crate::{
     gateways::Side::{Plain, Rampmeter},
     log::Log,
     model::{Stage, callers::Answer},
+    scenario::Scenario,
     score::Score,
-    world::World,
 };
 
 /// Returns Rampmeter's mean of `figure` over `seeds` seeds, with two nearby regions that respond in
 /// a millisecond.
-fn mean(world: &str, seeds: u32, figure: fn(&Score) -> f64) -> f64 {
+fn mean(scenario: &str, seeds: u32, figure: fn(&Score) -> f64) -> f64 {
     let near = "regions=2 endpoints=1 control=0.004 requests=fixed scale=0.05";
-    let world = parse(&format!("{world} {near}")).unwrap();
+    let scenario = parse(&format!("{scenario} {near}")).unwrap();
     let figures = (1..=seeds).map(|seed| {
-        let stage = Arc::new(Stage::new(World {
+        let stage = Arc::new(Stage::new(Scenario {
             seed: seed.into(),
-            ..world.clone()
+            ..scenario.clone()
         }));
         figure(&Score::of(
             &stage,
@@ -32,24 +32,24 @@ fn mean(world: &str, seeds: u32, figure: fn(&Score) -> f64) -> f64 {
 
 #[test]
 fn the_fleet_leaves_a_dead_region_sooner_than_agents_alone_and_a_plain_proxy_never() {
-    let world = "dead regions=2 agents=20 pops=4 rate=200 warm=5 end=8";
-    let fleet = score(Rampmeter, world);
-    let alone = score(Rampmeter, &format!("{world} plane=0"));
+    let scenario = "dead regions=2 agents=20 pops=4 rate=200 warm=5 end=8";
+    let fleet = score(Rampmeter, scenario);
+    let alone = score(Rampmeter, &format!("{scenario} plane=0"));
     assert!(fleet.reached_dead <= 25.0, "{fleet:?}");
     assert!(alone.reached_dead > 3.0 * fleet.reached_dead, "{alone:?}");
     assert!(fleet.moved > 95.0 && alone.moved > 60.0);
-    assert_eq!(score(Plain, world).good, 0.0);
+    assert_eq!(score(Plain, scenario).good, 0.0);
 }
 
 #[test]
 fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out() {
-    let world = "hang agents=20 pops=4 rate=200 endpoints=1 control=0.004 requests=fixed scale=0.05 \
+    let scenario = "hang agents=20 pops=4 rate=200 endpoints=1 control=0.004 requests=fixed scale=0.05 \
                  warm=2.5 end=3.5 deadline=1";
     for seed in 1..=5 {
-        let mut world = parse(world).unwrap();
-        world.seed = seed;
-        world.yaml = "timeouts: {response_headers: 500ms}".into();
-        let stage = Arc::new(Stage::new(world));
+        let mut scenario = parse(scenario).unwrap();
+        scenario.seed = seed;
+        scenario.yaml = "timeouts: {response_headers: 500ms}".into();
+        let stage = Arc::new(Stage::new(scenario));
         let log = Log::default();
         Rampmeter.simulate(&stage, Some(&log)).unwrap();
         let mut lines = log.lines().into_iter();
@@ -61,13 +61,13 @@ fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out
 
 #[test]
 fn a_backend_that_resets_connections_fails_a_handful_of_requests() {
-    let world = "dead status=0 agents=20 pops=4 rate=200 endpoints=1 far=0 control=0.004 \
+    let scenario = "dead status=0 agents=20 pops=4 rate=200 endpoints=1 far=0 control=0.004 \
                  requests=fixed scale=0.05 warm=2.5 end=3.5";
     let mut failed = [1, 2, 3, 4, 5].map(|seed| {
-        let mut world = parse(world).unwrap();
-        world.seed = seed;
-        world.yaml = "breaker: {open_duration: 30s}".into();
-        let run = Rampmeter.simulate(&Arc::new(Stage::new(world)), None);
+        let mut scenario = parse(scenario).unwrap();
+        scenario.seed = seed;
+        scenario.yaml = "breaker: {open_duration: 30s}".into();
+        let run = Rampmeter.simulate(&Arc::new(Stage::new(scenario)), None);
         let answers = run.unwrap().outcomes.into_iter().map(|one| one.answer);
         answers
             .filter(|answer| !answer.is_good() && *answer != Answer::Refused)
@@ -84,9 +84,9 @@ fn a_backend_that_resets_connections_fails_a_handful_of_requests() {
 /// concurrency limit.
 #[test]
 fn one_per_cent_of_failures_causes_no_rejection_in_a_minute() {
-    let world = "errors share=0.01 lasts=inf agents=8 pops=4 rate=100 endpoints=1 requests=fixed \
+    let scenario = "errors share=0.01 lasts=inf agents=8 pops=4 rate=100 endpoints=1 requests=fixed \
                  scale=0.05 warm=2 end=62";
-    let score = score(Rampmeter, world);
+    let score = score(Rampmeter, scenario);
     assert!(
         score.refused == 0.0 && (98.0..100.0).contains(&score.good),
         "{score:?}"
@@ -95,8 +95,8 @@ fn one_per_cent_of_failures_causes_no_rejection_in_a_minute() {
 
 #[test]
 fn a_pop_votes_with_one_witness_if_many_pops_see_failures() {
-    let world = "dead agents=100 pops=20 rate=400 warm=2.5 end=3";
-    let reached = mean(world, 2, |score| score.reached_dead);
+    let scenario = "dead agents=100 pops=20 rate=400 warm=2.5 end=3";
+    let reached = mean(scenario, 2, |score| score.reached_dead);
     // Without the detection rule under test, 48 requests reach the failed backend.
     assert!(reached < 36.0, "{reached:.0}");
 }
@@ -104,17 +104,17 @@ fn a_pop_votes_with_one_witness_if_many_pops_see_failures() {
 #[test]
 #[ignore = "slow: .ci/slow runs this test"]
 fn an_onset_within_a_slot_does_not_delay_the_opening() {
-    let world = "dead agents=40 pops=20 rate=2000 warm=2.517 end=3";
-    let reached = mean(world, 10, |score| score.reached_dead);
+    let scenario = "dead agents=40 pops=20 rate=2000 warm=2.517 end=3";
+    let reached = mean(scenario, 10, |score| score.reached_dead);
     // Without the detection rule under test, 63 requests reach the failed backend.
     assert!(reached < 56.0, "{reached:.0}");
 }
 
 #[test]
 fn everyday_503s_do_not_delay_the_opening_of_a_backend_that_refuses_everything() {
-    let world = "errors+dead status=503 1.share=0.01 1.lasts=inf 2.after=2 agents=20 pops=4 \
+    let scenario = "errors+dead status=503 1.share=0.01 1.lasts=inf 2.after=2 agents=20 pops=4 \
                  rate=400 warm=2 end=5.5";
-    let reached = mean(world, 2, |score| score.reached_dead);
+    let reached = mean(scenario, 2, |score| score.reached_dead);
     // Without the detection rule under test, 251 requests reach the failed backend.
     assert!(reached < 60.0, "{reached:.0}");
 }
@@ -122,17 +122,17 @@ fn everyday_503s_do_not_delay_the_opening_of_a_backend_that_refuses_everything()
 #[test]
 #[ignore = "slow: .ci/slow runs this test"]
 fn a_part_of_hundreds_of_agents_shows_that_a_backend_refuses_everything() {
-    let world = "dead status=503 agents=400 pops=4 rate=800 warm=2 end=3";
-    let reached = mean(world, 1, |score| score.reached_dead);
+    let scenario = "dead status=503 agents=400 pops=4 rate=800 warm=2 end=3";
+    let reached = mean(scenario, 1, |score| score.reached_dead);
     // Without the detection rule under test, 147 requests reach the failed backend.
     assert!(reached < 90.0, "{reached:.0}");
 }
 
 #[test]
 fn bursts_of_503s_that_last_40_ms_move_few_requests() {
-    let world = "errors+errors status=503 share=1 lasts=0.04 2.after=0.6 agents=8 pops=4 rate=400 \
+    let scenario = "errors+errors status=503 share=1 lasts=0.04 2.after=0.6 agents=8 pops=4 rate=400 \
                  warm=2 end=4";
-    let moved = mean(world, 10, |score| score.moved);
+    let moved = mean(scenario, 10, |score| score.moved);
     // Without the rule under test, one seed opens the breaker, which raises the mean share of moved
     // requests to 14 %.
     assert!(moved < 8.0, "{moved:.1}");

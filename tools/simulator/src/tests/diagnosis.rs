@@ -3,8 +3,9 @@
 use super::*;
 
 /// Returns the share of good responses with all rules, and without `rule`.
-fn with_and_without(world: &str, rule: &str) -> [f64; 2] {
-    [world.to_owned(), format!("{world} off={rule}")].map(|world| score(Rampmeter, &world).good)
+fn with_and_without(scenario: &str, rule: &str) -> [f64; 2] {
+    [scenario.to_owned(), format!("{scenario} off={rule}")]
+        .map(|scenario| score(Rampmeter, &scenario).good)
 }
 
 #[test]
@@ -27,9 +28,9 @@ fn an_interchangeable_region_that_returns_cold_gains_from_not_counting_as_slow()
 
 #[test]
 fn the_first_endpoint_to_return_from_a_crash_is_not_overrun() {
-    let world = "crashloop agents=2 lasts=24 end=70";
+    let scenario = "crashloop agents=2 lasts=24 end=70";
     let [with, without] = ["", " off=limit.few-endpoints"]
-        .map(|off| sorted_good(&format!("{world}{off}"), 55.0..70.0)[0]);
+        .map(|off| sorted_good(&format!("{scenario}{off}"), 55.0..70.0)[0]);
     assert!(with >= 99.0 && without < 50.0, "{with} {without}");
 }
 
@@ -41,8 +42,8 @@ fn a_scale_down_that_discovery_reports_late_moves_nothing() {
 
 #[test]
 fn an_ejection_ends_if_the_sibling_is_too_small() {
-    let world = "pod share=0.5 requests=fixed scale=50 deadline=2 endpoints=2 cap=52 rate=40 agents=2 end=55 cancel=1";
-    let [with, without] = with_and_without(world, "ejection.no-effect");
+    let scenario = "pod share=0.5 requests=fixed scale=50 deadline=2 endpoints=2 cap=52 rate=40 agents=2 end=55 cancel=1";
+    let [with, without] = with_and_without(scenario, "ejection.no-effect");
     assert!(with >= 62.0 && without < 58.0, "{with} {without}");
 }
 
@@ -69,19 +70,19 @@ fn a_probe_lets_reads_leave_an_endpoint_that_hangs() {
 
 #[test]
 fn a_hung_region_gets_its_traffic_back_soon_after_it_has_healed() {
-    for world in ["hang lasts=45", "hang+away 1.after=5 1.lasts=40 2.lasts=25"] {
+    for scenario in ["hang lasts=45", "hang+away 1.after=5 1.lasts=40 2.lasts=25"] {
         let stage = stage(&format!(
-            "{world} regions=2 rate=15 warm=8 end=105 agents=3"
+            "{scenario} regions=2 rate=15 warm=8 end=105 agents=3"
         ));
         let answers = Rampmeter.simulate(&stage, None).unwrap();
         assert!(
             Score::during(&stage, &answers, 40.0..50.0).moved > 95.0,
-            "{world}"
+            "{scenario}"
         );
         assert_eq!(
             Score::during(&stage, &answers, 100.0..105.0).moved,
             0.0,
-            "{world}"
+            "{scenario}"
         );
     }
 }

@@ -1,13 +1,13 @@
 //! Tests that POPs on four continents act together, and recover from any sequence of faults.
 
 use super::*;
-use crate::world::trouble::{Fault, Trouble};
+use crate::scenario::trouble::{Fault, Trouble};
 
 const CONTINENTS: &str =
     "layout=continents pops=4 agents=8 regions=3 cap=0 endpoints=1 requests=fixed scale=0.2";
 
-fn run(world: World) -> (Arc<Stage>, crate::model::callers::Run) {
-    let stage = Arc::new(Stage::new(world));
+fn run(scenario: Scenario) -> (Arc<Stage>, crate::model::callers::Run) {
+    let stage = Arc::new(Stage::new(scenario));
     let run = Rampmeter.simulate(&stage, None).unwrap();
     (stage, run)
 }
@@ -15,14 +15,14 @@ fn run(world: World) -> (Arc<Stage>, crate::model::callers::Run) {
 #[test]
 fn a_far_region_that_answers_503_gets_fewer_requests_than_behind_local_breakers() {
     let median = |more: &str| {
-        let world = parse(&format!(
+        let scenario = parse(&format!(
             "dead status=503 {CONTINENTS} rate=80 warm=14 end=18 {more}"
         ))
         .unwrap();
         let mut reached = [1, 2, 3, 4, 5].map(|seed| {
-            run(World {
+            run(Scenario {
                 seed,
-                ..world.clone()
+                ..scenario.clone()
             })
             .1
             .reached_dead
@@ -52,11 +52,11 @@ fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
     const BACK_WITHIN: f64 = 10.0 + 5.0 + 10.0;
     for seed in 0..12 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let mut world = parse(&format!("healthy {CONTINENTS} rate=40 warm=10")).unwrap();
-        world.yaml =
+        let mut scenario = parse(&format!("healthy {CONTINENTS} rate=40 warm=10")).unwrap();
+        scenario.yaml =
             "breaker: {open_duration: 5s, max_open_duration: 10s, ramp_duration: 5s}".to_owned();
-        world.seed = seed;
-        world.active = rng.bool();
+        scenario.seed = seed;
+        scenario.active = rng.bool();
         for _ in 0..rng.usize(2..6) {
             let status = [0, 500, 503][rng.usize(..3)];
             let faults = [
@@ -66,26 +66,29 @@ fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
                 Fault::Slow { times: 100.0 },
                 Fault::Route { extra: 0.5 },
                 Fault::BlackHole,
-                Fault::PlaneAway,
-                Fault::PlaneAway,
+                Fault::PlaneUnreachable,
+                Fault::PlaneUnreachable,
             ];
-            world.troubles.push(Trouble {
+            scenario.troubles.push(Trouble {
                 fault: rng.choice(faults).unwrap(),
                 after: 15.0 * rng.f64(),
                 lasts: 1.0 + 19.0 * rng.f64(),
                 everywhere: rng.u8(..5) == 0,
             });
         }
-        let ends = world.troubles.iter().map(|t| world.start_of(t) + t.lasts);
+        let ends = scenario
+            .troubles
+            .iter()
+            .map(|t| scenario.start_of(t) + t.lasts);
         let back = ends.fold(0.0, f64::max) + BACK_WITHIN;
-        world.end = back + 5.0;
-        let (stage, run) = run(world);
+        scenario.end = back + 5.0;
+        let (stage, run) = run(scenario);
         let after = Score::during(&stage, &run, back..back + 5.0);
         assert_eq!(
             (after.good, after.moved),
             (100.0, 0.0),
             "seed {seed}: {:?}",
-            stage.world.troubles
+            stage.scenario.troubles
         );
     }
 }

@@ -4,16 +4,16 @@ use super::stage;
 use crate::{gateways::Side::Rampmeter, log::Log};
 
 /// Returns the explanation of the first region, five seconds after the warm-up.
-fn explanation(world: &str) -> String {
+fn explanation(scenario: &str) -> String {
     let log = Log::default();
-    let warm = if world.contains("warm=") {
+    let warm = if scenario.contains("warm=") {
         ""
     } else {
         " warm=8"
     };
     Rampmeter
         .simulate(
-            &stage(&format!("{world}{warm} agents=2 end=14")),
+            &stage(&format!("{scenario}{warm} agents=2 end=14")),
             Some(&log),
         )
         .unwrap();
@@ -23,7 +23,7 @@ fn explanation(world: &str) -> String {
 
 #[test]
 fn a_closed_breaker_is_explained_by_the_deciding_exception() {
-    for (world, reason) in [
+    for (scenario, reason) in [
         (
             "errors share=0.6 lasts=10 rate=60",
             "no other region could take all of its traffic, so it opens only if",
@@ -37,17 +37,17 @@ fn a_closed_breaker_is_explained_by_the_deciding_exception() {
             "the slowness has lasted no longer than a pause",
         ),
     ] {
-        let text = explanation(world);
+        let text = explanation(scenario);
         assert!(
             text.contains(&format!("The breaker stays closed, because {reason}")),
-            "{world}: {text}"
+            "{scenario}: {text}"
         );
     }
 }
 
 #[test]
 fn an_endpoint_in_use_is_explained_by_the_deciding_exception() {
-    for (world, reason) in [
+    for (scenario, reason) in [
         (
             "errors share=0.3 lasts=10 rate=60",
             "them, because the other endpoints do not do clearly better",
@@ -61,26 +61,26 @@ fn an_endpoint_in_use_is_explained_by_the_deciding_exception() {
             "it, because most faults belong to a few clients",
         ),
     ] {
-        let text = explanation(world);
+        let text = explanation(scenario);
         assert!(
             text.contains(&format!("The fleet has not ejected {reason}")),
-            "{world}: {text}"
+            "{scenario}: {text}"
         );
     }
 }
 
 #[test]
 fn no_exception_is_named_for_a_healthy_backend_an_open_breaker_or_an_ejected_endpoint() {
-    for world in [
+    for scenario in [
         "healthy",
         "errors share=0.005 lasts=10 rate=200",
         "dead regions=2",
         "pod",
     ] {
-        let text = explanation(world);
+        let text = explanation(scenario);
         assert!(
             !text.contains("stays closed, because") && !text.contains("has not ejected"),
-            "{world}: {text}"
+            "{scenario}: {text}"
         );
     }
 }

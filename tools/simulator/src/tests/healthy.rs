@@ -10,8 +10,8 @@ use crate::{
 
 #[test]
 fn a_poll_lasts_until_a_task_arrives() {
-    let wait = |world, from: f64| {
-        let stage = stage(world);
+    let wait = |scenario, from: f64| {
+        let stage = stage(scenario);
         let calls = stage.calls.iter();
         let polls = calls.filter(|call| (from..from + 5.0).contains(&call.at));
         mean(polls.filter_map(|call| call.polls_for()))
@@ -37,18 +37,18 @@ fn a_move_is_a_loss_once_the_fault_is_long_over() {
 #[test]
 fn errors_that_follow_a_client_open_no_breaker_and_eject_nothing() {
     // An agent sends a request that got 503 on to the standby, which gets no other requests.
-    for world in [
+    for scenario in [
         "mistakes agents=2",
         "mistakes agents=2 status=503 requests=web",
     ] {
-        let (stage, log) = (stage(world), Log::default());
+        let (stage, log) = (stage(scenario), Log::default());
         let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
         let words = ["opened", "breaker changed", "ejecting", "throttle"];
         let mut lines = log.lines();
         lines.retain(|line| {
             !line.is_explanation() && words.iter().any(|word| line.message.contains(word))
         });
-        assert!(lines.is_empty(), "{world}: {lines:?}");
-        assert_eq!(Score::of(&stage, &run).good, 100.0, "{world}");
+        assert!(lines.is_empty(), "{scenario}: {lines:?}");
+        assert_eq!(Score::of(&stage, &run).good, 100.0, "{scenario}");
     }
 }

@@ -4,26 +4,27 @@ use super::score;
 use crate::{
     compare::{self, Compared},
     gateways::Side::{Envoy, Rampmeter},
-    world::{AgentKind, World},
+    scenario::{AgentKind, Scenario},
 };
 
-fn compare_served(worlds: impl Iterator<Item = World>) -> Vec<Compared> {
-    let compared = compare::all(&Vec::from_iter(worlds)).unwrap();
+fn compare_served(scenarios: impl Iterator<Item = Scenario>) -> Vec<Compared> {
+    let compared = compare::all(&Vec::from_iter(scenarios)).unwrap();
     compared.into_iter().map(Compared::ignoring_moves).collect()
 }
 
 #[test]
 #[ignore = "slow: .ci/slow runs this test"]
 fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_much() {
-    let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
+    let is_small =
+        |scenario: &Scenario| scenario.agents <= 4 && scenario.rate <= 25.0 && !scenario.tell;
     for kind in [AgentKind::Envoy, AgentKind::Haproxy] {
-        let worlds = (200_001..)
-            .map(World::draw)
+        let scenarios = (200_001..)
+            .map(Scenario::draw)
             .filter(is_small)
             .take(30)
-            .map(|world| World { kind, ..world });
-        let compared = compare_served(worlds);
-        let leads = Vec::from_iter(compared.iter().map(|run| (run.world.seed, run.lead())));
+            .map(|scenario| Scenario { kind, ..scenario });
+        let compared = compare_served(scenarios);
+        let leads = Vec::from_iter(compared.iter().map(|run| (run.scenario.seed, run.lead())));
         assert!(
             leads.iter().all(|(_, lead)| *lead >= -12.0),
             "{kind:?}: {leads:.1?}"
@@ -34,9 +35,9 @@ fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_mu
             .iter()
             .filter(|run| run.lead() < -3.0)
             .filter(|run| {
-                let again = (1..=4).map(|seed| World {
+                let again = (1..=4).map(|seed| Scenario {
                     seed,
-                    ..run.world.clone()
+                    ..run.scenario.clone()
                 });
                 let again = compare_served(again);
                 again
@@ -51,10 +52,10 @@ fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_mu
 
 #[test]
 fn they_leave_a_dead_region_together() {
-    let world = "dead regions=2 endpoints=1 agents=20 pops=4 rate=200 control=0.004 requests=fixed scale=0.05 warm=4 end=7";
-    assert!(score(Envoy, world).reached_dead >= 100.0);
+    let scenario = "dead regions=2 endpoints=1 agents=20 pops=4 rate=200 control=0.004 requests=fixed scale=0.05 warm=4 end=7";
+    assert!(score(Envoy, scenario).reached_dead >= 100.0);
     for (kind, most) in [("envoy", 40.0), ("haproxy", 120.0)] {
-        let score = score(Rampmeter, &format!("{world} kind={kind}"));
+        let score = score(Rampmeter, &format!("{scenario} kind={kind}"));
         assert!(score.reached_dead <= most, "{kind}: {score:?}");
     }
 }

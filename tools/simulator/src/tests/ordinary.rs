@@ -3,28 +3,28 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::world::trouble::Fault;
+use crate::scenario::trouble::Fault;
 
 /// Returns the score of the requests that began within `span`.
-fn during(side: Side, world: &str, span: std::ops::Range<f64>) -> Score {
-    let stage = stage(world);
+fn during(side: Side, scenario: &str, span: std::ops::Range<f64>) -> Score {
+    let stage = stage(scenario);
     Score::during(&stage, &side.simulate(&stage, None).unwrap(), span)
 }
 
 #[test]
 fn a_replaced_endpoint_has_a_new_address_and_is_slow_until_it_has_served_some_requests() {
-    let world =
+    let scenario =
         "deploy requests=fixed scale=5 cap=0 endpoints=2 rate=10 warms=50 warm=2 end=20 agents=2";
-    let p50 = |span| during(Plain, world, span).p50;
+    let p50 = |span| during(Plain, scenario, span).p50;
     assert_near(p50(0.0..2.0), 100.0, 2.0);
     assert_near(p50(2.0..2.5), 390.0, 15.0);
     assert_near(p50(16.0..20.0), 100.0, 2.0);
 
-    let world = parse("deploy").unwrap();
+    let scenario = parse("deploy").unwrap();
     let replaced = |now| {
-        world
-            .all_places()
-            .filter(|place| world.generation(*place, now) == 1)
+        scenario
+            .all_instances()
+            .filter(|instance| scenario.generation(*instance, now) == 1)
             .count()
     };
     assert_eq!([19.0, 20.0, 35.0, 50.0].map(replaced), [0, 2, 4, 8]);
@@ -32,29 +32,31 @@ fn a_replaced_endpoint_has_a_new_address_and_is_slow_until_it_has_served_some_re
 
 #[test]
 fn an_endpoint_that_stops_cleanly_loses_no_request_behind_a_proxy_that_retries_connections() {
-    let world = "scaledown rate=15 warm=2 end=8 agents=2";
+    let scenario = "scaledown rate=15 warm=2 end=8 agents=2";
     for side in [Rampmeter, Plain] {
-        assert_eq!(score(side, world).good, 100.0, "{side:?}");
+        assert_eq!(score(side, scenario).good, 100.0, "{side:?}");
     }
-    assert!(score(Envoy, world).good < 95.0);
+    assert!(score(Envoy, scenario).good < 95.0);
 }
 
 #[test]
 fn a_region_that_is_down_refuses_connections_and_returns_cold() {
-    let world = "failback requests=fixed scale=5 cap=0 rate=10 lasts=3 warm=2 end=20 agents=2";
-    assert_eq!(during(Plain, world, 2.0..5.0).moved, 100.0);
-    let back = during(Plain, world, 16.0..20.0);
+    let scenario = "failback requests=fixed scale=5 cap=0 rate=10 lasts=3 warm=2 end=20 agents=2";
+    assert_eq!(during(Plain, scenario, 2.0..5.0).moved, 100.0);
+    let back = during(Plain, scenario, 16.0..20.0);
     assert!(back.moved == 0.0 && back.p50 > 500.0, "{back:?}");
 }
 
 #[test]
 fn a_sticky_user_who_changes_endpoint_without_a_reason_has_moved_needlessly() {
-    let world = "tenant end=12 warm=3";
-    assert_eq!(score(Plain, world).needless, 0.0);
+    let scenario = "tenant end=12 warm=3";
+    assert_eq!(score(Plain, scenario).needless, 0.0);
     // These exceptions are all that keeps one client from ejecting endpoints.
     let ejecting = score(
         Rampmeter,
-        &format!("{world} off=ejection.one-client,ejection.siblings-alike,ejection.may-be-chance"),
+        &format!(
+            "{scenario} off=ejection.one-client,ejection.siblings-alike,ejection.may-be-chance"
+        ),
     );
     assert!(
         ejecting.needless > 5.0 && ejecting.users_moved > 5.0,
@@ -68,10 +70,10 @@ fn a_sticky_user_who_changes_endpoint_without_a_reason_has_moved_needlessly() {
 
 #[test]
 fn an_upload_takes_its_time_which_is_not_latency() {
-    let world = "uploads uploads=1 upload=3 warm=1 end=8 agents=2";
-    assert!(stage(world).calls.iter().any(|call| call.upload > 3.0));
+    let scenario = "uploads uploads=1 upload=3 warm=1 end=8 agents=2";
+    assert!(stage(scenario).calls.iter().any(|call| call.upload > 3.0));
     for side in [Rampmeter, Plain] {
-        let score = score(side, world);
+        let score = score(side, scenario);
         assert!(
             score.good == 100.0 && score.waited > 0.03 && score.p99 < 150.0,
             "{side:?}: {score:?}"
@@ -107,11 +109,11 @@ fn a_standby_with_its_own_state_lacks_the_writes_of_the_first_region() {
 #[test]
 fn only_writes_that_leave_a_serving_region_are_astray() {
     let astray = |fault: &str| {
-        let world = parse(&format!(
+        let scenario = parse(&format!(
             "{fault} regions=2 requests=site rate=15 deadline=10 warm=8 end=18 agents=2"
         ))
         .unwrap();
-        let stage = Arc::new(Stage::new(world));
+        let stage = Arc::new(Stage::new(scenario));
         let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
         assert!(score.writes_moved > 20.0, "{fault}: {score:?}");
         score.writes_astray
@@ -128,22 +130,22 @@ fn an_endpoint_crashes_if_it_holds_too_many_requests() {
 
 #[test]
 fn a_request_crashes_each_endpoint_that_it_is_sent_to() {
-    let world = "poison rate=15 warm=2 end=9 agents=2";
+    let scenario = "poison rate=15 warm=2 end=9 agents=2";
     // nginx sends the request to every endpoint in turn, and Rampmeter to two.
-    assert_eq!(during(Plain, world, 5.0..7.5).good, 0.0);
-    assert_eq!(during(Rampmeter, world, 5.0..7.5).good, 100.0);
+    assert_eq!(during(Plain, scenario, 5.0..7.5).good, 0.0);
+    assert_eq!(during(Rampmeter, scenario, 5.0..7.5).good, 100.0);
 }
 
 #[test]
 fn an_unready_endpoint_gets_requests_only_without_health_checks() {
-    let world = "unready warm=1 end=12 agents=2";
-    assert_near(score(Plain, world).good, 80.0, 4.0);
-    assert_eq!(during(Rampmeter, world, 8.0..12.0).good, 100.0);
+    let scenario = "unready warm=1 end=12 agents=2";
+    assert_near(score(Plain, scenario).good, 80.0, 4.0);
+    assert_eq!(during(Rampmeter, scenario, 8.0..12.0).good, 100.0);
 }
 
 #[test]
 fn ordinary_days_are_valid_and_have_each_habit_alone_and_with_faults() {
-    let days = Vec::from_iter((1..=1000).map(World::draw_ordinary));
+    let days = Vec::from_iter((1..=1000).map(Scenario::draw_ordinary));
     for day in &days {
         assert_eq!(&parse(&format!("ordinary:{}", day.seed)).unwrap(), day);
     }
@@ -151,12 +153,12 @@ fn ordinary_days_are_valid_and_have_each_habit_alone_and_with_faults() {
         BTreeSet::from_iter(days.iter().map(|day| day.agents)),
         (2..=12).collect()
     );
-    fn has(day: &World, name: &str) -> bool {
+    fn has(day: &Scenario, name: &str) -> bool {
         day.troubles
             .iter()
             .any(|trouble| trouble.fault.name() == name)
     }
-    let habits: [fn(&World) -> bool; 10] = [
+    let habits: [fn(&Scenario) -> bool; 10] = [
         |day| has(day, "deploy"),
         |day| has(day, "scaledown"),
         |day| day.unequal != 1.0,
@@ -168,7 +170,7 @@ fn ordinary_days_are_valid_and_have_each_habit_alone_and_with_faults() {
         |day| day.holds > 0,
         |day| has(day, "poison"),
     ];
-    let fails = |day: &World| {
+    let fails = |day: &Scenario| {
         day.troubles
             .iter()
             .any(|trouble| matches!(trouble.fault, Fault::Errors { .. } | Fault::Partial(_)))

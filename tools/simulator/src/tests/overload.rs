@@ -53,15 +53,15 @@ fn agents_without_a_control_plane_do_not_outbid_each_other() {
 
 #[test]
 fn bursts_and_stalls_are_waited_out() {
-    for world in [
+    for scenario in [
         "spikes plane=0",
         "spikes",
         "hang+abuse abusers=1 abuse=15 retry_after=0 1.lasts=8 rate=10 deadline=20",
     ] {
-        let score = score(Rampmeter, &format!("{world} agents=2 warm=5 end=20"));
+        let score = score(Rampmeter, &format!("{scenario} agents=2 warm=5 end=20"));
         assert!(
             score.refused == 0.0 && score.good > 97.0,
-            "{world}: {score:?}"
+            "{scenario}: {score:?}"
         );
     }
 }
@@ -79,8 +79,8 @@ fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
     // A replay explains only every 10 s, and a limit does not reject requests at every moment.
     let mut said = Vec::new();
     let is_complete = (1..=4).any(|seed| {
-        let world = "requests=reports scale=1 cap=16 rate=12 peak=60 warm=15 end=41";
-        let text = output(&format!("replay {OVER} {world} --seed {seed}"));
+        let scenario = "requests=reports scale=1 cap=16 rate=12 peak=60 warm=15 end=41";
+        let text = output(&format!("replay {OVER} {scenario} --seed {seed}"));
         let lines = text.lines().filter(|line| line.contains("explain: "));
         said.extend(lines.map(str::to_owned));
         said.iter()

@@ -7,7 +7,7 @@ use super::{parse, score};
 use crate::{
     gateways::Side::Rampmeter,
     model::{Stage, callers::Answer},
-    world::{World, calls::Caller},
+    scenario::{Scenario, calls::Caller},
 };
 
 const EAST: Answer = Answer::From {
@@ -16,17 +16,17 @@ const EAST: Answer = Answer::From {
 };
 
 /// Returns the results of the users' requests after the warm-up.
-fn answers(world: &str, seed: u64) -> Vec<Answer> {
-    let stage = Arc::new(Stage::new(World {
+fn answers(scenario: &str, seed: u64) -> Vec<Answer> {
+    let stage = Arc::new(Stage::new(Scenario {
         seed,
-        ..parse(world).unwrap()
+        ..parse(scenario).unwrap()
     }));
     let calls = stage
         .calls
         .iter()
         .zip(Rampmeter.simulate(&stage, None).unwrap().outcomes);
     let counted =
-        calls.filter(|(call, _)| call.caller == Caller::User && call.at >= stage.world.warm);
+        calls.filter(|(call, _)| call.caller == Caller::User && call.at >= stage.scenario.warm);
     counted.map(|(_, outcome)| outcome.answer).collect()
 }
 
@@ -44,16 +44,16 @@ fn a_dead_region_is_left_after_ten_failures_at_any_rate_however_many_agents_shar
         (0.3, "agents=1 pops=1 plane=0"),
         (1.0 / 60.0, "agents=2 pops=1"),
     ] {
-        let world = format!(
+        let scenario = format!(
             "dead regions=2 {fleet} rate={rate} warm={} end={}",
             8.0 / rate,
             26.0 / rate
         );
-        let answers = answers(&world, 1);
+        let answers = answers(&scenario, 1);
         let left_after = answers.iter().position(|answer| answer.is_good());
         assert!(
             left_after.is_some_and(|failures| failures <= 10),
-            "{world}: {answers:?}"
+            "{scenario}: {answers:?}"
         );
     }
 }
@@ -76,10 +76,10 @@ fn a_quiet_service_leaves_a_region_that_is_down_after_three_failures() {
 #[test]
 fn the_death_of_one_endpoint_opens_nothing_while_its_siblings_serve() {
     for fleet in ["agents=1 pops=1", "agents=12 pops=3", "endpoints=2"] {
-        let world = format!("crash {fleet} requests=completions scale=1.5 warm=8 end=14");
-        assert_eq!(score(Rampmeter, &world).refused, 0.0, "{fleet}");
+        let scenario = format!("crash {fleet} requests=completions scale=1.5 warm=8 end=14");
+        assert_eq!(score(Rampmeter, &scenario).refused, 0.0, "{fleet}");
         assert!(
-            score(Rampmeter, &format!("{world} regions=2")).moved < 5.0,
+            score(Rampmeter, &format!("{scenario} regions=2")).moved < 5.0,
             "{fleet}"
         );
     }

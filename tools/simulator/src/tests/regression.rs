@@ -8,8 +8,8 @@ use super::run;
 use crate::{
     compare::{self, Compared},
     rules::Rule,
+    scenario::Scenario,
     score::mean,
-    world::World,
 };
 
 /// A short scenario, in which a region fails.
@@ -48,7 +48,7 @@ fn a_version_equals_itself_with_the_same_seeds_and_with_others() {
 
 #[test]
 fn a_lost_rule_fails_the_comparison_and_is_named() {
-    for (world, rule, figure) in [
+    for (scenario, rule, figure) in [
         (RESETS, "retry.broken", "served"),
         (
             "unready sticky=1 rate=10 warm=1 after=0 end=9 agents=2",
@@ -56,7 +56,7 @@ fn a_lost_rule_fails_the_comparison_and_is_named() {
             "served",
         ),
     ] {
-        let (text, result) = compare_with(world, &format!("{world} off={rule}"), &[]);
+        let (text, result) = compare_with(scenario, &format!("{scenario} off={rule}"), &[]);
         assert!(
             result
                 .unwrap_err()
@@ -73,10 +73,10 @@ fn a_lost_rule_fails_the_comparison_and_is_named() {
 
 #[test]
 fn writes_that_go_astray_fail_the_comparison() {
-    let world = "flash regions=2 requests=site queue=1 rate=20 peak=120 warm=2 end=5 agents=2";
+    let scenario = "flash regions=2 requests=site queue=1 rate=20 peak=120 warm=2 end=5 agents=2";
     let (text, result) = compare_with(
-        &format!("{world} interchangeable=for_repeatable"),
-        world,
+        &format!("{scenario} interchangeable=for_repeatable"),
+        scenario,
         &[],
     );
     assert!(
@@ -120,17 +120,17 @@ fn a_trade_fails_the_comparison_and_shows_both_sides() {
 
 #[test]
 fn earnings_list_the_scenarios_that_need_a_rule_and_the_rules_that_never_decide() {
-    let world = RESETS;
+    let scenario = RESETS;
     let (text, result) = run(&[
         "earnings",
         "retry.broken",
         "slow.pause",
         "--scenario",
-        world,
+        scenario,
     ]);
     result.unwrap();
     let rule = "retry.broken, which retries a request whose connection broke";
-    let expected = format!("Without {rule}\n  worse: {world}: served ");
+    let expected = format!("Without {rule}\n  worse: {scenario}: served ");
     assert!(text.starts_with(&expected), "{text}");
     assert!(
         text.ends_with(
@@ -144,13 +144,13 @@ fn earnings_list_the_scenarios_that_need_a_rule_and_the_rules_that_never_decide(
 fn recording_some_scenarios_keeps_the_others() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("results.txt");
-    let record = |world: &str, first: &str| {
+    let record = |scenario: &str, first: &str| {
         run(&[
             "record",
             "--results",
             path.to_str().unwrap(),
             "--scenario",
-            world,
+            scenario,
             "--first",
             first,
         ])
@@ -245,14 +245,15 @@ fn every_rule_has_its_own_name_and_some_code_that_asks_it() {
 #[ignore = "slow: .ci/slow runs this test"]
 fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy() {
     // Use only small scenarios, to keep the test short.
-    let is_small = |world: &World| world.agents <= 3 && world.rate <= 12.0 && !world.tell;
-    let worlds = (200_001..).map(World::draw).filter(is_small).take(30);
-    let compared = compare::all(&Vec::from_iter(worlds)).unwrap();
+    let is_small =
+        |scenario: &Scenario| scenario.agents <= 3 && scenario.rate <= 12.0 && !scenario.tell;
+    let scenarios = (200_001..).map(Scenario::draw).filter(is_small).take(30);
+    let compared = compare::all(&Vec::from_iter(scenarios)).unwrap();
     let compared = Vec::from_iter(compared.into_iter().map(Compared::ignoring_moves));
     let behind = compared
         .iter()
         .filter(|run| run.lead() < -3.0 && !run.is_trade());
-    let behind = Vec::from_iter(behind.map(|run| (run.world.seed, run.lead())));
+    let behind = Vec::from_iter(behind.map(|run| (run.scenario.seed, run.lead())));
     let lead = mean(compared.iter().map(|run| run.lead()));
     assert!(behind.len() <= 2 && lead >= 6.0, "{lead:.1}, {behind:.1?}");
 }

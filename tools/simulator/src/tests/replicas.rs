@@ -17,7 +17,7 @@ fn simulate(words: &str, log: Option<&Log>) -> (Arc<Stage>, Run) {
 /// Returns the score from the start of Rampmeter's own fault on, which is 15 s after the warm-up.
 fn score_after_event(words: &str) -> Score {
     let (stage, run) = simulate(words, None);
-    Score::during(&stage, &run, stage.world.warm + 15.0..stage.world.end)
+    Score::during(&stage, &run, stage.scenario.warm + 15.0..stage.scenario.end)
 }
 
 #[test]
@@ -89,11 +89,11 @@ fn a_moved_url_stays_away_while_replicas_and_agents_are_replaced() {
     let undisturbed = score_after_event(&format!("site+replicas {url}")).good;
     // Only a running replica can tell new agents, so they do not come while all replicas are down.
     for (event, agents) in [("roll", 20), ("roll", 35), ("down", 30)] {
-        let world = format!("site+{event}+rollout {url} 5.after={agents}");
-        let good = score_after_event(&world).good;
+        let scenario = format!("site+{event}+rollout {url} 5.after={agents}");
+        let good = score_after_event(&scenario).good;
         assert!(
             good >= undisturbed - 0.3,
-            "{world}: {good} and {undisturbed}"
+            "{scenario}: {good} and {undisturbed}"
         );
     }
 }
@@ -121,8 +121,8 @@ fn an_ejection_outlasts_all_replicas() {
 #[test]
 fn a_restart_gives_no_client_a_fresh_quota() {
     let served = |event: &str| {
-        let world = format!("{event} rate=10 warm=0 end=60");
-        let score = score_with(&world, "quota: {rate: 0.1, burst: 300}");
+        let scenario = format!("{event} rate=10 warm=0 end=60");
+        let score = score_with(&scenario, "quota: {rate: 0.1, burst: 300}");
         score.good / 100.0 * score.calls as f64
     };
     let undisturbed = served("replicas");
@@ -162,8 +162,8 @@ fn a_killed_agent_costs_only_its_requests_in_flight() {
 
 #[test]
 fn status_names_a_url_that_only_agents_have_moved() {
-    let world = "site+replicas agents=2 pops=2 cores=1 paths=12 rate=10 warm=5 end=100 lasts=inf on=region urls=1";
-    simulate(&format!("{world} off=kind.fleet"), None);
+    let scenario = "site+replicas agents=2 pops=2 cores=1 paths=12 rate=10 warm=5 end=100 lasts=inf on=region urls=1";
+    simulate(&format!("{scenario} off=kind.fleet"), None);
 }
 
 #[test]

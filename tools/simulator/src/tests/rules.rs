@@ -7,19 +7,19 @@ use super::{output, score, score_with, stage};
 use crate::{compare, gateways::Side::Rampmeter, log::Log, model::Stage, score::Score, with_seeds};
 
 /// Returns Rampmeter's mean lead over the plain proxy across `seeds` seeds, in percentage points.
-fn mean_lead(world: &str, seeds: u32) -> f64 {
-    let worlds = with_seeds(&Vec::from_iter(world.split(' ')), seeds).unwrap();
-    let compared = compare::all(&worlds).unwrap();
+fn mean_lead(scenario: &str, seeds: u32) -> f64 {
+    let scenarios = with_seeds(&Vec::from_iter(scenario.split(' ')), seeds).unwrap();
+    let compared = compare::all(&scenarios).unwrap();
     compared.iter().map(|run| run.lead()).sum::<f64>() / f64::from(seeds)
 }
 
 #[test]
 fn callers_that_leave_an_older_queue_end_no_ejection() {
-    let world = "flash+pod endpoints=2 cap=40 rate=10 agents=1 pops=1 scale=1 far=0.3 end=35 \
+    let scenario = "flash+pod endpoints=2 cap=40 rate=10 agents=1 pops=1 scale=1 far=0.3 end=35 \
                  lasts=20 retries=2 deadline=3 peak=70";
     let mut returns = 0;
-    for world in with_seeds(&Vec::from_iter(world.split(' ')), 3).unwrap() {
-        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+    for scenario in with_seeds(&Vec::from_iter(scenario.split(' ')), 3).unwrap() {
+        let (stage, log) = (Arc::new(Stage::new(scenario)), Log::default());
         Rampmeter.simulate(&stage, Some(&log)).unwrap();
         let lines = log
             .lines()
@@ -36,8 +36,8 @@ fn callers_that_leave_an_older_queue_end_no_ejection() {
 
 #[test]
 fn a_backend_that_still_serves_a_quarter_is_not_opened_again_and_again() {
-    let worlds = with_seeds(&["errors", "share=0.75", "lasts=30"], 2).unwrap();
-    for run in compare::all(&worlds).unwrap() {
+    let scenarios = with_seeds(&["errors", "share=0.75", "lasts=30"], 2).unwrap();
+    for run in compare::all(&scenarios).unwrap() {
         assert!(run.lead() > -3.0, "{:.1}", run.lead());
     }
 }
@@ -54,19 +54,19 @@ fn a_request_that_moves_out_of_a_hang_is_no_caller_that_left() {
 
 #[test]
 fn requests_stay_in_a_slow_region_if_the_other_is_no_quicker() {
-    let world = "cold regions=2 far=0.3 requests=fixed times=4 lasts=40";
-    let score = score(Rampmeter, world);
+    let scenario = "cold regions=2 far=0.3 requests=fixed times=4 lasts=40";
+    let score = score(Rampmeter, scenario);
     assert!(score.moved < 20.0 && score.p50 < 100.0, "{score:?}");
 }
 
 #[test]
 fn slow_calls_during_a_ramp_open_no_breaker_if_the_other_region_is_as_slow() {
     // East fails briefly, and both regions slow down while its traffic ramps up.
-    let world = "dead+cold 1.lasts=3 2.both=1 2.after=8 regions=2 far=0.01 end=30";
-    for mut world in with_seeds(&Vec::from_iter(world.split(' ')), 3).unwrap() {
-        world.yaml = "breaker: {open_duration: 3s, ramp_duration: 20s}".into();
+    let scenario = "dead+cold 1.lasts=3 2.both=1 2.after=8 regions=2 far=0.01 end=30";
+    for mut scenario in with_seeds(&Vec::from_iter(scenario.split(' ')), 3).unwrap() {
+        scenario.yaml = "breaker: {open_duration: 3s, ramp_duration: 20s}".into();
         let log = Log::default();
-        let stage = Arc::new(Stage::new(world));
+        let stage = Arc::new(Stage::new(scenario));
         Rampmeter.simulate(&stage, Some(&log)).unwrap();
         let mut lines = log.lines();
         lines.retain(|line| line.agent.is_none() && line.message.starts_with("shop/east "));
@@ -77,12 +77,12 @@ fn slow_calls_during_a_ramp_open_no_breaker_if_the_other_region_is_as_slow() {
 
 #[test]
 fn a_region_whose_connections_break_is_left_sooner_unless_the_file_says_otherwise() {
-    let world =
+    let scenario =
         "errors status=0 share=0.3 regions=2 requests=completions deadline=10 end=30 lasts=15";
-    assert!(score(Rampmeter, world).good > 90.0);
-    let fixed = score_with(world, "breaker: {failure_rate_threshold: 50%}");
+    assert!(score(Rampmeter, scenario).good > 90.0);
+    let fixed = score_with(scenario, "breaker: {failure_rate_threshold: 50%}");
     assert!(fixed.moved < 10.0, "{fixed:?}");
-    assert_eq!(score_with(world, "breaker: {mode: SHADOW}").moved, 0.0);
+    assert_eq!(score_with(scenario, "breaker: {mode: SHADOW}").moved, 0.0);
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn one_endpoint_that_breaks_connections_moves_nobody_to_another_region() {
 
 #[test]
 fn a_backend_with_a_queue_and_a_retry_after_causes_no_flood_of_decisions() {
-    let world = "hang+abuse abuse=15 1.lasts=16 agents=2 pops=1 rate=5 end=30";
+    let scenario = "hang+abuse abuse=15 1.lasts=16 agents=2 pops=1 rate=5 end=30";
     let log = Log::default();
-    Rampmeter.simulate(&stage(world), Some(&log)).unwrap();
+    Rampmeter.simulate(&stage(scenario), Some(&log)).unwrap();
     let lines = log.lines().into_iter();
     let events = lines.filter(|line| line.message.contains("the throttle admits"));
     let events = events.count();
@@ -111,15 +111,15 @@ fn requests_that_wait_for_packets_show_that_most_callers_are_patient() {
 
 #[test]
 fn the_fleet_does_not_open_a_stalled_backend_for_a_fifth_of_errors() {
-    let world =
+    let scenario =
         "hang+errors 1.lasts=16 2.lasts=30 endpoints=1 agents=2 pops=1 rate=20 retries=3 end=27";
-    let text = output(&format!("replay {world}"));
+    let text = output(&format!("replay {scenario}"));
     assert!(!text.contains("opened for the fleet"), "{text}");
 }
 
 #[test]
 fn a_run_of_failures_does_not_open_the_only_region_while_it_serves_a_third() {
-    for (world, seeds) in [
+    for (scenario, seeds) in [
         (
             "errors share=0.67 rate=400 cap=0 agents=20 pops=1 warm=3 lasts=2 end=5",
             3,
@@ -129,8 +129,8 @@ fn a_run_of_failures_does_not_open_the_only_region_while_it_serves_a_third() {
             5,
         ),
     ] {
-        let lead = mean_lead(world, seeds);
-        assert!(lead > -0.3, "{world}: {lead:.1}");
+        let lead = mean_lead(scenario, seeds);
+        assert!(lead > -0.3, "{scenario}: {lead:.1}");
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::world::calls::Call;
+use crate::scenario::calls::Call;
 
 #[test]
 fn a_partial_fault_fails_its_share_of_the_requests_behind_the_plain_proxy() {
@@ -41,7 +41,9 @@ fn fleets_of_any_size_get_the_same_requests_to_thousands_of_paths() {
 fn a_deployment_removes_a_quarter_of_the_endpoints_at_a_time() {
     let stage = stage("day endpoints=8 regions=1");
     let listed = [29.0, 31.0, 36.0, 46.0, 91.0, 211.0].map(|now| {
-        let file = stage.world.fleet_file(&stage.map, now, |_| "a".to_owned());
+        let file = stage
+            .scenario
+            .fleet_file(&stage.map, now, |_| "a".to_owned());
         file.matches("http://").count()
     });
     assert_eq!(listed, [8, 6, 8, 6, 8, 6]);

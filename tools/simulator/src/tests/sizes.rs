@@ -1,6 +1,6 @@
 //! Tests that the number of agents and cores does not change what clients get.
 
-use crate::{gateways::Side, sizes::Harm, world::World};
+use crate::{gateways::Side, scenario::Scenario, sizes::Harm};
 
 const SMALL: &str = "2x1";
 const LARGE: &str = "12x16";
@@ -12,9 +12,9 @@ const LARGE_SITE: &str = "endpoints=50 paths=3000 names=0.3 rate=200 warm=20 end
 const SLOW_REGION: &str = "on=region how=slow";
 
 fn harm(words: &str, size: &str, seeds: u32) -> Harm {
-    let world = |seed: u32| World::parse_line(words, seed.into()).unwrap();
-    let worlds = Vec::from_iter((1..=seeds).map(world));
-    Harm::of(&worlds, size.parse().unwrap(), Side::Rampmeter).unwrap()
+    let scenario = |seed: u32| Scenario::parse_line(words, seed.into()).unwrap();
+    let scenarios = Vec::from_iter((1..=seeds).map(scenario));
+    Harm::of(&scenarios, size.parse().unwrap(), Side::Rampmeter).unwrap()
 }
 
 /// Asserts that with each fault, a fleet of the given size hurts about as few requests as a small

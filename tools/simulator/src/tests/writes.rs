@@ -24,8 +24,8 @@ struct Played {
 
 impl Played {
     fn new(words: &str, interchangeable: &str) -> Self {
-        let world = parse(&format!("{words} interchangeable={interchangeable}")).unwrap();
-        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+        let scenario = parse(&format!("{words} interchangeable={interchangeable}")).unwrap();
+        let (stage, log) = (Arc::new(Stage::new(scenario)), Log::default());
         let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
         Self { stage, run, log }
     }
@@ -71,11 +71,11 @@ fn an_agent_without_a_control_plane_moves_and_returns_the_reads_by_itself() {
 
 #[test]
 fn a_slow_region_loses_everything_or_nothing_with_the_other_settings() {
-    let world = format!("{SITE} how=slow agents=4");
-    let slow = Played::new(&world, "true").during(19.0..33.0);
+    let scenario = format!("{SITE} how=slow agents=4");
+    let slow = Played::new(&scenario, "true").during(19.0..33.0);
     assert!(slow.writes_moved > 90.0, "{slow:?}");
     for setting in ["unset", "false"] {
-        let played = Played::new(&world, setting);
+        let played = Played::new(&scenario, setting);
         let all = played.score();
         assert_eq!((all.good, all.moved), (100.0, 0.0), "{setting}");
         assert!(played.says("failover.interchangeable"), "{setting}");
@@ -84,21 +84,22 @@ fn a_slow_region_loses_everything_or_nothing_with_the_other_settings() {
 
 #[test]
 fn a_threshold_for_slow_calls_moves_no_writes_either() {
-    let mut world = parse(&format!(
+    let mut scenario = parse(&format!(
         "{SITE} how=slow agents=4 interchangeable=for_repeatable"
     ))
     .unwrap();
-    world.yaml = "breaker: {slow_call_duration: 500ms}".into();
-    let stage = Arc::new(Stage::new(world));
+    scenario.yaml = "breaker: {slow_call_duration: 500ms}".into();
+    let stage = Arc::new(Stage::new(scenario));
     let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
     assert!(score.writes_moved == 0.0 && score.moved > 30.0, "{score:?}");
 }
 
 #[test]
 fn reads_return_to_a_service_without_writes() {
-    let world = "cold regions=2 requests=reports times=20 cap=0 rate=20 agents=4 lasts=20 end=55";
-    let played = Played::for_repeatable(world);
-    let (start, end) = (played.stage.world.warm, played.stage.world.end);
+    let scenario =
+        "cold regions=2 requests=reports times=20 cap=0 rate=20 agents=4 lasts=20 end=55";
+    let played = Played::for_repeatable(scenario);
+    let (start, end) = (played.stage.scenario.warm, played.stage.scenario.end);
     let slow = played.during(start + 8.0..start + 20.0);
     assert!(slow.moved > 80.0, "{slow:?}");
     assert_eq!(played.during(start + 33.0..end).moved, 0.0);
@@ -155,9 +156,9 @@ fn a_quiet_write_region_that_only_fails_loses_its_reads() {
 
 #[test]
 fn all_pops_write_to_the_primary_and_read_nearby_only_if_the_service_allows_it() {
-    let world = "healthy regions=2 pops=2 active=1 primary=west requests=site warm=2 end=12";
+    let scenario = "healthy regions=2 pops=2 active=1 primary=west requests=site warm=2 end=12";
     for (setting, reads_follow) in [("for_repeatable", false), ("unset", true), ("false", true)] {
-        let Played { stage, run, .. } = Played::new(world, setting);
+        let Played { stage, run, .. } = Played::new(scenario, setting);
         for (call, outcome) in stage.calls.iter().zip(&run.outcomes) {
             let is_near = call.kind.method.is_safe() && !reads_follow;
             let region = if is_near {
@@ -179,11 +180,11 @@ fn all_pops_write_to_the_primary_and_read_nearby_only_if_the_service_allows_it()
 
 #[test]
 fn the_invariant_finds_writes_that_a_fleet_file_lets_leave() {
-    let mut world =
+    let mut scenario =
         parse("dead+replicas regions=2 interchangeable=unset rate=10 warm=2 end=8").unwrap();
-    world.yaml = "failover: {interchangeable: true}".into();
+    scenario.yaml = "failover: {interchangeable: true}".into();
     let run = Rampmeter
-        .simulate(&Arc::new(Stage::new(world)), None)
+        .simulate(&Arc::new(Stage::new(scenario)), None)
         .unwrap();
     assert!(
         run.violations[0].contains("sent a write to west"),
@@ -200,8 +201,9 @@ fn writes_leave_an_interchangeable_region_that_responds_after_most_clients_have_
         "times=100 deadline=2",
         "times=40 deadline=1 plane=0",
     ] {
-        let world = format!("cold regions=2 requests=site cap=0 agents=2 lasts=20 end=60 {fault}");
-        let played = Played::new(&world, "true");
+        let scenario =
+            format!("cold regions=2 requests=site cap=0 agents=2 lasts=20 end=60 {fault}");
+        let played = Played::new(&scenario, "true");
         let score = played.during(23.0..35.0);
         assert!(score.writes_moved > 75.0, "{fault}: {score:?}");
     }
@@ -211,10 +213,10 @@ fn writes_leave_an_interchangeable_region_that_responds_after_most_clients_have_
 fn an_overload_moves_no_writes_and_serves_as_many_requests_as_if_it_did() {
     // The first backend queues its excess, and the second rejects it.
     for backend in ["", " queue=2"] {
-        let world =
+        let scenario =
             format!("over regions=2 west=3 requests=site deadline=5 agents=2 end=45{backend}");
-        let kept = Played::for_repeatable(&world).score();
-        let moved = Played::new(&world, "true").score();
+        let kept = Played::for_repeatable(&scenario).score();
+        let moved = Played::new(&scenario, "true").score();
         assert_eq!(kept.writes_moved, 0.0, "{backend}");
         assert!(kept.good > moved.good - 3.0, "{kept:?}, {moved:?}");
     }
@@ -222,12 +224,12 @@ fn an_overload_moves_no_writes_and_serves_as_many_requests_as_if_it_did() {
 
 #[test]
 fn explain_names_the_key_if_writes_wait_beside_a_standby_with_room() {
-    let world = "over regions=2 requests=completions deadline=10 agents=2 end=35";
-    let played = Played::for_repeatable(world);
+    let scenario = "over regions=2 requests=completions deadline=10 agents=2 end=35";
+    let played = Played::for_repeatable(scenario);
     assert_eq!(played.score().moved, 0.0);
     assert!(played.says("Writes wait or are rejected, because this is the write region"));
     assert!(played.says("set failover.interchangeable: true"));
-    let played = Played::new(world, "true");
+    let played = Played::new(scenario, "true");
     assert!(played.score().moved > 20.0 && !played.says("the write region"));
 }
 

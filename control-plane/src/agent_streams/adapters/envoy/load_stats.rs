@@ -65,7 +65,7 @@ const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 /// The longest time between two computations of an Envoy's routing weights while a control plane
 /// decision affects them. The weights are recomputed regularly because some decisions, such as
 /// ramping traffic back up, change them over time.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The time after an Envoy's acknowledgement from which its load reports show every request that was
 /// routed by the previous layer. Envoy acknowledges a layer before its worker threads have it.
@@ -182,11 +182,11 @@ impl Envoy {
         let mut heard = Instant::now();
         loop {
             let is_steady = self.proxy.steered.values().all(Steering::is_steady);
-            let look = (!is_steady).then(|| Instant::now() + LOOK_EVERY);
+            let check_at = (!is_steady).then(|| Instant::now() + CHECK_INTERVAL);
             let report = tokio::select! {
                 biased;
                 status = &mut revoked => return Err(status),
-                () = sleep_until(look.unwrap_or(heard + SILENCE)) => None,
+                () = sleep_until(check_at.unwrap_or(heard + SILENCE)) => None,
                 report = inbound.next::<LoadStatsRequest>() => Some(report?),
                 _ = decided.changed() => None,
                 _ = switched.changed() => None,

@@ -55,10 +55,10 @@ async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
     let Some(listener) = listener else {
         return pending().await;
     };
-    let places = Arc::new(Semaphore::new(CHECKS));
+    let permits = Arc::new(Semaphore::new(CHECKS));
     // Accept a connection only when a slot for another concurrent agent check is free. Until then,
     // new connections wait in the listener's backlog.
-    while let Ok(place) = places.clone().acquire_owned().await {
+    while let Ok(permit) = permits.clone().acquire_owned().await {
         let Ok((stream, from)) = listener.accept().await else {
             sleep(PAUSE).await;
             continue;
@@ -84,7 +84,7 @@ async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
                     )),
                 );
             }
-            drop(place);
+            drop(permit);
         });
     }
 }

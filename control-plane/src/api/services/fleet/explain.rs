@@ -40,8 +40,8 @@ pub(super) async fn explain(
     let configured = fleet.policy(name).ok_or_else(grpc_errors::no_config)?;
     let now = plane.clock.now();
     let seen = plane.snapshots.get(name);
-    let in_force = configured.during_outage(plane.published.is_alone(name), Duration::MAX);
-    let policy = &*in_force;
+    let active = configured.during_outage(plane.published.is_alone(name), Duration::MAX);
+    let policy = &*active;
     let fresh = Breaker::new(0, fleet.applied);
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let diverted = diversions::of(plane, [name]);
@@ -115,7 +115,7 @@ pub(super) async fn explain(
     if let Some(limit) = &limit {
         let waits = explain::waits(&plane.snapshots.queue(name));
         text.push_str(&format!(" The backend is slow: {waits}; it {limit}."));
-    } else if is_slow || breaker.is_metered_for_slowness() {
+    } else if is_slow || breaker.is_throttled_as_slow() {
         let queue = explain::queue(&plane.snapshots.queue(name));
         text.push_str(&format!(" The backend is slow: {queue}."));
     }
@@ -128,7 +128,7 @@ pub(super) async fn explain(
         // Describe the backend's throttle, unless it was set because the backend is slow and the
         // text already describes a concurrency limit. Such a throttle only imitates that limit for
         // agents that cannot enforce the limit.
-        if limit.is_none() || !breaker.is_metered_for_slowness() {
+        if limit.is_none() || !breaker.is_throttled_as_slow() {
             text.push_str(&throttle(name, seen, now));
         }
         let live = breaker.admission(policy, None, now) > 0.0;

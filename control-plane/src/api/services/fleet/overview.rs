@@ -21,7 +21,7 @@ impl Reader {
     pub(in crate::api) fn overview(&self) -> Overview {
         let agents = render::agents(&self.plane);
         let mut overview = Overview {
-            fleet: render::fleet_with(&self.plane, agents.clone(), &Sight::PUBLIC),
+            fleet: render::fleet(&self.plane, agents.clone(), &Sight::PUBLIC),
             refused: render::refused(&self.plane),
             agents,
             ..Overview::default()

@@ -131,17 +131,9 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
     rendered.collect()
 }
 
-pub(super) fn fleet(plane: &Plane, sight: &Sight) -> v1::GetFleetResponse {
-    fleet_with(plane, agents(plane), sight)
-}
-
 /// Builds the fleet summary for `GetFleet`. `all` lists every known agent, including disconnected
 /// ones, as returned by [`agents`].
-pub(super) fn fleet_with(
-    plane: &Plane,
-    all: Vec<v1::Agent>,
-    sight: &Sight,
-) -> v1::GetFleetResponse {
+pub(super) fn fleet(plane: &Plane, all: Vec<v1::Agent>, sight: &Sight) -> v1::GetFleetResponse {
     let fleet = plane.config();
     let problems = problems::all(plane, fleet.as_deref(), &all, sight);
     let agents: Vec<_> = all.into_iter().filter(|agent| !agent.lost).collect();

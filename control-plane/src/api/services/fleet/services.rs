@@ -40,8 +40,8 @@ pub(super) fn service(
     let steering = &seen.steering;
     let rendered = |of: &Plan| plan(of, steering.version, in_words(name.as_str(), of));
     let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
-    let mut in_force = steering.plan.as_ref().map(rendered);
-    if let Some((plan, made)) = in_force.as_mut().zip(steering.plan.as_ref()) {
+    let mut active = steering.plan.as_ref().map(rendered);
+    if let Some((plan, made)) = active.as_mut().zip(steering.plan.as_ref()) {
         // Remove the request rate from the failover plan's summary. The rate may be out of date,
         // because a plan that moves no traffic is not recomputed when demand changes.
         plan.summary = plan.summary.replace(
@@ -49,7 +49,7 @@ pub(super) fn service(
             "all requests go",
         );
     }
-    if let Some(plan) = in_force.as_mut().filter(|_| !diverted.is_empty()) {
+    if let Some(plan) = active.as_mut().filter(|_| !diverted.is_empty()) {
         plan.summary = diversions::as_planned(&plan.summary);
     }
     let writes = write_regions::status(plane, fleet, name);
@@ -62,7 +62,7 @@ pub(super) fn service(
     let summary = summary(
         name,
         steering,
-        [in_force.as_ref(), proposed.as_ref()],
+        [active.as_ref(), proposed.as_ref()],
         &diverted,
         plane.clock.now(),
     );
@@ -82,7 +82,7 @@ pub(super) fn service(
     v1::GetServiceResponse {
         service: Some(render::service(name, configured, &seen.figures, sight)),
         backends,
-        plan: in_force,
+        plan: active,
         proposed_plan: proposed,
         drains: drains.map(|(region, of)| drain(region, of)).collect(),
         drill: drills::shown(plane, fleet, &seen).as_ref().map(drill),
@@ -183,11 +183,11 @@ fn drained(region: &RegionName, drain: &Drain, now: Timestamp) -> String {
 fn summary(
     name: &ServiceName,
     steering: &Steering,
-    [in_force, proposed]: [Option<&v1::Plan>; 2],
+    [active, proposed]: [Option<&v1::Plan>; 2],
     diverted: &str,
     now: Timestamp,
 ) -> String {
-    let mut text = match in_force {
+    let mut text = match active {
         Some(plan) => format!("{}.", plan.summary),
         None => format!("{name} has no failover plan yet, so each POP uses its home region."),
     };

@@ -50,7 +50,7 @@ const CAPACITIES: Duration = Duration::from_secs(30);
 
 /// The interval at which a `WatchEvents` stream polls the store for new events, in case the
 /// notification about an event was lost.
-const LOOK: Duration = Duration::from_secs(2);
+const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// The limit on concurrent watch streams.
 #[derive(Clone)]
@@ -165,7 +165,7 @@ pub(super) async fn events(
         loop {
             tokio::select! {
                 _ = news.changed() => sleep(pause(&watcher)).await,
-                () = sleep(LOOK) => {}
+                () = sleep(CHECK_EVERY) => {}
                 () = sender.closed() => return,
                 () = until_set(&plane.shutting_down) => return,
             }

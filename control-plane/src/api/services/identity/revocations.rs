@@ -13,7 +13,8 @@ use super::Identities;
 use crate::{
     api::services::operator::fields,
     auth::{
-        self, LOOK_EVERY, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators, until_lifted,
+        self, CHECK_INTERVAL, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators,
+        until_lifted,
     },
     grpc_errors,
     recovery::revoked_commands,
@@ -23,7 +24,7 @@ use crate::{
 
 /// How long the response to a revocation waits if there are other replicas. In this time they read
 /// the revocation, and an isolated replica leaves the list of live replicas.
-const SPREAD_WITHIN: Duration = LOOK_EVERY.saturating_add(Duration::from_millis(500));
+const SPREAD_WITHIN: Duration = CHECK_INTERVAL.saturating_add(Duration::from_millis(500));
 
 impl Identities {
     pub(super) async fn revoke_subject(

@@ -250,9 +250,9 @@ impl<'a> StoredService<'a> {
         let Some((pop, circuit)) = open else {
             return Ok(());
         };
-        let place = pop.map(|pop| format!(" at {pop}")).unwrap_or_default();
+        let location = pop.map(|pop| format!(" at {pop}")).unwrap_or_default();
         let message = format!(
-            "{service}/{region} is {}{place}: a drill can only start while the breaker is CLOSED",
+            "{service}/{region} is {}{location}: a drill can only start while the breaker is CLOSED",
             circuit.state().as_str()
         );
         Err(grpc_errors::precondition("NOT_CLOSED", message))

@@ -4,7 +4,7 @@ use rampmeter_api::v1::{self, fleet_service_server::FleetService};
 
 use super::*;
 use crate::{
-    agent_streams::connection,
+    agent_streams::grpc,
     api::services::fleet::Reader,
     decisions::config_changes::{self, ApplyError},
     housekeeping,
@@ -92,7 +92,7 @@ impl Rig {
 
     fn disconnect(&mut self, name: &str, goodbye: bool) {
         let (session, _) = self.agents.remove(name).expect("connected");
-        connection::forget(&*self.plane, &session, goodbye);
+        grpc::forget(&*self.plane, &session, goodbye);
     }
 
     fn need(&self) -> Need {
@@ -181,7 +181,7 @@ async fn a_silent_agent_counts_with_its_last_demand_for_a_day() {
     let mut rig = Rig::steady().await;
     let (big, _) = rig.agents.remove("big").unwrap();
     assert_eq!(rig.run(5).await, [Some(100); 5]);
-    connection::forget(&*rig.plane, &big, false);
+    grpc::forget(&*rig.plane, &big, false);
     assert_eq!(rig.run(40).await, [Some(100); 40]);
     for (rate, expected) in [(5.0, 85), (100.0, 100), (150.0, 150), (20.0, 100)] {
         rig.set_rate("small", rate);

@@ -15,7 +15,7 @@ use fleet_rules::{Timestamp, ids::ServiceName};
 
 use crate::{
     decisions::config_changes::undo::rolled_back_by,
-    state::config::{ActiveConfig, digest, disk_files::DiskFiles, in_words},
+    state::config::{ActiveConfig, digest, history::DiskFiles, in_words},
     store::ConfigChange,
 };
 

@@ -26,7 +26,7 @@ async fn a_file_that_means_what_is_in_force_is_no_problem_however_it_is_written(
     for (applied, has_problem) in [(with_comment, false), (other, true), (option, true)] {
         let applied = apply(&plane, &applied, "rampctl", "", 0, false).await;
         applied.expect("valid");
-        watched.look(&plane).await;
+        watched.check(&plane).await;
         let problem = plane.config_file.borrow().problem.clone();
         assert_eq!(!problem.is_empty(), has_problem, "{problem}");
     }
@@ -66,8 +66,8 @@ async fn a_late_copy_changes_nothing_but_a_file_that_is_put_back_is_applied() {
         let (plane, watched) = &mut replicas[at];
         std::fs::write(&watched.file.path, file(saved)).expect("a file");
         for _ in 0..2 {
-            tokio::time::advance(LOOK).await;
-            watched.look(plane).await;
+            tokio::time::advance(CHECK_EVERY).await;
+            watched.check(plane).await;
         }
         assert_eq!(
             plane.config().expect("a configuration").yaml,
@@ -97,9 +97,9 @@ async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
     let before = file("1s");
     write(&before);
     let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
-    let in_force = || plane.config().expect("a configuration").yaml.clone();
+    let active = || plane.config().expect("a configuration").yaml.clone();
     watched.take(&plane).await;
-    assert_eq!(in_force(), before);
+    assert_eq!(active(), before);
     let next = file("2s");
     let half = next.split("    breaker").next().expect("a valid file, too");
     for (text, expected) in [
@@ -110,8 +110,8 @@ async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
         (next.as_str(), &next),
     ] {
         write(text);
-        watched.look(&plane).await;
-        assert_eq!(&in_force(), expected);
+        watched.check(&plane).await;
+        assert_eq!(&active(), expected);
         assert!(watched.refused.is_empty(), "{}", watched.refused);
     }
 }
@@ -146,14 +146,14 @@ async fn start(store: &MemoryStore, path: &Path, minute: u64) -> (Plane, Watched
         .set(Timestamp::from_millis(minute * 60_000), Duration::ZERO);
     let mut watched = WatchedFile::new(ConfigFile::open(path));
     watched.take(&plane).await;
-    watched.look(&plane).await;
+    watched.check(&plane).await;
     (plane, watched)
 }
 
 /// Applies more changes than the history keeps, and returns the last file.
 async fn outlast_the_history(plane: &Plane, has_owners: bool) -> String {
     for capacity in 100..170 {
-        tokio::time::advance(LOOK).await;
+        tokio::time::advance(CHECK_EVERY).await;
         let applied = apply(
             plane,
             &platform(capacity, has_owners),
@@ -185,7 +185,7 @@ async fn a_restart_never_applies_the_old_file_on_disk_again() {
         let (restarted, mut watched) = start(&store, file.path(), 10).await;
         config::restore(&restarted, &backup).await;
         for _ in 0..2 {
-            watched.look(&restarted).await;
+            watched.check(&restarted).await;
         }
         let case = format!("owners: {has_owners}, store lost: {loses_store}");
         assert_eq!(
@@ -212,7 +212,7 @@ async fn a_file_that_was_applied_by_hand_before_it_reached_the_disk_is_remembere
         .expect("valid");
     std::fs::write(&file, next).expect("a file");
     for _ in 0..2 {
-        watched.look(&plane).await;
+        watched.check(&plane).await;
     }
     let expected = outlast_the_history(&plane, false).await;
     let (restarted, _) = start(&store, file.path(), 10).await;
@@ -253,7 +253,7 @@ async fn a_file_that_is_invalid_at_start_up_is_reported_and_its_repair_undoes_no
                 std::fs::write(&path, text).expect("a file");
             }
             for _ in 0..2 {
-                watched.look(&plane).await;
+                watched.check(&plane).await;
             }
             assert_eq!(&plane.config().expect("a configuration").yaml, active);
             assert_eq!(*plane.config_rejected.borrow(), is_rejected);
@@ -282,7 +282,7 @@ async fn a_new_file_at_the_start_keeps_teams_changes_but_does_not_undo_an_admins
     let start_with = async |total| {
         std::fs::write(&path, platform(total)).expect("a file");
         let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
-        watched.look(&plane).await;
+        watched.check(&plane).await;
         watched
     };
     let total = || {
@@ -300,7 +300,7 @@ async fn a_new_file_at_the_start_keeps_teams_changes_but_does_not_undo_an_admins
     apply(&plane, team, "rampctl", ana(), 0, false)
         .await
         .expect("valid");
-    watched.look(&plane).await;
+    watched.check(&plane).await;
     start_with(22).await;
     assert_eq!(total(), 22);
 
@@ -339,9 +339,9 @@ async fn a_rejected_file_stays_rejected_when_another_replica_gets_the_corrected_
         )
     });
     for (plane, watched) in &mut replicas {
-        watched.look(plane).await;
+        watched.check(plane).await;
     }
-    tokio::time::advance(LOOK).await;
+    tokio::time::advance(CHECK_EVERY).await;
     apply(&replicas[0].0, &file(rule, 21), "rampctl", ana(), 0, false)
         .await
         .expect("valid");
@@ -355,9 +355,9 @@ async fn a_rejected_file_stays_rejected_when_another_replica_gets_the_corrected_
         let (plane, watched) = &mut replicas[at];
         std::fs::write(&watched.file.path, file(saved, 22)).expect("a file");
         for _ in 0..2 {
-            tokio::time::advance(LOOK).await;
+            tokio::time::advance(CHECK_EVERY).await;
             refresh(plane).await.expect("the store is up");
-            watched.look(plane).await;
+            watched.check(plane).await;
         }
         assert_eq!(
             plane.config().expect("a configuration").yaml,

@@ -65,7 +65,7 @@ pub(super) struct BackendSurroundings<'a> {
     pub(super) health: Option<&'a EndpointHealth>,
     /// Whether this replica is responsible for setting the backend's throttle, which is the
     /// fraction of requests that agents admit.
-    pub(super) meters: bool,
+    pub(super) throttles: bool,
     pub(super) has_new_endpoints: bool,
     /// Whether any request has been meant for the backend lately.
     pub(super) is_wanted: bool,
@@ -131,7 +131,7 @@ impl Surroundings for BackendSurroundings<'_> {
         drill.is_some_and(|drill| drills::left_behind(drill, breaker, now))
     }
 
-    fn has_been_away(&self) -> bool {
+    fn was_unreachable(&self) -> bool {
         store_calls::has_just_recovered(self.ctx)
     }
 
@@ -139,7 +139,7 @@ impl Surroundings for BackendSurroundings<'_> {
         true
     }
 
-    fn meters(&self) -> bool {
-        self.meters
+    fn throttles(&self) -> bool {
+        self.throttles
     }
 }

@@ -1,5 +1,5 @@
 use fleet_rules::latency::{Key, Keys, Response};
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 use super::*;
 
@@ -29,8 +29,8 @@ services: {pay: {routes: [{path_prefix: /}], backends: {eu: {endpoints: ['http:/
     }
 
     fn hear(&mut self, other: &mut Self) {
-        let usage = UsageRegister {
-            latency: other.baselines.register(&other.fleet, other.now),
+        let usage = UsageSnapshot {
+            latency: other.baselines.snapshot(&other.fleet, other.now),
             ..Default::default()
         };
         let others = [(ReplicaId::new("other"), usage)];

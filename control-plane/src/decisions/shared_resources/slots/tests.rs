@@ -2,7 +2,7 @@
 //! demand and delayed messages.
 
 use fleet_rules::{AgentId, PopId};
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 use super::*;
 use crate::state::sessions::{AgentIdentity, DeliveryStatus, Sessions};
@@ -20,8 +20,8 @@ struct Replica {
     slots: Slots,
     agents: Vec<Agent>,
     /// The snapshot that this replica last wrote. `others` holds the snapshots that it last read.
-    register: UsageRegister,
-    others: Vec<(ReplicaId, UsageRegister)>,
+    snapshot: UsageSnapshot,
+    others: Vec<(ReplicaId, UsageSnapshot)>,
 }
 
 fn replica(name: &str, count: usize) -> Replica {
@@ -47,7 +47,7 @@ fn replica(name: &str, count: usize) -> Replica {
         name: ReplicaId::new(name),
         slots: Slots::default(),
         agents: (0..count).map(agent).collect(),
-        register: UsageRegister::default(),
+        snapshot: UsageSnapshot::default(),
         others: Vec::new(),
     }
 }
@@ -61,18 +61,18 @@ fn step(
     wanted: impl Fn(usize, usize) -> u32,
 ) {
     let at = rng.usize(..2);
-    let other = (pair[1 - at].name.clone(), pair[1 - at].register.clone());
+    let other = (pair[1 - at].name.clone(), pair[1 - at].snapshot.clone());
     let this = &mut pair[at];
     let sessions: Vec<_> = this.agents.iter().map(|a| a.session.clone()).collect();
     let round = Round {
         me: &this.name,
         sessions: &sessions,
         agents_known: 0,
-        is_apart: false,
+        is_partitioned: false,
         now: Timestamp::from_millis(50 * step),
     };
     let limits = [(BackendName::parse("db/east").unwrap(), LIMIT)];
-    this.register.slots = this.slots.claim(&limits, &round, &this.others);
+    this.snapshot.slots = this.slots.claim(&limits, &round, &this.others);
     this.others = vec![other];
     this.slots.grant(&round, Some(&this.others));
     for (n, agent) in this.agents.iter_mut().enumerate() {
@@ -141,18 +141,18 @@ fn a_replica_that_stops_keeps_only_the_slots_in_use() {
     for n in 0..100 {
         step(&mut pair, n, &mut rng, |_, _| 2);
     }
-    assert_eq!(pair[0].register.slots[0].claimed, LIMIT);
-    pair[0].register.slots = pair[0].slots.release();
+    assert_eq!(pair[0].snapshot.slots[0].claimed, LIMIT);
+    pair[0].snapshot.slots = pair[0].slots.release();
 
     // The stopped replica's agent moves to the other replica, which reads the final snapshot.
-    let others = [(pair[0].name.clone(), pair[0].register.clone())];
+    let others = [(pair[0].name.clone(), pair[0].snapshot.clone())];
     let mut next = replica("b", 1);
     let sessions = [next.agents[0].session.clone()];
     let round = Round {
         me: &next.name,
         sessions: &sessions,
         agents_known: 1,
-        is_apart: false,
+        is_partitioned: false,
         now: Timestamp::from_millis(5000),
     };
     let limits = [(BackendName::parse("db/east").unwrap(), LIMIT)];

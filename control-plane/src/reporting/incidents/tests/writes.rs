@@ -3,7 +3,7 @@
 use rampmeter_api::v1::{RoleClaims, WriteRegionStatus, WriteState};
 
 use super::*;
-use crate::reporting::incidents::writes::Writes;
+use crate::reporting::incidents::facts::Writes;
 
 const SERVED: [f64; 3] = [9.0, 0.0, 0.0];
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use fleet_rules::{
     BackendName, ByPriority, Mix, Plan, Steering,
     ids::RegionName,
-    plan::{OriginPlan, RegionStatistics},
+    plan::{OriginPlan, RegionOrder, RegionStatistics},
     steering::{AbortConditions, Drain, Drill, DrillReport, DrillState, Fault},
 };
 use proptest::collection::{btree_map, btree_set};

@@ -10,12 +10,12 @@ use crate::store::{
     redis::{Group, RedisStore},
     testing::{
         Sample, backend,
-        contract::{self, Place},
+        contract::{self, Fixture},
         try_read,
     },
 };
 
-impl Place for RedisCluster {
+impl Fixture for RedisCluster {
     async fn join(&self, replica: &str) -> Arc<dyn Store> {
         super::join_at(&self.url(), replica).await
     }

@@ -38,7 +38,7 @@ async fn cost_of_sync(server: &RedisServer, requests: u32, agents: u32) -> BTree
     view.fleet.pops[0].agents = agents;
     let of_service = Some(ServiceName::view(requests));
     let request = SyncRequest {
-        registers: backends
+        snapshots: backends
             .into_iter()
             .map(|name| (name, view.clone()))
             .collect(),

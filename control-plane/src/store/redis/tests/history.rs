@@ -381,7 +381,7 @@ async fn registers_have_a_time_to_live_and_records_have_none() {
     let name = backend("pay/us");
     commit(&store, &name, 1).await;
     let request = SyncRequest {
-        registers: vec![(name.clone(), testing::view(1))],
+        snapshots: vec![(name.clone(), testing::view(1))],
         ..SyncRequest::default()
     };
     sync(&*store, request).await;

@@ -10,7 +10,7 @@ use crate::store::{
     redis::RedisStore,
     testing::{
         Sample,
-        contract::{self, Place},
+        contract::{self, Fixture},
     },
 };
 
@@ -31,7 +31,7 @@ impl Watched {
     }
 }
 
-impl Place for Watched {
+impl Fixture for Watched {
     async fn join(&self, replica: &str) -> Arc<dyn Store> {
         super::join_at(&self.sentinels.url(), replica).await
     }

@@ -10,15 +10,15 @@ use rampmeter_api::v1;
 use test_support::{SOON, soon};
 use tokio::time::timeout;
 
-use super::Place;
+use super::Fixture;
 use crate::store::{
     About, AccessRecord, Candidate, Commit, ConfigChange, ConfigRecord, EVENTS_KEPT, EventQuery,
     FILES_KEPT, Hint, Hints, JoinTokenUse, PutConfig, Revocation, Store,
     testing::{Sample, backend, marked},
 };
 
-pub(in crate::store) async fn events_are_listed_newest_first_in_pages(place: &impl Place) {
-    let store = place.join("a").await;
+pub(in crate::store) async fn events_are_listed_newest_first_in_pages(fixture: &impl Fixture) {
+    let store = fixture.join("a").await;
     let mut all_of = vec![About::Fleet, About::Service(ServiceName::called("pay"))];
     all_of.extend((0..6).map(|n| About::Backend(backend(&format!("pay/r{n}")))));
     for n in 0..60 {
@@ -60,9 +60,9 @@ pub(in crate::store) async fn events_are_listed_newest_first_in_pages(place: &im
 }
 
 pub(in crate::store) async fn a_backends_events_push_out_only_its_own_and_no_start_of_an_outage(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let store = place.join("a").await;
+    let store = fixture.join("a").await;
     let append = async |name: &str, events: Vec<Bytes>| {
         let appended = store.append(About::Backend(backend(name)), events).await;
         appended.expect("an append");
@@ -113,9 +113,9 @@ async fn list(store: &dyn Store, mut query: EventQuery, limit: usize) -> Vec<Str
     }
 }
 
-pub(in crate::store) async fn the_fleet_file_is_changed_by_compare_and_set(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn the_fleet_file_is_changed_by_compare_and_set(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let file = |revision: u64, yaml: &str| ConfigRecord {
         revision,
         yaml: yaml.to_owned(),
@@ -150,10 +150,10 @@ pub(in crate::store) async fn the_fleet_file_is_changed_by_compare_and_set(place
 }
 
 pub(in crate::store) async fn earlier_fleet_files_are_kept_and_the_oldest_go_first(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let file = |revision: u64, bytes: usize| ConfigRecord {
         revision,
         yaml: "#".repeat(bytes),
@@ -191,9 +191,9 @@ pub(in crate::store) async fn earlier_fleet_files_are_kept_and_the_oldest_go_fir
     assert_eq!(b.earlier_config(last).await, Ok(None));
 }
 
-pub(in crate::store) async fn revocations_are_changed_by_compare_and_set(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn revocations_are_changed_by_compare_and_set(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
     let record = |revision, subject: &str| {
         let revocation = Revocation {
@@ -220,9 +220,9 @@ pub(in crate::store) async fn revocations_are_changed_by_compare_and_set(place: 
     assert_eq!(a.access().await, Ok(Some(record(2, "agent/edge-2"))));
 }
 
-pub(in crate::store) async fn hints_name_what_changed(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn hints_name_what_changed(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = backend("pay/us");
     let service = ServiceName::called("pay");
     let mut hints = [a.hints(), b.hints()];

@@ -1,6 +1,6 @@
 //! Contract tests for deciding the fleet identity.
 
-use super::Place;
+use super::Fixture;
 use crate::store::{Identify, Identity, Store};
 
 fn votes<'a>(votes: impl IntoIterator<Item = (&'a str, u32)>, fresh: Option<&str>) -> Identify {
@@ -18,10 +18,10 @@ async fn ask(store: &dyn Store, ask: Identify) -> Option<(String, bool)> {
 }
 
 pub(in crate::store) async fn a_store_takes_the_identity_that_most_agents_of_all_replicas_name(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let one_mover = votes([("staging", 1)], None);
     assert_eq!(ask(&*a, one_mover.clone()).await, None, "not decided yet");
     assert_eq!(
@@ -39,10 +39,10 @@ pub(in crate::store) async fn a_store_takes_the_identity_that_most_agents_of_all
 }
 
 pub(in crate::store) async fn a_store_whose_agents_name_no_fleet_gets_a_new_identity(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let (first, second) = tokio::join!(
         ask(&*a, votes([("", 3), ("staging", 1)], Some("one"))),
         ask(&*b, votes([], Some("two"))),
@@ -52,10 +52,10 @@ pub(in crate::store) async fn a_store_whose_agents_name_no_fleet_gets_a_new_iden
 }
 
 pub(in crate::store) async fn a_store_that_lost_its_identity_has_it_back_from_a_replica(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let known = Identify {
         known: Some("ours".to_owned()),
         ..Identify::default()

@@ -1,13 +1,13 @@
 //! Contract tests for the journal.
 
-use super::Place;
+use super::Fixture;
 use crate::store::{JournalEntry, JournalRequest, Store, journal::PAGE};
 
 pub(in crate::store) async fn the_journal_is_read_in_pages_without_removed_entries(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let entry = |n: usize| JournalEntry {
         kind: "host".to_owned(),
         body: vec![0xff, n as u8].into(),

@@ -8,14 +8,16 @@ use fleet_rules::Version;
 use futures_util::future::join_all;
 use test_support::soon;
 
-use super::{Place, wait_for};
+use super::{Fixture, wait_for};
 use crate::store::{
     Commit, EventQuery, Hint, MAX_VERSION, ReplicaId, Store,
     testing::{Sample, State, marked, read, sync},
 };
 
-pub(in crate::store) async fn a_name_without_a_record_has_an_epoch<S: Sample>(place: &impl Place) {
-    let store = place.join("a").await;
+pub(in crate::store) async fn a_name_without_a_record_has_an_epoch<S: Sample>(
+    fixture: &impl Fixture,
+) {
+    let store = fixture.join("a").await;
     let state = read(&*store, &S::called("us")).await;
     assert_eq!(state.name, S::called("us"));
     assert!(state.epoch > 1_700_000_000_000, "seeded with the time");
@@ -24,9 +26,9 @@ pub(in crate::store) async fn a_name_without_a_record_has_an_epoch<S: Sample>(pl
     assert!(state.others.is_empty());
 }
 
-pub(in crate::store) async fn a_commit_is_read_by_every_replica<S: Sample>(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn a_commit_is_read_by_every_replica<S: Sample>(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let epoch = read(&*a, &name).await.epoch;
 
@@ -42,9 +44,9 @@ pub(in crate::store) async fn a_commit_is_read_by_every_replica<S: Sample>(place
     assert_eq!(read(&*b, &S::called("eu")).await.record, None);
 }
 
-pub(in crate::store) async fn revisions_rise_by_one<S: Sample>(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn revisions_rise_by_one<S: Sample>(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let mut expected = None;
     for revision in 1..=10 {
@@ -60,10 +62,10 @@ pub(in crate::store) async fn revisions_rise_by_one<S: Sample>(place: &impl Plac
 }
 
 pub(in crate::store) async fn a_commit_on_an_old_version_gets_the_newer_record<S: Sample>(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let Ok(Commit::Done(first)) = name.commit(&*a, None, marked::<S>(1), vec![]).await else {
         panic!("the first commit wins");
@@ -81,10 +83,10 @@ pub(in crate::store) async fn a_commit_on_an_old_version_gets_the_newer_record<S
 }
 
 pub(in crate::store) async fn a_first_commit_fails_where_there_is_a_record<S: Sample>(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let first = name.commit(&*a, None, marked::<S>(1), vec![]).await;
     assert_matches!(first, Ok(Commit::Done(_)));
@@ -92,9 +94,9 @@ pub(in crate::store) async fn a_first_commit_fails_where_there_is_a_record<S: Sa
     assert_matches!(again, Ok(Commit::Lost(Some(_))));
 }
 
-pub(in crate::store) async fn of_many_commits_at_once_one_wins<S: Sample>(place: &impl Place) {
+pub(in crate::store) async fn of_many_commits_at_once_one_wins<S: Sample>(fixture: &impl Fixture) {
     let names: Vec<_> = (0..5).map(|n| format!("replica-{n}")).collect();
-    let stores = join_all(names.iter().map(|name| place.join(name))).await;
+    let stores = join_all(names.iter().map(|name| fixture.join(name))).await;
     let name = S::called("us");
     let mut expected = None;
     for round in 0..4 {
@@ -131,9 +133,9 @@ pub(in crate::store) async fn of_many_commits_at_once_one_wins<S: Sample>(place:
     assert_eq!(events.len(), 4, "only winners' events are kept");
 }
 
-pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let events = || vec![Bytes::from("opened")];
     let first = name.commit(&*a, None, marked::<S>(1), events()).await;
@@ -151,10 +153,10 @@ pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(place: 
 }
 
 pub(in crate::store) async fn a_view_is_replaced_and_read_by_the_others<S: Sample>(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let write = |requests| S::request(vec![(name.clone(), Some(S::view(requests)))], vec![]);
     let found = S::found(sync(&*a, write(1)).await);
@@ -175,9 +177,9 @@ pub(in crate::store) async fn a_view_is_replaced_and_read_by_the_others<S: Sampl
     assert!(other.others.is_empty(), "another name has none");
 }
 
-pub(in crate::store) async fn views_of_a_silent_replica_age_out<S: Sample>(place: &impl Place) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+pub(in crate::store) async fn views_of_a_silent_replica_age_out<S: Sample>(fixture: &impl Fixture) {
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
     let ask = |view| S::request(vec![(name.clone(), view)], vec![]);
     let written = sync(&*a, ask(Some(S::view(1)))).await.now;
@@ -214,10 +216,10 @@ async fn brought<S: Sample>(store: &dyn Store, held: Vec<S::Record>) -> State<S>
 }
 
 pub(in crate::store) async fn what_agents_hold_is_adopted_in_a_higher_epoch<S: Sample>(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let a = place.join("a").await;
-    let b = place.join("b").await;
+    let a = fixture.join("a").await;
+    let b = fixture.join("b").await;
     let name = S::called("us");
 
     let first = brought::<S>(&*a, vec![S::held(old(7), 70)]).await;
@@ -243,9 +245,9 @@ pub(in crate::store) async fn what_agents_hold_is_adopted_in_a_higher_epoch<S: S
 }
 
 pub(in crate::store) async fn what_agents_hold_is_not_adopted_after_a_decision<S: Sample>(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let store = place.join("a").await;
+    let store = fixture.join("a").await;
     let name = S::called("us");
     let adopted = brought::<S>(&*store, vec![S::held(old(7), 70)]).await;
     let version = adopted.version;
@@ -260,9 +262,9 @@ pub(in crate::store) async fn what_agents_hold_is_not_adopted_after_a_decision<S
 pub(in crate::store) async fn what_agents_hold_from_this_history_starts_a_new_epoch_if_it_was_lost<
     S: Sample,
 >(
-    place: &impl Place,
+    fixture: &impl Fixture,
 ) {
-    let store = place.join("a").await;
+    let store = fixture.join("a").await;
     let name = S::called("us");
     let other = S::called("eu");
     let done = name.commit(&*store, None, marked::<S>(1), vec![]).await;
@@ -286,8 +288,8 @@ pub(in crate::store) async fn what_agents_hold_from_this_history_starts_a_new_ep
     assert_eq!(read(&*store, &other).await.record, None);
 }
 
-pub(in crate::store) async fn nonsense_versions_are_not_adopted<S: Sample>(place: &impl Place) {
-    let store = place.join("a").await;
+pub(in crate::store) async fn nonsense_versions_are_not_adopted<S: Sample>(fixture: &impl Fixture) {
+    let store = fixture.join("a").await;
     let epoch = read(&*store, &S::called("us")).await.epoch;
     for (epoch, revision) in [
         (u64::MAX, 1),

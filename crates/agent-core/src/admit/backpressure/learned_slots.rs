@@ -355,7 +355,7 @@ impl Permit {
     /// Keeps a request's concurrency slot occupied after its client disconnects, because the
     /// backend may still be working on it. Returns `None`, and keeps nothing, if the backend is
     /// below its concurrency limit and the request is not capped.
-    pub fn keep_place(&self) -> Option<KeptSlot> {
+    pub fn keep_slot(&self) -> Option<KeptSlot> {
         let shared = &self.shard.shared;
         (shared.is_at_limit() || shared.cap.share_for(&self.info).is_some()).then_some(())?;
         Mechanism::AbandonedSlots.decides().then_some(())?;
@@ -373,7 +373,7 @@ impl Permit {
     /// Stops counting an upload or stream against the learned concurrency limit before it ends,
     /// because the duration of such a request depends on the client and says nothing about the
     /// backend's queue.
-    pub fn give_back_place(&self) {
+    pub fn give_back_slot(&self) {
         self.release_learned_slot(|| Duration::ZERO, Ending::Unserved);
     }
 
@@ -413,13 +413,13 @@ mod tests {
 
     #[test]
     fn refusals_add_up_and_fade() {
-        let places = LearnedSlots::new(1);
+        let slots = LearnedSlots::new(1);
         let now = Timestamp::from_millis(5000);
         let after =
-            |seconds| (100.0 * places.rejections(now + Duration::from_secs(seconds))).round();
+            |seconds| (100.0 * slots.rejections(now + Duration::from_secs(seconds))).round();
         assert_eq!(after(0), 0.0);
-        places.count_refusal(now);
-        places.count_refusal(now);
+        slots.count_refusal(now);
+        slots.count_refusal(now);
         assert_eq!([0, 30, 90].map(after), [200.0, 74.0, 0.0]);
     }
 }

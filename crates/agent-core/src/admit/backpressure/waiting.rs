@@ -243,7 +243,7 @@ impl<'a> Queued<'a> {
             bytes,
             luck: info
                 .key
-                .map_or_else(|| gate.roll(), |key| key.place(shared.salt, gate.hour())),
+                .map_or_else(|| gate.roll(), |key| key.position(shared.salt, gate.hour())),
             has_shed_key: info.key.is_some(),
             wake: Notify::new(),
             is_refused: AtomicBool::new(false),

@@ -31,9 +31,9 @@ impl Errors {
     /// detail.
     pub fn add(&self, reason: &'static str, detail: &'static str) {
         let what = (reason, detail);
-        let mut places = self.0.iter();
-        let place = places.find(|(place, _)| *place.get_or_init(|| what) == what);
-        if let Some((_, count)) = place {
+        let mut cells = self.0.iter();
+        let cell = cells.find(|(cell, _)| *cell.get_or_init(|| what) == what);
+        if let Some((_, count)) = cell {
             count.fetch_add(1, Relaxed);
         }
     }
@@ -41,8 +41,8 @@ impl Errors {
     /// Returns how many error responses the agent has generated for each (reason, detail) pair that
     /// has occurred.
     pub fn read(&self) -> impl Iterator<Item = (ErrorLabels, u64)> {
-        let places = self.0.iter();
-        places.map_while(|(what, count)| Some((*what.get()?, count.load(Relaxed))))
+        let cells = self.0.iter();
+        cells.map_while(|(what, count)| Some((*what.get()?, count.load(Relaxed))))
     }
 }
 

@@ -52,7 +52,7 @@ impl UserGroup {
     /// agent computes the same group.
     pub fn of(user: Option<ShedKey>) -> Self {
         user.map_or(Self::UNKNOWN, |user| {
-            Self((user.place(ShedKey::of(b"group"), 0) * USER_GROUPS as f64) as u32)
+            Self((user.position(ShedKey::of(b"group"), 0) * USER_GROUPS as f64) as u32)
         })
     }
 }

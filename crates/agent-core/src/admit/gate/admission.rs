@@ -24,9 +24,8 @@ use crate::admit::{
     rejection::{Denied, Rejected, RejectionReason},
     routing::{RegionRouting, Strategy},
     rule::{AdmissionRule, Treatment},
-    service::{RequestInfo, Service, ServiceShard},
+    service::{RequestInfo, Service, ServiceShard, WriteInFlight},
     shed_order::ByPriority,
-    writes::WriteInFlight,
 };
 
 /// Everything that is needed to decide whether one request is admitted, and to which region.
@@ -278,16 +277,16 @@ impl Admission<'_> {
     /// Returns the request's position, from 0 to 1, among all of the service's requests. When load
     /// is shed, requests with the highest positions are rejected first.
     pub(in crate::admit) fn position(&self, service: &Service) -> f64 {
-        let place = self.hash_position(service.salt, &self.served.shed_positions);
-        self.routing.mix.position(self.info.priority, place)
+        let position = self.hash_position(service.salt, &self.served.shed_positions);
+        self.routing.mix.position(self.info.priority, position)
     }
 
     /// Returns the number from 0 to 1 that decides whether this backend admits the request while
     /// shedding load. If the backend admits a share of 0.7, for example, requests with a number
     /// below 0.7 are admitted.
     pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
-        let place = self.hash_position(shard.shared.salt, &shard.shed_positions);
-        rule.mix.position(self.info.priority, place)
+        let position = self.hash_position(shard.shared.salt, &shard.shed_positions);
+        rule.mix.position(self.info.priority, position)
     }
 
     /// Returns the request's hash position, from 0 to 1, among the requests of the same priority.
@@ -297,13 +296,15 @@ impl Admission<'_> {
         let next = || shed_positions.next(self.info.priority);
         let key = self.info.key;
         let hour = self.gate.hour();
-        let place = key.map_or_else(next, |key| key.place(salt, hour));
+        let position = key.map_or_else(next, |key| key.position(salt, hour));
         let heavy = self
             .served
             .clients
             .heavy()
             .filter(|_| Mechanism::HeavyClients.is_on());
-        heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
+        heavy.map_or(position, |heavy| {
+            heavy.position((priority, key), position, next)
+        })
     }
 
     pub(in crate::admit) fn refused(

@@ -131,7 +131,7 @@ impl Admission<'_> {
         // open, and the request only went there to test for recovery. Retry such a request in the
         // region where the plan would normally have sent it.
         let was_trial = bands.regions()[failed].share <= 0.0;
-        let home = bands.place(position).map(|placed| placed.region);
+        let home = bands.position(position).map(|placed| placed.region);
         if let Some(home) = home.filter(|home| may_move && was_trial && !is_out(*home))
             && let Ok(permit) = self.ask(&self.regions[home], planned)
         {

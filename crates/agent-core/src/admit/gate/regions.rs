@@ -184,7 +184,7 @@ impl Admission<'_> {
         bands: &Bands,
         service: &Service,
     ) -> Result<Permit, Denied> {
-        let Some(placed) = bands.place(self.position(service)) else {
+        let Some(placed) = bands.position(self.position(service)) else {
             return self.shed(bands, service);
         };
         if let Some(trial) = self.claim_trial_among(&self.regions[..placed.region]) {

@@ -146,7 +146,7 @@ impl BackendState {
             retry_after: (!self.retry_after.is_zero()).then_some(self.retry_after),
             total: self.total,
             idempotent: self.has_reads(now),
-            metered: fresh,
+            throttled: fresh,
             alone: context.alone,
             accused: self.blame.evidence(),
             now,

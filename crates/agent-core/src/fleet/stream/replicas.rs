@@ -95,8 +95,8 @@ pub(super) async fn better(control: &Shared, planes: &[ControlPlane], connected:
                 FIRST_STORE_PAUSE
             })
             .await;
-            if let Some(place) = target() {
-                return place;
+            if let Some(index) = target() {
+                return index;
             }
         }
     }
@@ -155,8 +155,8 @@ pub(super) async fn own(
             times.push((plane.address(), usable.map(|one| one.response_time)));
         }
         *is_settled = times.iter().all(|(_, time)| time.is_some());
-        if let Some(place) = choose(who.agent.as_str(), &times).filter(|at| *at != connected) {
-            return place;
+        if let Some(index) = choose(who.agent.as_str(), &times).filter(|at| *at != connected) {
+            return index;
         }
     }
     std::future::pending().await
@@ -170,7 +170,7 @@ fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     let near = nearest.mul_f64(AS_NEAR_FACTOR) + AS_NEAR_EXTRA;
     let rank = |at: &usize| {
         let address = ShedKey::of(times[*at].0.as_bytes());
-        ShedKey::of(agent.as_bytes()).place(address, 0).to_bits()
+        ShedKey::of(agent.as_bytes()).position(address, 0).to_bits()
     };
     let is_near = |at: &usize| times[*at].1.is_some_and(|time| time <= near);
     (0..times.len()).filter(is_near).max_by_key(rank)

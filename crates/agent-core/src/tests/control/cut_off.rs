@@ -1,7 +1,7 @@
 //! Tests an agent that has lost its control plane, or whose control plane has lost its store.
 
 use super::*;
-use crate::config::state_dir::Saved;
+use crate::config::persist::Saved;
 
 #[test]
 fn a_stale_open_runs_out_as_if_it_had_been_local() {

@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use super::*;
-use crate::{admit::routing::Strategy, config::state_dir::Saved};
+use crate::{admit::routing::Strategy, config::persist::Saved};
 
 fn rig() -> Rig {
     let mut rig = Rig::of(three_regions(""));

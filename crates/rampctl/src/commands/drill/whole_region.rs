@@ -4,7 +4,7 @@
 use rampmeter_api::v1::{Drill, DrillState, Fate, ListDrillsResponse, StartDrillRequest};
 use tokio::time::{Instant, sleep};
 
-use super::{BY_CTRL_C, Following, LOOK, PATIENCE, last_of_each, left_alone, start_request};
+use super::{BY_CTRL_C, CHECK_EVERY, Following, PATIENCE, last_of_each, left_alone, start_request};
 use crate::{
     cli::{Failover, Output},
     client::Client,
@@ -32,7 +32,7 @@ pub(in crate::commands) async fn whole_region(
     };
     let is_running = |drill: &Drill| drill.state() == DrillState::Running;
     while drills.iter().any(is_running) {
-        sleep(LOOK).await;
+        sleep(CHECK_EVERY).await;
         let latest = match last_of_each(client, String::new()).await {
             Ok(answer) => answer.drills,
             Err(_) if following.answered.elapsed() < PATIENCE => continue,
@@ -49,7 +49,7 @@ pub(in crate::commands) async fn whole_region(
             *drill = match (&reason, latest.iter().find(|one| one.id == drill.id)) {
                 (Some(reason), _) => following.stop(drill.clone(), reason).await?,
                 (None, Some(latest)) => latest.clone(),
-                (None, None) => following.look(drill.clone()).await?,
+                (None, None) => following.poll(drill.clone()).await?,
             };
         }
     }

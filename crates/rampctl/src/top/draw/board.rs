@@ -61,8 +61,8 @@ pub(super) fn board(
     // screen, plus any space that the table does not need.
     let below = STORY + 2 + height / 5;
     let height = usize::from(area.height).saturating_sub(below).max(4);
-    let place = take(&mut area, height.min(rows.len().max(1) + 1));
-    write(frame, place, table::rows(fleet, &rows, chosen, place, eye));
+    let rect = take(&mut area, height.min(rows.len().max(1) + 1));
+    write(frame, rect, table::rows(fleet, &rows, chosen, rect, eye));
 
     let last = usize::from(area.height.saturating_sub(1));
     let mut rest = take(&mut area, last);

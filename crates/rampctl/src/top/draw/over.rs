@@ -74,16 +74,16 @@ pub(super) fn form(frame: &mut Frame<'_>, area: Rect, form: &Form, eye: Eye) {
     let lines = content(form, usize::from(width.saturating_sub(4)), eye);
     let height = u16::try_from(lines.len() + 2).unwrap_or(u16::MAX);
     let height = height.min(area.height);
-    let place = Rect {
+    let rect = Rect {
         x: area.x + (area.width - width) / 2,
         y: area.y + (area.height - height) / 2,
         width,
         height,
     };
     let block = Block::bordered().title(format!(" {} ", form.title()));
-    let inside = block.inner(place);
-    frame.render_widget(Clear, place);
-    frame.render_widget(block, place);
+    let inside = block.inner(rect);
+    frame.render_widget(Clear, rect);
+    frame.render_widget(block, rect);
     let inside = Rect {
         x: inside.x + 1,
         width: inside.width.saturating_sub(2),

@@ -33,11 +33,11 @@ pub(super) fn rows(
     fleet: &Fleet,
     rows: &[Row<'_>],
     chosen: usize,
-    place: Rect,
+    rect: Rect,
     eye: Eye,
 ) -> Vec<Line<'static>> {
-    let width = usize::from(place.width);
-    let room = usize::from(place.height).saturating_sub(1);
+    let width = usize::from(rect.width);
+    let room = usize::from(rect.height).saturating_sub(1);
     let top = chosen.saturating_sub(room / 2);
     let top = top.min(rows.len().saturating_sub(room));
     let shown: Vec<_> = rows.iter().skip(top).take(room).collect();

@@ -90,7 +90,7 @@ fn a_standby_is_alone_only_while_the_preferred_region_cannot_take_its_requests()
     assert!(!is_alone(region(UP, 100.0)));
     assert!(is_alone(region(UP, 50.0)));
     let mut throttled = region(UP, UNKNOWN);
-    throttled.is_metered = true;
+    throttled.is_throttled = true;
     assert!(is_alone(throttled));
 }
 

@@ -15,11 +15,10 @@ mod transitions;
 use self::slow_failures::SlowFailures;
 use super::{
     Demand, Estimates, LearnedState, Limit, LimitInputs, NEAR, NO_QUEUE_IN_FLIGHT, Phase, Step,
-    baseline::LoadBaseline,
     capacity::CapacityMemory,
     capacity_tests::CapacityTests,
     cohorts::{Cohort, Cohorts},
-    model::{Estimate, Model},
+    model::{Estimate, LoadBaseline, Model},
     overload::{Backend, Overload},
     throughput::{Throughput, has_collapsed},
 };
@@ -103,7 +102,7 @@ impl LimitAlgorithm {
 
     /// Returns whether a limit is active or may soon be needed for `demand`.
     pub fn is_near_limit(&self, demand: &Demand) -> bool {
-        let limit = self.memory().places;
+        let limit = self.memory().slots;
         let is_rush = self.baseline.compare(NEAR * demand.rate()).is_gt()
             && demand.in_flight > 2.0 * self.baseline.in_flight() + NO_QUEUE_IN_FLIGHT;
         self.phase != Phase::Off || (limit > 0.0 && (is_rush || demand.in_flight > 0.7 * limit))
@@ -156,7 +155,7 @@ impl LimitAlgorithm {
 
     fn learned(&self, share: f64) -> LearnedState {
         LearnedState {
-            places: share * self.tests.limit_in(self.phase, self.concurrency),
+            slots: share * self.tests.limit_in(self.phase, self.concurrency),
             base: self.backend.base,
             is_limiting: self.phase != Phase::Off,
         }

@@ -7,9 +7,8 @@
 
 use super::{
     NO_QUEUE_IN_FLIGHT, Phase,
-    baseline::LoadBaseline,
     cohorts::{Cohort, NOISE},
-    model::Estimate,
+    model::{Estimate, LoadBaseline},
 };
 
 /// One test multiplies the limit by this factor. The other test divides the estimated number of

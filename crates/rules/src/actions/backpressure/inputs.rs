@@ -23,7 +23,7 @@ const LEAST_DELAY_SHARE: f64 = 0.2;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct LearnedState {
     /// The concurrency limit, or 0 if nothing has been learned yet.
-    pub places: f64,
+    pub slots: f64,
     /// The backend's latency without queueing, in seconds.
     pub base: f64,
     /// Whether the concurrency limit is being enforced.

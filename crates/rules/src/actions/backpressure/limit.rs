@@ -42,7 +42,7 @@ pub struct Limit {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Grant {
     /// The mean number of requests that the agent may have in flight.
-    pub places: f64,
+    pub slots: f64,
     /// For each priority, the probability that a request may be sent. It applies only if the
     /// agent's share of the concurrency limit is less than one slot. Such an agent sends only one
     /// request at a time.
@@ -105,21 +105,21 @@ impl Limit {
     /// Returns one agent's share of this concurrency limit. `meter` tracks that agent's demand for
     /// the backend.
     pub fn grant(&self, meter: &DemandTracker) -> Grant {
-        let places = self.memory.places;
+        let slots = self.memory.slots;
         let all = &self.demand;
         let own = &meter.demand;
-        let needed = fill(places, &all.need)
+        let needed = fill(slots, &all.need)
             .into_iter()
             .zip(own.need)
             .map(|(share, need)| share * need);
         // Compute each agent's allowance of the unused concurrency slots. Dividing by the square
         // root of the number of agents gives each more than an equal share. This is safe because
         // few agents have a burst at the same time.
-        let spare = (places - all.need.iter().sum::<f64>()).max(0.0) / all.agents.max(1.0).sqrt();
+        let spare = (slots - all.need.iter().sum::<f64>()).max(0.0) / all.agents.max(1.0).sqrt();
         // Compute the request rate that the limit allows: the current throughput, plus enough to
         // fill the free slots within one response time (at least one second).
         let within = self.latency.max(1.0);
-        let rate = all.answered + (places - all.in_flight) / within;
+        let rate = all.answered + (slots - all.in_flight) / within;
         let gap = all.agents.max(1.0) / all.answered.max(0.1);
         let queued = if self.may_rise {
             f64::INFINITY
@@ -129,7 +129,7 @@ impl Limit {
         let by_priority =
             |shares: [f64; RANKS]| std::array::from_fn(|priority| shares[meter.rank(priority)]);
         Grant {
-            places: needed.sum::<f64>() + spare,
+            slots: needed.sum::<f64>() + spare,
             chance: by_priority(fill(rate, &all.wanted)),
             served: by_priority(fill(self.capacity, &all.wanted)),
             rejected: by_priority(fill(queued, &all.wanted)).map(|share| 1.0 - share),

@@ -140,7 +140,7 @@ impl Rig {
         self.waiting = (self.waiting + arrivals).min(self.clients.unwrap_or(2.0 * rate));
         while self.waiting >= 1.0
             && self.limit.is_none_or(|limit| {
-                self.in_flight() < self.terms.fleet_share.unwrap_or(1.0) * limit.memory.places
+                self.in_flight() < self.terms.fleet_share.unwrap_or(1.0) * limit.memory.slots
             })
         {
             self.waiting -= 1.0;
@@ -332,14 +332,14 @@ fn a_silence_that_callers_bear_ends_the_limit() {
 fn an_agent_that_was_granted_nothing_goes_on_alone() {
     let mut rig = Rig::warm();
     rig.terms.leader = Some(LearnedState {
-        places: 0.0,
+        slots: 0.0,
         base: 0.1,
         is_limiting: true,
     });
     rig.run(3.0, 30.0, 10, 0.1);
     rig.terms.leader = None;
     rig.run(0.2, 30.0, 10, 0.1);
-    assert!(rig.limit.unwrap().grant(&rig.meter).places > 0.99);
+    assert!(rig.limit.unwrap().grant(&rig.meter).slots > 0.99);
 }
 
 #[test]
@@ -370,7 +370,7 @@ fn a_wave_of_long_polls_beside_quick_answers_sets_no_limit() {
 #[test]
 fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
     let mut limit = Limit::default();
-    limit.memory.places = 10.0;
+    limit.memory.slots = 10.0;
     let agents = [(0, true), (2, false), (2, true), (3, false)].map(|(priority, is_standby)| {
         let mut meter = DemandTracker::default();
         let mut sample = Sample {
@@ -383,7 +383,7 @@ fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
         meter
     });
     assert_eq!(
-        agents.map(|meter| limit.grant(&meter).places),
+        agents.map(|meter| limit.grant(&meter).slots),
         [4.0, 4.0, 2.0, 0.0]
     );
 }
@@ -532,7 +532,7 @@ fn a_contingency_limit_gives_the_same_queue_in_any_fleet_and_ends_after_the_over
         let grant = rig.limit.unwrap().grant(&rig.meter);
         assert!(rig.algorithm.is_overrun(), "{agents}: {grant:?}");
         assert!(
-            (60.0..80.0).contains(&grant.places) && (0.2..0.4).contains(&grant.served[2]),
+            (60.0..80.0).contains(&grant.slots) && (0.2..0.4).contains(&grant.served[2]),
             "{agents}: {grant:?}"
         );
         rig.run(30.0, 30.0, 20, 0.2);

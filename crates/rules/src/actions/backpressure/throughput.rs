@@ -8,11 +8,10 @@
 //! queue keeps its throughput, while long polls occupy the slots and the throughput collapses.
 
 use super::{
-    Demand, LimitInputs, NEAR, Phase, Step,
-    baseline::LoadBaseline,
-    blend,
+    Demand, LimitInputs, NEAR, Phase, Step, blend,
     cohorts::{Cohort, NOISE},
     demand::RATE_SPAN,
+    model::LoadBaseline,
 };
 
 /// The factor by which the mean time in flight may exceed the measured latency without a queue. The

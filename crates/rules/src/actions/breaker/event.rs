@@ -84,7 +84,7 @@ pub enum Input<'a> {
     },
     /// The backend is slow because it is overloaded, so only a share of its requests should be let
     /// through.
-    Meter {
+    ThrottleSlow {
         /// The share of the demand to admit, from 0 to 1.
         admission: f64,
         /// The recent demand for the backend, and how many of those requests the backend served.

@@ -70,7 +70,7 @@ pub struct Conclusion {
     /// The time of the breaker's next scheduled change, such as the end of the open period.
     pub wake_at: Option<Timestamp>,
     /// The time until the next evaluation, unless a failure is reported sooner.
-    pub next_look: Duration,
+    pub next_evaluation: Duration,
     /// Whether the next report from an agent may be enough to open the breaker. If so, the next
     /// evaluation should not wait for the usual minimum interval ([`SPACING`](super::SPACING)).
     pub is_about_to_open: bool,
@@ -189,7 +189,7 @@ impl<'a> Evaluation<'a> {
             kept_closed_by: self.kept_closed_by(&verdict, breaker),
             avoidance: self.controller.slowdown.avoidance(demand),
             wake_at: self.wake_at,
-            next_look: schedule::next_look(interval, self.wake_at, now),
+            next_evaluation: schedule::next_evaluation(interval, self.wake_at, now),
             is_about_to_open: schedule::is_about_to_open(breaker, evidence, now),
             wanted_reports: self.wanted_reports,
             verdict,
@@ -229,7 +229,7 @@ impl<'a> Evaluation<'a> {
                     self.share = 1.0;
                 }
                 let queue = self.queue();
-                let is_throttled = breaker.throttle.is_some() && !breaker.is_metered_for_slowness();
+                let is_throttled = breaker.throttle.is_some() && !breaker.is_throttled_as_slow();
                 self.controller
                     .refusals
                     .judge_errors(&queue, is_throttled, now);
@@ -287,7 +287,7 @@ impl<'a> Evaluation<'a> {
     ) -> Option<Proposal> {
         match self.stage {
             Stage::Reset => {
-                let is_outdated = around.has_been_away()
+                let is_outdated = around.was_unreachable()
                     && outage::is_over_for_agents(breaker, self.observed.view, self.policy, now)
                     && Exception::ServedMeanwhile.decides();
                 let is_replaced = around.has_new_endpoints()
@@ -303,7 +303,7 @@ impl<'a> Evaluation<'a> {
             Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
             Stage::LimitQueue => {
                 let share = share_to_commit(self.share, breaker);
-                let admission = share.filter(|_| around.meters())?;
+                let admission = share.filter(|_| around.throttles())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
                 // Operators see this demand, and the outcomes lack the requests that are still queued.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
@@ -393,9 +393,9 @@ impl<'a> Evaluation<'a> {
         let load = observed.load(suspects, breaker.evidence_since(), now)?;
         let fails_for_callee =
             self.observed.fails_for_callee && Exception::ThrottleFailingCallee.decides();
-        let is_metered = breaker.is_metered_for_slowness() && Exception::ThrottledForQueue.is_on();
-        Exception::ThrottledForQueue.count_if(|| is_metered && load.overloads() > 0);
-        if is_metered || fails_for_callee {
+        let is_throttled = breaker.is_throttled_as_slow() && Exception::ThrottledForQueue.is_on();
+        Exception::ThrottledForQueue.count_if(|| is_throttled && load.overloads() > 0);
+        if is_throttled || fails_for_callee {
             self.controller.refusals = OverloadCause::default();
             let confirmed = load.confirmed && !fails_for_callee;
             return Some(Load { confirmed, ..load });
@@ -403,7 +403,7 @@ impl<'a> Evaluation<'a> {
         let in_flight = &self.controller.in_flight;
         let figures = Statistics {
             view: observed.view,
-            metered: observed.metered?,
+            throttled: observed.throttled?,
             suspects,
             load: in_flight.as_sent(load, now),
             in_flight,
@@ -423,7 +423,7 @@ impl<'a> Evaluation<'a> {
             && awaits_reports(self.observed.view, self.policy, since, now);
         let may_open =
             !verdict.fleet || around.may_open(now) || !self.overruled.by(Exception::BlastRadius);
-        self.load = if around.meters() {
+        self.load = if around.throttles() {
             self.load(breaker, &verdict, now)
         } else {
             None
@@ -447,7 +447,7 @@ impl<'a> Evaluation<'a> {
                 let trial = self.controller.trials.last()?;
                 trial.input(self.observed)
             }
-            Proposal::Throttle { admission } => Input::Meter {
+            Proposal::Throttle { admission } => Input::ThrottleSlow {
                 admission,
                 load: self.load.as_ref()?,
             },
@@ -470,7 +470,7 @@ impl<'a> Evaluation<'a> {
 fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
     let held = breaker.throttle.map_or(1.0, |held| held.admission);
     let differs = (share - held).abs() >= held / SHARE_PARTS;
-    if breaker.is_metered_for_slowness() {
+    if breaker.is_throttled_as_slow() {
         (differs || share >= 1.0).then_some(share)
     } else {
         (differs && share < held).then_some(share)

@@ -35,7 +35,7 @@ pub struct Observations<'a> {
     /// The requests that agents rejected themselves because of the throttle, a recovery ramp or
     /// their own limits. [`Load::of`] needs these to compute the full demand. If `None`, the
     /// backend is never throttled.
-    pub metered: Option<&'a Window>,
+    pub throttled: Option<&'a Window>,
     /// The demand that the failover plan sends to this backend, in requests per second.
     pub directed: ByPriority,
     /// The requests per second destined for the backend. If unknown (`None`), an open breaker can
@@ -84,7 +84,7 @@ impl<'a> Observations<'a> {
             view,
             jitter,
             own_view: None,
-            metered: None,
+            throttled: None,
             directed: ByPriority::default(),
             demand: None,
             wanting: &[],
@@ -125,8 +125,8 @@ impl<'a> Observations<'a> {
         since: Timestamp,
         now: Timestamp,
     ) -> Option<Load> {
-        let load = |metered| Load::of(self.view, metered, self.directed, suspects, since, now);
-        self.metered.map(load)
+        let load = |throttled| Load::of(self.view, throttled, self.directed, suspects, since, now);
+        self.throttled.map(load)
     }
 }
 
@@ -192,7 +192,7 @@ pub trait Surroundings {
 
     /// Returns whether the control plane has only just resumed making decisions. Agents were
     /// relying on their local breakers until then, so the stored breaker may be out of date.
-    fn has_been_away(&self) -> bool {
+    fn was_unreachable(&self) -> bool {
         false
     }
 
@@ -204,7 +204,7 @@ pub trait Surroundings {
 
     /// Returns whether this replica is the one that sets the backend's throttle. Only one replica
     /// may set it, because several would keep undoing each other's changes.
-    fn meters(&self) -> bool {
+    fn throttles(&self) -> bool {
         true
     }
 }

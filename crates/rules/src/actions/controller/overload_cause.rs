@@ -114,7 +114,7 @@ struct Before {
 /// The statistics from which a throttle's effect is judged.
 pub(super) struct Statistics<'a> {
     pub(super) view: &'a FleetView,
-    pub(super) metered: &'a Window,
+    pub(super) throttled: &'a Window,
     pub(super) suspects: &'a [Suspect],
     /// The load over the throttle's normal period.
     pub(super) load: Load,
@@ -129,7 +129,7 @@ impl Statistics<'_> {
             directed: self.load.directed,
             confirmed: self.load.confirmed,
             span: self.now.since(from),
-            ..Load::since(self.view, self.metered, self.suspects, from)
+            ..Load::since(self.view, self.throttled, self.suspects, from)
         };
         self.in_flight.as_sent(ended, self.now)
     }

@@ -41,7 +41,7 @@ pub(super) fn interval(
 
 /// Returns the time until the next evaluation: the regular interval, or less if the breaker has an
 /// earlier deadline.
-pub(super) fn next_look(
+pub(super) fn next_evaluation(
     interval: Duration,
     wake_at: Option<Timestamp>,
     now: Timestamp,

@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use super::{Observations, Surroundings};
 use crate::{
-    breaker::{Breaker, Circuit, Input, TrialCandidate, TrialLease, TrialOutcome, choose_trial},
+    breaker::{
+        Breaker, Circuit, Input, TrialCandidate, TrialLease, TrialOutcome, choose_among,
+        choose_trial,
+    },
     ids::PopId,
     policy::BreakerPolicy,
     queue::QueueState,
     rules::{Exception, Mechanism},
     time::Timestamp,
-    trial::choose_among,
 };
 
 /// An agent loses its permission (lease) to send a trial request after this long without any

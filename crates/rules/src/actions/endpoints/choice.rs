@@ -81,10 +81,10 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
 /// outranks it. `salt` returns the value that identifies a candidate in the hash.
 #[inline]
 pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) -> Option<&T> {
-    let place = |candidate: &T| key.place(salt(candidate), 0);
+    let position = |candidate: &T| key.position(salt(candidate), 0);
     candidates
         .iter()
-        .max_by(|a, b| place(a).total_cmp(&place(b)))
+        .max_by(|a, b| position(a).total_cmp(&position(b)))
 }
 
 /// Picks a random untried endpoint for a retry. Prefers the endpoints whose indexes are in
@@ -102,8 +102,8 @@ pub fn untried<'a, T>(
 }
 
 fn draw<T>(mut candidates: impl Iterator<Item = T> + Clone, roll: u64) -> Option<T> {
-    let place = roll.checked_rem(candidates.clone().count() as u64)?;
-    candidates.nth(place as usize)
+    let position = roll.checked_rem(candidates.clone().count() as u64)?;
+    candidates.nth(position as usize)
 }
 
 #[cfg(test)]

@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{
     PopId, Timestamp,
+    breaker::TrialCandidate,
     rules::{Exception, Mechanism},
     traffic::{HISTORY, Subject, Table},
-    trial::TrialCandidate,
 };
 
 /// The time over which an endpoint's traffic returns.

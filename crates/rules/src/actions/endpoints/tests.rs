@@ -30,7 +30,7 @@ fn run(
     requests: u32,
     ends: impl Fn(usize, u32, f64) -> Ending,
 ) -> Vec<Endpoint> {
-    let places = Vec::from_iter(0..endpoints.len());
+    let indexes = Vec::from_iter(0..endpoints.len());
     let mut running: Vec<(Duration, usize, Ending)> = Vec::new();
     let mut dice = 0x9e37_79b9_7f4a_7c15_u64;
     let mut roll = || {
@@ -53,7 +53,7 @@ fn run(
             let e = &endpoints[*at];
             Cost::new(e.latency, e.misses, e.in_flight).starting(e.starting)
         };
-        let at = *cheaper_of_two(&places, cost, roll()).expect("an endpoint");
+        let at = *cheaper_of_two(&indexes, cost, roll()).expect("an endpoint");
         let ending = ends(at, step, (roll() >> 11) as f64 / (1_u64 << 53) as f64);
         let takes = match ending {
             Served(waited) => waited,

@@ -33,13 +33,13 @@ pub fn sample_size(agents: u32) -> usize {
     (FLEET_SAMPLE / agents.max(1) as usize).clamp(2, MAX_SAMPLE)
 }
 
-/// Returns how long after a test is due an agent may send it. `place` is that agent's random
+/// Returns how long after a test is due an agent may send it. `position` is that agent's random
 /// position in `[0, 1)`.
 ///
 /// About one agent may test at first, and ever more until a result arrives. A test therefore takes
 /// few requests, however large the fleet is and however rare the kind.
-pub fn turn(place: f64, agents: u32) -> Duration {
-    DOUBLES_IN.mul_f64((place * f64::from(agents)).max(1.0).log2())
+pub fn turn(position: f64, agents: u32) -> Duration {
+    DOUBLES_IN.mul_f64((position * f64::from(agents)).max(1.0).log2())
 }
 
 /// A kind that has moved away from a backend.

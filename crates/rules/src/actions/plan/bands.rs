@@ -105,7 +105,7 @@ impl Bands {
     /// Positions run from 0 to 1, and the most important requests have the lowest positions and get
     /// the most preferred region.
     #[inline]
-    pub fn place(&self, x: f64) -> Option<AssignedRegion> {
+    pub fn position(&self, x: f64) -> Option<AssignedRegion> {
         let region = self.0.iter().position(|band| x < band.to)?;
         let band = self.0[region];
         Some(AssignedRegion {
@@ -160,7 +160,7 @@ mod tests {
     const REQUESTS: usize = 1000;
 
     /// Returns evenly spaced request positions between 0 and 1.
-    fn places() -> impl Iterator<Item = f64> {
+    fn positions() -> impl Iterator<Item = f64> {
         (0..REQUESTS).map(|n| (n as f64 + 0.5) / REQUESTS as f64)
     }
 
@@ -169,8 +169,8 @@ mod tests {
     fn spread(bands: &Bands, refused: &[f64]) -> Vec<usize> {
         let regions = bands.regions().len();
         let mut got = vec![0; regions + 1];
-        for x in places() {
-            let placed = bands.place(x);
+        for x in positions() {
+            let placed = bands.position(x);
             let to = placed.and_then(|placed| {
                 // Each region rejects the requests at the end of its band.
                 let admitted = 1.0 - refused[placed.region];
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn regions_own_consecutive_bands_and_the_rest_is_shed() {
         let bands = Bands::new([(0.5, 0.0), (0.0, 0.0), (0.3, 0.0)]);
-        let region = |x| bands.place(x).map(|placed| placed.region);
+        let region = |x| bands.position(x).map(|placed| placed.region);
         assert_eq!([region(0.0), region(0.499)], [Some(0), Some(0)]);
         assert_eq!([region(0.5), region(0.799)], [Some(2), Some(2)]);
         assert_eq!([region(0.8), region(1.0)], [None, None]);
@@ -198,11 +198,11 @@ mod tests {
     #[test]
     fn shares_that_add_up_to_one_shed_nobody_whatever_rounding_does() {
         let bands = Bands::new([(0.1, 0.0), (0.2, 0.0), (0.7, 0.0)]);
-        assert_eq!(bands.place(1.0).map(|placed| placed.region), Some(2));
+        assert_eq!(bands.position(1.0).map(|placed| placed.region), Some(2));
         assert_eq!((bands.shed(), bands.whole()), (0.0, None));
         let bands = Bands::new([(0.0, 0.0), (1.0, 0.0)]);
         assert_eq!(bands.whole(), Some(1));
-        assert_eq!(bands.place(0.0).map(|placed| placed.region), Some(1));
+        assert_eq!(bands.position(0.0).map(|placed| placed.region), Some(1));
     }
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
             let bands = Bands::new(shares.iter().map(|share| (*share, 0.0)));
             let high = one.min(other);
             let low = one.max(other);
-            let nearest = |x| bands.place(x).map_or(usize::MAX, |placed| placed.region);
+            let nearest = |x| bands.position(x).map_or(usize::MAX, |placed| placed.region);
             prop_assert!(nearest(high) <= nearest(low));
         }
     }

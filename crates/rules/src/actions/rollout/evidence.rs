@@ -180,7 +180,7 @@ impl Evidence {
     /// Recomputes the rollout stage's results from the agents' latest reports. Outages that were
     /// found earlier to be unrelated to the rollout are remembered, because their failed requests
     /// are still in the counts.
-    pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w AgentReport>) {
+    pub fn update<'w>(&mut self, reporters: impl Iterator<Item = &'w AgentReport>) {
         (self.agents, self.vanished, self.routes) = Default::default();
         for service in self.services.values_mut() {
             *service = ServiceEvidence {
@@ -190,26 +190,26 @@ impl Evidence {
             };
         }
         let mut groups = BTreeMap::<(&str, Option<&str>), Windows>::new();
-        for witness in witnesses {
-            self.agents[usize::from(witness.has_file)] += 1;
-            self.vanished[usize::from(witness.has_file)] += u32::from(witness.has_vanished);
-            if witness.has_file && !witness.refusal.is_empty() {
-                self.refusal.clone_from(&witness.refusal);
+        for reporter in reporters {
+            self.agents[usize::from(reporter.has_file)] += 1;
+            self.vanished[usize::from(reporter.has_file)] += u32::from(reporter.has_vanished);
+            if reporter.has_file && !reporter.refusal.is_empty() {
+                self.refusal.clone_from(&reporter.refusal);
             }
-            for (name, routes) in &witness.routes {
+            for (name, routes) in &reporter.routes {
                 let sum = self.routes.entry(name.clone()).or_default();
-                if witness.has_file {
+                if reporter.has_file {
                     sum.merge(routes);
                 } else {
                     sum.merge_as_others(routes);
                 }
             }
-            for (name, windows) in &witness.services {
-                if witness.was_tester {
+            for (name, windows) in &reporter.services {
+                if reporter.was_tester {
                     self.services.entry(name.clone()).or_default().testers += windows.stage;
                 }
                 let group = groups
-                    .entry((name, (!witness.has_file).then_some(&witness.pop)))
+                    .entry((name, (!reporter.has_file).then_some(&reporter.pop)))
                     .or_default();
                 *group += *windows;
             }

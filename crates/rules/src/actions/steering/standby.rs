@@ -49,8 +49,6 @@ pub fn leave_out(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::shed::ByPriority;
 

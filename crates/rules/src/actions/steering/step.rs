@@ -97,8 +97,8 @@ impl Stepping<'_> {
     fn finish(mut self) -> SteeringStep {
         let expiries = self.next.drains.values().map(|drain| drain.expires);
         let drill = self.next.running_drill();
-        let look = drill.map(|drill| drill.ends.min(self.now + DRILL_EVALUATION_INTERVAL));
-        let deadlines = expiries.chain(look).chain(self.deadlines);
+        let evaluate = drill.map(|drill| drill.ends.min(self.now + DRILL_EVALUATION_INTERVAL));
+        let deadlines = expiries.chain(evaluate).chain(self.deadlines);
         let wake_at = deadlines.filter(|at| *at > self.now).min();
         self.next.version.revision += 1;
         SteeringStep {

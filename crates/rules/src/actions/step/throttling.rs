@@ -19,7 +19,7 @@ impl Stepping<'_> {
         if !(decides && closed && self.policy.overload_throttle) {
             self.set_throttle(None, None);
         } else if let Some(load) = load
-            && !(self.next.is_metered_for_slowness()
+            && !(self.next.is_throttled_as_slow()
                 && (load.overloads() == 0 || Exception::ThrottledForQueue.is_on()))
         {
             let next = throttle::next(self.next.throttle, load, self.now);
@@ -33,7 +33,7 @@ impl Stepping<'_> {
     /// Removes the backend's throttle if overload responses caused it. A throttle caused by
     /// queueing at the backend is kept, because it would be set again immediately.
     pub(super) fn remove_throttle(&mut self) {
-        if !self.next.is_metered_for_slowness() {
+        if !self.next.is_throttled_as_slow() {
             self.set_throttle(None, None);
         }
     }

@@ -181,9 +181,9 @@ impl Stepping<'_> {
             .is_some_and(|rule| rule.bad_of(verdict.recent) > 0);
         // Overload responses must not slow down the recovery ramp, because the throttle already
         // reduces traffic in response to them.
-        let metered =
+        let throttled =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
-        let cut = bad_recently && !metered && nats >= FAULT_SCORE;
+        let cut = bad_recently && !throttled && nats >= FAULT_SCORE;
         // Skip the rest of the recovery ramp if no other region can serve any more, because the
         // requests that the ramp holds back would be rejected.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();

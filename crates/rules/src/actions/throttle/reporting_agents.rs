@@ -26,10 +26,10 @@ const CONFIRMED_WITHIN: Duration = Duration::from_millis(2500);
 /// Returns a POP's outcomes since `from`, without those of the `suspects`.
 pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> Counts {
     let mut counts = pop.total.total_since(from);
-    for witness in &pop.worst {
-        let suspect = |s: &Suspect| s.agent == witness.agent && s.pop == pop.pop;
+    for reporter in &pop.worst {
+        let suspect = |s: &Suspect| s.agent == reporter.agent && s.pop == pop.pop;
         if suspects.iter().any(suspect) {
-            counts = counts.saturating_sub(witness.window.total_since(from));
+            counts = counts.saturating_sub(reporter.window.total_since(from));
         }
     }
     counts
@@ -39,7 +39,7 @@ pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> C
 /// backend's only user for a while needs no confirmation.
 pub(super) fn confirmed(
     view: &FleetView,
-    metered: &Window,
+    throttled: &Window,
     since: Timestamp,
     now: Timestamp,
 ) -> bool {
@@ -52,7 +52,7 @@ pub(super) fn confirmed(
     }
     let from = since.max(lately);
     let rest = without_worst(&pops, from);
-    let limited = metered.total_since(from).overloads;
+    let limited = throttled.total_since(from).overloads;
     let overloads = rest.overloads.saturating_add(limited);
     let tried = rest.requests.saturating_add(limited);
     let all = pops.iter().map(|pop| pop.total.total_since(from).overloads);

@@ -1,7 +1,6 @@
 use std::collections::BTreeMap;
 
 use super::{Reachability::*, *};
-use crate::shed::ByPriority;
 
 type Fleet = BTreeMap<PopId, BTreeSet<AgentId>>;
 

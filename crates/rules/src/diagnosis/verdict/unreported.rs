@@ -32,7 +32,7 @@ const MAX_ROUNDING_SHARE: f64 = 0.7;
 pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: Timestamp) -> bool {
     // With the throttle enabled, there is no need to estimate unreported successes, because agents
     // are asked to report them immediately.
-    if rule.is_metered() {
+    if rule.is_throttled() {
         return false;
     }
     let newest = pops.iter().filter_map(|pop| pop.total.slots().next_back());

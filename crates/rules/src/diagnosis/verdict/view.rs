@@ -146,10 +146,10 @@ impl PopView {
         self.heard = self.heard.min(other.heard);
         self.partly_heard = self.partly_heard.min(other.partly_heard);
         self.total.merge(&other.total);
-        for witness in &other.worst {
-            match self.worst.iter_mut().find(|w| w.agent == witness.agent) {
-                Some(mine) => mine.window.merge(&witness.window),
-                None => self.worst.push(witness.clone()),
+        for reporter in &other.worst {
+            match self.worst.iter_mut().find(|w| w.agent == reporter.agent) {
+                Some(mine) => mine.window.merge(&reporter.window),
+                None => self.worst.push(reporter.clone()),
             }
         }
         self.worst.sort_by(|a, b| a.agent.cmp(&b.agent));

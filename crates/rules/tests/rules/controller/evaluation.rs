@@ -16,7 +16,7 @@ use super::scene::{FAILED, NOTHING, REFUSED, SERVED, Scene, secs};
 #[test]
 fn a_healthy_backend_costs_one_look_a_second_no_commit_and_no_pass_over_the_agents() {
     let mut scene = Scene::new();
-    assert_eq!(scene.run(secs(20), SERVED).next_look, CALM);
+    assert_eq!(scene.run(secs(20), SERVED).next_evaluation, CALM);
     assert_eq!(scene.breaker.version.revision, 0);
     assert_eq!(scene.around.costly_questions.get(), 0);
 }
@@ -25,21 +25,21 @@ fn a_healthy_backend_costs_one_look_a_second_no_commit_and_no_pass_over_the_agen
 fn an_unused_backend_is_looked_at_seldom_unless_it_has_health_checks() {
     let mut scene = Scene::new();
     scene.idle_interval = Some(secs(10));
-    assert_eq!(scene.tick(NOTHING).next_look, secs(10));
+    assert_eq!(scene.tick(NOTHING).next_evaluation, secs(10));
     scene.check_interval = Some(secs(5));
-    assert_eq!(scene.tick(NOTHING).next_look, CALM);
+    assert_eq!(scene.tick(NOTHING).next_evaluation, CALM);
 }
 
 #[test]
 fn an_open_backend_is_looked_at_often_and_when_its_open_period_ends() {
     let mut scene = Scene::new();
-    assert_eq!(scene.tick(FAILED).next_look, HOT);
+    assert_eq!(scene.tick(FAILED).next_evaluation, HOT);
     assert_eq!(scene.state(), StateName::Open);
     let ends = scene.breaker.fleet.changes_at().expect("it is open");
     scene.now = ends - HOT - Duration::from_millis(40);
     let conclusion = scene.tick(NOTHING);
     assert_eq!(conclusion.wake_at, Some(ends));
-    assert_eq!(conclusion.next_look, Duration::from_millis(41));
+    assert_eq!(conclusion.next_evaluation, Duration::from_millis(41));
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn the_blast_radius_limit_turns_a_trip_into_an_event() {
         scene.happenings[..],
         [BreakerEvent::ShadowTrip { limited: true, .. }]
     );
-    assert_eq!(conclusion.next_look, HOT);
+    assert_eq!(conclusion.next_evaluation, HOT);
 }
 
 /// Returns a scene in which 80 % of the latest requests failed, just below the 90 % that would open

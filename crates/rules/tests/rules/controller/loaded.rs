@@ -12,7 +12,7 @@ use fleet_rules::{
 };
 
 /// The interval between the controller's evaluations, in milliseconds.
-const LOOK: u64 = 100;
+const EVALUATE_EVERY: u64 = 100;
 
 /// The outcomes of the requests during one simulated period.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -61,7 +61,7 @@ pub(crate) struct Loaded {
     running: Vec<(u64, u64)>,
     waits: Waits,
     outcomes: Window,
-    metered: Window,
+    throttled: Window,
     got: Got,
 }
 
@@ -94,7 +94,7 @@ impl Loaded {
             running: Vec::new(),
             waits: Waits::default(),
             outcomes: Window::default(),
-            metered: Window::default(),
+            throttled: Window::default(),
             got: Got::default(),
         };
         loaded.run(15);
@@ -110,8 +110,8 @@ impl Loaded {
             self.now += 1;
             self.arrive();
             self.work();
-            if self.now.is_multiple_of(LOOK) {
-                self.look();
+            if self.now.is_multiple_of(EVALUATE_EVERY) {
+                self.evaluate();
             }
         }
         std::mem::take(&mut self.got)
@@ -134,7 +134,7 @@ impl Loaded {
             self.due.1 += self.breaker.throttle.map_or(1.0, |t| t.admission);
             if self.due.1 < 1.0 {
                 self.got.refused += 1;
-                Self::count(&mut self.metered, self.now, 0);
+                Self::count(&mut self.throttled, self.now, 0);
                 continue;
             }
             self.due.1 -= 1.0;
@@ -194,7 +194,7 @@ impl Loaded {
         running.chain(self.waiting.iter().copied())
     }
 
-    fn look(&mut self) {
+    fn evaluate(&mut self) {
         let now = Timestamp::from_millis(self.now);
         let mut policy = BreakerPolicy::default();
         if !self.has_standby {
@@ -211,7 +211,7 @@ impl Loaded {
         waits.in_flight = waits.waiting.total() + self.hanging;
         waits.confirmed = Duration::MAX;
         self.outcomes.compact(now, policy.window);
-        self.metered.compact(now, policy.window);
+        self.throttled.compact(now, policy.window);
         let agent = AgentId::new("a").expect("a valid id");
         let pop = PopId::new("p").expect("a valid id");
         let only = [(&agent, &self.outcomes)];
@@ -223,13 +223,13 @@ impl Loaded {
             ..FleetView::default()
         };
         let mut observed = Observations::new(&view, 0.5);
-        observed.metered = Some(&self.metered);
+        observed.throttled = Some(&self.throttled);
         observed.waits = Some(&waits);
         observed.directed = self.directed;
         observed.latency_target = self.latency_target;
         observed.elsewhere = self.elsewhere;
         observed.fails_for_callee = self.fails_for_callee;
-        let look = self.controller.look(&observed, &policy);
-        look.run(&mut self.breaker, &(), now);
+        let evaluate = self.controller.evaluate(&observed, &policy);
+        evaluate.run(&mut self.breaker, &(), now);
     }
 }

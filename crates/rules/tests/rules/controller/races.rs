@@ -19,10 +19,10 @@ fn a_look_that_loses_every_race_ends_and_the_next_one_follows_at_once() {
     let mut scene = with_failed_trial();
     let view = scene.view();
     let observed = Observations::new(&view, 0.5);
-    let mut look = scene.controller.look(&observed, &scene.policy);
+    let mut evaluate = scene.controller.evaluate(&observed, &scene.policy);
     let mut trials = 0;
     let mut ticks = 0;
-    while let Some(decision) = look.next(&scene.breaker, &scene.around, scene.now) {
+    while let Some(decision) = evaluate.next(&scene.breaker, &scene.around, scene.now) {
         match decision.input {
             Input::Trial { .. } => trials += 1,
             Input::Tick { .. } => ticks += 1,
@@ -30,7 +30,10 @@ fn a_look_that_loses_every_race_ends_and_the_next_one_follows_at_once() {
         }
     }
     assert_eq!((trials, ticks), (ATTEMPTS, ATTEMPTS));
-    assert_eq!(look.finish(&scene.breaker, scene.now).next_look, SPACING);
+    assert_eq!(
+        evaluate.finish(&scene.breaker, scene.now).next_evaluation,
+        SPACING
+    );
     scene.tick(NOTHING);
     assert_eq!(scene.state(), StateName::Open, "the result was kept");
 }
@@ -40,9 +43,10 @@ fn a_trials_result_outlasts_a_look_that_is_given_up() {
     let mut scene = with_failed_trial();
     let view = scene.view();
     let observed = Observations::new(&view, 0.5);
-    let mut look = scene.controller.look(&observed, &scene.policy);
+    let mut evaluate = scene.controller.evaluate(&observed, &scene.policy);
     assert!(
-        look.next(&scene.breaker, &scene.around, scene.now)
+        evaluate
+            .next(&scene.breaker, &scene.around, scene.now)
             .is_some()
     );
     scene.tick(NOTHING);
@@ -56,16 +60,16 @@ fn a_lease_is_not_granted_again_after_another_replica_granted_one() {
     other.tick(NOTHING);
     let view = scene.view();
     let observed = Observations::new(&view, 0.5);
-    let mut look = scene.controller.look(&observed, &scene.policy);
+    let mut evaluate = scene.controller.evaluate(&observed, &scene.policy);
     let mut grants = 0;
-    while let Some(decision) = look.next(&scene.breaker, &scene.around, other.now) {
+    while let Some(decision) = evaluate.next(&scene.breaker, &scene.around, other.now) {
         if matches!(decision.input, Input::Grant { .. }) {
             grants += 1;
             scene.breaker = other.breaker.clone();
             continue;
         }
         let step = scene.breaker.step(decision.input, &scene.policy, other.now);
-        look.applied(&step);
+        evaluate.applied(&step);
         scene.breaker = step.next.unwrap_or(scene.breaker);
     }
     assert_eq!(grants, 1);

@@ -43,7 +43,7 @@ pub(crate) struct Around {
     pub(crate) unhealthy: bool,
     pub(crate) at_blast_limit: bool,
     pub(crate) drill_ended: bool,
-    pub(crate) another_replica_meters: bool,
+    pub(crate) another_replica_throttles: bool,
     /// The number of queries made that would require a pass over all agents or backends.
     pub(crate) costly_questions: Cell<u32>,
     leases: Cell<u32>,
@@ -85,8 +85,8 @@ impl Surroundings for Around {
         true
     }
 
-    fn meters(&self) -> bool {
-        !self.another_replica_meters
+    fn throttles(&self) -> bool {
+        !self.another_replica_throttles
     }
 }
 
@@ -186,18 +186,18 @@ impl Scene {
         self.window.add(self.now, seen);
         self.window.compact(self.now, self.policy.window);
         let view = self.view();
-        let metered = Window::default();
+        let throttled = Window::default();
         let mut observed = Observations::new(&view, 0.5);
         observed.own_view = Some(&view);
-        observed.metered = Some(&metered);
+        observed.throttled = Some(&throttled);
         observed.demand = Some(self.around.candidates.iter().map(|c| c.demand).sum());
         observed.wanting = &self.around.candidates;
         observed.retry_after = self.retry_after;
         observed.open_locally = self.open_locally;
         observed.check_interval = self.check_interval;
         observed.idle_interval = self.idle_interval;
-        let look = self.controller.look(&observed, &self.policy);
-        let (conclusion, happenings) = look.run(&mut self.breaker, &self.around, self.now);
+        let evaluate = self.controller.evaluate(&observed, &self.policy);
+        let (conclusion, happenings) = evaluate.run(&mut self.breaker, &self.around, self.now);
         self.happenings.extend(happenings);
         conclusion
     }

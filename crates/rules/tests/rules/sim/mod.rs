@@ -29,7 +29,7 @@ use fleet_rules::{
 };
 use replica::Replica;
 use rng::Rng;
-use statistics::{Register, Report};
+use statistics::{Report, Snapshot};
 
 /// Microseconds of virtual time.
 pub type Micros = u64;
@@ -185,7 +185,7 @@ pub struct Store {
     pub up: bool,
     pub breaker: Breaker,
     /// Each replica's snapshot of its statistics, with the time it was written.
-    pub registers: BTreeMap<usize, (Timestamp, Register)>,
+    pub snapshots: BTreeMap<usize, (Timestamp, Snapshot)>,
     /// Every breaker state ever committed, with its time and events.
     pub history: Vec<(Timestamp, Breaker, Vec<BreakerEvent>)>,
 }
@@ -219,7 +219,7 @@ impl World {
         let store = Store {
             up: true,
             breaker: Breaker::new(1, Timestamp::default()),
-            registers: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             history: Vec::new(),
         };
         let ticks: Vec<Micros> = agents.iter().map(|_| rng.between(0, 20_000)).collect();
@@ -329,7 +329,7 @@ impl World {
                 life,
                 turn,
             } => self.ask_others(replica, life, turn),
-            Event::Hint { replica } => self.look_in(replica, 0),
+            Event::Hint { replica } => self.evaluate_in(replica, 0),
             Event::Commit {
                 replica,
                 life,
@@ -350,16 +350,16 @@ impl World {
 
     /// Returns the merged view from all replicas' current snapshots.
     pub fn view(&self) -> FleetView {
-        self.registers().view
+        self.snapshots().view
     }
 
     /// Returns the sum of all replicas' current snapshots, with the counts of known and connected
     /// agents.
-    fn registers(&self) -> Register {
-        let mut sum = Register::default();
-        for (written, register) in self.store.registers.values() {
-            if self.time().since(*written) < replica::REGISTER_LIFE {
-                sum.add(register);
+    fn snapshots(&self) -> Snapshot {
+        let mut sum = Snapshot::default();
+        for (written, snapshot) in self.store.snapshots.values() {
+            if self.time().since(*written) < replica::SNAPSHOT_LIFE {
+                sum.add(snapshot);
             }
         }
         let mut connected = BTreeMap::<&PopId, u32>::new();

@@ -20,7 +20,7 @@ use super::{
 const STORE: Micros = ms(1);
 /// The retry interval while the store is unreachable.
 const AWAY: Micros = ms(250);
-pub const REGISTER_LIFE: Duration = Duration::from_secs(3);
+pub const SNAPSHOT_LIFE: Duration = Duration::from_secs(3);
 
 pub struct Proposal {
     expected: Version,
@@ -82,18 +82,18 @@ impl World {
                     .figures
                     .record(agent, &self.agents[agent].pop, report, now);
                 let is_closed = it.state() == StateName::Closed;
-                let is_metered = intake.overloaded && self.setup.policy.overload_throttle;
-                if is_metered && it.asking.is_due_for_throttle(now) {
+                let is_throttled = intake.overloaded && self.setup.policy.overload_throttle;
+                if is_throttled && it.asking.is_due_for_throttle(now) {
                     let turns = it.asking.for_throttle(it.figures.users(), now);
                     self.ask_in_turns(replica, turns);
                 }
                 if intake.urgent && is_closed {
-                    self.look_in(replica, 0);
+                    self.evaluate_in(replica, 0);
                 }
             }
             ToReplica::Trial(lease, outcome) => {
                 it.results.push(TrialResult::new(lease, outcome, false));
-                self.look_in(replica, 0);
+                self.evaluate_in(replica, 0);
             }
         }
     }
@@ -137,7 +137,7 @@ impl World {
     }
 
     /// Schedules an evaluation after `wait`, unless one is due sooner.
-    pub(super) fn look_in(&mut self, replica: usize, wait: Micros) {
+    pub(super) fn evaluate_in(&mut self, replica: usize, wait: Micros) {
         let it = &mut self.replicas[replica];
         let at = (self.now + wait).max(it.spaced_until);
         if it.up && it.due.is_none_or(|due| at < due) {
@@ -156,7 +156,7 @@ impl World {
             self.publish(replica, true);
         }
         if self.replicas[replica].due.is_none() {
-            self.look_in(replica, 0);
+            self.evaluate_in(replica, 0);
         }
         self.after(micros(HOT), Event::ReplicaTick { replica, life });
     }
@@ -169,13 +169,13 @@ impl World {
         let wait = match (self.store.up, it.committing) {
             (false, _) => AWAY,
             (true, true) => STORE,
-            (true, false) => self.look(replica),
+            (true, false) => self.evaluate(replica),
         };
-        self.look_in(replica, wait);
+        self.evaluate_in(replica, wait);
     }
 
     /// Evaluates the backend, and returns the time until the next evaluation.
-    fn look(&mut self, replica: usize) -> Micros {
+    fn evaluate(&mut self, replica: usize) -> Micros {
         let now = self.time();
         let mut breaker = self.store.breaker.clone();
         let expected = breaker.version;
@@ -187,16 +187,16 @@ impl World {
         let since = breaker.evidence_since().max(now - policy.window);
         let own = it
             .figures
-            .register(policy, it.controller.baseline(), since, now);
-        self.store.registers.insert(replica, (now, own));
-        let all = self.registers();
+            .snapshot(policy, it.controller.baseline(), since, now);
+        self.store.snapshots.insert(replica, (now, own));
+        let all = self.snapshots();
         let mut observed = Observations::new(&all.view, self.rng.unit());
-        observed.own_view = Some(&self.store.registers[&replica].1.view);
-        observed.metered = Some(&all.metered);
+        observed.own_view = Some(&self.store.snapshots[&replica].1.view);
+        observed.throttled = Some(&all.throttled);
         observed.demand = Some(all.demand);
         observed.wanting = &all.wanting;
 
-        let meters = !self.replicas[..replica].iter().any(|other| other.up);
+        let throttles = !self.replicas[..replica].iter().any(|other| other.up);
         let it = &mut self.replicas[replica];
         let results = std::mem::take(&mut it.results);
         for result in &results {
@@ -205,10 +205,10 @@ impl World {
         let around = ReplicaSurroundings {
             figures: &it.figures,
             leases: &self.leases,
-            meters,
+            throttles,
         };
-        let look = it.controller.look(&observed, policy);
-        let (conclusion, happenings) = look.run(&mut breaker, &around, now);
+        let evaluate = it.controller.evaluate(&observed, policy);
+        let (conclusion, happenings) = evaluate.run(&mut breaker, &around, now);
 
         it.spaced_until = if conclusion.is_about_to_open {
             self.now
@@ -238,7 +238,7 @@ impl World {
                 },
             );
         }
-        micros(conclusion.next_look)
+        micros(conclusion.next_evaluation)
     }
 
     pub(super) fn commit(&mut self, replica: usize, life: u64, proposal: Proposal) {
@@ -261,7 +261,7 @@ impl World {
         it.committing = false;
         if !won {
             it.results.extend(proposal.results);
-            self.look_in(replica, 0);
+            self.evaluate_in(replica, 0);
             return;
         }
         it.adopted = Some(self.store.breaker.clone());

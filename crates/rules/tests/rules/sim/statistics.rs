@@ -1,5 +1,5 @@
 //! The statistics that a simulated replica collects from its agents' reports, and the snapshot
-//! (`Register`) that it shares with other replicas.
+//! (`Snapshot`) that it shares with other replicas.
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
@@ -43,19 +43,19 @@ pub struct Intake {
 
 /// A snapshot of one replica's statistics, or the sum over all replicas.
 #[derive(Clone, Default)]
-pub struct Register {
+pub struct Snapshot {
     pub view: FleetView,
     /// The requests rejected by the throttle and the ramp.
-    pub metered: Window,
+    pub throttled: Window,
     /// The demand for the backend, in requests per second.
     pub demand: f64,
     pub wanting: Vec<TrialCandidate>,
 }
 
-impl Register {
+impl Snapshot {
     pub fn add(&mut self, other: &Self) {
         self.view.merge(&other.view);
-        self.metered.merge(&other.metered);
+        self.throttled.merge(&other.throttled);
         self.demand += other.demand;
         self.wanting.extend_from_slice(&other.wanting);
     }
@@ -77,7 +77,7 @@ struct AgentFigures {
 #[derive(Default)]
 pub struct Statistics {
     agents: BTreeMap<usize, AgentFigures>,
-    metered: Window,
+    throttled: Window,
     refusals: RecentOverloads,
 }
 
@@ -103,7 +103,7 @@ impl Statistics {
             known.busy = now;
         }
         known.wanted.record(now, requests(report.demand));
-        self.metered.record(now, requests(report.refused));
+        self.throttled.record(now, requests(report.refused));
         let mut sum = Counts::default();
         for Slot { age_ms, counts } in report.slots {
             known
@@ -131,15 +131,15 @@ impl Statistics {
 
     /// Drops old data and sums the rest into a snapshot. The worst agents are chosen by their
     /// outcomes after `since`.
-    pub fn register(
+    pub fn snapshot(
         &mut self,
         policy: &BreakerPolicy,
         baseline: Baseline,
         since: Timestamp,
         now: Timestamp,
-    ) -> Register {
+    ) -> Snapshot {
         let keep = policy.window;
-        self.metered.compact(now, keep);
+        self.throttled.compact(now, keep);
         self.agents
             .retain(|_, known| now.since(known.last_report) <= keep);
         let mut wanted = 0;
@@ -160,13 +160,13 @@ impl Statistics {
             view.heard(active.map(|known| known.last_report).collect())
                 .partly_heard(without_failures.map(|known| known.last_report).collect())
         });
-        Register {
+        Snapshot {
             view: FleetView {
                 pops: pops.collect(),
                 baseline,
                 ..FleetView::default()
             },
-            metered: self.metered.clone(),
+            throttled: self.throttled.clone(),
             demand: wanted as f64 / keep.as_secs_f64(),
             wanting: self.candidates(now).take(CANDIDATES_TOLD).collect(),
         }
@@ -194,7 +194,7 @@ pub struct ReplicaSurroundings<'a> {
     pub leases: &'a Cell<u64>,
     /// Whether this replica sets the throttle. As in the control plane, only the first live replica
     /// does.
-    pub meters: bool,
+    pub throttles: bool,
 }
 
 impl Surroundings for ReplicaSurroundings<'_> {
@@ -202,8 +202,8 @@ impl Surroundings for ReplicaSurroundings<'_> {
         self.figures.candidates(now).collect()
     }
 
-    fn meters(&self) -> bool {
-        self.meters
+    fn throttles(&self) -> bool {
+        self.throttles
     }
 
     fn lease_id(&self) -> String {

@@ -94,7 +94,7 @@ impl Service {
         share_of(plan, "a b", "a")
     }
 
-    pub(crate) fn in_force(&self) -> Vec<String> {
+    pub(crate) fn active(&self) -> Vec<String> {
         self.steering.plan.as_ref().map(shares).unwrap_or_default()
     }
 

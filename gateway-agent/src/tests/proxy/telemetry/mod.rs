@@ -20,7 +20,7 @@ use crate::telemetry::{
 fn outputs(telemetry: &Telemetry) -> Outputs {
     let ms = std::time::Duration::from_millis;
     Outputs::new(telemetry, "a1").with_pace(Schedule {
-        look: ms(2),
+        poll_every: ms(2),
         batch: ms(10),
         call: ms(200),
         backoff: ms(1),

@@ -14,7 +14,7 @@ use super::{Fleet, uplink::Uplink};
 use crate::{
     log::AGENT,
     model::{Clock, backends::Backends},
-    world::mishaps::{Interruption, Process},
+    scenario::mishaps::{Interruption, Process},
 };
 
 /// The seconds for which an agent that shuts down gracefully finishes its requests.
@@ -58,12 +58,13 @@ impl Fleet {
     ) -> anyhow::Result<Vec<Option<Rc<AgentProcess>>>> {
         let clock = backends.clock.get();
         let start = |number| {
-            let disk = (backends.stage.world.has_write_region()).then(|| Disk::with(saved.clone()));
+            let disk =
+                (backends.stage.scenario.has_write_region()).then(|| Disk::with(saved.clone()));
             let process = self.start_agent(backends, prefix, number, disk)?;
             process.run_from(clock, clock.now() + fastrand::f64());
             Ok(Some(process))
         };
-        (0..backends.stage.world.agents).map(start).collect()
+        (0..backends.stage.scenario.agents).map(start).collect()
     }
 
     fn start_agent(
@@ -73,11 +74,11 @@ impl Fleet {
         number: usize,
         disk: Option<Disk>,
     ) -> anyhow::Result<Rc<AgentProcess>> {
-        let world = &backends.stage.world;
-        let cores = NonZeroUsize::new(world.cores).context("an agent needs a core")?;
+        let scenario = &backends.stage.scenario;
+        let cores = NonZeroUsize::new(scenario.cores).context("an agent needs a core")?;
         let identity = Identity {
             agent: AgentId::new(&format!("{prefix}{number}"))?,
-            pop: PopId::new(&format!("pop{}", world.pop_of(number)))?,
+            pop: PopId::new(&format!("pop{}", scenario.pop_of(number)))?,
         };
         let network = Rc::new(Uplink::new(
             number,
@@ -102,8 +103,8 @@ impl Fleet {
         backends: &Rc<Backends>,
         number: usize,
     ) -> anyhow::Result<()> {
-        let (world, clock) = (&backends.stage.world, backends.clock.get());
-        for (during, how) in world.interruptions(Process::Agent, number) {
+        let (scenario, clock) = (&backends.stage.scenario, backends.clock.get());
+        for (during, how) in scenario.interruptions(Process::Agent, number) {
             clock.reach(during.start).await;
             let process = self.agents.borrow()[number]
                 .clone()
@@ -122,7 +123,7 @@ impl Fleet {
                 }
                 process.halt();
             });
-            clock.reach(during.end.min(world.end)).await;
+            clock.reach(during.end.min(scenario.end)).await;
             let next = self.start_agent(backends, "agent", number, disk)?;
             next.run_from(clock, clock.now());
             self.agents.borrow_mut()[number] = Some(next);

@@ -21,7 +21,7 @@ use super::{CONNECTION_BYTES, FIRST_PORT, Plane, unix_ms};
 use crate::{
     invariants::writes::Sent,
     model::{backends::Backends, http},
-    world::{calls::Call, mishaps::Process},
+    scenario::{calls::Call, mishaps::Process},
 };
 
 pub(super) struct Uplink {
@@ -41,7 +41,7 @@ impl Uplink {
         plane: Plane,
         disk: Option<Disk>,
     ) -> Self {
-        let interruptions = backends.stage.world.interruptions(Process::Agent, agent);
+        let interruptions = backends.stage.scenario.interruptions(Process::Agent, agent);
         let outside = (!interruptions.is_empty()).then(|| {
             let (sender, mut tasks) = unbounded_channel();
             spawn_local(async move {
@@ -83,17 +83,19 @@ impl Uplink {
 impl Network for Uplink {
     fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
         let index = usize::from(endpoint.port).wrapping_sub(FIRST_PORT);
-        let world = &self.backends.stage.world;
-        let place = world.all_places().nth(index % world.all_places().count());
+        let scenario = &self.backends.stage.scenario;
+        let instance = scenario
+            .all_instances()
+            .nth(index % scenario.all_instances().count());
         let connect = async move {
-            let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
-            self.backends.connect(self.agent, place.region).await;
-            if self.backends.is_down(place) {
+            let instance = instance.ok_or(io::ErrorKind::ConnectionRefused)?;
+            self.backends.connect(self.agent, instance.region).await;
+            if self.backends.is_down(instance) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
             let (ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
-            let observe = self.observer(place.region);
-            let serve = http::serve(self.backends.clone(), place, theirs, observe).map(drop);
+            let observe = self.observer(instance.region);
+            let serve = http::serve(self.backends.clone(), instance, theirs, observe).map(drop);
             match &self.outside {
                 Some(outside) => drop(outside.send(serve.boxed_local())),
                 None => drop(spawn_local(serve)),

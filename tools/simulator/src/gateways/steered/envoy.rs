@@ -31,7 +31,7 @@ use crate::{
         backends::Backends,
         callers::{Answer, Gateways},
     },
-    world::{REGIONS, SERVICE, calls::Call},
+    scenario::{REGIONS, SERVICE, calls::Call},
 };
 
 /// How long Envoy waits for a response on a new stream, and also how long it waits before
@@ -83,12 +83,12 @@ fn cluster_name(region: usize) -> String {
 impl Envoys {
     pub(in crate::gateways) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
         let (_, links) = start_replica(backends).await?;
-        let world = &backends.stage.world;
-        let all = Vec::from_iter((0..world.agents).map(|_| Rc::<State>::default()));
+        let scenario = &backends.stage.scenario;
+        let all = Vec::from_iter((0..scenario.agents).map(|_| Rc::<State>::default()));
         for (agent, state) in all.iter().enumerate() {
             let node = Node {
                 id: format!("agent{agent}"),
-                cluster: format!("pop{}", world.pop_of(agent)),
+                cluster: format!("pop{}", scenario.pop_of(agent)),
                 ..Default::default()
             };
             let node = Bytes::from(node.encode_to_vec());
@@ -97,7 +97,7 @@ impl Envoys {
                 links: links.clone(),
                 agent,
                 node,
-                regions: world.regions,
+                regions: scenario.regions,
             });
             let start = Duration::from_secs_f64(fastrand::f64());
             spawn_local(async move {
@@ -147,12 +147,12 @@ impl Gateways for Envoys {
             cluster.dropped.update(|count| count + 1);
             return Answer::Refused;
         }
-        let place = self.model.pick(call, &starting_with(order, at));
-        let locality = &cluster.localities[place.region];
+        let instance = self.model.pick(call, &starting_with(order, at));
+        let locality = &cluster.localities[instance.region];
         locality.issued.update(|count| count + 1);
         locality.in_progress.update(|count| count + 1);
         let _in_progress = InProgress(locality);
-        let answer = self.model.send(call, place).await;
+        let answer = self.model.send(call, instance).await;
         let is_success = matches!(answer, Answer::From { status: ..500, .. });
         if is_success {
             &locality.successes

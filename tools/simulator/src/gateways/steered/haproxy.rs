@@ -23,7 +23,7 @@ use crate::{
         backends::Backends,
         callers::{Answer, Gateways},
     },
-    world::{Place, REGIONS, SERVICE, calls::Call, map::plane_is_back},
+    scenario::{Instance, REGIONS, SERVICE, calls::Call, map::plane_is_back},
 };
 
 /// The interval between agent checks (HAProxy's `agent-inter`).
@@ -48,7 +48,7 @@ struct HaProxy {
 struct Logged<'a> {
     haproxy: &'a HaProxy,
     began: Instant,
-    last: &'a Cell<Option<Place>>,
+    last: &'a Cell<Option<Instance>>,
     /// The HTTP status and HAProxy's termination state for the log line.
     end: (i32, &'static str),
 }
@@ -56,15 +56,15 @@ struct Logged<'a> {
 impl HaProxys {
     pub(in crate::gateways) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
         let (replica, links) = start_replica(backends).await?;
-        let world = &backends.stage.world;
-        let senders = (0..world.pops).map(|pop| format!("pop{pop}=10.{pop}.0.0/16").parse());
+        let scenario = &backends.stage.scenario;
+        let senders = (0..scenario.pops).map(|pop| format!("pop{pop}=10.{pop}.0.0/16").parse());
         let ports = replica.haproxys(
             senders
                 .collect::<Result<_, String>>()
                 .map_err(anyhow::Error::msg)?,
         );
         let start = |agent| {
-            let weights = (0..world.regions)
+            let weights = (0..scenario.regions)
                 .map(|_| [100.0, 0.0].map(Cell::new))
                 .collect();
             let haproxy = Rc::new(HaProxy {
@@ -74,7 +74,7 @@ impl HaProxys {
                 agent,
                 weights,
             });
-            for (at, is_ramp) in (0..world.regions)
+            for (at, is_ramp) in (0..scenario.regions)
                 .flat_map(|at| [(at, false), (at, true)])
                 .filter(|line| *line != (0, true))
             {
@@ -88,7 +88,7 @@ impl HaProxys {
         };
         Ok(Self {
             model: Plain::new(backends),
-            all: (0..world.agents).map(start).collect(),
+            all: (0..scenario.agents).map(start).collect(),
         })
     }
 }
@@ -96,11 +96,11 @@ impl HaProxys {
 impl HaProxy {
     /// Returns this HAProxy's source address, or `None` while the control plane is unreachable.
     fn sender(&self) -> Option<IpAddr> {
-        let world = &self.backends.stage.world;
+        let scenario = &self.backends.stage.scenario;
         let now = self.backends.now();
         let address =
-            Ipv4Addr::from_bits((10 << 24 | world.pop_of(self.agent) << 16 | self.agent) as u32);
-        (plane_is_back(world, now) <= now).then_some(address.into())
+            Ipv4Addr::from_bits((10 << 24 | scenario.pop_of(self.agent) << 16 | self.agent) as u32);
+        (plane_is_back(scenario, now) <= now).then_some(address.into())
     }
 
     async fn check(self: Rc<Self>, at: usize, is_ramp: bool, first_after: Duration) {
@@ -138,7 +138,7 @@ impl HaProxy {
 
 impl Drop for Logged<'_> {
     fn drop(&mut self) {
-        let Some((from, place)) = self.haproxy.sender().zip(self.last.get()) else {
+        let Some((from, instance)) = self.haproxy.sender().zip(self.last.get()) else {
             return;
         };
         let took = self.began.elapsed().as_millis();
@@ -146,7 +146,7 @@ impl Drop for Logged<'_> {
         let ports = self.haproxy.ports.clone();
         let line = format!(
             "{SERVICE}/{} {status} {took} {took} {state} 0 upload=1/1",
-            REGIONS[place.region]
+            REGIONS[instance.region]
         );
         self.haproxy
             .links

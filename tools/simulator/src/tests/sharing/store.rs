@@ -9,7 +9,7 @@ use control_plane::store::{
     Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest, memory::MemoryStore,
 };
 use fleet_rules::{BackendName, Steering, Version, ids::ServiceName};
-use rampmeter_api::store::UsageRegister;
+use rampmeter_api::store::UsageSnapshot;
 
 use crate::model::Clock;
 
@@ -46,7 +46,7 @@ impl Store for Hanging {
         config() -> Option<ConfigRecord>;
         put_config(on: u64, next: ConfigRecord, events: Vec<Bytes>) -> PutConfig;
         heartbeat(presence: Presence) -> Vec<(ReplicaId, Presence)>;
-        share_usage(own: UsageRegister) -> Vec<(ReplicaId, UsageRegister)>;
+        share_usage(own: UsageSnapshot) -> Vec<(ReplicaId, UsageSnapshot)>;
         hint_usage() -> ();
         share_diversions(own: Vec<DiversionView>) -> Vec<DiversionView>;
         journal(request: JournalRequest) -> JournalReply;

@@ -44,10 +44,10 @@ pub(super) fn health(
         }
     };
     for (endpoint, unhealthy) in &unhealthy {
-        let place = health_checks::place(unhealthy);
+        let location = health_checks::location(unhealthy);
         let of_endpoint = status.iter().find(|s| s.endpoint == *endpoint);
         let error = of_endpoint.map_or("", |s| s.error.as_str());
-        text.push_str(&format!(" {endpoint} is avoided {place} ({error})."));
+        text.push_str(&format!(" {endpoint} is avoided {location} ({error})."));
     }
     for (endpoint, error) in health_checks::partly_failing(figures) {
         text.push_str(&format!(" For {endpoint}, {error}."));

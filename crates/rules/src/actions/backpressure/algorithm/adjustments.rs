@@ -57,8 +57,8 @@ impl LimitAlgorithm {
             }
             Adjustment::To(exact) => exact,
             Adjustment::AtLeast(least) => limit.max(least),
-            Adjustment::Adopt(leader) if leader.is_limiting => leader.places.max(f64::MIN_POSITIVE),
-            Adjustment::Adopt(leader) => leader.places,
+            Adjustment::Adopt(leader) if leader.is_limiting => leader.slots.max(f64::MIN_POSITIVE),
+            Adjustment::Adopt(leader) => leader.slots,
             Adjustment::Halve if !Mechanism::Halving.decides() => limit,
             Adjustment::Halve => {
                 let least = self.baseline.in_flight().max(NO_QUEUE_IN_FLIGHT);

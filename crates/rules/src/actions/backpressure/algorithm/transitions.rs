@@ -148,7 +148,7 @@ impl LimitAlgorithm {
 
     /// Adopts a limit that another replica or the control plane has decided on.
     fn follow(&mut self, leader: LearnedState, all: &Demand, terms: &LimitInputs) {
-        let LearnedState { places, base, .. } = leader;
+        let LearnedState { slots, base, .. } = leader;
         self.set_limit(Adjustment::Adopt(leader), all, terms);
         self.backend = Estimate { base, workers: 0.0 };
         self.model = None;
@@ -161,7 +161,7 @@ impl LimitAlgorithm {
         }
         self.phase = Phase::Limiting;
         self.needed_at = self.at;
-        self.backend.workers = places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
+        self.backend.workers = slots * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
         self.baseline.guess(base, self.backend.workers);
     }
 
@@ -170,7 +170,7 @@ impl LimitAlgorithm {
     pub(super) fn end_test(&mut self, all: &Demand, terms: &LimitInputs) {
         let has_queue = self.last.is_wasted() || NEAR * self.last.in_flight > self.backend.workers;
         if self.phase == Phase::TestingHigher && !has_queue {
-            self.set_limit(Adjustment::AtLeast(self.learned(1.0).places), all, terms);
+            self.set_limit(Adjustment::AtLeast(self.learned(1.0).slots), all, terms);
             (self.tests, self.phase) = (CapacityTests::default(), Phase::Precaution);
         } else {
             self.tests.prove_full(self.backend.base, self.at);

@@ -11,7 +11,7 @@ use crate::{
     step,
     time::Timestamp,
     verdict::{
-        Known, PopView, Verdict, judge_with,
+        Known, PopView, Verdict, judge,
         streak::{Prior, judge_run},
     },
     window::Window,
@@ -26,13 +26,12 @@ impl Evaluation<'_> {
         now: Timestamp,
     ) -> Verdict {
         let since = breaker.evidence_since();
-        let sees_fleet = self.observed.metered.is_some();
+        let sees_fleet = self.observed.throttled.is_some();
         let known = Known {
             open_locally: self.observed.open_locally,
             ..Known::default()
         };
-        let (verdict, mut overruled) =
-            judge_with(self.observed.view, self.policy, since, now, known);
+        let (verdict, mut overruled) = judge(self.observed.view, self.policy, since, now, known);
         let prior = Prior {
             demand: self.observed.demand.unwrap_or_default(),
             is_on_probation: breaker.fleet.is_steady() && breaker.fleet.trips() > 0,
@@ -121,7 +120,7 @@ impl Evaluation<'_> {
         overruled: &mut Overruled,
     ) {
         let (policy, symptom) = (self.policy, verdict.evidence.rule);
-        let is_for_all = verdict.fleet && self.observed.metered.is_some();
+        let is_for_all = verdict.fleet && self.observed.throttled.is_some();
         let are_rejections = symptom == TripReason::OverloadRate && policy.overload_throttle;
         let opening = Opening {
             symptom,
@@ -165,7 +164,7 @@ impl Evaluation<'_> {
         };
         let view = self.observed.view;
         let would_open = view.has_fault_since(now - policy.window) && {
-            let (verdict, _) = judge_with(view, &policy, breaker.evidence_since(), now, known);
+            let (verdict, _) = judge(view, &policy, breaker.evidence_since(), now, known);
             let opening = || Opening::for_slowness(self.condition(&verdict, &policy, now), true);
             verdict.fleet
                 && verdict.evidence.rule == TripReason::SlowCallRate

@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::{Ejected, Return};
 use crate::{
     AgentId, PopId, Timestamp,
+    breaker::TrialCandidate,
     endpoints::{ejection::Ejection, outliers::Peers},
     rules::{Exception, Mechanism},
     traffic::{Entry, Subject},
-    trial::TrialCandidate,
 };
 
 /// As many trials in a row must succeed as used to bring this many faults. An endpoint that fails
