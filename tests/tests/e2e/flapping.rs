@@ -1,6 +1,6 @@
 //! Tests that a backend which repeatedly fails and recovers does not make the fleet flap with it.
 //! The number of failed requests depends on the machine, so it is only printed here. The simulation
-//! in `crates/rules/tests/rules/flapping.rs` checks that number.
+//! in `tools/simulator/src/tests/breakers.rs` checks that number.
 
 use std::time::{Duration, Instant};
 

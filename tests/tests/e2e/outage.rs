@@ -2,8 +2,7 @@
 //!
 //! The tests also print how many requests still reached the backend, for how long, and how long
 //! clients waited for a rejection. Those numbers depend on the machine, so the simulations in
-//! `crates/rules/tests/rules/detection.rs` and `tools/simulator/src/tests/detection.rs` check the
-//! first two, and the `gateways` benchmark measures the third.
+//! `tools/simulator/src/tests/breakers.rs` check the first two, and the `gateways` benchmark measures the third.
 
 use std::{
     collections::BTreeSet,

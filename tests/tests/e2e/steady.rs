@@ -1,5 +1,5 @@
 //! Tests that a low, steady failure rate does not change any breaker. The simulations in
-//! `crates/rules/tests/rules/detection.rs` check the same with many seeds.
+//! `tools/simulator/src/tests/breakers.rs` check the same for longer.
 
 use std::time::Instant;
 

@@ -1,5 +1,7 @@
 //! Tests that the models behave as documented, and that Rampmeter runs in them.
 
+mod breakers;
+mod broken_agents;
 mod capacity;
 mod detection;
 mod diagnosis;
@@ -9,6 +11,7 @@ mod healthy;
 mod kinds;
 mod ordinary;
 mod overload;
+mod played;
 mod quiet;
 mod regression;
 mod replicas;
@@ -17,6 +20,7 @@ mod sharing;
 mod site;
 mod sizes;
 mod standbys;
+mod throttle;
 mod writes;
 
 use std::sync::Arc;

@@ -1,30 +1,24 @@
-//! Tests the decision rules through the public API and in simulated fleets with fixed seeds.
+//! Tests the decision rules through the public API. The simulator tests them in whole fleets.
 
 mod alone;
 mod capacity;
 mod controller;
 mod describe;
-mod detection;
-mod flapping;
 mod model;
 mod partial;
 mod parts;
 mod plan;
 mod priorities;
 mod probing;
-mod promises;
 mod queue;
 mod quiet;
 mod quotas;
 mod reporting_agents;
-mod seeds;
-mod sim;
 mod splits;
 mod steady;
 mod steer;
 mod steering;
 mod steps;
-mod throttle;
 mod throttling;
 mod traces;
 mod weights;

@@ -5,8 +5,6 @@ use fleet_rules::{
     split::{Outcomes, OutcomesByAgent, USER_GROUPS, UserGroups},
 };
 
-use crate::sim::rng;
-
 /// The total requests per second, of which the split target gets 5 %.
 const RATE: u64 = 400;
 
@@ -26,22 +24,22 @@ fn rollback_beside(
     fails: impl Fn(usize, u64) -> [f64; 2],
 ) -> Option<(f64, u32)> {
     let mut users = UserGroups::default();
-    let mut dice = rng::Rng::new(seed);
+    let mut dice = fastrand::Rng::with_seed(seed);
     let agents =
         Vec::from_iter((0..20).map(|nth| AgentId::new(&format!("a{nth}")).expect("a name")));
     let mut reporters = OutcomesByAgent::default();
     let mut failures = 0;
     for nth in 0..seconds * RATE {
-        let agent = dice.between(0, 19) as usize;
-        let version = usize::from(dice.chance(0.05));
-        let is_that_user = version == 1 && dice.chance(one_user);
+        let agent = dice.usize(..20);
+        let version = usize::from(dice.f64() < 0.05);
+        let is_that_user = version == 1 && dice.f64() < one_user;
         let group = if is_that_user {
             3
         } else {
-            dice.between(0, USER_GROUPS as u64 - 1) as usize
+            dice.usize(..USER_GROUPS)
         };
         let shares = fails(agent, nth / RATE);
-        let has_failed = is_that_user || dice.chance(shares[version]);
+        let has_failed = is_that_user || dice.f64() < shares[version];
         failures += u32::from(has_failed && version == 1 && shares[1] > shares[0]);
         let mut new = [Outcomes::default(); 2];
         new[version] = Outcomes::new([1.0, f64::from(u8::from(has_failed)), 0.0]);

@@ -80,8 +80,6 @@ fn a_backend_that_resets_connections_fails_a_handful_of_requests() {
     );
 }
 
-/// Unlike the simulation in `fleet-rules`, this one includes the agents' local breakers and the
-/// concurrency limit.
 #[test]
 fn one_per_cent_of_failures_causes_no_rejection_in_a_minute() {
     let scenario = "errors share=0.01 lasts=inf agents=8 pops=4 rate=100 endpoints=1 requests=fixed \

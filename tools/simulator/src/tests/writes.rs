@@ -1,50 +1,24 @@
 //! Tests that reads and writes use only the regions that `failover.interchangeable` allows.
 
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 
-use super::parse;
+use super::{parse, played::Played};
 use crate::{
     gateways::Side::Rampmeter,
-    log::Log,
-    model::{
-        Stage,
-        callers::{Answer, Run},
-    },
+    model::{Stage, callers::Answer},
     score::Score,
 };
 
 /// A site whose requests are 30 % writes. Its fault lasts from the 15th to the 35th second.
 const SITE: &str = "site on=region pops=2 cores=1 rate=30 paths=4 warm=15 lasts=20 end=45";
 
-struct Played {
-    stage: Arc<Stage>,
-    run: Run,
-    log: Log,
-}
-
 impl Played {
-    fn new(words: &str, interchangeable: &str) -> Self {
-        let scenario = parse(&format!("{words} interchangeable={interchangeable}")).unwrap();
-        let (stage, log) = (Arc::new(Stage::new(scenario)), Log::default());
-        let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
-        Self { stage, run, log }
+    fn with(words: &str, interchangeable: &str) -> Self {
+        Self::new(&format!("{words} interchangeable={interchangeable}"), 1)
     }
 
     fn for_repeatable(words: &str) -> Self {
-        Self::new(words, "for_repeatable")
-    }
-
-    fn during(&self, seconds: Range<f64>) -> Score {
-        Score::during(&self.stage, &self.run, seconds)
-    }
-
-    fn score(&self) -> Score {
-        Score::of(&self.stage, &self.run)
-    }
-
-    fn says(&self, words: &str) -> bool {
-        let lines = self.log.lines();
-        lines.iter().any(|line| line.message.contains(words))
+        Self::with(words, "for_repeatable")
     }
 }
 
@@ -72,10 +46,10 @@ fn an_agent_without_a_control_plane_moves_and_returns_the_reads_by_itself() {
 #[test]
 fn a_slow_region_loses_everything_or_nothing_with_the_other_settings() {
     let scenario = format!("{SITE} how=slow agents=4");
-    let slow = Played::new(&scenario, "true").during(19.0..33.0);
+    let slow = Played::with(&scenario, "true").during(19.0..33.0);
     assert!(slow.writes_moved > 90.0, "{slow:?}");
     for setting in ["unset", "false"] {
-        let played = Played::new(&scenario, setting);
+        let played = Played::with(&scenario, setting);
         let all = played.score();
         assert_eq!((all.good, all.moved), (100.0, 0.0), "{setting}");
         assert!(played.says("failover.interchangeable"), "{setting}");
@@ -113,7 +87,7 @@ fn a_region_that_responds_to_nobody_loses_what_may_leave_within_about_five_secon
         ("agents=2 plane=0", 5.5),
     ] {
         for setting in ["true", "for_repeatable", "unset", "false"] {
-            let played = Played::new(&format!("{SITE} how=hang {fleet}"), setting);
+            let played = Played::with(&format!("{SITE} how=hang {fleet}"), setting);
             let score = played.during(15.0 + within..35.0);
             let case = format!("{fleet} {setting}: {score:?}");
             if setting == "true" {
@@ -139,7 +113,7 @@ fn reads_return_with_the_writes_within_seconds_if_the_key_is_not_set() {
         "how=errors checks=1",
         "how=errors plane=0",
     ] {
-        let played = Played::new(&format!("{SITE} agents=4 {fault} end=50"), "unset");
+        let played = Played::with(&format!("{SITE} agents=4 {fault} end=50"), "unset");
         let (down, back) = (played.during(21.0..35.0), played.during(42.0..50.0));
         assert!(down.reads_served > 97.0, "{fault}: {down:?}");
         assert_eq!((back.good, back.moved), (100.0, 0.0), "{fault}");
@@ -149,7 +123,7 @@ fn reads_return_with_the_writes_within_seconds_if_the_key_is_not_set() {
 #[test]
 fn a_quiet_write_region_that_only_fails_loses_its_reads() {
     let quiet = "how=errors agents=2 rate=0.4 warm=20 lasts=200 end=200";
-    let down = Played::new(&format!("{SITE} {quiet}"), "unset").during(60.0..200.0);
+    let down = Played::with(&format!("{SITE} {quiet}"), "unset").during(60.0..200.0);
     assert!(down.reads_served > 90.0, "{down:?}");
     assert_eq!(down.writes_moved, 0.0);
 }
@@ -158,7 +132,7 @@ fn a_quiet_write_region_that_only_fails_loses_its_reads() {
 fn all_pops_write_to_the_primary_and_read_nearby_only_if_the_service_allows_it() {
     let scenario = "healthy regions=2 pops=2 active=1 primary=west requests=site warm=2 end=12";
     for (setting, reads_follow) in [("for_repeatable", false), ("unset", true), ("false", true)] {
-        let Played { stage, run, .. } = Played::new(scenario, setting);
+        let Played { stage, run, .. } = Played::with(scenario, setting);
         for (call, outcome) in stage.calls.iter().zip(&run.outcomes) {
             let is_near = call.kind.method.is_safe() && !reads_follow;
             let region = if is_near {
@@ -203,7 +177,7 @@ fn writes_leave_an_interchangeable_region_that_responds_after_most_clients_have_
     ] {
         let scenario =
             format!("cold regions=2 requests=site cap=0 agents=2 lasts=20 end=60 {fault}");
-        let played = Played::new(&scenario, "true");
+        let played = Played::with(&scenario, "true");
         let score = played.during(23.0..35.0);
         assert!(score.writes_moved > 75.0, "{fault}: {score:?}");
     }
@@ -216,7 +190,7 @@ fn an_overload_moves_no_writes_and_serves_as_many_requests_as_if_it_did() {
         let scenario =
             format!("over regions=2 west=3 requests=site deadline=5 agents=2 end=45{backend}");
         let kept = Played::for_repeatable(&scenario).score();
-        let moved = Played::new(&scenario, "true").score();
+        let moved = Played::with(&scenario, "true").score();
         assert_eq!(kept.writes_moved, 0.0, "{backend}");
         assert!(kept.good > moved.good - 3.0, "{kept:?}, {moved:?}");
     }
@@ -229,7 +203,7 @@ fn explain_names_the_key_if_writes_wait_beside_a_standby_with_room() {
     assert_eq!(played.score().moved, 0.0);
     assert!(played.says("Writes wait or are rejected, because this is the write region"));
     assert!(played.says("set failover.interchangeable: true"));
-    let played = Played::new(scenario, "true");
+    let played = Played::with(scenario, "true");
     assert!(played.score().moved > 20.0 && !played.says("the write region"));
 }
 
