@@ -184,22 +184,22 @@ pub(crate) fn all_tasks(
 ) -> Vec<BoxFuture<'static, ()>> {
     let mut tasks = deciding_tasks(plane, file);
     tasks.extend([
-        housekeeping::run_journal(Arc::clone(&plane)).boxed(),
-        learned::run(Arc::clone(&plane)).boxed(),
-        rollouts::run(Arc::clone(&plane)).boxed(),
-        route_usage::run(Arc::clone(&plane)).boxed(),
-        overrides::run(Arc::clone(&plane)).boxed(),
-        approvals::run(Arc::clone(&plane)).boxed(),
-        revoked_commands::run(Arc::clone(&plane)).boxed(),
-        isolation::run(Arc::clone(&plane)).boxed(),
-        replica_status::run(Arc::clone(&plane)).boxed(),
-        backup::run(Arc::clone(&plane)).boxed(),
+        housekeeping::run_journal(Arc::clone(plane)).boxed(),
+        learned::run(Arc::clone(plane)).boxed(),
+        rollouts::run(Arc::clone(plane)).boxed(),
+        route_usage::run(Arc::clone(plane)).boxed(),
+        overrides::run(Arc::clone(plane)).boxed(),
+        approvals::run(Arc::clone(plane)).boxed(),
+        revoked_commands::run(Arc::clone(plane)).boxed(),
+        isolation::run(Arc::clone(plane)).boxed(),
+        replica_status::run(Arc::clone(plane)).boxed(),
+        backup::run(Arc::clone(plane)).boxed(),
         empty_store::run(plane.auth.clone()).boxed(),
         outages::run(plane.reporting.clone()).boxed(),
         incidents::run(plane.reporting.clone()).boxed(),
         graphs::run(plane.reporting.clone()).boxed(),
         what_if::run(plane.reporting.clone()).boxed(),
-        needed::run(Arc::clone(&plane)).boxed(),
+        needed::run(Arc::clone(plane)).boxed(),
     ]);
     tasks
 }
@@ -219,20 +219,20 @@ pub(crate) fn deciding_tasks(
         }
     };
     vec![
-        Coordinator::new(Arc::clone(&plane)).run().boxed(),
+        Coordinator::new(Arc::clone(plane)).run().boxed(),
         follow_load.boxed(),
         async move { housekeeping::run_heartbeats(beats.as_ref()).await }.boxed(),
         async move { config_changes::watch(files.as_ref(), file).await }.boxed(),
         async move { startup::run(start.as_ref()).await }.boxed(),
         async move { health_checks::run(checks.as_ref()).await }.boxed(),
         async move { auth::run(&access.auth).await }.boxed(),
-        quotas::run(Arc::clone(&plane)).boxed(),
-        shared_resources::run(Arc::clone(&plane)).boxed(),
-        kinds::run(Arc::clone(&plane)).boxed(),
-        concurrency_limits::run(Arc::clone(&plane)).boxed(),
-        ejections::run(Arc::clone(&plane)).boxed(),
-        standbys::run(Arc::clone(&plane)).boxed(),
-        crate::decisions::write_regions::run(Arc::clone(&plane)).boxed(),
+        quotas::run(Arc::clone(plane)).boxed(),
+        shared_resources::run(Arc::clone(plane)).boxed(),
+        kinds::run(Arc::clone(plane)).boxed(),
+        concurrency_limits::run(Arc::clone(plane)).boxed(),
+        ejections::run(Arc::clone(plane)).boxed(),
+        standbys::run(Arc::clone(plane)).boxed(),
+        crate::decisions::write_regions::run(Arc::clone(plane)).boxed(),
     ]
 }
 
@@ -266,6 +266,6 @@ fn grpc(
         .add_service(EnvoyServer::<true>(Arc::clone(&plane)));
     let incoming = listener::accept(plane.clone(), listener);
     Ok(router.serve_with_incoming_shutdown(incoming, async move {
-        until_set(&plane.shutting_down).await
+        until_set(&plane.shutting_down).await;
     }))
 }

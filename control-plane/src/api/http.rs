@@ -196,7 +196,7 @@ fn index(plane: &Plane) -> String {
         env!("CARGO_PKG_VERSION"),
         plane.sessions.connected().len(),
         plane.snapshots.count(StateName::Open),
-        &plane.store_name,
+        plane.store_name,
     )
 }
 

@@ -59,7 +59,7 @@ pub(super) async fn isolate(ctx: &RecoveryContext) -> Arc<Isolation> {
     evaluate_all(ctx);
     let text = format!(
         "replica {} cannot reach the store, and now decides for its own agents",
-        &ctx.name
+        ctx.name
     );
     events::report_recovery(ctx, text).await;
     isolation
@@ -107,7 +107,7 @@ async fn copy_events(ctx: &RecoveryContext, isolation: &Isolation) {
     }
     let text = format!(
         "replica {} has merged its decisions into the store",
-        &ctx.name
+        ctx.name
     );
     events::report_recovery(ctx, text).await;
 }

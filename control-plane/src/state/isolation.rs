@@ -55,6 +55,6 @@ pub(crate) fn warning(ctx: &StateContext) -> Option<String> {
     Some(format!(
         "partial view: replica {} cannot reach the store, so it shows and controls only its own \
          agents ({own} of the {all} last known)",
-        &ctx.name
+        ctx.name
     ))
 }

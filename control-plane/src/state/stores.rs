@@ -88,6 +88,6 @@ pub(crate) fn warning(ctx: &StateContext) -> Option<String> {
     Some(format!(
         "the fleet has two stores: this replica uses {}, and another uses {}; {effect} (see \
          \"Rescue the control plane\" in the runbook)",
-        &ctx.store_name, other.address
+        ctx.store_name, other.address
     ))
 }

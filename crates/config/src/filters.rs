@@ -85,7 +85,7 @@ impl Filters {
             let headers =
                 [&filters.request_headers, &filters.response_headers].map(|of| (**of).clone());
             keys::show(filters, |filters, k| {
-                Self::keys(filters, k, &mut headers.clone())
+                Self::keys(filters, k, &mut headers.clone());
             })
             .into_parts()
         });

@@ -120,7 +120,7 @@ pub fn read_value(path: &std::path::Path) -> Result<String, String> {
 /// The kind of `request_headers` and `response_headers`.
 pub(crate) fn changes<'k>(are_secret: bool) -> Kind<'k, HeaderChanges> {
     section("header_changes", move |changes, k| {
-        HeaderChanges::keys(changes, k, are_secret)
+        HeaderChanges::keys(changes, k, are_secret);
     })
 }
 

@@ -103,12 +103,12 @@ impl Keys<'_, '_> {
                     }
                 }
                 (None, Some(advice)) => {
-                    fields.at.error(format_args!("{name} is missing: {advice}"))
+                    fields.at.error(format_args!("{name} is missing: {advice}"));
                 }
                 (None, None) => {}
             },
             (Self::Show(all), _) => {
-                all.extend((kind.show)(value).map(|shown| (name.to_owned(), shown)))
+                all.extend((kind.show)(value).map(|shown| (name.to_owned(), shown)));
             }
             (Self::Describe(table), _) => table.add(key, kind.if_missing.is_some(), &kind.schema),
         }

@@ -10,40 +10,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-type Job = Box<dyn FnOnce() + Send>;
-
-/// A thread that runs file operations. It exits once this value is dropped and its last job has
-/// returned.
-struct Worker {
-    jobs: mpsc::Sender<Job>,
-    thread: JoinHandle<()>,
-}
-
-impl Worker {
-    fn start() -> io::Result<Self> {
-        let (jobs, queue) = mpsc::channel::<Job>();
-        let thread = thread::Builder::new()
-            .name("file-reader".to_owned())
-            .spawn(move || queue.into_iter().for_each(|job| job()))?;
-        Ok(Self { jobs, thread })
-    }
-}
-
-struct Workers {
-    /// An idle worker that is kept for reuse, because agents check their files regularly.
-    idle: Option<Worker>,
-    /// The threads that timed out, with their paths. A system call cannot be cancelled, so such a path is not tried
-    /// again until its thread has ended. That limits the blocked threads to the number of configured files.
-    blocked: Vec<(PathBuf, JoinHandle<()>)>,
-}
-
-static WORKERS: Mutex<Workers> = Mutex::new(Workers {
-    idle: None,
-    blocked: Vec::new(),
-});
+/// The threads that timed out, with their paths. A system call cannot be cancelled, so such a path is not tried
+/// again until its thread has ended. That limits the blocked threads to the number of configured files.
+static BLOCKED: Mutex<Vec<(PathBuf, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
 fn is_blocked(path: &Path) -> bool {
-    let blocked = &mut WORKERS.lock().blocked;
+    let mut blocked = BLOCKED.lock();
     blocked.retain(|(_, thread)| !thread.is_finished());
     blocked.iter().any(|(known, _)| known == path)
 }
@@ -58,23 +30,15 @@ pub(crate) fn run<T: Send + 'static>(
     if is_blocked(path) {
         return Err(timed_out());
     }
-    let idle = WORKERS.lock().idle.take();
-    let worker = idle.map_or_else(Worker::start, Ok)?;
     let (reply, replies) = mpsc::sync_channel(1);
     let owned_path = path.to_owned();
-    let job = Box::new(move || drop(reply.send(operation(&owned_path))));
-    if worker.jobs.send(job).is_err() {
-        return Err(io::Error::other("the thread that reads files has ended"));
-    }
-    let Ok(result) = replies.recv_timeout(timeout) else {
-        WORKERS
-            .lock()
-            .blocked
-            .push((path.to_owned(), worker.thread));
-        return Err(timed_out());
-    };
-    WORKERS.lock().idle = Some(worker);
-    result
+    let thread = thread::Builder::new()
+        .name("file-reader".to_owned())
+        .spawn(move || drop(reply.send(operation(&owned_path))))?;
+    replies.recv_timeout(timeout).unwrap_or_else(|_| {
+        BLOCKED.lock().push((path.to_owned(), thread));
+        Err(timed_out())
+    })
 }
 
 #[cfg(test)]

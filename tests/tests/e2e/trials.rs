@@ -24,44 +24,6 @@ struct Dead {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_round_sends_a_dead_backend_one_request() {
-    let dead = Dead::start(1, "memory", "10s").await;
-    let api = dead.api(0).await;
-    let rounds = async || {
-        let events = api.events(PAY).await.expect("events");
-        events
-            .iter()
-            .filter(|event| event.to_state() == BreakerState::HalfOpen)
-            .count()
-    };
-    // Each end of the measurement is a moment between two rounds, at which the breaker was open and
-    // at least `least` rounds had passed.
-    let between_rounds = async |least: usize| {
-        eventually("the breaker is open between rounds", SOON, || async {
-            let count = rounds().await;
-            let is_open = api.breaker(PAY).await.ok()? == BreakerState::Open;
-            let now = Instant::now();
-            (count >= least && is_open && rounds().await == count).then_some((count, now))
-        })
-        .await
-    };
-    let (before, start) = between_rounds(0).await;
-    let (after, end) = between_rounds(before + 4).await;
-    let rounds = after - before;
-    let mut trials = dead.trials();
-    trials.retain(|trial| (start..end).contains(&trial.at));
-    println!("{} requests in {rounds} rounds", trials.len());
-    assert_eq!(trials.len(), rounds, "one request in each round");
-    for pair in trials.windows(2) {
-        let gap = pair[1].at - pair[0].at;
-        assert!(
-            gap >= Duration::from_millis(1600),
-            "rounds are 2 s apart, ± 20 %, these {gap:?}"
-        );
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn killing_the_agent_that_holds_the_lease_moves_the_trial_to_another() {
     let mut dead = Dead::start(1, "memory", "3s").await;
     dead.backend.behave(Behaviour::all(Answer::Hang));

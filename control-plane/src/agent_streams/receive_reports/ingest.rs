@@ -123,7 +123,7 @@ impl Ingest {
         };
         let throttled: Vec<_> = overloaded.iter().filter(throttled).cloned().collect();
         if !throttled.is_empty() {
-            report_requests::for_throttle(Arc::clone(&ctx), &throttled);
+            report_requests::for_throttle(Arc::clone(ctx), &throttled);
         }
     }
 

@@ -144,7 +144,7 @@ async fn switch(
         let message = format!(
             "no writes have moved, because replica {} cannot reach the store or these agents: \
              {agents}. Use another replica, or go on without them with `rampctl primary --force`",
-            &plane.name
+            plane.name
         );
         return Err(grpc_errors::precondition("WRITES_NOT_MOVED", message));
     }

@@ -214,11 +214,14 @@ fn markdown_has_the_facts_and_keeps_a_reason_in_its_cell() {
         summary: summary.to_owned(),
         ..v1::Event::default()
     };
-    let events = rampmeter_api::fold([
-        event(1, v1::EventKind::DrainSet, "a | <b>\nc"),
-        event(2, v1::EventKind::TrialFailed, "one"),
-        event(3, v1::EventKind::TrialFailed, "two"),
-    ]);
+    let events = rampmeter_api::fold(
+        [
+            event(1, v1::EventKind::DrainSet, "a | <b>\nc"),
+            event(2, v1::EventKind::TrialFailed, "one"),
+            event(3, v1::EventKind::TrialFailed, "two"),
+        ]
+        .map(v1::Event::with_repeat_key),
+    );
     let text = describe::markdown(watcher.0.all().next().unwrap(), Some(&events), at(5));
     for line in [
         "# Outage of pay/east, 2026-11-23 18:30:00 UTC",

@@ -30,7 +30,7 @@ fn host(agent: &str, name: &str, seconds: u64) -> v1::Host {
 
 async fn settle(planes: &[&Plane]) {
     for plane in planes.iter().chain(planes) {
-        while exchange(*plane).await.unwrap() {}
+        while exchange(plane).await.unwrap() {}
     }
 }
 

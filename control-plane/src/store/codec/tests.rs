@@ -487,11 +487,11 @@ fn values_out_of_range_are_named() {
         "a slot's count is 18446744073709551615, which is out of range",
         "the number of latency counts is 1, which is out of range",
         "a latency bucket's delta is 1, which is out of range",
-        "a candidate's demand is NaN, which is out of range",
-        "a candidate's demand is -1, which is out of range",
+        "demand is NaN, which is out of range",
+        "demand is -1, which is out of range",
         "the number of priorities is 1, which is out of range",
-        "the demand by priority is inf, which is out of range",
-        "accepted requests is -1, which is out of range",
+        "directed_rps is inf, which is out of range",
+        "accepted_rps is -1, which is out of range",
     ];
     assert_eq!(said, expected);
     let empty = decode_record(&[], Version::default()).expect_err("no circuit");

@@ -77,7 +77,7 @@ impl Schema {
         let about = "Describes the host file for editors. The agent makes further checks that a schema cannot express: \
             that sizes and durations are within their ranges, that no address is listed twice, and that files are readable.";
         self.file("host", about, &|keys| {
-            HostConfig::keys(&mut HostConfig::default(), keys)
+            HostConfig::keys(&mut HostConfig::default(), keys);
         })
     }
 

@@ -226,9 +226,9 @@ fn check(fields: &Fields<'_>, policy: &BreakerPolicy, written: Written) {
             show_share(PROBED)
         );
         if fields.is_set("overload_throttle") {
-            at.error(message)
+            at.error(message);
         } else {
-            at.warn(message)
+            at.warn(message);
         }
     }
     let sets_period = fields.is_set("open_duration") || fields.is_set("max_open_duration");

@@ -94,7 +94,7 @@ section! {
             "The Host header of health checks. Default: the name in `host_header`, or else the endpoint's own host.";
         headers: Vec<(String, String)> = Vec::new() => probe_headers("health_check"), Confined,
             "Additional headers to send with health checks.";
-        expected_status: Vec<RangeInclusive<u16>> = Vec::from([200..=399]) => expected_status(probe.is_grpc), Confined,
+        expected_status: Vec<RangeInclusive<u16>> = Vec::from_iter(std::iter::once(200..=399)) => expected_status(probe.is_grpc), Confined,
             "The HTTP status codes that count as healthy. Default: 200-399.";
         interval: Duration = secs(5) => duration(ms(100)..=secs(3600)), Confined,
             "The interval between health checks of an endpoint. Default: 5s.";

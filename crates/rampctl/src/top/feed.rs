@@ -189,7 +189,7 @@ impl Feed {
                 let requests = 1 + pages(agents.agents.len());
                 let outages = read::region_outages(client, &fleet).await;
                 self.tell(News::RegionOutages(outages));
-                self.tell(News::Fleet(fleet, agents));
+                self.tell(News::Fleet(Box::new(fleet), agents));
                 requests
             }
         })

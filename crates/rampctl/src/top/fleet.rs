@@ -34,7 +34,7 @@ pub(super) enum News {
     Backend(Box<Backend>),
     /// The name of a backend that was removed from the configuration.
     Removed(String),
-    Fleet(GetFleetResponse, ListAgentsResponse),
+    Fleet(Box<GetFleetResponse>, ListAgentsResponse),
     RegionOutages(Vec<RegionOutage>),
     Services(Vec<Service>),
     Hosts(Hosts),
@@ -109,7 +109,7 @@ impl Fleet {
             News::Removed(name) => {
                 self.backends.remove(&name);
             }
-            News::Fleet(all, agents) => (self.all, self.agents) = (all, agents),
+            News::Fleet(all, agents) => (self.all, self.agents) = (*all, agents),
             News::RegionOutages(outages) => self.region_outages = outages,
             News::Services(all) => {
                 let named = all.into_iter().map(|one| (one.name.clone(), one));

@@ -75,14 +75,14 @@ fn fleet() -> Fleet {
     tell(
         0,
         News::Fleet(
-            GetFleetResponse {
+            Box::new(GetFleetResponse {
                 agents: 20,
                 agents_in_sync: 19,
                 store: "memory".into(),
                 store_available: true,
                 problems: vec!["POP sin1 has no agent".into()],
                 ..GetFleetResponse::default()
-            },
+            }),
             ListAgentsResponse {
                 agents: vec![behind],
                 ..ListAgentsResponse::default()

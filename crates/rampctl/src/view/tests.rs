@@ -220,6 +220,7 @@ pub(crate) fn east_down() -> RegionOutage {
         region: "us-east".into(),
         headline: "us-east is down since 14:00 UTC".into(),
         details: "2 services moved".into(),
+        summary: "us-east is down since 14:00 UTC: 2 services moved".into(),
         ..Default::default()
     }
 }
@@ -367,7 +368,7 @@ fn an_explanation_has_every_part() {
             coverage: 0.95,
             ..Evidence::default()
         }),
-        next: "one trial request is leased to an agent".into(),
+        next: "HALF_OPEN in 18 s, then one trial request".into(),
         next_time: at(18_400),
         policy: Some(Policy {
             failure_rate_threshold: 0.5,
@@ -398,7 +399,7 @@ fn an_explanation_has_every_part() {
     trips        1 consecutive
     note         trial in 18s
     endpoints    http://10.0.0.10:8080, http://10.0.0.11:8080
-    next         one trial request is leased to an agent (in 18s)
+    next         HALF_OPEN in 18 s, then one trial request
     last change  2026-11-23 14:02:00.000 UTC by cp-1: 11 of 11 requests refused since 14:01:59
     evidence     overload rate: score 21.3 (threshold 16.0); 11 of 11 requests failed or were slow since 2026-11-23 14:01:59.500 UTC (a rate of 5% is tolerated, 90% is not)
     quorum       3 of 4 active POPs see the problem, 2 needed; 95% of agents are reporting

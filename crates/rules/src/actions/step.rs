@@ -90,7 +90,7 @@ impl Breaker {
             ),
             Input::Unwanted { pop } => stepping.close_unwanted(pop.as_ref()),
             Input::ThrottleSlow { admission, load } => {
-                stepping.throttle_for_slowness(admission, load)
+                stepping.throttle_for_slowness(admission, load);
             }
             Input::Probe {
                 pop,

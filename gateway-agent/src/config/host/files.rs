@@ -127,7 +127,7 @@ impl Files {
     }
 
     pub(super) fn text(&self, path: &Path) -> Result<String, String> {
-        let text = fleet_config::decode(&self.bytes(path)?);
+        let text = fleet_config::decode(self.bytes(path)?);
         text.map_err(|error| format!("{}: {error}", path.display()))
     }
 }

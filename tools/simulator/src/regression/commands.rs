@@ -70,7 +70,7 @@ impl Selection {
     }
 
     fn listing(&self, first: u64, with_slow: bool) -> anyhow::Result<Vec<Listed>> {
-        let listed = Listed::listed()?;
+        let listed = Listed::all()?;
         let has = |one: &Listed, text: &String| one.line.contains(text) || one.group.contains(text);
         for text in &self.only {
             ensure!(

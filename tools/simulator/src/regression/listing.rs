@@ -26,7 +26,7 @@ impl Listed {
     }
 
     /// Returns all scenarios of the list.
-    pub(super) fn listed() -> anyhow::Result<Vec<Self>> {
+    pub(super) fn all() -> anyhow::Result<Vec<Self>> {
         let (mut group, mut all) = ("", Vec::new());
         for line in LISTED
             .lines()

@@ -140,7 +140,7 @@ mod tests {
         let text = include_str!("../../results.txt");
         let results: Results = text.parse().unwrap();
         assert!(results.to_string() == text, "the file was edited by hand");
-        let mut listed = Vec::from_iter(Listed::listed().unwrap().into_iter().map(|one| one.line));
+        let mut listed = Vec::from_iter(Listed::all().unwrap().into_iter().map(|one| one.line));
         listed.sort();
         assert_eq!(Vec::from_iter(results.listing.keys().cloned()), listed);
         for rule in results

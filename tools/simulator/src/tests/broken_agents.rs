@@ -27,7 +27,7 @@ impl<'a> Broken<'a> {
     }
 
     fn play(&self, fleet: &str, seed: u64) -> Played {
-        let line = format!("healthy regions=2 warm=4 end=16 {NEAR} {fleet}");
+        let line = format!("healthy regions=2 warm=4 end=12 {NEAR} {fleet}");
         Played::edited(&line, seed, |stage| {
             let mut rng = fastrand::Rng::with_seed(seed);
             for call in &mut stage.calls {
@@ -91,7 +91,7 @@ fn a_broken_pop_is_opened_for_itself_alone() {
 #[test]
 fn less_than_half_of_the_pops_open_it_for_themselves_alone() {
     let agents = Vec::from_iter((0..100).filter(|agent| agent % 20 < 8));
-    let played = Broken::new(&agents, 0.0).play("agents=100 pops=20 rate=1000 end=10", 1);
+    let played = Broken::new(&agents, 0.0).play("agents=100 pops=20 rate=1000 end=8", 1);
     let pops = Vec::from_iter((0..8).map(|pop| format!("POP pop{pop} only")));
     assert_eq!(opened_for(&played), pops);
 }

@@ -257,3 +257,11 @@ fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy() {
     let lead = mean(compared.iter().map(|run| run.lead()));
     assert!(behind.len() <= 2 && lead >= 6.0, "{lead:.1}, {behind:.1?}");
 }
+
+#[test]
+#[ignore = "slow: .ci/run runs this test"]
+fn the_listed_scenarios_have_their_recorded_results() {
+    let (report, result) = run(&["compare"]);
+    println!("{report}");
+    assert_eq!(result, Ok(()));
+}

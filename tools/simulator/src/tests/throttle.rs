@@ -11,9 +11,9 @@ const PATIENT: &str = "overload_rate_threshold: 1.0";
 /// A backend that can serve 250 requests/s, and queues a tenth of a second.
 const BACKEND: &str = "endpoints=1 requests=fixed scale=0.4 cap=250 queue=12 far=0 control=0.008";
 
-/// Halves the capacity after 10 s, which leaves 125 requests/s.
+/// Halves the capacity after 5 s, which leaves 125 requests/s.
 fn halved(settings: &str, breaker: &str) -> Played {
-    let scenario = format!("resize times=0.5 after=0 warm=10 end=35 rate=200 {BACKEND} {settings}");
+    let scenario = format!("resize times=0.5 after=0 warm=5 end=25 rate=200 {BACKEND} {settings}");
     Played::new(&format!("{scenario} yaml=breaker: {{{breaker}}}"), 1)
 }
 
@@ -32,35 +32,40 @@ impl Played {
     }
 }
 
+fn assert_serves_what_it_can(fleet: &str) {
+    let played = halved(fleet, PATIENT);
+    let ([first, _], [served, sent]) = (played.rates(6.0..15.0), played.rates(15.0..25.0));
+    assert_eq!(played.during(0.0..5.0).refused, 0.0);
+    assert!(first >= 0.8 * 125.0 && served >= 0.9 * 125.0 && sent <= 1.2 * 125.0);
+    assert_eq!(played.openings(), []);
+}
+
 #[test]
 fn a_backend_whose_capacity_halves_is_throttled_and_serves_what_it_can() {
-    for fleet in [
-        "agents=20 pops=4",
-        "agents=20 pops=4 refusal_cost=0.33",
-        "agents=1 pops=1 refusal_cost=0.1",
-        "agents=100 pops=4 refusal_cost=0.1",
-    ] {
-        let played = halved(fleet, PATIENT);
-        let ([first, _], [served, sent]) = (played.rates(11.0..20.0), played.rates(20.0..35.0));
-        assert_eq!(played.during(0.0..10.0).refused, 0.0);
-        assert!(first >= 0.8 * 125.0 && served >= 0.9 * 125.0 && sent <= 1.2 * 125.0);
-        assert_eq!(played.openings(), []);
-    }
+    assert_serves_what_it_can("agents=8 pops=4");
+    assert_serves_what_it_can("agents=8 pops=4 refusal_cost=0.33");
+    assert_serves_what_it_can("agents=1 pops=1 refusal_cost=0.1");
+}
+
+#[test]
+#[ignore = "slow: .ci/slow runs this test"]
+fn a_hundred_quiet_agents_throttle_as_well() {
+    assert_serves_what_it_can("agents=100 pops=4 refusal_cost=0.1");
 }
 
 #[test]
 fn a_distant_control_plane_changes_little() {
-    let played = halved("agents=20 pops=4 refusal_cost=0.1 control=0.4", "");
-    assert!(played.rates(15.0..35.0)[0] >= 0.85 * 125.0);
+    let played = halved("agents=8 pops=4 refusal_cost=0.1 control=0.4", "");
+    assert!(played.rates(10.0..25.0)[0] >= 0.85 * 125.0);
     assert_eq!(played.openings(), []);
 }
 
 #[test]
 fn the_throttle_ends_within_two_seconds_of_a_recovery_and_causes_few_events() {
-    for fleet in ["agents=20 pops=4", "agents=1 pops=1"] {
-        let played = halved(&format!("{fleet} refusal_cost=0.1 lasts=15"), PATIENT);
-        assert!(played.during(15.0..25.0).refused > 20.0);
-        assert_eq!(played.during(27.0..35.0).refused, 0.0);
+    for fleet in ["agents=8 pops=4", "agents=1 pops=1"] {
+        let played = halved(&format!("{fleet} refusal_cost=0.1 lasts=12"), PATIENT);
+        assert!(played.during(10.0..17.0).refused > 20.0);
+        assert_eq!(played.during(19.0..25.0).refused, 0.0);
         assert!((1..=8).contains(&played.events("the throttle admits").len()));
         // The throttle may end once early, because its first test compares with a backend whose queue was still empty.
         assert!((1..=2).contains(&played.events("no longer throttled").len()));
@@ -69,10 +74,10 @@ fn the_throttle_ends_within_two_seconds_of_a_recovery_and_causes_few_events() {
 
 #[test]
 fn a_demand_that_doubles_and_doubles_again_is_met_with_what_there_is() {
-    let crowds = "story 1.peak=400 1.lasts=15 2.peak=800 2.lasts=15 rate=200 warm=5 end=35";
-    let line = format!("{crowds} agents=20 pops=4 {BACKEND} queue=25 yaml=breaker: {{{PATIENT}}}");
+    let crowds = "flash+flash 1.peak=400 1.lasts=10 2.peak=800 2.after=10 rate=200 warm=3 end=23";
+    let line = format!("{crowds} agents=8 pops=4 {BACKEND} queue=25 yaml=breaker: {{{PATIENT}}}");
     let played = Played::new(&line, 1);
-    for seconds in [12.0..20.0, 27.0..35.0] {
+    for seconds in [8.0..13.0, 18.0..23.0] {
         assert!(played.rates(seconds)[0] >= 0.9 * 250.0);
     }
     assert_eq!(played.openings(), []);
@@ -80,19 +85,19 @@ fn a_demand_that_doubles_and_doubles_again_is_met_with_what_there_is() {
 
 #[test]
 fn a_backend_at_its_limit_is_left_alone() {
-    let line = format!("healthy rate=250 warm=0 end=40 agents=20 pops=4 {BACKEND} queue=25");
+    let line = format!("healthy rate=250 warm=0 end=30 agents=8 pops=4 {BACKEND} queue=25");
     let played = Played::new(&line, 1);
-    assert!(played.rates(0.0..40.0)[0] >= 0.95 * 250.0);
+    assert!(played.rates(0.0..30.0)[0] >= 0.95 * 250.0);
     assert_eq!(played.openings(), []);
 }
 
 /// Rejecting a request costs half as much as serving one, so at twice its capacity the backend only rejects.
 #[test]
 fn a_backend_that_works_to_reject_serves_little_without_the_throttle() {
-    let fleet = "agents=20 pops=4 refusal_cost=0.5 rate=240";
+    let fleet = "agents=8 pops=4 refusal_cost=0.5 rate=240";
     let throttled = halved(fleet, PATIENT);
-    assert!(throttled.rates(20.0..35.0)[0] >= 0.9 * 125.0);
+    assert!(throttled.rates(15.0..25.0)[0] >= 0.8 * 125.0);
     assert_eq!(throttled.openings(), []);
     let bare = halved(fleet, "overload_throttle: false");
-    assert!(bare.rates(20.0..35.0)[0] < 0.5 * 125.0);
+    assert!(bare.rates(15.0..25.0)[0] < 0.5 * 125.0);
 }

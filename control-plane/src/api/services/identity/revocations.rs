@@ -94,7 +94,7 @@ impl Identities {
         } else {
             warnings.push(format!(
                 "replica {} has applied the revocation, but could not write it to the store yet",
-                &plane.name
+                plane.name
             ));
         }
         // Wait until the revocation's timestamp is in the past before responding. Otherwise a token

@@ -191,7 +191,7 @@ fn unknown_writes<'a>(
         format!(
             "writes may stay in their region, because replica {} cannot reach the store and may \
              have missed a move: check `rampctl primary` at a replica that has agents",
-            &plane.name
+            plane.name
         )
     })
 }

@@ -92,7 +92,7 @@ impl Rig {
 
     fn disconnect(&mut self, name: &str, goodbye: bool) {
         let (session, _) = self.agents.remove(name).expect("connected");
-        grpc::forget(&*self.plane, &session, goodbye);
+        grpc::forget(&self.plane, &session, goodbye);
     }
 
     fn need(&self) -> Need {
@@ -106,9 +106,9 @@ impl Rig {
         for _ in 0..seconds {
             tokio::time::advance(EVERY).await;
             self.report();
-            housekeeping::heartbeat(&*self.plane).await;
-            self.sampler.sample(&*self.plane);
-            journal::catch_up(&*self.plane).await;
+            housekeeping::heartbeat(&self.plane).await;
+            self.sampler.sample(&self.plane);
+            journal::catch_up(&self.plane).await;
             results.push(self.need().endpoints.map(|n| n.round() as u32));
         }
         results
@@ -153,7 +153,7 @@ impl Rig {
             actor: "ada".to_owned(),
             ..Caller::default()
         };
-        let applied = config_changes::apply(&*self.plane, without, "test", caller, 0, false).await;
+        let applied = config_changes::apply(&self.plane, without, "test", caller, 0, false).await;
         applied.map(drop)
     }
 }
@@ -181,7 +181,7 @@ async fn a_silent_agent_counts_with_its_last_demand_for_a_day() {
     let mut rig = Rig::steady().await;
     let (big, _) = rig.agents.remove("big").unwrap();
     assert_eq!(rig.run(5).await, [Some(100); 5]);
-    grpc::forget(&*rig.plane, &big, false);
+    grpc::forget(&rig.plane, &big, false);
     assert_eq!(rig.run(40).await, [Some(100); 40]);
     for (rate, expected) in [(5.0, 85), (100.0, 100), (150.0, 150), (20.0, 100)] {
         rig.set_rate("small", rate);

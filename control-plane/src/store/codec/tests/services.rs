@@ -290,6 +290,7 @@ fn values_of_services_out_of_range_are_named() {
     let shares = |shares: Vec<f64>| stored::OriginPlan {
         order: vec!["eu".to_owned()],
         shares,
+        headrooms: vec![0.0],
         ..Default::default()
     };
     let drain = stored::Drain {
@@ -306,10 +307,10 @@ fn values_of_services_out_of_range_are_named() {
     ];
     let expected = [
         "the number of a POP group's shares is 0, which is out of range",
-        "a POP group's share is -0.5, which is out of range",
+        "shares is -0.5, which is out of range",
         "region \"e u\" contains the invalid character ' ': use only letters, digits, '.', '_' and '-'",
         "the number of priorities is 1, which is out of range",
-        "a priority's share of traffic is NaN, which is out of range",
+        "mix is NaN, which is out of range",
         "drill.guard must be set",
     ];
     assert_eq!(said, expected);

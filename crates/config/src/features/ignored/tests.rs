@@ -60,7 +60,10 @@ fn add_facts(facts: &mut BTreeSet<String>, key: &str, schema: &Value, root: &Val
     for same in list("oneOf").chain(list("anyOf")).chain(reference) {
         add_facts(facts, key, same, root);
     }
-    let types = list("type").chain([&schema["type"]]);
+    // An empty value sets nothing, so it needs no level.
+    let types = list("type")
+        .chain([&schema["type"]])
+        .filter(|kind| *kind != "null");
     facts.extend(types.filter_map(|kind| Some(format!("{key} {}", kind.as_str()?))));
     facts.extend(list("enum").map(|value| format!("{key} {value}")));
     for (name, inner) in schema["properties"].as_object().into_iter().flatten() {

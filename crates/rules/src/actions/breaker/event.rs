@@ -45,7 +45,7 @@ pub enum Input<'a> {
         load: Option<&'a Load>,
     },
     /// Gives one agent permission (a lease) to send a trial request. The calling code selects the
-    /// agent with [`choose_trial`](crate::trial::choose_trial).
+    /// agent with [`choose_trial`](super::choose_trial).
     Grant {
         /// The point of presence (POP) whose breaker the trial request tests, or `None` for the
         /// fleet-wide breaker.

@@ -179,7 +179,7 @@ impl BreakerPolicy {
         self.slow_call_duration.get_or_insert(self.trial_timeout);
     }
 
-    /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other
+    /// Returns the [active policy](Self::active) for an outage that has lasted `age`. If no other
     /// region can serve (`is_alone`), the default settings are adjusted to detect a recovery
     /// sooner. Settings that the operator made in the fleet's configuration file are never changed.
     pub fn during_outage(&self, is_alone: bool, age: Duration) -> Cow<'_, Self> {
