@@ -143,13 +143,13 @@ fn trials_stay_within_their_limit_and_the_fleet_heals_while_its_processes_and_st
         let line = format!(
             "db+errors+kill+kill+timeouts regions=2 both=0 agents=6 pops=3 rate=15 control=0.2 \
              requests=tail 1.lasts=21 2.after=21 2.lasts=9 2.share=0.6 3.after=4 4.of=agent 4.after=9 \
-             5.after=2 warm=5 end=90 yaml=breaker: {{open_duration: 1s, max_open_duration: 8s, \
+             5.after=2 warm=5 end=110 yaml=breaker: {{open_duration: 1s, max_open_duration: 8s, \
              ramp_duration: 5s, half_open_max_trials: {trials}}}"
         );
         let played = Played::new(&line, seed);
         assert_eq!(played.run.violations, [""; 0]);
         assert!(played.events("may send one trial request").len() >= 2);
         // A lease that was lost delays the next trial until it expires.
-        assert_eq!(played.during(85.0..90.0).moved, 0.0);
+        assert_eq!(played.during(100.0..110.0).moved, 0.0);
     }
 }

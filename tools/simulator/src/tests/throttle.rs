@@ -91,13 +91,13 @@ fn a_backend_at_its_limit_is_left_alone() {
     assert_eq!(played.openings(), []);
 }
 
-/// Rejecting a request costs half as much as serving one, so at twice its capacity the backend only rejects.
+/// Rejecting a request costs a third as much as serving one, and the demand is twice the capacity.
 #[test]
 fn a_backend_that_works_to_reject_serves_little_without_the_throttle() {
-    let fleet = "agents=8 pops=4 refusal_cost=0.5 rate=240";
+    let fleet = "agents=8 pops=4 refusal_cost=0.33 rate=240";
     let throttled = halved(fleet, PATIENT);
-    assert!(throttled.rates(15.0..25.0)[0] >= 0.8 * 125.0);
+    assert!(throttled.rates(10.0..25.0)[0] >= 0.85 * 125.0);
     assert_eq!(throttled.openings(), []);
     let bare = halved(fleet, "overload_throttle: false");
-    assert!(bare.rates(15.0..25.0)[0] < 0.5 * 125.0);
+    assert!(bare.rates(10.0..25.0)[0] < 0.5 * 125.0);
 }
