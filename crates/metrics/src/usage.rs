@@ -1,10 +1,15 @@
 //! Metrics of this process's resource usage, under the names that the Prometheus client libraries
 //! use.
 
+use std::sync::LazyLock;
+
 use procfs::{boot_time_secs, page_size, process::Process, ticks_per_second};
 use rustix::process::{Resource, getrlimit};
 
 use crate::Families;
+
+/// Stays open, so that the descriptors can be counted even when none is left.
+static PROCESS: LazyLock<Option<Process>> = LazyLock::new(|| Process::myself().ok());
 
 /// Returns this process's resource usage, as collected by [`add_metrics`], in the Prometheus text
 /// format.
@@ -17,8 +22,8 @@ pub fn metrics() -> String {
 /// Adds the resource metrics of this process. A metric has no sample if the host does not provide
 /// its value.
 pub fn add_metrics(all: &mut Families) {
-    let process = Process::myself().ok();
-    let open_files = process.as_ref().and_then(|p| p.fd_count().ok());
+    let process = PROCESS.as_ref();
+    let open_files = process.and_then(|p| p.fd_count().ok());
     let stat = process.and_then(|p| p.stat().ok());
     let stat = stat.as_ref();
     let seconds = |ticks: u64| ticks as f64 / ticks_per_second() as f64;

@@ -26,10 +26,10 @@ fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
     if let Some(days) = text.strip_suffix('d') {
         return now.checked_sub(DAY.checked_mul(days.trim_end().parse().ok()?)?);
     }
+    let text = Vec::from_iter(text.trim_end_matches('Z').split_whitespace()).join("T");
     // The parsers below would ignore an offset.
-    let text = text.trim_end_matches('Z');
     if text
-        .split_once(':')
+        .split_once([':', 'T', 't'])
         .is_some_and(|(_, rest)| rest.contains(['+', '-', '[']))
     {
         return None;
@@ -59,7 +59,7 @@ mod tests {
         for (text, expected) in [
             ("2026-11-23 14:02:11.123", "2026-11-23T14:02:11.123Z"),
             ("2026-11-23T14:02:11Z", "2026-11-23T14:02:11Z"),
-            ("2026-11-23 14:02", "2026-11-23T14:02:00Z"),
+            ("2026-11-23  14:02", "2026-11-23T14:02:00Z"),
             ("2026-11-22", "2026-11-22T00:00:00Z"),
             ("14:02", "2026-11-23T14:02:00Z"),
             ("23:10:05", "2026-11-22T23:10:05Z"),
@@ -68,7 +68,15 @@ mod tests {
         ] {
             assert_eq!(parse(text, now), Some(at(expected)), "{text}");
         }
-        for text in ["", "soon", "25:00", "2026-13-01", "14", "14:02+02:00"] {
+        for text in [
+            "",
+            "soon",
+            "25:00",
+            "2026-13-01",
+            "14",
+            "14:02+02:00",
+            "2026-11-23T14+02",
+        ] {
             assert_eq!(parse(text, now), None, "{text}");
         }
     }

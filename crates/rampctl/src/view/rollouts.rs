@@ -96,9 +96,11 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
             .map(Word::from),
         );
     }
+    // A control plane of 0.3.0 sends no headline.
+    let headline = Some(&rollout.headline).filter(|headline| !headline.is_empty());
     format!(
         "{}\n\n{}\n{}",
-        escape(&rollout.headline),
+        escape(headline.unwrap_or(&rollout.summary)),
         facts.render(eye.colour),
         sides.render(eye.colour)
     )
