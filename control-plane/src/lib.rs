@@ -19,7 +19,7 @@
 //! | [`api`] | Serves gRPC, the dashboard, metrics and health checks. |
 //!
 //! [`plane::Plane`] owns the data of all parts, but only start-up code and the API see it. Each part
-//! declares the handles that it needs as a context trait, such as `state::StateContext`.
+//! keeps its data in a context struct, such as `state::StateContext`.
 //!
 //! Replicas have no leader, and keep no state that cannot be recovered from the store or the agents,
 //! so any replica can be restarted at any time.

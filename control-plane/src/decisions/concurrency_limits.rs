@@ -164,7 +164,7 @@ impl ConcurrencyLimits {
 
     /// Returns whether a backend needs a throttle instead of a concurrency limit. A throttle admits
     /// a fixed fraction of requests. It is needed if the backend may be used by agents that cannot
-    /// enforce a concurrency limit (older versions, Envoy and HAProxy).
+    /// enforce a concurrency limit (Envoy and HAProxy).
     pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
         self.0
             .lock()
@@ -207,11 +207,6 @@ impl ConcurrencyLimits {
             .as_millis();
         exchange.agents = ctx.sessions.connected().len() as u32;
         own.limit_exchange = exchange.encode_to_vec();
-        let snapshots = state
-            .pools
-            .iter()
-            .filter_map(|(name, pool)| pool.repeated(name));
-        own.limits = snapshots.map(|snapshot| snapshot.encode_to_vec()).collect();
     }
 
     /// Takes in the other replicas' snapshots.
@@ -229,21 +224,12 @@ impl ConcurrencyLimits {
             senders.push(replica);
             forwarded.push(v1::AttemptsSnapshot::decode(&*exchange.snapshots).unwrap_or_default());
         }
-        state.coverage.has_older = senders.len() < others.len();
         for (sender, bytes) in state.forwarding.learn(&forwarded, now) {
             let snapshot = v1::LimitSnapshot::decode(bytes).unwrap_or_default();
             if let Some(pool) = state.pool(fleet, &snapshot.backend) {
                 pool.learn(senders[sender], snapshot, now);
                 let is_hot = pool.is_hot(now);
                 state.is_hot |= is_hot;
-            }
-        }
-        for (replica, usage) in others {
-            for bytes in &usage.limits {
-                let snapshot = v1::LimitSnapshot::decode(&**bytes).unwrap_or_default();
-                if let Some(pool) = state.pool(fleet, &snapshot.backend) {
-                    pool.peers.insert_repeated(replica, snapshot, now);
-                }
             }
         }
     }

@@ -185,7 +185,7 @@ impl FleetEjections {
         }
     }
 
-    /// Adopts the newer copies in a [saved](super::learned) register.
+    /// Adopts the newer copies in a [saved](super::learned) snapshot.
     pub(super) fn restore(&self, body: &[u8], now: Timestamp) {
         let wire = v1::EjectionsSnapshot::decode(body).unwrap_or_default();
         self.merge(&mut self.state.lock(), wire, now);

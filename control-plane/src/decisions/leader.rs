@@ -1,4 +1,4 @@
-//! Chooses the one replica that sets a backend's concurrency limit and throttle.
+//! Chooses the one replica that sets a backend's throttle.
 
 use crate::store::ReplicaId;
 

@@ -303,8 +303,7 @@ impl SharedResources {
         state.agents_known
     }
 
-    /// Returns whether this replica has received usage data from `replica`. Replicas that run an
-    /// older version send no usage data.
+    /// Returns whether this replica has received usage data from `replica`.
     pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
         self.state.lock().others.iter().any(|(id, _)| id == replica)
     }

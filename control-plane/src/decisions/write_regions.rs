@@ -157,13 +157,13 @@ impl WriteRegions {
         self.wake.notify_one();
     }
 
-    /// Returns this replica's encoded register, and whether others should read it soon.
+    /// Returns this replica's encoded snapshot, and whether others should read it soon.
     pub(super) fn snapshot(&self) -> (Vec<u8>, bool) {
         let own = &self.state.lock().own;
         (own.encode_to_vec(), !own.switches.is_empty())
     }
 
-    /// Takes the other replicas' registers.
+    /// Takes the other replicas' snapshots.
     pub(super) fn learn(&self, others: &[(ReplicaId, UsageSnapshot)]) {
         let others = others.iter().map(|(replica, usage)| {
             let snapshot = v1::WriteRegionsSnapshot::decode(&usage.write_regions[..]);

@@ -102,7 +102,7 @@ impl Forwarding {
             let own = read.find(|(instance, _)| **instance == self.instance);
             own.map_or(0, |(_, next)| *next)
         });
-        // Replicas of older versions read no reports, so nothing is kept for them.
+        // Without other replicas, nothing is kept.
         let confirmed = confirmed.min().unwrap_or(u64::MAX);
         self.drop_while(|number, _| number < confirmed);
         self.read

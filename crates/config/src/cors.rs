@@ -57,6 +57,10 @@ section! {
             );
         }
         s.answers_all |= has_options;
+        if !s.answers_all {
+            // Inherited options have no effect, so a change to them is no change to this service.
+            (s.methods, s.headers, s.expose_headers, s.max_age) = (Vec::new(), Vec::new(), Vec::new(), secs(5));
+        }
         if s.credentials && s.origins.iter().any(|origin| origin == "*") {
             fields.at.error(
                 "credentials: true with the origin \"*\" lets any website send requests with its \

@@ -9,7 +9,9 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let (text, _, is_damaged) = encoding_rs::UTF_8.decode(bytes);
     if let Some((before, _)) = text.split_once(|c| c == '\0' || (is_damaged && c == '\u{FFFD}')) {
         let line = 1 + before.matches('\n').count();
-        return Err(format!("line {line} is not UTF-8: save the file as UTF-8"));
+        return Err(format!(
+            "line {line} has a NUL or is not UTF-8: save the file as plain UTF-8 text"
+        ));
     }
     // UTF-8 keeps its byte-order mark, because the stored digests of files include it.
     Ok(str::from_utf8(bytes).unwrap_or(&text).to_owned())

@@ -1,6 +1,5 @@
-//! Normalises how values are written, so that every version can parse the file. For example, agents
-//! of the first release accept `20` as a number, but not `"20"` or `2e1`, so the file sent to
-//! agents always has `20`.
+//! Normalises how values are written, such as `"20"` or `2e1` to `20`. The stored digests of fleet
+//! files are hashes of this text, so a change here would make an old file on disk look new.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -23,8 +22,7 @@ impl Span {
 /// text, such as `20` for `2e1`.
 pub(crate) type Respelled = BTreeMap<Span, String>;
 
-/// Returns the fleet file `text` with each span in `values` replaced by its normalised spelling, so
-/// that older agents can parse the file.
+/// Returns the fleet file `text` with each span in `values` replaced by its normalised spelling.
 pub(crate) fn respell(text: Cow<'_, str>, values: Respelled) -> Cow<'_, str> {
     if values.is_empty() {
         return text;

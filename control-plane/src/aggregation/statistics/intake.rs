@@ -92,7 +92,7 @@ pub(crate) struct Reporter<'a> {
 
 impl Statistics {
     /// Adds one agent's report to the backends' statistics, together with the agent's round-trip
-    /// time and `waits`, the times that requests waited for each backend. Older agents send no wait
+    /// time and `waits`, the times that requests waited for each backend. A proxy sends no wait
     /// times. `waits` is `None` if the agent does not time requests at all, in which case its
     /// demand is not used to estimate a backend's queue.
     pub(crate) fn record(

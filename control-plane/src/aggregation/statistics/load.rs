@@ -95,7 +95,7 @@ impl AgentStatistics {
     }
 }
 
-/// Returns the report's demand split by priority. Older agents do not report priorities, so all
+/// Returns the report's demand split by priority. Envoy and HAProxy report no priorities, so all
 /// their demand counts as normal priority.
 pub(super) fn directed(wire: &v1::BackendReport, wanted: u64, cut: &mut Noted) -> ByPriority {
     let Some(sent) = &wire.directed else {

@@ -395,7 +395,7 @@ impl ServiceTotals {
     }
 }
 
-/// Returns the length of the period that an agent's report covers. Older agents do not state the
+/// Returns the length of the period that an agent's report covers. Envoy and HAProxy do not state the
 /// period, so it is taken from the age of the oldest request outcomes in their report.
 pub(super) fn covers(report: &v1::Report) -> Duration {
     let oldest = report.backends.iter().map(oldest).max();

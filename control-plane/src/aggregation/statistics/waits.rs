@@ -29,12 +29,12 @@ pub(super) struct AgentWaits {
     /// The agent's longest recent wait, and the time after which a shorter wait may replace it.
     longest: (Duration, Timestamp),
     /// When the backend stopped responding to this agent's waiting requests. Used to estimate wait
-    /// times for older agents, which do not report them.
+    /// times for Envoy and HAProxy, which do not report them.
     silent_since: Option<Timestamp>,
 }
 
 impl AgentWaits {
-    /// Adds a report's wait times to the backend's `sum`. Older agents do not report individual
+    /// Adds a report's wait times to the backend's `sum`. Envoy and HAProxy do not report individual
     /// wait times, so theirs are estimated from the mean latency or from the time since the
     /// backend's last response.
     pub(super) fn record(
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_agent_shows_a_hang_by_the_time_without_an_answer() {
+    fn a_proxy_shows_a_hang_by_the_time_without_an_answer() {
         let mut agent = AgentWaits::default();
         let mut sum = Waits::default();
         let mut longest_after = |millis, timed, waiting| {

@@ -27,8 +27,6 @@ pub(super) struct Coverage {
     read_at: Timestamp,
     /// The time since which this replica has read them without a gap.
     pub(super) senior_since: Timestamp,
-    /// Whether a replica of an older version is running, which reports neither its agents nor their requests.
-    pub(super) has_older: bool,
     /// The number of agents in the fleet, of those that are unseen, and of those at lapsed replicas.
     known: u32,
     unseen: u32,
@@ -96,7 +94,7 @@ impl Coverage {
         self.lapsed = agents(false).min(known);
         self.known = known;
         self.unseen = known.saturating_sub(seen);
-        if self.unseen == 0 || self.lapsed == 0 || self.has_older {
+        if self.unseen == 0 || self.lapsed == 0 {
             (self.unseen, self.lapsed) = (0, 0);
             self.replicas.retain(|_, replica| is_current(replica));
         }

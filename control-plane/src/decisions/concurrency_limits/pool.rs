@@ -40,10 +40,6 @@ use crate::{
 /// have.
 const YOUNG: Duration = Duration::from_secs(5);
 
-/// Without a limit, a backend's demand is repeated in every snapshot from this many requests in flight.
-/// Replicas of older versions read only that copy.
-const REPEATED_FROM: f64 = 1.0;
-
 /// Without a limit or a request in flight, a backend's requests are forwarded from this rate per second.
 const FORWARDED_FROM: f64 = 0.05;
 
@@ -89,12 +85,12 @@ pub(super) struct Pool {
     hot_at: Timestamp,
 }
 
-/// What this replica's agents have reported since the last forwarded register.
+/// What this replica's agents have reported since the last forwarded snapshot.
 #[derive(Debug, Default)]
 struct Unforwarded {
     steps: BTreeMap<u64, Step>,
     capped_arrivals: u32,
-    /// The number of that register.
+    /// The number of that snapshot.
     sequence: u64,
 }
 
@@ -131,7 +127,7 @@ impl Pool {
         self.take_in(flow, now);
     }
 
-    /// Takes in a register that another replica has forwarded.
+    /// Takes in a snapshot that another replica has forwarded.
     pub(super) fn learn(
         &mut self,
         replica: &ReplicaId,
@@ -139,9 +135,7 @@ impl Pool {
         now: Timestamp,
     ) {
         let before = self.peers.get(replica).map(|peer| &peer.snapshot);
-        if before
-            .is_some_and(|before| before.sequence > 0 && before.sequence + 1 != snapshot.sequence)
-        {
+        if before.is_some_and(|before| before.sequence + 1 != snapshot.sequence) {
             self.algorithm.forget_requests(seconds(now));
         }
         let known = before.and_then(|before| before.brought).unwrap_or_default();
@@ -193,19 +187,6 @@ impl Pool {
         self.is_restricted() || now.since(self.hot_at) <= CALM
     }
 
-    /// Returns this replica's demand and limit, if they are worth repeating in every snapshot.
-    pub(super) fn repeated(&self, name: &BackendName) -> Option<v1::LimitSnapshot> {
-        let is_busy = self.limit.is_some() || self.own.demand.mean_in_flight >= REPEATED_FROM;
-        is_busy.then(|| self.snapshot(name))
-    }
-
-    fn snapshot(&self, name: &BackendName) -> v1::LimitSnapshot {
-        let mut snapshot = v1::LimitSnapshot::from(self.own.demand);
-        snapshot.backend = name.to_string();
-        snapshot.memory = Some(self.algorithm.memory().into());
-        snapshot
-    }
-
     /// Returns what the other replicas need of the decision that has just been made, or `None` if this
     /// replica has no part in the backend.
     pub(super) fn forward(
@@ -220,7 +201,9 @@ impl Pool {
             return None;
         }
         self.unforwarded.sequence += 1;
-        let mut snapshot = self.snapshot(name);
+        let mut snapshot = v1::LimitSnapshot::from(demand);
+        snapshot.backend = name.to_string();
+        snapshot.memory = Some(self.algorithm.memory().into());
         snapshot.sequence = self.unforwarded.sequence;
         snapshot.estimates = self.limit.map(|_| self.algorithm.estimates().into());
         snapshot.brought = self
@@ -290,10 +273,7 @@ impl Pool {
         terms.unix = seconds(now);
         let seen = ctx.snapshots.get(name);
         terms.is_down = seen.is_some_and(|seen| seen.breaker.fleet.state() != StateName::Closed);
-        let leader = self
-            .peers
-            .leader((&ctx.name, &self.own), coverage, now)
-            .cloned();
+        let leader = self.peers.leader(&ctx.name, coverage, now).cloned();
         self.set_limit(terms, leader.as_ref(), now);
         let heaviest = measured.heaviest().filter(|(_, share)| *share > 0.5);
         self.heavy_url = heaviest.map(|((_, group), share)| (group, share));
@@ -351,7 +331,7 @@ impl Pool {
         self.cap = self
             .bulkhead
             .decide(&holders, self.limit.as_ref(), seconds(now));
-        if let Some(leader) = leader.filter(|leader| leader.forwards()) {
+        if let Some(leader) = leader {
             let capped = leader.snapshot.cap();
             self.bulkhead
                 .follow(capped.map(|(cap, slots)| (cap.key, slots)), seconds(now));

@@ -69,7 +69,7 @@ impl Reported {
         Some((*kind, in_flight / self.demand.mean_in_flight)).filter(|(_, share)| share.is_finite())
     }
 
-    /// Adds this sum to a register that already has the demand.
+    /// Adds this sum to a snapshot that already has the demand.
     pub(super) fn write(&self, snapshot: &mut v1::LimitSnapshot) {
         snapshot.heard_ms = self.heard.map_or(0, Timestamp::as_millis);
         let longest = self.longest.0.iter().flatten();

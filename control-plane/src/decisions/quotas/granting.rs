@@ -78,7 +78,7 @@ const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 /// [`exhaustion::EVENT_GAP`]. Without this limit, a quota that applies separately to each key (such as
 /// each client) could produce thousands of events.
 ///
-/// [`exhaustion::EVENT_GAP`]: crate::decisions::quotas::exhaustion::APART
+/// [`exhaustion::EVENT_GAP`]: crate::decisions::quotas::exhaustion::EVENT_GAP
 const EVENTS: usize = 20;
 
 /// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
@@ -377,7 +377,7 @@ impl Pass<'_> {
     /// request counts, using the rates that they last shared. Exact counts are missing in two
     /// cases:
     ///
-    /// * The replica runs an older version, which shares only rates.
+    /// * The replica's counts have not arrived yet.
     /// * The store is unreachable, which affects all replicas. The estimate is then capped, because
     ///   the other replicas' agents may have moved to this replica.
     fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {

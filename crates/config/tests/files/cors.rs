@@ -48,3 +48,13 @@ fn invalid_origins_are_refused() {
         assert!(error.contains(message), "{error}");
     }
 }
+
+#[test]
+fn options_that_a_service_inherits_but_does_not_use_are_no_part_of_it() {
+    let [put, delete] = ["PUT", "DELETE"].map(|method| {
+        let defaults = format!("defaults: {{cors: {{origins: [\"*\"], methods: [{method}]}}}}");
+        let read = fleet(&format!("cors: {{answers: own}}\n{defaults}")).expect("good");
+        read.services["s"].cors.clone()
+    });
+    assert_eq!(put, delete);
+}

@@ -144,7 +144,8 @@ fn a_file_is_text_however_it_was_saved() {
     let utf_32 = b"\xff\xfe\0\0a\0\0\0";
     let cut = [&[0xFF, 0xFE][..], &little[..5]].concat();
     for (bytes, line) in [(&latin_1[..], 2), (utf_32, 1), (&little, 1), (&cut, 1)] {
-        let expected = format!("line {line} is not UTF-8: save the file as UTF-8");
+        let expected =
+            format!("line {line} has a NUL or is not UTF-8: save the file as plain UTF-8 text");
         assert_eq!(decode(bytes), Err(expected));
     }
 }

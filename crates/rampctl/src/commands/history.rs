@@ -1,7 +1,7 @@
 //! Implements `rampctl outages` and `rampctl outage`.
 //!
 //! Also fetches outages, incidents and traffic graphs for other commands. Those fetches treat an
-//! error as an empty result, because older control planes do not provide them.
+//! error as an empty result, so that the rest of the output still appears.
 
 use std::time::Duration;
 

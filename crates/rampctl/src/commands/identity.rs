@@ -248,8 +248,7 @@ pub(super) async fn whoami(
     io.answer(output, &who, |who, eye| access::caller(who, eye) + &roles)
 }
 
-/// Returns one line of text for each team that owns services and in which the user has a role. The
-/// result is empty with older control planes, which do not support service owners.
+/// Returns one line of text for each team that owns services and in which the user has a role.
 async fn owner_roles(client: &Client) -> String {
     let answer = client
         .configs()

@@ -63,7 +63,7 @@ pub(super) async fn run(
     warnings.iter().try_for_each(|warning| io.warn(warning))
 }
 
-/// One replica's response to a revocation. Earlier releases name no replicas.
+/// One replica's response to a revocation.
 struct Receipt {
     replica: Vec<String>,
     lacking: Vec<String>,

@@ -16,7 +16,7 @@ fn by(change: &ConfigChange) -> String {
 /// Renders the configuration history, newest first.
 pub(crate) fn render(config: &GetConfigResponse, eye: Eye) -> String {
     let mut table = Table::new(&["REVISION", "TIME (UTC)", "BY", "REASON", "CHANGES"]);
-    // Older control planes keep no history, so fall back to a row for the active revision.
+    // A record of format 1 may have no history.
     let only = ConfigChange {
         revision: config.revision,
         apply_time: config.apply_time,

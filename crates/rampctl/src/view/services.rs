@@ -17,15 +17,12 @@ pub(crate) fn list(services: &[Service], backends: &[Backend], eye: Eye) -> Stri
     for service in services {
         let own = |backend: &&Backend| service.backends.contains(&backend.name);
         let own: Vec<_> = backends.iter().filter(own).collect();
-        let sum = |rate: fn(&Backend) -> f64| own.iter().map(|b| rate(b)).sum::<f64>();
-        let served = sum(|b| b.traffic.map_or(0.0, |t| t.requests_per_second));
-        // Use the service's own rate of rejected requests if it is reported. The first release of
-        // the control plane reports rejections only per backend, so fall back to the sum over the
-        // service's backends.
-        let refused = match &service.traffic {
-            Some(traffic) => traffic.refused_per_second + traffic.over_quota_per_second,
-            None => sum(|b| b.traffic.map_or(0.0, |t| t.rejected_per_second)),
-        };
+        let served: f64 = own
+            .iter()
+            .filter_map(|b| Some(b.traffic?.requests_per_second))
+            .sum();
+        let traffic = service.traffic.as_ref();
+        let refused = traffic.map_or(0.0, |t| t.refused_per_second + t.over_quota_per_second);
         table.row([
             Word::plain(&service.name),
             words::rate(served).into(),

@@ -196,8 +196,7 @@ pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
 /// checks. The marker is added to the backend's list of unhealthy endpoints.
 ///
 /// The marker tells every agent to resolve the hostname and check the resulting addresses itself,
-/// because a hostname can resolve differently in each location. Agents built from commit e8bd73a
-/// ignore the marker.
+/// because a hostname can resolve differently in each location.
 pub fn partly_unhealthy(endpoint: &str) -> String {
     format!("{endpoint} in part")
 }

@@ -38,8 +38,7 @@ pub(super) async fn apply(
         );
         return Err(grpc_errors::invalid("yaml", message));
     }
-    // Allow the operator to give no reason for the change, because `rampctl` of release f72f49e
-    // does not send one.
+    // `ApplyConfig` documents its reason as optional.
     let caller = Caller {
         broke_glass: request.break_glass,
         ..fields::caller_with_any_reason(&request.actor, &request.reason, from)?
