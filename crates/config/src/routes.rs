@@ -78,7 +78,7 @@ table! {
     /// The conditions on host and path, which a team's grant has too.
     pub(crate) fn hosts_and_path(s: Route, k) {
         hosts => custom(|at| distinct(at, "host", host),
-            r#""type": "array", "minItems": 1, "maxItems": 100, "uniqueItems": true, "items": {"type": "string",
+            r#""type": "array", "uniqueItems": true, "items": {"type": "string",
             "examples": ["pay.example.com", "*.example.com"]}"#), NeedsGrant,
             "Matches requests for any of these hosts. `*.example.com` matches every subdomain of example.com. If \
              unset, the route matches every host.";
@@ -87,8 +87,7 @@ table! {
         path_prefix, in s.path => custom(|at| path(at).map(prefix), "@path"), NeedsGrant,
             "Matches requests whose path starts with this prefix. Only whole segments match, so `/pay` matches \
              `/pay/card` but not `/payments`.";
-        path_regex, in s.path =>
-            custom(regex, r#""type": "string", "maxLength": 1024, "examples": ["/u/([0-9]+)"]"#), NeedsGrant,
+        path_regex, in s.path => custom(regex, r#""type": "string", "examples": ["/u/([0-9]+)"]"#), NeedsGrant,
             "Matches requests whose whole path matches this regular expression.";
     }
     after(fields) {

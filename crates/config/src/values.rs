@@ -370,7 +370,7 @@ pub(crate) fn list<T: Ord>(at: &At<'_>, item: impl Fn(&At<'_>) -> Option<T>) -> 
 }
 
 /// The maximum number of items in a list.
-pub(crate) const MAX_LIST: usize = 100;
+const MAX_LIST: usize = 100;
 
 /// Parses a protocol name for the `Upgrade` header, and converts it to lower case.
 pub(crate) fn token(at: &At<'_>) -> Option<String> {

@@ -58,8 +58,7 @@ pub(crate) fn text<'k>() -> Kind<'k, String> {
 }
 
 pub(crate) fn file<'k>() -> Kind<'k, PathBuf> {
-    custom(values::file, r#""type": "string", "minLength": 1"#)
-        .shown(|path| Some(leaf(path.display())))
+    custom(values::file, STRING).shown(|path| Some(leaf(path.display())))
 }
 
 pub(crate) fn header<'k>(parse: fn(&At<'_>) -> Option<String>) -> Kind<'k, String> {
@@ -284,10 +283,7 @@ impl<'k, T: 'k> Kind<'k, T> {
             "",
         )
         .shown(show)
-        .described(move |all| {
-            let (most, item) = (values::MAX_LIST, schema(all));
-            format!(r#""type": "array", "maxItems": {most}, "items": {{{item}}}"#)
-        })
+        .described(move |all| format!(r#""type": "array", "items": {{{}}}"#, schema(all)))
     }
 
     /// A list of this kind, sorted and without duplicates.

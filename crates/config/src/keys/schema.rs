@@ -128,10 +128,6 @@ impl Schema {
             keywords,
         };
         keys(&mut Keys::Describe(&mut table));
-        // An empty mapping lacks the required keys.
-        if !table.required.is_empty() && table.keywords == keywords {
-            table.keywords = r#""type": "object""#;
-        }
         let required =
             (!table.required.is_empty()).then(|| format!(", \"required\": {:?}", table.required));
         let properties = Vec::from_iter(table.properties.iter().map(|property| one_line(property)));
