@@ -167,7 +167,8 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
         rig.advance(Duration::from_secs(1)).await;
         // Check after each request, because the returned endpoint can earn a new ejection.
         let mut has_ended = false;
-        for _ in 0..12 {
+        // A dozen requests are enough, unless they are spread over several seconds.
+        for _ in 0..60 {
             ask(&rig, 1).await;
             has_ended |= ejected(&rig).is_empty();
         }

@@ -249,7 +249,14 @@ fn plans_show_shares_room_and_what_they_were_made_from() {
 #[test]
 fn services_are_a_line_each() {
     let services = [
-        service().service.unwrap_or_default(),
+        Service {
+            traffic: Some(ServiceTraffic {
+                refused_per_second: 200.0,
+                over_quota_per_second: 3.0,
+                ..ServiceTraffic::default()
+            }),
+            ..service().service.unwrap_or_default()
+        },
         Service {
             name: "search".into(),
             ..Service::default()
