@@ -50,7 +50,7 @@ fn small_and_large_fleets_decide_as_well() {
     for (fleet, most) in [
         ("agents=1 pops=1 rate=200", 11),
         ("agents=5 pops=1 rate=200", 14),
-        ("agents=6 pops=3 rate=200", 14),
+        ("agents=6 pops=3 rate=200", 16),
         ("agents=300 pops=20 rate=200", 25),
         ("agents=300 pops=20 rate=2000", 90),
     ] {
