@@ -5,10 +5,10 @@ import assert from 'node:assert/strict';
 import { serve } from './large.mjs';
 
 export async function checkRollouts(browser) {
-  const done = (id, fields) => [id, { id, state: 'ROLLOUT_STATE_DONE', summary: `rollout ${id} is active`, ...fields }];
+  const done = (id, fields) => [id, { id, state: 'ROLLOUT_STATE_DONE', headline: `rollout ${id} is active`, ...fields }];
   const rollouts = Object.fromEntries([
     done('all', { verified: ['payments'] }),
-    done('part', { verified: ['payments'], notVerified: ['too little traffic: mail'], notes: ['not verified (too little traffic): mail'] }),
+    done('part', { verified: ['payments'], notVerified: ['too little traffic: mail'] }),
     done('promoted', {}),
   ]);
   const server = await serve({ agents: 8, services: 1, rollouts });
