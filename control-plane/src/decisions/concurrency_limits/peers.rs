@@ -8,8 +8,8 @@ use rampmeter_api::v1;
 use super::{coverage::Coverage, reported::Reported};
 use crate::store::ReplicaId;
 
-/// How long a forwarded snapshot counts while its replica is current. A calm backend has one per second,
-/// which waits for an exchange at both replicas.
+/// How long another replica's snapshot is used. For a calm backend, a replica sends one snapshot per second,
+/// and the sender and the reader can each delay it by another second.
 const FORWARDED_COUNTS_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
