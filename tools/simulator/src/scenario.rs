@@ -2,6 +2,7 @@
 //! that occur. A scenario is plain data. Times are in seconds since the first request, and rates
 //! are in requests per second.
 
+mod addresses;
 pub(crate) mod calls;
 pub(crate) mod deployment;
 mod dice;
@@ -130,6 +131,8 @@ pub(crate) struct Scenario {
     pub(crate) loops: usize,
     /// The number of workers that wait for tasks with long polls.
     pub(crate) pollers: u32,
+    /// The number of clients that each keep a stream of messages open.
+    pub(crate) watchers: u32,
     pub(crate) priorities: bool,
     pub(crate) heavy: f64,
     pub(crate) impatient: f64,
@@ -210,6 +213,7 @@ impl Default for Scenario {
             retries: 0,
             loops: 0,
             pollers: 0,
+            watchers: 0,
             priorities: false,
             heavy: 0.0,
             impatient: 0.0,
@@ -323,6 +327,15 @@ impl Scenario {
     /// Returns the mean seconds of work per request when there are no faults.
     pub(crate) fn mean_work(&self) -> f64 {
         self.scale * self.profile.mean() * (1.0 + self.expensive * (self.expense - 1.0))
+    }
+
+    /// Returns the users' work without a fault, in ordinary requests per second.
+    pub(crate) fn normal_load(&self) -> f64 {
+        let reports = self.troubles.iter().map(|trouble| match trouble.fault {
+            Fault::Reports { rate, takes } => rate * takes / self.mean_work(),
+            _ => 0.0,
+        });
+        self.rate + reports.sum::<f64>()
     }
 
     pub(crate) fn pop_of(&self, agent: usize) -> usize {

@@ -167,11 +167,9 @@ impl Envoy {
             healthy(region).collect()
         };
         if scenario.sticky {
-            let own = call.user as usize % endpoints;
-            return *usable
-                .iter()
-                .find(|instance| instance.endpoint >= own)
-                .unwrap_or(&usable[0]);
+            let now = self.upstream.backends.now();
+            let own = scenario.own_endpoint(call.user, usable.iter().copied(), now);
+            return own.unwrap_or(usable[0]);
         }
         let [one, other] = [(); 2].map(|()| usable[fastrand::usize(..usable.len())]);
         std::cmp::min_by_key(one, other, |instance| host(instance).in_flight.get())

@@ -52,16 +52,18 @@ impl Plain {
         let mut groups = [first, backups].into_iter().zip(&self.turns[gateway]);
         let instance = groups.find_map(|(regions, turn)| {
             let all = regions.len() * endpoints;
-            if stage.scenario.sticky && all > 0 {
-                turn.set(call.user as usize % all);
+            let instance = |at: usize| Instance {
+                region: regions[at / endpoints],
+                endpoint: at % endpoints,
+            };
+            if stage.scenario.sticky {
+                let usable = (0..all).map(instance).filter(may_use);
+                return stage.scenario.own_endpoint(call.user, usable, now);
             }
             let instances = (0..all).map(|_| {
                 let at = turn.get() % all;
                 turn.set((at + 1) % all);
-                Instance {
-                    region: regions[at / endpoints],
-                    endpoint: at % endpoints,
-                }
+                instance(at)
             });
             instances.into_iter().find(may_use)
         })?;
@@ -91,6 +93,7 @@ impl Plain {
                     let region = instance.region;
                     return Answer::From { region, status };
                 }
+                Err(Failure::Cut) => break,
                 Err(failure) => {
                     left_out.set(Some(self.upstream.backends.now() + LEFT_OUT));
                     if failure == Failure::Sent && !call.kind.method.is_idempotent() {

@@ -54,9 +54,6 @@ use crate::{
 /// The simulated wall-clock time of the first request, in Unix milliseconds.
 const UNIX_ZERO: f64 = 1.7e12;
 
-/// The port of the first endpoint. The other endpoints use the ports that follow, and then their replacements.
-const FIRST_PORT: usize = 9000;
-
 /// The buffer size for each direction of a simulated connection, in bytes. Any request or response
 /// fits.
 const CONNECTION_BYTES: usize = 4096;
@@ -104,15 +101,7 @@ pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Re
 
 fn fleet_file(backends: &Backends) -> String {
     let stage = &backends.stage;
-    let scenario = &stage.scenario;
-    let address = |instance| {
-        let replaced =
-            scenario.generation(instance, backends.now()) * scenario.all_instances().count();
-        format!(
-            "127.0.0.1:{}",
-            FIRST_PORT + replaced + scenario.index(instance)
-        )
-    };
+    let address = |instance| stage.scenario.address(instance, backends.now()).to_string();
     stage
         .scenario
         .fleet_file(&stage.map, backends.now(), address)

@@ -76,13 +76,12 @@ impl Told {
                 (instance.endpoint + call.number) % scenario.endpoints,
             )
         };
-        let instance = scenario
-            .instances(region)
-            .take(endpoints)
-            .filter(|instance| {
-                !scenario.sticky || instance.endpoint == call.user as usize % endpoints
-            })
-            .min_by_key(load)?;
+        let listed = || scenario.instances(region).take(endpoints);
+        let instance = if scenario.sticky {
+            scenario.own_endpoint(call.user, listed(), backends.now())?
+        } else {
+            listed().min_by_key(load)?
+        };
         let maxconn =
             (backends.workers(instance, backends.now()).0 / self.gateways[region]).floor() + 1.0;
         ((load(&instance).0 as f64) < maxconn).then(|| {

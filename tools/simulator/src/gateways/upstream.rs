@@ -17,6 +17,8 @@ pub(super) enum Failure {
     Connect,
     /// The request was sent, but the connection was reset or the response timed out.
     Sent,
+    /// The endpoint has stopped, and ended a stream that it was serving.
+    Cut,
 }
 
 /// One value for each endpoint at each gateway.
@@ -80,6 +82,7 @@ impl Upstream {
         let reply = tokio::select! {
             biased;
             () = crashed.happened() => return Err(Failure::Sent),
+            () = stopped.happened(), if call.watches_until().is_some() => return Err(Failure::Cut),
             reply = timeout(self.answer_timeout, self.backends.ask(call, instance)) => reply,
         };
         match reply {

@@ -228,7 +228,8 @@ impl Backends {
         let failure = self
             .failure(call, instance, now)
             .or_else(|| self.missing_write(call, instance));
-        if let Some(wait) = call.polls_for().filter(|_| failure.is_none()) {
+        let watched = call.watches_until().map(|until| (until - now).max(0.0));
+        if let Some(wait) = call.polls_for().or(watched).filter(|_| failure.is_none()) {
             let (this, end) = (self.clone(), now + wait + self.pause(instance, now + wait));
             spawn_local(async move { this.reply(instance, job, Reply::Status(200, 0), end).await });
             return;

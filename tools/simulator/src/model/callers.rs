@@ -10,7 +10,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::backends::Backends;
+use super::{Clock, backends::Backends};
 use crate::scenario::{Instance, calls::Call};
 
 /// All gateways of one kind.
@@ -100,7 +100,7 @@ pub(crate) async fn run(
             let mut answer = Answer::Unsent;
             if idle.get() > 0 {
                 idle.update(|callers| callers - 1);
-                answer = attempts(&*gateways, &call, retries).await;
+                answer = attempts(&*gateways, &call, retries, clock).await;
                 idle.update(|callers| callers + 1);
             }
             let busy = backends.busy(backends.stage.order(call.agent)[0]);
@@ -126,8 +126,8 @@ pub(crate) async fn run(
 }
 
 /// Sends a request, and retries after any failure with exponential backoff and full jitter.
-/// Retry-After is ignored.
-async fn attempts<G: Gateways>(gateways: &G, call: &Call, retries: u32) -> Answer {
+/// Retry-After is ignored. A watcher reconnects for as long as it wants messages.
+async fn attempts<G: Gateways>(gateways: &G, call: &Call, retries: u32, clock: Clock) -> Answer {
     let mut rng = Rng::with_seed(call.number as u64);
     let deadline = Duration::from_secs_f64(call.deadline);
     let mut retried = 0;
@@ -140,6 +140,11 @@ async fn attempts<G: Gateways>(gateways: &G, call: &Call, retries: u32) -> Answe
         };
         let answer = timeout(deadline, attempt).await;
         let answer = answer.unwrap_or(Answer::Late);
+        let now = clock.now();
+        if !answer.is_good() && call.watches_until().is_some_and(|until| now < until) {
+            sleep(Duration::from_millis(rng.u64(200..1000))).await;
+            continue;
+        }
         if answer.is_good() || retried == retries {
             return answer;
         }

@@ -125,16 +125,19 @@ async fn serve_requests(
         }
         let call = read_request(&mut stream, &mut read).await?;
         let region = instance.region;
-        let is_stream = backends.stage.scenario.streams && call.is_some();
+        let mut is_stream = backends.stage.scenario.streams && call.is_some();
         if is_stream {
-            let head = format!(
-                "HTTP/1.1 200 \r\n{REGION}: {region}\r\ntransfer-encoding: chunked\r\n\r\n"
-            );
-            stream.write_all(head.as_bytes()).await?;
+            stream.write_all(stream_head(region).as_bytes()).await?;
         }
         let call = call.and_then(|call| backends.stage.calls.get(call));
         call.into_iter().for_each(&observe);
         let reply = match call {
+            Some(call) if call.watches_until().is_some() => tokio::select! {
+                biased;
+                reply = backends.ask(call, instance) => reply.unwrap_or(Reply::Reset),
+                () = stopped.happened() => Reply::Reset,
+                closed = send_messages(backends, instance, &mut stream, &mut is_stream) => return closed,
+            },
             Some(call) => tokio::select! {
                 biased;
                 reply = backends.ask(call, instance) => reply.unwrap_or(Reply::Reset),
@@ -177,6 +180,32 @@ async fn serve_requests(
             "HTTP/1.1 {status} \r\n{retry_after}{REGION}: {region}\r\ncontent-length: 2\r\n\r\nok"
         );
         stream.write_all(text.as_bytes()).await?;
+    }
+}
+
+fn stream_head(region: usize) -> String {
+    format!("HTTP/1.1 200 \r\n{REGION}: {region}\r\ntransfer-encoding: chunked\r\n\r\n")
+}
+
+/// Sends a watcher two messages per second while the endpoint works, until the connection closes. The
+/// headers go with the first message, unless the stream `has_begun`.
+async fn send_messages(
+    backends: &Backends,
+    instance: Instance,
+    stream: &mut (impl AsyncWrite + Unpin),
+    has_begun: &mut bool,
+) -> io::Result<()> {
+    loop {
+        sleep(Duration::from_millis(500)).await;
+        if backends.is_dead(instance, backends.now()) {
+            continue;
+        }
+        if !std::mem::replace(has_begun, true) {
+            stream
+                .write_all(stream_head(instance.region).as_bytes())
+                .await?;
+        }
+        stream.write_all(b"2\r\nok\r\n").await?;
     }
 }
 

@@ -1,16 +1,14 @@
 //! Generates all of a scenario's requests in advance, so that every gateway receives the same ones.
-//!
-//! Gives requests the many different paths of a real site.
-//!
-//! Generates the long polls of workers that wait for tasks. Each of the users' writes creates a task,
-//! which ends the oldest poll. A poll's duration therefore depends on the work that arrives, and not
-//! on the backend.
+
+mod paths;
+mod waiting;
 
 use std::{f64::consts::TAU, net::Ipv4Addr};
 
 use fastrand::Rng;
 use http::Method;
 
+pub(crate) use self::paths::Path;
 use super::{AgentKind, Scenario, trouble::Fault};
 
 /// The number of users in a scenario. Each user has a different IP address.
@@ -89,6 +87,9 @@ static EXPORT: Kind = kind(0.0, Method::GET, ("/export?id=", ""), 0.0);
 
 /// A long poll, whose `work` is the time until its task arrives. It needs no worker.
 pub(super) static POLL: Kind = kind(0.0, Method::POST, ("/tasks/poll?n=", ""), 0.0);
+
+/// A stream of messages, whose `work` is the time for which its client watches. It needs no worker.
+static WATCH: Kind = kind(0.0, Method::GET, ("/watch?n=", ""), 0.0);
 
 /// The mix of requests that a service receives. The work per request is log-normally distributed
 /// around the median of its kind.
@@ -174,6 +175,7 @@ pub(crate) enum Caller {
     User,
     Abuser,
     Mistaken,
+    Scanner,
     Batch,
     /// A client whose requests crash the endpoint that runs them.
     Poison,
@@ -217,9 +219,7 @@ impl Call {
         let path = self.path.text(self.number).unwrap_or_else(of_kind);
         match self.caller {
             Caller::Neighbour(nth) => format!("/neighbour{nth}{path}"),
-            Caller::User | Caller::Abuser | Caller::Mistaken | Caller::Batch | Caller::Poison => {
-                path
-            }
+            _ => path,
         }
     }
 
@@ -228,9 +228,19 @@ impl Call {
         std::ptr::eq(self.kind, &raw const POLL).then_some(self.work)
     }
 
+    /// Returns the time until which the client wants messages, if the request is a watch.
+    pub(crate) fn watches_until(&self) -> Option<f64> {
+        std::ptr::eq(self.kind, &raw const WATCH).then_some(self.at + self.work)
+    }
+
+    /// Returns the seconds for which the request waits by design, if it is a long poll or a watch.
+    fn waits_for(&self) -> Option<f64> {
+        self.polls_for().or(self.watches_until().map(|_| self.work))
+    }
+
     /// Returns the seconds that the request takes by design, which are not latency.
     pub(crate) fn intended_wait(&self) -> f64 {
-        self.polls_for().unwrap_or(0.0) + self.upload
+        self.waits_for().unwrap_or(0.0) + self.upload
     }
 
     /// Returns the client's IP address, which is on the loopback network.
@@ -247,10 +257,14 @@ pub(crate) fn of(scenario: &Scenario) -> Vec<Call> {
         .iter()
         .map(|at| user(scenario, *at, &mut rng))
         .collect();
-    calls.extend(polls(scenario, &calls));
+    calls.extend(waiting::polls(scenario, &calls));
+    calls.extend(waiting::watches(scenario, &mut rng));
     for trouble in &scenario.troubles {
-        let (Fault::Abuse { rate, .. } | Fault::Mistakes { rate, .. } | Fault::Batch { rate, .. }) =
-            trouble.fault
+        let (Fault::Abuse { rate, .. }
+        | Fault::Mistakes { rate, .. }
+        | Fault::Scan { rate, .. }
+        | Fault::Reports { rate, .. }
+        | Fault::Batch { rate, .. }) = trouble.fault
         else {
             continue;
         };
@@ -276,7 +290,7 @@ pub(crate) fn of(scenario: &Scenario) -> Vec<Call> {
     for (number, call) in calls.iter_mut().enumerate() {
         call.number = number;
     }
-    assign(scenario, &mut calls);
+    paths::assign(scenario, &mut calls);
     vary(scenario, &mut calls);
     calls
 }
@@ -305,7 +319,7 @@ fn poison(scenario: &Scenario, rng: &mut Rng) -> Vec<Call> {
 fn vary(scenario: &Scenario, calls: &mut [Call]) {
     // A separate generator leaves the other properties of the requests as they are without these.
     let mut rng = Rng::with_seed(scenario.seed ^ u64::from_be_bytes(*b"  varied"));
-    for call in calls.iter_mut().filter(|call| call.polls_for().is_none()) {
+    for call in calls.iter_mut().filter(|call| call.waits_for().is_none()) {
         let [special, expensive, length, source] = [(); 4].map(|()| rng.f64());
         call.source = (source * f64::from(scenario.addresses)) as u32;
         if call.caller != Caller::User {
@@ -317,7 +331,7 @@ fn vary(scenario: &Scenario, calls: &mut [Call]) {
             call.upload = scenario.upload * (0.5 + length);
             call.deadline += call.upload;
         }
-        if expensive < scenario.expensive {
+        if expensive < scenario.expensive && call.kind != &EXPORT {
             call.expense = scenario.expense;
             call.work *= scenario.expense;
         }
@@ -370,6 +384,21 @@ fn other(scenario: &Scenario, fault: &Fault, usual: Call, rng: &mut Rng) -> Opti
             user: USERS,
             ..usual
         }),
+        Fault::Scan { addresses, .. } => Some(Call {
+            caller: Caller::Scanner,
+            user: USERS + 1 + rng.u32(..addresses),
+            kind: &EXPORT,
+            path: Path::Guessed,
+            priority: "normal",
+            ..usual
+        }),
+        Fault::Reports { takes, .. } => Some(Call {
+            kind: &EXPORT,
+            path: Path::Named,
+            work: takes * (0.3 * normal(rng)).exp(),
+            coldness: 1.0,
+            ..usual
+        }),
         Fault::Batch { takes, .. } => Some(Call {
             caller: Caller::Batch,
             user: USERS,
@@ -405,139 +434,4 @@ fn arrivals(end: f64, rate: impl Fn(f64) -> f64, rng: &mut Rng) -> Vec<f64> {
 /// Draws from the standard normal distribution, using the Box-Muller transform.
 fn normal(rng: &mut Rng) -> f64 {
     (-2.0 * (1.0 - rng.f64()).ln()).sqrt() * (TAU * rng.f64()).cos()
-}
-
-/// The words of which paths are made. They have no digits, so agents see no identifiers in them.
-const WORDS: [&str; 16] = [
-    "amber", "birch", "canal", "delta", "ember", "fjord", "grove", "heath", "inlet", "jetty",
-    "knoll", "ledge", "marsh", "north", "oasis", "plain",
-];
-
-/// The path of a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Path {
-    /// The path of the request's kind, with a numeric identifier.
-    OfKind,
-    /// One of the scenario's fixed paths. Rank 0 is the most popular.
-    Ranked(usize),
-    /// A path that contains a name, and that no other request has.
-    Named,
-}
-
-impl Path {
-    /// Returns the path of the request with this `number`, or `None` if its kind defines the path.
-    pub(super) fn text(self, number: usize) -> Option<String> {
-        match self {
-            Self::OfKind => None,
-            Self::Ranked(rank) => {
-                let folder = WORDS[rank % WORDS.len()];
-                Some(format!("/api/{folder}/{}", name(rank / WORDS.len())))
-            }
-            Self::Named => Some(format!("/products/{}", name(number))),
-        }
-    }
-}
-
-/// Returns a different name for each number, such as `birch-canal`.
-fn name(number: usize) -> String {
-    let word = WORDS[number % WORDS.len()];
-    match number / WORDS.len() {
-        0 => word.to_owned(),
-        rest => format!("{}-{word}", name(rest)),
-    }
-}
-
-/// Chooses the path of each request. The popularity of the fixed paths follows Zipf's law.
-pub(super) fn assign(scenario: &Scenario, calls: &mut [Call]) {
-    // A separate generator leaves the other properties of the requests as they are without paths.
-    let mut rng = Rng::with_seed(scenario.seed ^ u64::from_be_bytes(*b"   paths"));
-    let mut total = 0.0;
-    let bounds = Vec::from_iter((1..=scenario.paths).map(|rank| {
-        total += 1.0 / rank as f64;
-        total
-    }));
-    for call in calls.iter_mut().filter(|call| call.polls_for().is_none()) {
-        if rng.f64() < scenario.names {
-            call.path = Path::Named;
-        } else if scenario.paths > 0 {
-            let point = total * rng.f64();
-            call.path = Path::Ranked(bounds.partition_point(|bound| *bound < point));
-        }
-    }
-}
-
-/// The seconds after which a poll ends without a task.
-const LONGEST: f64 = 50.0;
-
-/// A worker's timeout for a poll, in seconds.
-const DEADLINE: f64 = 70.0;
-
-/// The seconds from the end of a poll to the same worker's next one.
-const TASK_TAKES: f64 = 0.02;
-
-/// The user number of the first worker, which is beyond that of any other client.
-const FIRST_USER: u32 = 1000;
-
-struct Worker {
-    /// The start of the worker's next poll.
-    asks_at: f64,
-    leaves_at: f64,
-}
-
-/// Returns the polls that wait for the writes among `calls`, which are ordered by time.
-fn polls(scenario: &Scenario, calls: &[Call]) -> Vec<Call> {
-    let writes = calls.iter().filter(|call| !call.kind.method.is_safe());
-    let mut tasks = writes.map(|call| call.at).peekable();
-    let mut workers = workers(scenario);
-    let mut polls = Vec::new();
-    loop {
-        let present =
-            (workers.iter_mut().enumerate()).filter(|(_, one)| one.asks_at < one.leaves_at);
-        let Some((nth, worker)) = present.min_by(|(_, a), (_, b)| a.asks_at.total_cmp(&b.asks_at))
-        else {
-            return polls;
-        };
-        let at = worker.asks_at;
-        let latest = (at + LONGEST).min(scenario.end);
-        let end = tasks
-            .next_if(|task| *task <= latest)
-            .unwrap_or(latest)
-            .max(at);
-        worker.asks_at = end + TASK_TAKES;
-        polls.push(Call {
-            number: 0,
-            at,
-            caller: Caller::User,
-            user: FIRST_USER + nth as u32,
-            agent: nth % scenario.agents,
-            kind: &POLL,
-            path: Path::OfKind,
-            work: end - at,
-            coldness: 1.0,
-            priority: "normal",
-            deadline: DEADLINE,
-            upload: 0.0,
-            expense: 1.0,
-            reads_back: false,
-            source: 0,
-        });
-    }
-}
-
-fn workers(scenario: &Scenario) -> Vec<Worker> {
-    let more = scenario
-        .troubles
-        .iter()
-        .filter_map(|trouble| match trouble.fault {
-            Fault::Pollers { more } => Some((more, scenario.start_of(trouble), trouble.lasts)),
-            _ => None,
-        });
-    let shifts = more.chain([(scenario.pollers, 0.0, scenario.end)]);
-    let workers = shifts.flat_map(|(count, start, lasts)| {
-        (0..count).map(move |_| Worker {
-            asks_at: start,
-            leaves_at: scenario.end.min(start + lasts),
-        })
-    });
-    workers.collect()
 }

@@ -10,6 +10,9 @@ use super::{
     trouble::{Fault, Trouble},
 };
 
+/// The seconds for which an endpoint is down when it restarts.
+const RESTART_TAKES: f64 = 2.0;
+
 /// A period in which an endpoint does not run. A replacement is an empty period.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Downtime {
@@ -35,7 +38,10 @@ impl Scenario {
             || faults.any(|fault| {
                 matches!(
                     fault,
-                    Fault::Down { .. } | Fault::ScaleDown { .. } | Fault::Poison { .. }
+                    Fault::Down { .. }
+                        | Fault::ScaleDown { .. }
+                        | Fault::Poison { .. }
+                        | Fault::Restarts { .. }
                 )
             })
     }
@@ -80,6 +86,10 @@ impl Scenario {
             Fault::Replacement { at_once, step } => {
                 let at = start + (instance.endpoint / at_once) as f64 * step;
                 (at..at, false)
+            }
+            Fault::Restarts { step } if instance.endpoint as f64 * step < trouble.lasts => {
+                let at = start + instance.endpoint as f64 * step;
+                (at..at + RESTART_TAKES, false)
             }
             Fault::ScaleDown { to, .. } if instance.endpoint >= to => {
                 (start..start + trouble.lasts, false)

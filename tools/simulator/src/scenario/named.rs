@@ -228,6 +228,26 @@ pub(crate) const NAMED: &[(&str, &str, &str)] = &[
         "requests=even scale=1.5 endpoints=4 cap=53 rate=20 checks=1 deadline=10 warm=5 end=45",
     ),
     (
+        "reports",
+        "healthy, and slow reports join quick pages until the workers are 41 % busy",
+        "requests=fixed scale=8 endpoints=4 cap=400 rate=5 deadline=10 end=65",
+    ),
+    (
+        "scanner",
+        "a scanner with 24 addresses provokes 500s on a quiet site",
+        "requests=even endpoints=2 cap=80 rate=0.5 deadline=10 warm=30 end=90",
+    ),
+    (
+        "node",
+        "two of six endpoints die with requests of 2 s in flight",
+        "requests=site scale=50 regions=2 endpoints=6 deadline=20 warm=20 end=45",
+    ),
+    (
+        "watchers",
+        "four endpoints restart in turn, and cut the streams of 120 clients",
+        "regions=2 endpoints=4 rate=15 watchers=120 end=75",
+    ),
+    (
         "replicas",
         "three replicas share a store, as in production",
         THREE,
@@ -432,6 +452,29 @@ fn troubles(name: &str) -> Vec<Trouble> {
         "crashloop" => vec![down(0.6).lasting(14.0)],
         "poison" => vec![Fault::Poison { every: 20.0 }.lasting(FOR_GOOD)],
         "unready" => vec![Fault::Unready { share: 0.8 }.lasting(FOR_GOOD)],
+        "reports" => vec![
+            Fault::Reports {
+                rate: 16.0,
+                takes: 1.6,
+            }
+            .lasting(FOR_GOOD),
+        ],
+        "scanner" => vec![
+            Fault::Scan {
+                rate: 8.0,
+                addresses: 24,
+            }
+            .lasting(FOR_GOOD)
+            .everywhere(),
+        ],
+        "node" => vec![
+            Fault::Down {
+                scope: Scope::Zone,
+                spread: 0.0,
+            }
+            .lasting(FOR_GOOD),
+        ],
+        "watchers" => vec![Fault::Restarts { step: 15.0 }.lasting(45.0)],
         _ => Vec::new(),
     }
 }

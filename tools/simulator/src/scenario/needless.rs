@@ -61,6 +61,7 @@ impl Scenario {
                 trouble.fault,
                 Fault::Deployments { .. }
                     | Fault::Replacement { .. }
+                    | Fault::Restarts { .. }
                     | Fault::ScaleDown { .. }
                     | Fault::ScaleOut { .. }
             )
@@ -77,7 +78,7 @@ impl Scenario {
 
     /// Returns whether the normal demand exceeds this `share` of the capacity.
     fn is_too_small(&self, share: f64) -> bool {
-        self.capacity > 0.0 && self.rate * self.busiest() > share * self.capacity
+        self.capacity > 0.0 && self.normal_load() * self.busiest() > share * self.capacity
     }
 
     fn harms(&self, trouble: &Trouble, region: usize) -> bool {
@@ -99,12 +100,15 @@ impl Scenario {
             | Unready { .. }
             | BlackHole => is_here,
             ScaleDown { to, .. } => self.is_too_small(to as f64 / self.endpoints as f64),
+            Restarts { .. } => is_here && self.is_too_small(1.0 - 1.0 / self.endpoints as f64),
             // These requests reach every region.
             Crowd { .. } | Spikes { .. } | Trace { .. } | Batch { .. } | Poison { .. } => true,
             Resize { times } => is_here && self.is_too_small(times),
             ScaleOut { .. }
             | Abuse { .. }
             | Mistakes { .. }
+            | Scan { .. }
+            | Reports { .. }
             | Lull
             | Pollers { .. }
             | PlaneUnreachable

@@ -15,7 +15,7 @@ use super::{
 pub(crate) const PREFIX: &str = "ordinary:";
 
 /// The functions that each add one ordinary thing to a scenario.
-const HABITS: [fn(&mut Scenario, &mut Dice); 10] = [
+const HABITS: [fn(&mut Scenario, &mut Dice); 14] = [
     deploy,
     scale_down,
     unequal_endpoints,
@@ -26,6 +26,10 @@ const HABITS: [fn(&mut Scenario, &mut Dice); 10] = [
     stateful_standby,
     fragile_endpoints,
     poison,
+    reports,
+    scanner,
+    lost_node,
+    watchers,
 ];
 
 impl Scenario {
@@ -75,7 +79,7 @@ impl Scenario {
     /// Limits the workers like [`Self::limit_capacity`], but keeps all endpoints. Requests become longer
     /// instead, until the smallest endpoint has work for one worker.
     fn give_workers(&mut self, dice: &mut Dice) {
-        self.capacity = self.rate / dice.between(0.3..0.7);
+        self.capacity = self.normal_load() / dice.between(0.3..0.7);
         let smallest = self.unequal.min(1.0) / (self.unequal + (self.endpoints - 1) as f64);
         self.scale /= (self.capacity * self.mean_work() * smallest).min(1.0);
         let each = self.capacity * self.mean_work() * self.unequal.max(1.0) / self.endpoints as f64;
@@ -194,4 +198,45 @@ fn poison(scenario: &mut Scenario, dice: &mut Dice) {
     scenario.restart = dice.between(4.0..15.0);
     let every = dice.between(10.0..30.0);
     scenario.add(Fault::Poison { every }.lasting(f64::INFINITY), dice);
+}
+
+/// Adds slow requests to quick ones. The workers suffice for both.
+fn reports(scenario: &mut Scenario, dice: &mut Dice) {
+    scenario.rate = dice.magnitude(4.0..20.0);
+    scenario.deadline = scenario.deadline.max(10.0);
+    let (rate, takes) = (dice.magnitude(4.0..20.0), dice.between(0.8..2.0));
+    scenario.add(Fault::Reports { rate, takes }.lasting(f64::INFINITY), dice);
+}
+
+/// Makes the site quiet, and lets a scanner send most of its requests.
+fn scanner(scenario: &mut Scenario, dice: &mut Dice) {
+    scenario.rate = dice.magnitude(0.5..3.0);
+    scenario.warm += 15.0;
+    scenario.end += 45.0;
+    let scan = Fault::Scan {
+        rate: scenario.rate * dice.between(10.0..20.0),
+        addresses: dice.0.u32(8..=40),
+    };
+    scenario.add(scan.lasting(f64::INFINITY).everywhere(), dice);
+}
+
+/// Kills a third of the endpoints while they hold long requests.
+fn lost_node(scenario: &mut Scenario, dice: &mut Dice) {
+    scenario.regions = 2;
+    scenario.endpoints = dice.one_of(&[6, 6, 9, 12]);
+    scenario.scale = dice.between(0.5..2.0) / scenario.profile.mean();
+    let down = Fault::Down {
+        scope: Scope::Zone,
+        spread: 0.0,
+    };
+    scenario.add(down.lasting(dice.between(5.0..20.0)), dice);
+}
+
+/// Restarts the endpoints in turn while they hold streams.
+fn watchers(scenario: &mut Scenario, dice: &mut Dice) {
+    scenario.regions = 2;
+    scenario.watchers = dice.0.u32(30..=120);
+    let step = dice.between(6.0..15.0).round();
+    let lasts = step * scenario.endpoints as f64;
+    scenario.add(Fault::Restarts { step }.lasting(lasts), dice);
 }

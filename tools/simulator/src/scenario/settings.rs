@@ -61,14 +61,15 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             single user; impatient: the share of users whose timeout is a tenth of the deadline;
             loops: the number of clients in a closed loop, or 0 for an open loop;
             pollers: the number of workers whose long polls wait for the users' writes;
+            watchers: the number of clients that keep a stream open, and reconnect if it breaks;
             sticky=1: use session affinity; addresses: the IP addresses of each client; uploads: the share
             of writes whose body takes `upload` seconds; expensive: the share of requests that need
             `expense` times the work
   time      warm: the length of the warm-up, after which faults begin and requests are scored; end
   troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
             every region. Some faults also have: share, status (0 means a connection reset), pause,
-            who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' rate),
-            retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers), every,
+            who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' or scanner's rate),
+            retry_after, batch (the rate of a batch or of reports), takes, extra, rates (a file of numbers), every,
             more (additional pollers), at_once and step (a deployment's batches), to and lag (a scale-down
             and its delay in discovery), spread (how unevenly endpoints return).
             The fault of `site` has: on (pod, zone, region), how (errors, hang, slow, stall), share,
@@ -139,6 +140,7 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
             "unequal" => self.unequal = within(value, FACTOR)?,
             "loops" => self.loops = within(value, 0..=1_000_000)?,
             "pollers" => self.pollers = within(value, 0..=1000)?,
+            "watchers" => self.watchers = within(value, 0..=1000)?,
             "rate" => self.rate = within(value, RATE)?,
             "requests" => self.profile = word(value)?,
             "paths" => self.paths = within(value, 0..=1_000_000)?,
@@ -234,6 +236,8 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
                 }
                 Fault::Abuse { rate, .. }
                 | Fault::Mistakes { rate, .. }
+                | Fault::Scan { rate, .. }
+                | Fault::Reports { rate, .. }
                 | Fault::Batch { rate, .. } => others += rate,
                 _ => {}
             }
@@ -282,7 +286,9 @@ impl Trouble {
                 *every = within(value, deployment::TAKES..=*END.end())?;
             }
             ("at_once", Replacement { at_once, .. }) => *at_once = within(value, 1..=64)?,
-            ("step", Replacement { step, .. }) => *step = within(value, 1.0..=3600.0)?,
+            ("step", Replacement { step, .. } | Restarts { step }) => {
+                *step = within(value, 1.0..=3600.0)?
+            }
             ("to", ScaleDown { to, .. }) => *to = within(value, 1..=64)?,
             ("lag", ScaleDown { lag, .. }) => *lag = within(value, SECONDS)?,
             ("on", Down { scope, .. }) => *scope = word(value)?,
@@ -298,13 +304,21 @@ impl Trouble {
             ("hits", CacheMisses { hits }) => *hits = within(value, SHARE)?,
             ("peak", Crowd { peak } | Spikes { peak, .. }) => *peak = within(value, RATE)?,
             ("each", Spikes { each, .. }) => *each = within(value, 0.0..=10.0)?,
-            ("abusers", Abuse { callers, .. }) => *callers = within(value, 1..=100)?,
-            ("abuse", Abuse { rate, .. } | Mistakes { rate, .. })
-            | ("batch", Batch { rate, .. }) => {
+            (
+                "abusers",
+                Abuse { callers, .. }
+                | Scan {
+                    addresses: callers, ..
+                },
+            ) => *callers = within(value, 1..=100)?,
+            ("abuse", Abuse { rate, .. } | Mistakes { rate, .. } | Scan { rate, .. })
+            | ("batch", Batch { rate, .. } | Reports { rate, .. }) => {
                 *rate = within(value, RATE)?;
             }
             ("retry_after", Abuse { retry_after, .. }) => *retry_after = within(value, 0..=3600)?,
-            ("takes", Batch { takes, .. }) => *takes = within(value, SECONDS)?,
+            ("takes", Batch { takes, .. } | Reports { takes, .. }) => {
+                *takes = within(value, SECONDS)?
+            }
             ("of", Process(fault)) => fault.of = word(value)?,
             ("how", Process(fault)) => fault.how = word(value)?,
             ("nth", Process(ProcessFault { nth, .. }) | Store(StoreFault::Cut { nth })) => {
@@ -444,6 +458,7 @@ impl fmt::Display for Scenario {
             retries,
             loops,
             pollers,
+            watchers,
             heavy,
             impatient,
             ..
@@ -453,7 +468,7 @@ impl fmt::Display for Scenario {
         writeln!(
             f,
             "callers   rate={rate:.2} requests={requests} paths={paths} names={names:.2} scale={scale:.2} deadline={deadline:.1} \
-             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops} pollers={pollers}"
+             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops} pollers={pollers} watchers={watchers}"
         )?;
         let Self {
             addresses,

@@ -69,6 +69,10 @@ pub(crate) enum Fault {
     },
     /// One new client sends requests that the backend always fails with `status`.
     Mistakes { rate: f64, status: u16 },
+    /// A scanner with many addresses guesses paths, which the backend fails with 500.
+    Scan { rate: f64, addresses: u32 },
+    /// Users also ask for reports on many paths, which take `takes` seconds.
+    Reports { rate: f64, takes: f64 },
     /// A batch client sends requests that take `takes` seconds to the most popular URL.
     Batch { rate: f64, takes: f64 },
     /// The round-trip time from the first POP to the region grows by `extra` seconds.
@@ -89,6 +93,8 @@ pub(crate) enum Fault {
     Deployments { every: f64 },
     /// A rolling deployment replaces `at_once` endpoints with new ones every `step` seconds.
     Replacement { at_once: usize, step: f64 },
+    /// Every `step` seconds, the next endpoint cuts its streams and stops for a moment.
+    Restarts { step: f64 },
     /// All but the first `to` endpoints stop, and leave the fleet file `lag` seconds later.
     ScaleDown { to: usize, lag: f64 },
     /// Endpoints crash. Each returns up to the share `spread` of the fault's duration before its end.
@@ -144,6 +150,7 @@ impl Fault {
             Self::BadUrl { .. } => "url",
             Self::Partial(_) => "partial",
             Self::Deployments { .. } | Self::Replacement { .. } => "deploy",
+            Self::Restarts { .. } => "watchers",
             Self::ScaleDown { .. } => "scaledown",
             Self::Down { .. } => "down",
             Self::Poison { .. } => "poison",
@@ -160,6 +167,8 @@ impl Fault {
             Self::Trace { .. } => "trace",
             Self::Abuse { .. } => "abuse",
             Self::Mistakes { .. } => "mistakes",
+            Self::Scan { .. } => "scanner",
+            Self::Reports { .. } => "reports",
             Self::Batch { .. } => "batch",
             Self::Route { .. } => "route",
             Self::BlackHole => "hole",
@@ -220,6 +229,9 @@ impl fmt::Display for Trouble {
                     "a deployment replaces {at_once} of the endpoints of {at} every {step:.0} s"
                 );
             }
+            Fault::Restarts { step } => {
+                format!("the endpoints of {at} restart in turn, {step:.0} s apart")
+            }
             Fault::ScaleDown { to, lag } => {
                 format!("{at} shrinks to {to} endpoints, which discovery shows {lag:.0} s later")
             }
@@ -255,6 +267,12 @@ impl fmt::Display for Trouble {
             }
             Fault::Mistakes { rate, status } => {
                 format!("another caller asks {rate:.1}/s and gets {}", with(status))
+            }
+            Fault::Scan { rate, addresses } => {
+                format!("a scanner with {addresses} addresses asks {rate:.1}/s and gets 500")
+            }
+            Fault::Reports { rate, takes } => {
+                format!("users also ask for {rate:.1} reports/s, {takes:.1} s of work each")
             }
             Fault::Batch { rate, takes } => {
                 format!("a batch client asks {rate:.1}/s, {takes:.1} s of work each")

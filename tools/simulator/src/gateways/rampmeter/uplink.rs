@@ -17,7 +17,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{CONNECTION_BYTES, FIRST_PORT, Plane, unix_ms};
+use super::{CONNECTION_BYTES, Plane, unix_ms};
 use crate::{
     invariants::writes::Sent,
     model::{backends::Backends, http},
@@ -82,11 +82,7 @@ impl Uplink {
 
 impl Network for Uplink {
     fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
-        let index = usize::from(endpoint.port).wrapping_sub(FIRST_PORT);
-        let scenario = &self.backends.stage.scenario;
-        let instance = scenario
-            .all_instances()
-            .nth(index % scenario.all_instances().count());
+        let instance = self.backends.stage.scenario.instance_at(endpoint.port);
         let connect = async move {
             let instance = instance.ok_or(io::ErrorKind::ConnectionRefused)?;
             self.backends.connect(self.agent, instance.region).await;

@@ -37,6 +37,7 @@ impl Backends {
             Fault::Mistakes { status, .. } if call.caller == Caller::Mistaken => {
                 Some(Reply::failure(status))
             }
+            Fault::Scan { .. } if call.caller == Caller::Scanner => Some(Reply::failure(500)),
             Fault::Abuse { retry_after, .. } if call.caller == Caller::Abuser => {
                 let (second, count) = state
                     .limiter
