@@ -14,6 +14,9 @@ use super::{
 /// The text before the seed in the name of such a scenario.
 pub(crate) const PREFIX: &str = "ordinary:";
 
+/// The lowest request rate for which a service is sized. A quieter one has idle workers.
+const LEAST_RATE: f64 = 8.0;
+
 /// The functions that each add one ordinary thing to a scenario.
 const HABITS: [fn(&mut Scenario, &mut Dice); 14] = [
     deploy,
@@ -53,7 +56,7 @@ impl Scenario {
             warms: dice.magnitude(20.0..150.0) as u32,
             profile: dice.one_of(&[Web, Even, Site]),
             scale: dice.magnitude(1.0..6.0),
-            rate: dice.magnitude(8.0..50.0),
+            rate: dice.magnitude(LEAST_RATE..50.0),
             deadline: dice.one_of(&[3.0, 3.0, 10.0, 30.0]),
             retries: dice.one_of(&[0, 0, 0, 1, 2]),
             priorities: dice.chance(0.3),
@@ -79,7 +82,7 @@ impl Scenario {
     /// Limits the workers like [`Self::limit_capacity`], but keeps all endpoints. Requests become longer
     /// instead, until the smallest endpoint has work for one worker.
     fn give_workers(&mut self, dice: &mut Dice) {
-        self.capacity = self.normal_load() / dice.between(0.3..0.7);
+        self.capacity = self.normal_load().max(LEAST_RATE) / dice.between(0.3..0.7);
         let smallest = self.unequal.min(1.0) / (self.unequal + (self.endpoints - 1) as f64);
         self.scale /= (self.capacity * self.mean_work() * smallest).min(1.0);
         let each = self.capacity * self.mean_work() * self.unequal.max(1.0) / self.endpoints as f64;
@@ -211,8 +214,8 @@ fn reports(scenario: &mut Scenario, dice: &mut Dice) {
 /// Makes the site quiet, and lets a scanner send most of its requests.
 fn scanner(scenario: &mut Scenario, dice: &mut Dice) {
     scenario.rate = dice.magnitude(0.5..3.0);
-    scenario.warm += 15.0;
-    scenario.end += 45.0;
+    scenario.warm += 45.0;
+    scenario.end += 60.0;
     let scan = Fault::Scan {
         rate: scenario.rate * dice.between(10.0..20.0),
         addresses: dice.0.u32(8..=40),
@@ -235,7 +238,7 @@ fn lost_node(scenario: &mut Scenario, dice: &mut Dice) {
 /// Restarts the endpoints in turn while they hold streams.
 fn watchers(scenario: &mut Scenario, dice: &mut Dice) {
     scenario.regions = 2;
-    scenario.watchers = dice.0.u32(30..=120);
+    scenario.watchers = dice.0.u32(20..=60);
     let step = dice.between(6.0..15.0).round();
     let lasts = step * scenario.endpoints as f64;
     scenario.add(Fault::Restarts { step }.lasting(lasts), dice);
