@@ -87,6 +87,8 @@ pub struct Addresses {
     /// Whether the backend's service has a health check configured.
     has_health_check: AtomicBool,
     hangs: Hangs,
+    /// When connections last began to break.
+    broke_at: balance::Time,
     start: Instant,
 }
 
@@ -207,6 +209,7 @@ impl Default for Addresses {
             ejecting: Mutex::new(()),
             has_health_check: AtomicBool::new(false),
             hangs: Hangs::default(),
+            broke_at: balance::Time::default(),
             start: clock::instant(),
         }
     }

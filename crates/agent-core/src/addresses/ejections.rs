@@ -260,6 +260,21 @@ impl Addresses {
         })
     }
 
+    /// Records that a request which was `sent` at the given time has lost its connection. Returns whether
+    /// it was already in flight when connections began to break.
+    pub(crate) fn is_of_one_crash(&self, sent: Duration, now: Duration) -> bool {
+        let began = self.broke_at.get();
+        let has_served = |target: &Arc<TargetAddress>| target.balance.served_since(began).is_some();
+        if sent <= began {
+            return true;
+        }
+        let is_new = self.targets.load().iter().any(has_served);
+        if is_new {
+            self.broke_at.set(now);
+        }
+        is_new
+    }
+
     /// Returns the endpoints with an address that this agent has ejected by itself.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
         self.those(|target| self.is_ejected_here(target, now))

@@ -1,4 +1,7 @@
 //! Counts failures by endpoint, so that a breaker can judge a backend without its worst one.
+//!
+//! A crash breaks all requests in flight at once, and at several endpoints if they share a machine. That is
+//! one event, so those requests are counted like the failures of one further endpoint.
 
 use std::time::Duration;
 
@@ -21,6 +24,8 @@ pub(crate) enum FailedAt {
     #[default]
     Nowhere,
     Endpoint(ShedKey),
+    /// The request was in flight when its endpoint crashed.
+    Crash(ShedKey),
     /// The request failed at several endpoints, or no other endpoint was serving.
     Backend,
 }
@@ -33,7 +38,7 @@ impl Permit {
         let OutcomeClass::Failure(kind) = class else {
             return;
         };
-        let own = FailedAt::Endpoint(endpoint.salt());
+        let own = endpoint.salt();
         // An endpoint is blamed only if a sibling works. After a reset, a sibling's health check
         // suffices, because all requests in flight break before any could show that.
         let has_sibling = || {
@@ -43,10 +48,17 @@ impl Permit {
                 clock::instant(),
             )
         };
-        self.failed_at = if [FailedAt::Nowhere, own].contains(&self.failed_at) && has_sibling() {
-            own
-        } else {
-            FailedAt::Backend
+        let addresses = &self.shard.shared.addresses;
+        let is_crash = || {
+            let now = addresses.since_start(clock::instant());
+            addresses.is_of_one_crash(now.saturating_sub(clock::elapsed(self.started)), now)
+        };
+        self.failed_at = match self.failed_at {
+            FailedAt::Endpoint(first) | FailedAt::Crash(first) if first != own => FailedAt::Backend,
+            FailedAt::Backend => FailedAt::Backend,
+            _ if !has_sibling() => FailedAt::Backend,
+            FailedAt::Nowhere if kind == FailureKind::Reset && is_crash() => FailedAt::Crash(own),
+            _ => FailedAt::Endpoint(own),
         };
     }
 }
@@ -66,9 +78,18 @@ impl EndpointFailures {
     /// Counts the failure in `sample`, if it is attributed to one endpoint.
     pub(crate) fn add(&mut self, sample: &Sample, now: Timestamp) {
         let failures = sample.seen.counts.failures * u64::from(sample.weight);
-        let (FailedAt::Endpoint(key), 1..) = (sample.failed_at, failures) else {
-            return;
-        };
+        match sample.failed_at {
+            _ if failures == 0 => {}
+            FailedAt::Nowhere | FailedAt::Backend => {}
+            FailedAt::Endpoint(key) => self.count(key, failures, now),
+            FailedAt::Crash(key) => {
+                self.count(key, failures, now);
+                self.count(ShedKey::of(b"crash"), failures, now);
+            }
+        }
+    }
+
+    fn count(&mut self, key: ShedKey, failures: u64, now: Timestamp) {
         let mut tracked = match self.0.iter().position(|tracked| tracked.key == key) {
             Some(at) => self.0.remove(at),
             None => Tracked {
