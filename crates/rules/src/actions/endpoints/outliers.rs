@@ -24,7 +24,8 @@ use crate::{
     controller::Opening,
     diagnosis::{
         comparison::Share,
-        locate::{Action, Axis, Slice, from_rate, locate},
+        condition::PAUSE,
+        locate::{Action, Axis, NEARLY_ALL, Slice, from_rate, locate},
     },
     outliers::SILENT_FOR,
     rules::{Exception, Overruled},
@@ -360,9 +361,12 @@ impl<'a> Peers<'a> {
         let is_known = successes == Successes::Known;
         let is_spared = |overruled: &mut Overruled| {
             let is_slow = reason == EjectionReason::SlowerThanSiblings;
-            (is_slow && self.does_its_share(seen, siblings) && overruled.by(Exception::Needed))
+            (is_slow
+                && self.is_only_busy(seen, (onset, own), siblings)
+                && overruled.by(Exception::Needed))
                 || (is_slow
-                    && Opening::for_slowness(seen.condition(onset), true).is_overruled(overruled))
+                    && Opening::for_slowness(seen.condition(onset, pause(siblings)), true)
+                        .is_overruled(overruled))
                 || self
                     .of_few_clients(seen, faults, own)
                     .is_some_and(|rule| overruled.by(rule))
@@ -396,12 +400,27 @@ impl<'a> Peers<'a> {
         })
     }
 
-    /// Returns whether an endpoint of an overloaded backend serves about as many requests as its siblings. It
+    /// Returns whether a slow endpoint has served about as many requests as its siblings since `onset`. It
     /// is then slow only because of its queue, which an ejection would move to them.
-    fn does_its_share(&self, seen: &Seen<'_>, siblings: &[Seen<'_>]) -> bool {
-        let served = |one: &Seen<'_>| f64::from(one.tally(self.now - WINDOW / 3).served);
-        let mean = || siblings.iter().map(served).sum::<f64>() / siblings.len().max(1) as f64;
-        self.admission < 1.0 && served(seen) > mean() / 2.0
+    ///
+    /// With affinity, even a faulty endpoint keeps its requests. One that delays nearly all of them must
+    /// therefore be busier than its siblings.
+    fn is_only_busy(
+        &self,
+        seen: &Seen<'_>,
+        (onset, own): (Timestamp, Share),
+        siblings: &[Seen<'_>],
+    ) -> bool {
+        let (lately, is_overloaded) = (self.now - WINDOW / 3, self.admission < 1.0);
+        let from = if is_overloaded {
+            lately
+        } else {
+            counts::second_from(onset).max(lately)
+        };
+        let served = |one: &Seen<'_>| f64::from(one.tally(from).served);
+        let mean = siblings.iter().map(served).sum::<f64>() / siblings.len().max(1) as f64;
+        let must_be_busier = self.has_affinity && !is_overloaded && own.rate() >= NEARLY_ALL;
+        served(seen) > if must_be_busier { mean } else { mean / 2.0 }
     }
 
     /// Returns an exception if the `faults` belong to a few clients that affinity keeps at the endpoint.
@@ -415,6 +434,19 @@ impl<'a> Peers<'a> {
         slice.stands_for_all =
             seen.in_a_row() >= NOTHING_AFTER && !seen.has_served_since(self.now - SILENT_FOR);
         locate(Action::Eject, slice, from_rate(LEAST_SHARE))
+    }
+}
+
+/// Returns the time for which an endpoint's slow requests may all be waiting for one event, such as an
+/// expensive request. That time is longer if such events happen at its `siblings` too.
+fn pause(siblings: &[Seen<'_>]) -> Duration {
+    let delayed = siblings.iter().filter(|one| one.has_delays());
+    let faults = counts::sum(delayed.map(Seen::lately)).bad;
+    let requests = counts::sum(siblings.iter().map(Seen::lately)).all;
+    if faults > NOTABLE_SHARE * requests {
+        SILENT_FOR
+    } else {
+        PAUSE
     }
 }
 

@@ -112,20 +112,22 @@ impl<'a> Seen<'a> {
         &self.faults[..self.faults.partition_point(|fault| fault.began >= onset)]
     }
 
-    /// Returns the condition of an endpoint whose requests have been slow since `onset`.
-    pub(super) fn condition(&self, onset: Timestamp) -> Condition {
+    /// Returns the condition of an endpoint whose requests have been slow since `onset`. Up to `pause`,
+    /// they may all have waited for one event.
+    pub(super) fn condition(&self, onset: Timestamp, pause: Duration) -> Condition {
         let [tally, all, lately] =
             [onset, self.now - WINDOW, self.now - WINDOW / 3].map(|from| self.tally(from));
         let seconds = |tally: Tally| tally.mean_latency().map(|mean| mean.as_secs_f64());
         let warms_up = seconds(lately)
             .zip(seconds(all))
             .is_some_and(|(lately, all)| is_faster(lately, all));
-        if tally.served == 0 || tally.abandoned > LEFT_BY_CHANCE + tally.served / 4 {
+        let is_silent = tally.served == 0 && (pause <= PAUSE || self.now.since(onset) >= pause);
+        if is_silent || tally.abandoned > LEFT_BY_CHANCE + tally.served / 4 {
             Condition::Down
         } else if self
             .faults
             .first()
-            .is_some_and(|last| last.began.since(onset) < PAUSE)
+            .is_some_and(|last| last.began.since(onset) < pause)
         {
             Condition::Paused
         } else if self.member.is_new || warms_up {
@@ -311,7 +313,7 @@ pub(in crate::actions::endpoints) fn sum(shares: impl IntoIterator<Item = Share>
 }
 
 /// Returns the start of the first whole second from `at` on.
-const fn second_from(at: Timestamp) -> Timestamp {
+pub(super) const fn second_from(at: Timestamp) -> Timestamp {
     Timestamp::from_millis(at.as_millis().div_ceil(1000) * 1000)
 }
 
