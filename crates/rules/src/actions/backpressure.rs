@@ -5,6 +5,7 @@
 //! | `cohorts` | groups requests by send time and measures their latency |
 //! | `demand` | tracks agents' request rates, requests in flight and queues |
 //! | `throughput` | finds the queues that latency does not show |
+//! | `overtaking` | tells slower requests from a queue |
 //! | `model` | estimates a backend's workers and its latency without queueing, and keeps its baseline |
 //! | `algorithm` | computes the limit |
 //! | `capacity` | remembers the workers from one overload to the next |
@@ -28,6 +29,7 @@ mod inputs;
 mod limit;
 mod model;
 mod overload;
+mod overtaking;
 mod phase;
 #[cfg(test)]
 mod tests;

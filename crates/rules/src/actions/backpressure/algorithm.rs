@@ -20,6 +20,7 @@ use super::{
     cohorts::{Cohort, Cohorts},
     model::{Estimate, LoadBaseline, Model},
     overload::{Backend, Overload},
+    overtaking::{Overtaking, quick_within},
     throughput::{Throughput, has_collapsed},
 };
 use crate::rules::Exception;
@@ -52,6 +53,7 @@ pub struct LimitAlgorithm {
     cohorts: Cohorts,
     baseline: LoadBaseline,
     throughput: Throughput,
+    overtaking: Overtaking,
     /// The model of the backend's capacity. `None` while the backend is in steady state, or while
     /// the limit is adopted from another replica or the control plane.
     model: Option<Box<Model>>,
@@ -92,7 +94,8 @@ impl LimitAlgorithm {
         self.answered_at.take_if(|_| step.answered > 0.0);
         self.throughput.record(&step);
         self.failures.record(at, &step);
-        self.cohorts.record(at, step);
+        self.cohorts
+            .record(at, step, quick_within(self.baseline.latency()));
     }
 
     /// Returns what the algorithm is currently doing.

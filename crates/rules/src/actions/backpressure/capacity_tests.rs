@@ -2,8 +2,8 @@
 //!
 //! At a constant limit, a queue and a slowdown give the same latency. Only another limit tells them
 //! apart: a full backend serves as many requests per second as before, while the throughput of a
-//! backend with idle workers follows the limit. A backend whose base latency is normal needs no test,
-//! because its extra latency can only be a queue.
+//! backend with idle workers follows the limit. No limit therefore keeps rejecting requests
+//! unless a higher one has been tried.
 
 use super::{
     NO_QUEUE_IN_FLIGHT, Phase,
@@ -19,7 +19,7 @@ const TEST_FACTOR: f64 = 1.6;
 /// many seconds.
 const TESTED_EVERY: f64 = 20.0;
 
-/// The factor by which the base latency must exceed the normal latency for tests to run.
+/// The factor by which the base latency must exceed the normal latency for a slowdown to be likely.
 const UNUSUAL: f64 = 1.4;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,6 +41,11 @@ impl CapacityTests {
     /// Returns whether the backend has slowed down so much that it may have idle workers.
     pub(super) fn needs_proof(&self, base: f64, baseline: &LoadBaseline) -> bool {
         is_slower(base, baseline) && base > 2.0 * self.proven_at_base
+    }
+
+    /// Returns whether more requests in flight have been seen to bring no more responses.
+    pub(super) fn has_proof(&self) -> bool {
+        self.proven_at_base > 0.0
     }
 
     pub(super) fn prove_full(&mut self, base: f64, now: f64) {
@@ -74,15 +79,15 @@ impl CapacityTests {
     ) -> Option<Phase> {
         let interval = (TESTED_EVERY * backend.base.max(1.0)).log2().ceil().exp2();
         let is_doubtful = !baseline.is_known() || is_slower(backend.base, baseline);
-        if self.needs_proof(backend.base, baseline) {
+        if !self.has_proof() || self.needs_proof(backend.base, baseline) {
             Some(Phase::TestingHigher)
-        } else if !is_doubtful || unix % interval > passed {
+        } else if unix % interval > passed {
             None
         } else if unix % (2.0 * interval) < interval {
             let is_recent = self.proven_at.is_some_and(|at| now - at < TESTED_EVERY);
             (!is_recent).then_some(Phase::TestingHigher)
         } else {
-            Some(Phase::TestingLower)
+            is_doubtful.then_some(Phase::TestingLower)
         }
     }
 

@@ -95,6 +95,8 @@ pub(super) struct Cohort {
     /// time for which those requests had waited.
     pub(super) lost: f64,
     pub(super) lost_after: f64,
+    /// The number of quick responses to requests that were sent after mostly slow ones.
+    pub(super) overtaking: f64,
 }
 
 impl Cohort {
@@ -124,7 +126,8 @@ impl Cohort {
 /// latency.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Cohorts {
-    steps: BTreeMap<u64, Step>,
+    /// The counts of each time step, with the number of its quick responses.
+    steps: BTreeMap<u64, (Step, f64)>,
     first: u64,
     /// A lower bound, in seconds, on the latency of the most recent requests. It is used while too
     /// few of those requests have completed for a proper measurement.
@@ -140,12 +143,19 @@ struct Sums {
     in_flight: f64,
     pending: f64,
     pending_speed: f64,
+    quick: f64,
+    overtaking: f64,
 }
 
 impl Cohorts {
-    pub(super) fn record(&mut self, at: u64, step: Step) {
+    /// Adds the counts of one report. Its responses count as quick if they took up to `quick_within` seconds.
+    pub(super) fn record(&mut self, at: u64, step: Step, quick_within: f64) {
         if at >= self.first {
-            *self.steps.entry(at).or_default() += step;
+            let (all, quick) = self.steps.entry(at).or_default();
+            *all += step;
+            if step.speed >= step.answered * speed(quick_within) {
+                *quick += step.answered;
+            }
         }
     }
 
@@ -164,14 +174,15 @@ impl Cohorts {
         in_flight -= self
             .steps
             .values()
-            .map(|step| step.sent - step.ended)
+            .map(|(step, _)| step.sent - step.ended)
             .sum::<f64>();
         self.at_least = 0.0;
         let last = (heard / STEP) as u64;
         let mut last_ended = 0;
-        for (&at, step) in self.steps.range(..last) {
+        for (&at, (step, quick)) in self.steps.range(..last) {
             let grown = step.sent - step.ended;
             let sent_at = (at as f64 + 0.5) * STEP;
+            sums.add_quick(*quick);
             sums.add(step, sent_at, in_flight + grown / 2.0, heard);
             in_flight += grown;
             if step.answered + step.lost > 0.0 {
@@ -201,6 +212,13 @@ impl Cohorts {
 impl Sums {
     fn count(&self) -> f64 {
         self.all.answered + self.all.lost + self.pending
+    }
+
+    fn add_quick(&mut self, quick: f64) {
+        if self.count() > 2.0 * self.quick + 1.0 {
+            self.overtaking += quick;
+        }
+        self.quick += quick;
     }
 
     fn add(&mut self, step: &Step, sent_at: f64, in_flight: f64, now: f64) {
@@ -239,6 +257,7 @@ impl Sums {
             served_in: (answered.max(1.0) / speed - NOISE).max(0.0),
             lost: lost / (answered + lost),
             lost_after: (lost / lost_speed - NOISE).max(NOISE),
+            overtaking: self.overtaking,
         })
     }
 

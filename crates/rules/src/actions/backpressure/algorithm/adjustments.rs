@@ -6,10 +6,10 @@ use crate::{
         Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
         capacity::DIFFERS,
         cohorts::{Cohort, NOISE},
-        model::{Model, SHARED, WHOLE},
+        model::{Estimate, Model, SHARED, WHOLE},
         throughput::LOSING,
     },
-    rules::Mechanism,
+    rules::{Exception, Mechanism},
 };
 
 /// The ideal limit is estimated as a probability distribution. The concurrency limit is left
@@ -151,7 +151,7 @@ impl LimitAlgorithm {
                 self.memory
                     .note_served(corrected.in_flight, self.throughput.responses(all), terms);
             }
-            self.model = None;
+            (self.model, self.overtaking) = Default::default();
             self.backend.base = self.baseline.latency();
             self.backend.workers = 0.0;
             Adjustment::Steady
@@ -182,7 +182,7 @@ impl LimitAlgorithm {
         terms: &LimitInputs,
     ) -> Adjustment {
         let is_limited = self.phase != Phase::Off;
-
+        self.heed_quick_requests(&cohort, all, terms);
         let in_flight = cohort.in_flight;
         let remembered = self.remembered_workers(terms);
         let model = self.model.get_or_insert_with(|| {
@@ -241,6 +241,32 @@ impl LimitAlgorithm {
                 ideal: least.max(f64::from(doubles) * 2.0 * in_flight) + long_running,
                 in_flight,
                 seconds,
+            }
+        }
+    }
+
+    /// Makes the model start again without a queue, if quick requests have overtaken those of `cohort`.
+    fn heed_quick_requests(&mut self, cohort: &Cohort, all: &Demand, terms: &LimitInputs) {
+        let (normal, responses) = (self.baseline.latency(), self.throughput.responses(all));
+        if self.baseline.is_known()
+            && self.overtaking.rules_out_queue(
+                &self.last,
+                (normal, terms.allowed(normal)),
+                responses,
+            )
+            && self.throughput.hidden_latency() == 0.0
+            && Exception::LongRunning.decides()
+        {
+            let slower = self.baseline.with(cohort.latency, cohort.in_flight);
+            self.model = Some(Box::new(Model::new(
+                &slower,
+                Estimate::default(),
+                0.0,
+                None,
+            )));
+            (self.tests, self.is_guessed) = Default::default();
+            if self.phase != Phase::Off {
+                self.phase = Phase::Precaution;
             }
         }
     }

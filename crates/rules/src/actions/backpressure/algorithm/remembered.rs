@@ -62,7 +62,7 @@ impl LimitAlgorithm {
         }
     }
 
-    /// Measures the capacity while the backend is full. A partial view would give only a part of it.
+    /// Measures the capacity while the backend is proven to be full. A partial view would give only a part of it.
     pub(super) fn remember(
         &mut self,
         backend: Backend,
@@ -72,6 +72,7 @@ impl LimitAlgorithm {
     ) {
         let is_full = backend == Backend::Full
             && self.model.is_some()
+            && self.tests.has_proof()
             && all.in_flight > NEAR * self.backend.workers
             && self.last.in_flight > self.backend.workers
             && !self.last.is_wasted()
