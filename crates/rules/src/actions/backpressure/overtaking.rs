@@ -1,8 +1,8 @@
 //! Tells slower requests from a queue, by the quick requests that overtake them.
 //!
 //! A larger share of slow requests raises latency and concurrency together, as a queue does. However, a
-//! queue delays every request. Some backends let a few pass, such as cache hits, so this evidence holds
-//! only until more requests in flight have brought no more responses.
+//! queue delays every request. A few pass by chance, or because they are cache hits, so this evidence holds
+//! only while the requests stay quick, and while more requests in flight bring more responses.
 
 use super::cohorts::Cohort;
 
@@ -10,8 +10,13 @@ use super::cohorts::Cohort;
 const QUICK_TIMES: f64 = 1.5;
 const QUICK_PLUS: f64 = 0.02;
 
-/// The number of slow cohorts for which one quick response counts.
-const COUNTS_FOR: u32 = 3;
+/// The number of quick responses that rules out a queue, and their lowest share of a cohort.
+const NEEDED: f64 = 3.0;
+const LEAST_SHARE: f64 = 0.03;
+
+/// Each quick response counts for `COUNTS_FOR` slow ones, and all together for up to `COUNT_FOR`.
+const COUNTS_FOR: f64 = 8.0;
+const COUNT_FOR: f64 = 100.0;
 
 /// The evidence is refuted once `MORE_IN_FLIGHT` times the requests have brought less than
 /// `MORE_RESPONSES` times the responses.
@@ -23,39 +28,56 @@ pub(super) fn quick_within(normal: f64) -> f64 {
     QUICK_TIMES * normal + QUICK_PLUS
 }
 
+/// What the quick requests say about a slow cohort.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Finding {
+    NoQueue,
+    /// The requests that seemed to rule out a queue are no longer quick.
+    Withdrawn,
+}
+
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Overtaking {
-    /// The number of further cohorts for which the latest quick response counts.
-    left: u32,
-    /// The requests in flight and the responses per second when the responses last rose.
+    /// The quick responses so far, and the slow ones since the latest of them.
+    quick: f64,
+    slow: f64,
+    /// The requests in flight and the responses per second when the responses last rose. `None` until a
+    /// queue has been ruled out.
     earlier: Option<(f64, f64)>,
     is_refuted: bool,
 }
 
 impl Overtaking {
-    /// Returns whether `cohort` has not waited in a queue, although it is far slower than `normal` and
-    /// than the queueing that is `allowed` explains. The backend sends `responses` per second.
-    pub(super) fn rules_out_queue(
+    /// Judges `cohort`, if it is far slower than `normal` and than the queueing that is `allowed` explains.
+    /// The backend sends `responses` per second.
+    pub(super) fn judge(
         &mut self,
         cohort: &Cohort,
         (normal, allowed): (f64, f64),
         responses: f64,
-    ) -> bool {
+    ) -> Option<Finding> {
         let slow_from = (2.0 * quick_within(normal)).max(normal + 1.5 * allowed);
-        if cohort.latency < slow_from || cohort.in_vain > 0.0 {
-            return false;
+        if self.is_refuted || cohort.latency < slow_from {
+            return None;
         }
-        self.left = if cohort.overtaking > 0.0 {
-            COUNTS_FOR
-        } else {
-            self.left.saturating_sub(1)
-        };
+        if cohort.overtaking <= LEAST_SHARE * cohort.count || cohort.in_vain > 0.0 {
+            self.slow += cohort.count;
+            if self.slow <= (COUNTS_FOR * self.quick).min(COUNT_FOR) {
+                return None;
+            }
+            (self.quick, self.slow, self.is_refuted) = (0.0, 0.0, self.earlier.is_some());
+            return self.is_refuted.then_some(Finding::Withdrawn);
+        }
+        (self.quick, self.slow) = (self.quick + cohort.overtaking, 0.0);
+        if self.quick < NEEDED {
+            return None;
+        }
         match self.earlier {
             Some((in_flight, earlier)) if responses < MORE_RESPONSES * earlier => {
-                self.is_refuted |= cohort.in_flight > MORE_IN_FLIGHT * in_flight;
+                self.is_refuted = cohort.in_flight > MORE_IN_FLIGHT * in_flight;
             }
             _ => self.earlier = Some((cohort.in_flight, responses)),
         }
-        self.left > 0 && !self.is_refuted
+        (!self.is_refuted).then_some(Finding::NoQueue)
     }
 }

@@ -7,6 +7,7 @@ use crate::{
         capacity::DIFFERS,
         cohorts::{Cohort, NOISE},
         model::{Estimate, Model, SHARED, WHOLE},
+        overtaking::Finding,
         throughput::LOSING,
     },
     rules::{Exception, Mechanism},
@@ -245,29 +246,29 @@ impl LimitAlgorithm {
         }
     }
 
-    /// Makes the model start again without a queue, if quick requests have overtaken those of `cohort`.
+    /// Makes the model start again without a queue if quick requests have overtaken those of `cohort`, and
+    /// from the normal latency once they no longer do.
     fn heed_quick_requests(&mut self, cohort: &Cohort, all: &Demand, terms: &LimitInputs) {
+        if !self.baseline.is_known() || self.throughput.hidden_latency() > 0.0 {
+            return;
+        }
         let (normal, responses) = (self.baseline.latency(), self.throughput.responses(all));
-        if self.baseline.is_known()
-            && self.overtaking.rules_out_queue(
-                &self.last,
-                (normal, terms.allowed(normal)),
-                responses,
-            )
-            && self.throughput.hidden_latency() == 0.0
-            && Exception::LongRunning.decides()
-        {
-            let slower = self.baseline.with(cohort.latency, cohort.in_flight);
-            self.model = Some(Box::new(Model::new(
-                &slower,
-                Estimate::default(),
-                0.0,
-                None,
-            )));
-            (self.tests, self.is_guessed) = Default::default();
-            if self.phase != Phase::Off {
-                self.phase = Phase::Precaution;
+        match (self.overtaking).judge(&self.last, (normal, terms.allowed(normal)), responses) {
+            Some(Finding::NoQueue) if Exception::LongRunning.decides() => {
+                let slower = self.baseline.with(cohort.latency, cohort.in_flight);
+                self.model = Some(Box::new(Model::new(
+                    &slower,
+                    Estimate::default(),
+                    0.0,
+                    None,
+                )));
+                (self.tests, self.is_guessed) = Default::default();
+                if self.phase != Phase::Off {
+                    self.phase = Phase::Precaution;
+                }
             }
+            Some(Finding::Withdrawn) => self.restart(self.phase, normal),
+            Some(Finding::NoQueue) | None => {}
         }
     }
 

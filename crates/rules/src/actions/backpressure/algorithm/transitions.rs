@@ -127,8 +127,9 @@ impl LimitAlgorithm {
             let bearable = terms
                 .patience
                 .map_or(f64::INFINITY, |timeout| NEAR * timeout / self.last.latency);
-            // A remembered capacity is probably right, so its test risks only a short queue.
-            let most = if self.is_guessed {
+            // A remembered capacity is probably right, and a backend with a timeout fails what it cannot
+            // serve. Their tests risk only a short queue.
+            let most = if self.is_guessed || self.throughput.longest_safe_delay().is_finite() {
                 NEAR.recip()
             } else {
                 f64::INFINITY
