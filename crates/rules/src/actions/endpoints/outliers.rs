@@ -359,13 +359,19 @@ impl<'a> Peers<'a> {
         let faults = seen.faults_from(onset);
         let reason = reason_for(faults);
         let is_known = successes == Successes::Known;
+        // Requests that wait behind an expensive one are one event. Siblings show whether those are common.
+        let pause = if have_delays(siblings) {
+            SILENT_FOR
+        } else {
+            PAUSE
+        };
         let is_spared = |overruled: &mut Overruled| {
             let is_slow = reason == EjectionReason::SlowerThanSiblings;
             (is_slow
                 && self.is_only_busy(seen, (onset, own), siblings)
                 && overruled.by(Exception::Needed))
                 || (is_slow
-                    && Opening::for_slowness(seen.condition(onset, pause(siblings)), true)
+                    && Opening::for_slowness(seen.condition(onset, pause), true)
                         .is_overruled(overruled))
                 || self
                     .of_few_clients(seen, faults, own)
@@ -403,8 +409,8 @@ impl<'a> Peers<'a> {
     /// Returns whether a slow endpoint has served about as many requests as its siblings since `onset`. It
     /// is then slow only because of its queue, which an ejection would move to them.
     ///
-    /// With affinity, even a faulty endpoint keeps its requests. One that delays nearly all of them must
-    /// therefore be busier than its siblings.
+    /// A faulty endpoint with ample workers can keep up too. One that delays nearly all requests while its
+    /// siblings delay none must therefore be busier than they are.
     fn is_only_busy(
         &self,
         seen: &Seen<'_>,
@@ -419,7 +425,7 @@ impl<'a> Peers<'a> {
         };
         let served = |one: &Seen<'_>| f64::from(one.tally(from).served);
         let mean = siblings.iter().map(served).sum::<f64>() / siblings.len().max(1) as f64;
-        let must_be_busier = self.has_affinity && !is_overloaded && own.rate() >= NEARLY_ALL;
+        let must_be_busier = !is_overloaded && own.rate() >= NEARLY_ALL && !have_delays(siblings);
         served(seen) > if must_be_busier { mean } else { mean / 2.0 }
     }
 
@@ -437,17 +443,12 @@ impl<'a> Peers<'a> {
     }
 }
 
-/// Returns the time for which an endpoint's slow requests may all be waiting for one event, such as an
-/// expensive request. That time is longer if such events happen at its `siblings` too.
-fn pause(siblings: &[Seen<'_>]) -> Duration {
+/// Returns whether a notable share of the requests at `siblings` has lately been slow.
+fn have_delays(siblings: &[Seen<'_>]) -> bool {
     let delayed = siblings.iter().filter(|one| one.has_delays());
     let faults = counts::sum(delayed.map(Seen::lately)).bad;
     let requests = counts::sum(siblings.iter().map(Seen::lately)).all;
-    if faults > NOTABLE_SHARE * requests {
-        SILENT_FOR
-    } else {
-        PAUSE
-    }
+    faults > NOTABLE_SHARE * requests
 }
 
 /// Returns whether `own` has clearly more faults than `others`, which serve requests.
