@@ -37,12 +37,13 @@ pub fn evidence(evidence: &Evidence) -> String {
     if let Some(blamed) = evidence.blamed.filter(|blamed| blamed.is_endpoint()) {
         let _ = write!(
             text,
-            "; {} failed at a single endpoint, so the breaker stays closed while the other \
+            "; {} failed at a single endpoint or in one crash, so the breaker stays closed while the other \
              endpoints serve",
             blamed.bad
         );
     } else if let Some(blamed) = &evidence.blamed {
         let cause = match blamed.kind {
+            _ if blamed.is_unfamiliar => "to URLs that were not served before",
             OutlierKind::Url => "to a single URL or path prefix",
             OutlierKind::Caller => "from a single client",
         };

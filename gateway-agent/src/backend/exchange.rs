@@ -17,7 +17,7 @@ use agent_core::{
     },
     classify::Verdict,
 };
-use fleet_rules::FailureKind;
+use fleet_rules::{FailureKind, OutcomeClass};
 use tokio::time::Instant;
 
 use crate::backend::{
@@ -143,6 +143,15 @@ impl Exchange {
         if let Some(mut permit) = self.permit.take() {
             self.load.judge_attempt(verdict.class, &mut permit);
             permit.finish(verdict.class, verdict.retry_after);
+        }
+    }
+
+    /// Records that the backend and its endpoint have served a stream that is still open. Its end then
+    /// counts only for the client.
+    pub(crate) fn count_as_served(&mut self) {
+        if let Some(permit) = &mut self.permit {
+            self.load.judge_attempt(OutcomeClass::Success, permit);
+            permit.count_for_backend(OutcomeClass::Success);
         }
     }
 

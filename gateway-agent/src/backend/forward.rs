@@ -280,6 +280,8 @@ impl Failed {
             if kind == FailureKind::Timeout {
                 load.observe(waited, Instant::now());
             }
+        } else if matches!(self.why, Failure::Stale) {
+            permit.lost_connection(load.target());
         }
         match (kind, request) {
             (Some(kind), Some(request)) => {

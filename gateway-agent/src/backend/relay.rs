@@ -3,6 +3,9 @@
 //! The `Relay` holds the request's permit (its admission to the backend) and records the request's
 //! outcome exactly once: when the body ends, breaks or stalls. A `Relay` that is dropped before
 //! then records a client disconnect, unless the client gave up on a stalled body.
+//!
+//! A stream that has delivered messages for a while has been served. Many streams can only end with an
+//! error, such as a watch whose endpoint restarts, so that error says nothing against the backend.
 
 pub(super) mod silence;
 pub(super) mod streamed;
@@ -15,7 +18,7 @@ use std::{
 };
 
 use agent_core::{
-    admit::{backend, counts::responses::ServedResponse},
+    admit::{backend, counts::responses::ServedResponse, latency::overdue::NOTICED},
     classify,
 };
 use bytes::Bytes;
@@ -169,6 +172,8 @@ pub(crate) struct Relay {
     first: Option<NextFrame>,
     /// The measurements of a body of unknown length.
     streamed: Option<Streamed>,
+    /// When a body of unknown length first delivered data.
+    delivers_since: Option<Instant>,
     /// The resources that the request holds, such as its backend connection. `None` once the
     /// request's outcome has been recorded and the resources released.
     exchange: Option<Exchange>,
@@ -200,6 +205,7 @@ impl Relay {
             body: Source::Backend(body),
             first,
             streamed: None,
+            delivers_since: None,
             exchange: Some(exchange),
             stands_since: None,
             known: false,
@@ -260,6 +266,13 @@ impl Relay {
         if matches!(next, Some(Ok(_))) {
             self.learn_pace(false);
         }
+        if !self.patience.sized && matches!(&next, Some(Ok(frame)) if frame.is_data()) {
+            self.delivers_since.get_or_insert_with(Instant::now);
+        }
+        // The latency of a stream that began with a silence is known only at its end.
+        if !self.streamed.as_ref().is_some_and(Streamed::was_silent) {
+            self.count_if_served();
+        }
         if self.streamed.is_some() {
             self.note_frame(&next);
         }
@@ -272,6 +285,7 @@ impl Relay {
                 return Poll::Ready(None);
             }
             Some(Err(error)) => {
+                self.count_if_served();
                 self.fail(FailureKind::Reset);
                 return Poll::Ready(Some(Err(error.into())));
             }
@@ -410,6 +424,17 @@ impl Relay {
     /// request and the response.
     fn client_owes(&self) -> bool {
         self.exchange.as_ref().is_some_and(Exchange::client_owes)
+    }
+
+    /// Counts a stream as served once it has been delivering messages for a while.
+    fn count_if_served(&mut self) {
+        if self
+            .delivers_since
+            .is_some_and(|since| since.elapsed() >= NOTICED)
+            && let Some(exchange) = &mut self.exchange
+        {
+            exchange.count_as_served();
+        }
     }
 
     fn fail(&mut self, kind: FailureKind) {

@@ -103,6 +103,7 @@ impl Backend {
             stance: ArcSwap::from_pointee(AdmissionRule::pass()),
             avoid: Avoid::default(),
             read_share: AtomicU32::new(0),
+            served: ArcSwap::default(),
             needs_approval: AtomicBool::new(false),
             addresses: Addresses::default(),
             attachment: Attachment::default(),
@@ -227,6 +228,8 @@ pub struct SharedState {
     /// The share of the demand that is reads, as the bits of an `f32`. It is kept up to date only
     /// while the backend is throttled.
     pub(crate) read_share: AtomicU32,
+    /// The latest requests that the service has served, in any region.
+    pub(crate) served: ArcSwap<parking_lot::Mutex<super::outliers::served::Served>>,
     /// Whether a failover needs an operator's approval.
     pub(crate) needs_approval: AtomicBool,
     /// The backend's endpoints and their addresses.

@@ -314,7 +314,8 @@ impl Permit {
         self.count_for_backend(class);
     }
 
-    pub(crate) fn count_for_backend(&mut self, class: OutcomeClass) {
+    /// Counts the outcome for the backend, unless one has been counted. The client may see another.
+    pub fn count_for_backend(&mut self, class: OutcomeClass) {
         if std::mem::replace(&mut self.counted, true) {
             return self.sample_end(class, Counted::default());
         }
@@ -346,7 +347,20 @@ impl Permit {
         };
         let mut urgent = matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload);
         if let Some(lease) = self.trial.take() {
-            lease.finish(class, slow);
+            // An error says nothing about a recovery if no request like this one has succeeded.
+            let is_odd = || {
+                self.shard
+                    .shared
+                    .served
+                    .load()
+                    .lock()
+                    .is_odd(&self.info.kind)
+            };
+            if urgent && class.is_response() && is_odd() {
+                lease.finish(OutcomeClass::ClientGone, false);
+            } else {
+                lease.finish(class, slow);
+            }
             urgent = true;
         }
         if urgent {

@@ -40,6 +40,8 @@ pub(crate) struct Sample {
     /// the breaker opened, and for a client that left.
     pub(crate) seen: Seen,
     pub(crate) failed_at: FailedAt,
+    /// Whether the backend sent a response in time. Only then can the request itself be to blame for an error.
+    pub(crate) has_response: bool,
     /// The latency, if it may be learned as normal: the request was served and timed, and no drill
     /// affected it.
     pub(crate) took: Option<Duration>,

@@ -28,7 +28,6 @@ use fleet_rules::{
     queue::QueueState,
     traffic::Unreported,
 };
-use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::{convert::decision::Decision, v1};
 
@@ -43,7 +42,7 @@ use crate::{
         },
         latency::{long_polls::PollAverages, request_class::SPREAD},
         lease::Lease,
-        outliers::{counts::OutlierTracker, served::Served},
+        outliers::counts::OutlierTracker,
         rule::{AdmissionRule, Rule},
         samples::Sample,
     },
@@ -98,8 +97,6 @@ pub struct BackendState {
     /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
     /// offender does not open the breaker for all traffic.
     pub blame: OutlierTracker,
-    /// The latest served requests of the whole service. Only the background task takes the lock.
-    pub(super) served: Arc<Mutex<Served>>,
     pub(super) kinds: super::kinds::Kinds,
     /// The statistics by endpoint and route that have not been reported yet.
     pub(crate) unreported: Unreported,
@@ -153,7 +150,6 @@ impl BackendState {
             local: Local::new(&service.breaker, now),
             pending: Pending::default(),
             blame: OutlierTracker::default(),
-            served: Arc::default(),
             kinds: Default::default(),
             unreported: Unreported::default(),
             buffers: samples::Buffers::default(),

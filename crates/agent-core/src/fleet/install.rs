@@ -148,8 +148,8 @@ impl Control {
                 None => Box::new(BackendState::new(backend.clone(), service, now)),
             };
             let of_service = served.entry(backend.name.service().to_owned());
-            let of_service = of_service.or_insert_with(|| backend_state.served.clone());
-            backend_state.served = Arc::clone(of_service);
+            let of_service = of_service.or_insert_with(|| backend.shared.served.load_full());
+            backend.shared.served.store(Arc::clone(of_service));
             let first = next.services.get(backend.name.service());
             let first = first.and_then(|service| service.home_of_reads());
             backend_state.limit_settings.is_standby =

@@ -17,7 +17,10 @@ use rampmeter_api::{
 };
 
 use crate::{
-    admit::{outliers::samples::Moved, samples::Sample},
+    admit::{
+        outliers::{samples::Moved, served::Served},
+        samples::Sample,
+    },
     fleet::control::Control,
 };
 
@@ -59,7 +62,12 @@ impl Kinds {
     }
 
     /// Learns from the samples of all cores.
-    pub(super) fn add(&mut self, samples: &[Sample], moved: &Moved, now: Timestamp) {
+    pub(super) fn add(
+        &mut self,
+        samples: &[Sample],
+        (moved, served): (&Moved, &Served),
+        now: Timestamp,
+    ) {
         for sample in samples {
             let is_needed =
                 |end: &End| end.is_failure() || self.fleet.is_some() || !self.evidence.is_empty();
@@ -68,7 +76,12 @@ impl Kinds {
             };
             let outcome = Outcome {
                 url: sample.class.url,
-                group: sample.class.group(),
+                // A scanner's errors must not take along the requests that are served.
+                group: if end.is_failure() && served.is_odd_in_its_method(sample) {
+                    0
+                } else {
+                    sample.class.group()
+                },
                 endpoint: sample.attempt.map_or(0, |attempt| attempt.endpoint),
                 agent: 0,
                 client: sample.client,

@@ -116,7 +116,9 @@ impl OutlierCandidate {
             OutlierKind::Url => LEAST_OTHERS,
             OutlierKind::Caller => 1,
         };
-        let is_small = self.share_of >= least && self.share <= SMALL_PART;
+        // A small sample makes too many requests look unfamiliar, and never too few.
+        let is_bounded = self.share <= SMALL_PART || self.hash == group::UNFAMILIAR;
+        let is_small = self.share_of >= least && is_bounded;
         (self.share_of >= LEAST_SHARED || is_small).then_some(self.share)
     }
 
@@ -197,6 +199,7 @@ pub(crate) fn blame(
         };
         locate(Action::OpenBreaker, slice, is_faulty).map(|_| Outlier {
             kind: one.kind,
+            is_unfamiliar: one.hash == group::UNFAMILIAR,
             requests: own.requests,
             bad,
         })
@@ -204,8 +207,10 @@ pub(crate) fn blame(
     blame_endpoint(rule, seen, accused, since).or_else(|| {
         let sources = accused
             .iter()
-            .filter(|one| !one.is_endpoint() && (one.level().is_none() || one.is_small_prefix()));
-        sources.filter_map(alone).max_by_key(|one| one.bad)
+            .filter(|one| !one.is_endpoint() && (one.level().is_none() || one.may_be_blamed()));
+        sources
+            .filter_map(alone)
+            .max_by_key(|one| (one.bad, !one.is_unfamiliar))
     })
 }
 

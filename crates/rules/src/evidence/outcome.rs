@@ -67,6 +67,15 @@ impl std::ops::AddAssign for FailureCounts {
 }
 
 impl OutcomeClass {
+    /// Returns whether the backend sent a complete response, which may be an error.
+    pub const fn is_response(self) -> bool {
+        use FailureKind::{Grpc, Http5xx};
+        matches!(
+            self,
+            Self::Success | Self::Overload | Self::Failure(Http5xx | Grpc)
+        )
+    }
+
     /// Classifies an HTTP status code from the backend as a success, a failure or an overload
     /// response.
     pub const fn of_http_status(status: u16) -> Self {

@@ -14,6 +14,8 @@ pub enum OutlierKind {
 pub struct Outlier {
     /// Whether a URL or a client causes the failures.
     pub kind: OutlierKind,
+    /// Whether it stands for many URLs, which are unlike those that the service has served.
+    pub is_unfamiliar: bool,
     /// The number of its requests, from its first failure on.
     pub requests: u64,
     /// The number of the blamed URL's or client's requests that failed or were slow.

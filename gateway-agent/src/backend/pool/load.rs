@@ -152,6 +152,11 @@ impl Load {
         self.pool.endpoint()
     }
 
+    /// Returns the address that the request was sent to.
+    pub(crate) fn target(&self) -> &agent_core::addresses::TargetAddress {
+        &self.pool.target
+    }
+
     /// Returns the shared state of the request's backend.
     pub(crate) fn shared(&self) -> &Arc<SharedState> {
         &self.pool.shared
@@ -176,8 +181,12 @@ impl Load {
     }
 
     /// Records the outcome of one attempt to send the request in the statistics of the endpoint
-    /// that was tried. The backend-wide outcome is recorded later, through `permit`.
+    /// that was tried. The backend-wide outcome is recorded later, through `permit`. Only the first
+    /// outcome counts.
     pub(crate) fn judge_attempt(&self, class: OutcomeClass, permit: &mut Permit) {
+        if self.judged.get() {
+            return;
+        }
         let pool = &self.pool;
         permit.attempted(&pool.target, class);
         let ending = match class {

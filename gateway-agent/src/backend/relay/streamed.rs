@@ -178,6 +178,11 @@ impl Streamed {
         matches!(self.phase, Phase::Awaited(_))
     }
 
+    /// Returns whether the stream sent nothing for a while after its headers.
+    pub(super) fn was_silent(&self) -> bool {
+        matches!(self.phase, Phase::Silent)
+    }
+
     fn enter(&mut self, phase: Phase) {
         if let Phase::Awaited(Some(waker)) = std::mem::replace(&mut self.phase, phase) {
             waker.wake();
@@ -262,7 +267,7 @@ impl Relay {
             return;
         };
         let streams = permit.shard.shared.streams();
-        let is_silent = matches!(streamed.phase, Phase::Silent);
+        let is_silent = streamed.was_silent();
         if streamed.first_byte.is_none() {
             streams.stayed_silent(streamed.kind);
         } else if streamed.header_at.elapsed() < LONGEST_WORK {

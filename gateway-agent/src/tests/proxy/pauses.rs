@@ -103,7 +103,11 @@ async fn teach(rig: &Rig, backend: &Scripted, response: &str) {
 
 #[tokio::test]
 async fn a_total_that_a_file_sets_ends_a_body_that_comes_on_and_that_is_no_failure() {
-    for (response, more) in [(CHUNKED, "1\r\n!\r\n"), (SIZED, "!")] {
+    // A stream that has delivered messages has been served.
+    for (response, more, tally) in [
+        (CHUNKED, "1\r\n!\r\n", Tally::Success),
+        (SIZED, "!", Tally::ClientGone),
+    ] {
         let (rig, backend) = held("timeouts: {total: 3s}").await;
         let (mut client, mut upstream) = begun(&rig, &backend, response).await;
         for _ in 0..3 {
@@ -112,7 +116,7 @@ async fn a_total_that_a_file_sets_ends_a_body_that_comes_on_and_that_is_no_failu
             client.until("!").await;
         }
         rig.while_time_passes(client.rest()).await;
-        rig.settled(Tally::ClientGone).await;
+        rig.settled(tally).await;
     }
 }
 

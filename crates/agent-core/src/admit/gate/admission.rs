@@ -267,11 +267,13 @@ impl Admission<'_> {
     }
 
     /// Returns whether the request is useless for testing whether the backend has recovered,
-    /// because it is a long poll or its client will give up before a normal response.
+    /// because it is a long poll, its client will give up before a normal response, or no request
+    /// like it has succeeded.
     fn is_hasty(&self, shard: &Shard) -> bool {
         let too_short = |left| shard.is_too_short(&self.info.kind, left);
         self.time_left.and_then(too_short) == Some(true)
             || shard.shared.handling(&self.info.kind) != Handling::Ordinary
+            || shard.shared.served.load().lock().is_odd(&self.info.kind)
     }
 
     /// Returns the request's position, from 0 to 1, among all of the service's requests. When load

@@ -62,6 +62,8 @@ pub struct OutlierTracker {
     accused: Vec<CandidateCounts>,
     /// The failing methods and path prefixes, by level.
     groups: [Vec<CandidateCounts>; group::LEVELS],
+    /// The requests that are unlike those which the service has served, as one entry.
+    unfamiliar: Vec<CandidateCounts>,
     pub(crate) endpoints: EndpointFailures,
 }
 
@@ -161,10 +163,29 @@ impl OutlierTracker {
         }
     }
 
+    /// Adds the outcome of a request that is unlike those which the service has served.
+    pub(crate) fn count_unfamiliar(
+        &mut self,
+        seen: Seen,
+        now: Timestamp,
+        part: &impl Fn(GroupBy, u64) -> Part,
+    ) {
+        add_one(
+            &mut self.unfamiliar,
+            GroupBy::Url,
+            group::UNFAMILIAR,
+            seen,
+            now,
+            part,
+        );
+    }
+
     /// Returns everything that the local breaker may blame for the backend's failures.
     pub(crate) fn evidence(&self) -> Vec<fleet_rules::OutlierCandidate> {
         let tracked = self.accused.iter().chain(self.groups.iter().flatten());
-        let tracked = tracked.map(CandidateCounts::evidence);
+        let tracked = tracked
+            .chain(&self.unfamiliar)
+            .map(CandidateCounts::evidence);
         tracked.chain(self.endpoints.evidence()).collect()
     }
 
@@ -172,7 +193,10 @@ impl OutlierTracker {
     /// tracking URLs and clients that have not failed in that period.
     pub fn expire(&mut self, now: Timestamp, keep: Duration) {
         self.endpoints.expire(now, keep);
-        for tracked in std::iter::once(&mut self.accused).chain(&mut self.groups) {
+        for tracked in [&mut self.accused, &mut self.unfamiliar]
+            .into_iter()
+            .chain(&mut self.groups)
+        {
             tracked.retain(|accused| now.since(accused.failed_at) < keep);
             for accused in tracked {
                 accused.outcomes.compact(now, keep);
@@ -187,6 +211,7 @@ impl OutlierTracker {
     pub fn take_worst(&mut self) -> Vec<fleet_rules::OutlierCandidate> {
         let mut worst = take_worst_of(&mut self.accused, MAX_REPORTED);
         worst.extend(self.endpoints.take_unreported());
+        worst.extend(take_worst_of(&mut self.unfamiliar, 1));
         for tracked in &mut self.groups {
             worst.extend(take_worst_of(tracked, group::KEPT / group::LEVELS));
         }

@@ -48,18 +48,32 @@ impl Permit {
                 clock::instant(),
             )
         };
-        let addresses = &self.shard.shared.addresses;
-        let is_crash = || {
-            let now = addresses.since_start(clock::instant());
-            addresses.is_of_one_crash(now.saturating_sub(clock::elapsed(self.started)), now)
-        };
         self.failed_at = match self.failed_at {
-            FailedAt::Endpoint(first) | FailedAt::Crash(first) if first != own => FailedAt::Backend,
             FailedAt::Backend => FailedAt::Backend,
             _ if !has_sibling() => FailedAt::Backend,
-            FailedAt::Nowhere if kind == FailureKind::Reset && is_crash() => FailedAt::Crash(own),
+            FailedAt::Nowhere | FailedAt::Crash(_)
+                if kind == FailureKind::Reset && self.met_crash() =>
+            {
+                FailedAt::Crash(own)
+            }
+            FailedAt::Endpoint(first) | FailedAt::Crash(first) if first != own => FailedAt::Backend,
             _ => FailedAt::Endpoint(own),
         };
+    }
+
+    /// Records that a reused connection to `endpoint` closed before the response. That says nothing
+    /// against the endpoint, but may be part of a crash.
+    pub fn lost_connection(&mut self, endpoint: &TargetAddress) {
+        if self.failed_at == FailedAt::Nowhere && self.met_crash() {
+            self.attempted(endpoint, OutcomeClass::Failure(FailureKind::Reset));
+        }
+    }
+
+    /// Returns whether this request, whose connection has broken, was in flight when connections began to break.
+    fn met_crash(&self) -> bool {
+        let addresses = &self.shard.shared.addresses;
+        let now = addresses.since_start(clock::instant());
+        addresses.is_of_one_crash(now.saturating_sub(clock::elapsed(self.started)), now)
     }
 }
 

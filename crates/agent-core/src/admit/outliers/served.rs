@@ -1,14 +1,15 @@
 //! Remembers a service's latest served requests, to tell how much of its working traffic a failing
-//! URL, client or group had.
+//! URL, client or group had, and whether a request is like those.
 //!
 //! All regions of a service share this record. Failures that follow a client into a standby are then
 //! a small part of the service there too, although the standby gets nothing else.
 
 use std::collections::VecDeque;
 
-use fleet_rules::outliers::group;
+use fleet_rules::{outliers::group, traffic::End};
 
 use crate::admit::{
+    latency::request_class::RequestClass,
     outliers::counts::{GroupBy, Part},
     samples::Sample,
 };
@@ -16,13 +17,19 @@ use crate::admit::{
 /// The number of requests that are remembered. It measures a share to within a few percent.
 const KEPT: usize = 128;
 
+/// A folder holds names, such as those of products, if up to so many of its latest requests all differ.
+const DIFFERENT: usize = 6;
+
 #[derive(Debug, Default)]
 pub(crate) struct Served(VecDeque<Request>);
 
-/// A request, with the low halves of its URL's and client's hashes.
+/// A request, with the low halves of its URL's, folder's and client's hashes.
 #[derive(Debug)]
 struct Request {
     url: u32,
+    folder: u32,
+    /// Whether the URL exists, as opposed to a response such as 404.
+    exists: bool,
     client: u32,
     groups: [u16; group::LEVELS],
 }
@@ -40,6 +47,10 @@ impl Served {
             }
             self.0.push_back(Request {
                 url: sample.class.url as u32,
+                folder: sample.class.folder as u32,
+                exists: sample
+                    .attempt
+                    .is_none_or(|attempt| attempt.end != End::ClientError),
                 client: sample.client as u32,
                 groups: sample.groups(),
             });
@@ -48,6 +59,9 @@ impl Served {
 
     /// Returns the number of served requests of a URL, group or client, and the number of all.
     pub(crate) fn part(&self, by: GroupBy, hash: u64) -> Part {
+        if (by, hash) == (GroupBy::Url, group::UNFAMILIAR) {
+            return self.unfamiliar_part();
+        }
         let level = group::level(hash);
         let own = self.0.iter().filter(|request| match (by, level) {
             (GroupBy::Caller, _) => request.client == hash as u32,
@@ -56,6 +70,57 @@ impl Served {
         });
         (own.count() as u64, self.0.len() as u64)
     }
+
+    /// Returns whether the service has served a request like this one.
+    pub(crate) fn is_familiar(&self, class: &RequestClass) -> bool {
+        is_among(self.existing(), class.url as u32, class.folder as u32)
+    }
+
+    /// Returns whether a request is unfamiliar, although most of the service's requests are not.
+    pub(crate) fn is_odd(&self, class: &RequestClass) -> bool {
+        !self.is_familiar(class) && {
+            let (unfamiliar, all) = self.unfamiliar_part();
+            2 * unfamiliar < all
+        }
+    }
+
+    /// Returns whether the response in `sample` is to an odd request, while others with its method are served.
+    pub(crate) fn is_odd_in_its_method(&self, sample: &Sample) -> bool {
+        let method = sample.groups()[0];
+        sample.has_response
+            && self.is_odd(&sample.class)
+            && self.existing().any(|one| one.groups[0] == method)
+    }
+
+    /// Counts the served requests that were unlike all others, which predicts the share of new ones.
+    fn unfamiliar_part(&self) -> Part {
+        let unlike = self.existing().filter(|one| {
+            let others = self.existing().filter(|other| !std::ptr::eq(*other, *one));
+            !is_among(others, one.url, one.folder)
+        });
+        (unlike.count() as u64, self.existing().count() as u64)
+    }
+
+    /// Returns the requests for URLs that exist, latest first.
+    fn existing(&self) -> impl Iterator<Item = &Request> {
+        self.0.iter().rev().filter(|request| request.exists)
+    }
+}
+
+/// Returns whether `served` has this `url`, or shows that its `folder` holds names.
+fn is_among<'a>(served: impl Iterator<Item = &'a Request>, url: u32, folder: u32) -> bool {
+    let (mut latest, mut count, mut repeats) = ([0; DIFFERENT], 0, false);
+    for request in served {
+        if request.url == url {
+            return true;
+        }
+        if request.folder == folder && count < DIFFERENT {
+            repeats |= latest[..count].contains(&request.url);
+            latest[count] = request.url;
+            count += 1;
+        }
+    }
+    count > 1 && !repeats
 }
 
 #[cfg(test)]

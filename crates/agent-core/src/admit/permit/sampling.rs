@@ -88,7 +88,7 @@ impl Permit {
         let new = sending.filter(|sending| !sending.was_overdue);
         if new.is_some() || seen != Seen::default() {
             let counted = Counted { seen, slow: false };
-            self.sample(new.map(|sending| (sending, End::Overdue)), counted);
+            self.sample(new.map(|sending| (sending, End::Overdue)), counted, false);
             self.shard.shared.wake.notify_one();
         }
     }
@@ -109,11 +109,20 @@ impl Permit {
             (sending, end)
         });
         if ended.is_some() || counted.seen != Seen::default() {
-            self.sample(ended, counted);
+            self.sample(
+                ended,
+                counted,
+                class.is_response() && counted.seen.counts.slow == 0,
+            );
         }
     }
 
-    fn sample(&self, attempt: Option<(Sending, End)>, Counted { seen, slow }: Counted) {
+    fn sample(
+        &self,
+        attempt: Option<(Sending, End)>,
+        Counted { seen, slow }: Counted,
+        has_response: bool,
+    ) {
         let elapsed = clock::elapsed(self.started);
         let at = self.admitted + elapsed;
         let latency = |so_far: Duration| {
@@ -146,6 +155,7 @@ impl Permit {
             prefixes: self.route.2,
             seen,
             failed_at: self.failed_at,
+            has_response,
             took: latency(elapsed)
                 .filter(|_| is_served && self.fault.is_none() && !self.asks_to_wait()),
             at,

@@ -61,8 +61,14 @@ impl BackendState {
         self.judge
             .learn(&self.backend.shared, attempts, in_flight, now);
         self.baselines.learn(&self.backend.shared, samples, now);
-        self.trace_failures(samples, now);
-        self.kinds.add(samples, &self.backend.shared.moved, now);
+        if self.backend.shared.failing.load(Relaxed) {
+            self.trace_failures(samples, now);
+        }
+        let served = self.backend.shared.served.load();
+        let mut served = served.lock();
+        self.kinds
+            .add(samples, (&self.backend.shared.moved, &served), now);
+        served.add(samples);
     }
 
     fn collect_rows(&mut self, samples: &[Sample]) {
@@ -75,11 +81,8 @@ impl BackendState {
 
     /// Counts the outcomes by URL, client and group while requests are failing.
     fn trace_failures(&mut self, samples: &[Sample], now: Timestamp) {
-        let mut served = self.served.lock();
-        served.add(samples);
-        if !self.backend.shared.failing.load(Relaxed) {
-            return;
-        }
+        let served = self.backend.shared.served.load();
+        let served = served.lock();
         let part = |by, hash| served.part(by, hash);
         for sample in samples.iter().filter(|one| one.seen != Seen::default()) {
             let outcome = OutcomeSample {
@@ -89,6 +92,9 @@ impl BackendState {
             };
             self.blame.count(&outcome, now, &part);
             self.blame.endpoints.add(sample, now);
+            if sample.has_response && !served.is_familiar(&sample.class) {
+                self.blame.count_unfamiliar(sample.seen, now, &part);
+            }
             self.blame
                 .count_groups(sample.groups(), sample.seen, now, &part);
         }

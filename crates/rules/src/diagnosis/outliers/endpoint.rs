@@ -57,6 +57,7 @@ pub(super) fn blame_endpoint(
     let slice = Slice::without_successes(Axis::Endpoint, bad, score.bad);
     locate(Action::OpenBreaker, slice, from_rate(OF_ALL_FAULTS)).map(|_| Outlier {
         kind: OutlierKind::Caller,
+        is_unfamiliar: false,
         requests: 0,
         bad,
     })

@@ -1,4 +1,5 @@
-//! Groups of URLs that fail together: all requests with one method, or under one path prefix.
+//! Groups of URLs that fail together: all requests with one method, those under one path prefix, or those
+//! that are unlike any which the service has served.
 //!
 //! A group is stored like a URL, with a marker in its hash. Agents report it without a kind, so that
 //! an older control plane ignores it.
@@ -10,7 +11,10 @@ use super::{OutlierCandidate, SMALL_PART};
 pub const LEVELS: usize = 4;
 
 /// The maximum number of groups that are kept for one backend, across all agents.
-pub const KEPT: usize = 2 * LEVELS;
+pub const KEPT: usize = 2 * LEVELS + 1;
+
+/// The hash of the group of unfamiliar requests, which has a level of its own.
+pub const UNFAMILIAR: u64 = hash(LEVELS, 1);
 
 const MARK: u64 = u32::from_be_bytes(*b"grup") as u64;
 
@@ -29,9 +33,10 @@ impl OutlierCandidate {
         level(self.hash)
     }
 
-    /// Returns whether this is a path prefix that only retries or new requests can make into most
-    /// of the traffic. A larger one must be able to open the breaker, which alone can move it.
-    pub(super) fn is_small_prefix(&self) -> bool {
-        self.level() > Some(0) && self.known_share().is_some_and(|share| share <= SMALL_PART)
+    /// Returns whether this group's failures may keep a breaker closed. A path prefix must have had little
+    /// of the traffic, because only the breaker can move a larger one.
+    pub(super) fn may_be_blamed(&self) -> bool {
+        let is_small = self.known_share().is_some_and(|share| share <= SMALL_PART);
+        self.hash == UNFAMILIAR || (self.level() > Some(0) && is_small)
     }
 }
