@@ -168,7 +168,7 @@ impl BreakerPolicy {
     }
 
     /// Returns whether the backend is tested sooner than usual, because no other region can serve
-    /// or because it may only have stalled. Only a stall caps the open period below
+    /// or because its outage may be short. Only such an outage caps the open period below
     /// [`open_duration`](Self::open_duration), since a fleet file cannot.
     pub(crate) fn tests_early(&self) -> bool {
         self.is_alone || self.max_open_duration < self.open_duration

@@ -215,7 +215,7 @@ impl Pending {
         v1::BackendReport {
             backend: backend.to_owned(),
             slots,
-            failures: Some(failures(&sum)),
+            failures: Some(failures(&sum).into()),
             demand: sum.get(Tally::Demand),
             idempotent_demand: sum.get(Tally::IdempotentDemand),
             rejections: Some(self.within_demand(rejections(&sum), sum.get(Tally::Demand))),
@@ -341,8 +341,9 @@ fn slot(age: Duration, seen: Seen) -> Option<v1::Slot> {
     })
 }
 
-fn failures(sum: &Counters) -> v1::FailureCounts {
-    v1::FailureCounts {
+/// Returns the counts of failures by kind.
+pub(super) fn failures(sum: &Counters) -> fleet_rules::outcome::FailureCounts {
+    fleet_rules::outcome::FailureCounts {
         connect: sum.get(Tally::Connect),
         timeout: sum.get(Tally::Timeout),
         reset: sum.get(Tally::Reset),

@@ -29,6 +29,7 @@ mod opening;
 mod outage;
 mod overload_cause;
 mod schedule;
+mod short_outage;
 mod slowdown;
 mod stall;
 mod trials;
@@ -83,6 +84,7 @@ pub struct Controller {
     configured_failure_rate: f64,
     slowdown: slowdown::Slowdown,
     stall: stall::Stall,
+    short_outage: short_outage::ShortOutage,
     pub(super) warmup: Warmup,
     unwanted: low_traffic::LowTraffic,
     /// The results of trial requests that have ended but are not committed yet.

@@ -18,7 +18,8 @@ use crate::{
     evidence::{Baseline, Rule, TripReason},
     health::FAULT_SCORE,
     ids::{AgentId, PopId},
-    outliers::{OutlierCandidate, blame},
+    outcome::FailureCounts,
+    outliers::{LEAST_SHARED, OutlierCandidate, blame, group::UNFAMILIAR},
     policy::BreakerPolicy,
     queue::QueueState,
     rules::{Exception, Overruled},
@@ -106,6 +107,8 @@ pub struct LocalBreaker {
     breaker: Breaker,
     controller: Controller,
     window: Window,
+    /// The failures since the last served request, by kind.
+    failures: FailureCounts,
     configured: Arc<BreakerPolicy>,
     /// The active policy, which differs from the configured one while no other region can serve.
     policy: Arc<BreakerPolicy>,
@@ -136,6 +139,7 @@ impl LocalBreaker {
             breaker: Breaker::new(0, now),
             controller: Controller::default(),
             window: Window::default(),
+            failures: FailureCounts::default(),
             policy: policy.clone(),
             configured: policy,
             was_alone: false,
@@ -194,6 +198,14 @@ impl LocalBreaker {
             self.window.add(now, seen);
             self.dirty = true;
         }
+    }
+
+    /// Records the kinds of the failures among the outcomes in `seen`.
+    pub fn record_failures(&mut self, seen: Seen, kinds: FailureCounts) {
+        if seen.counts.requests > seen.counts.failures + seen.counts.overloads {
+            self.failures = FailureCounts::default();
+        }
+        self.failures += kinds;
     }
 
     /// Closes the breaker and discards its outcomes, because the fleet's decision applies.
@@ -422,6 +434,14 @@ impl LocalBreaker {
         let pop = situation.pop.clone();
         let mut pop = PopView::of_agents(pop, mine, &self.policy, baseline, since);
         pop.accused = situation.accused.to_vec();
+        // The control plane knows better how many of a service's requests are normally unfamiliar.
+        if let Some(unfamiliar) = pop.accused.iter_mut().find(|one| one.hash == UNFAMILIAR)
+            && situation.throttled
+            && (situation.alone || unfamiliar.share_of > 0)
+        {
+            (unfamiliar.share, unfamiliar.share_of) = (0.0, LEAST_SHARED);
+        }
+        pop.failures = self.failures;
         FleetView {
             pops: vec![pop],
             baseline,

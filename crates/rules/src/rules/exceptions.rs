@@ -5,9 +5,9 @@ rules! {
     Exception, "This rule applies if ";
 
     // These keep a breaker closed.
-    OneUrl = "breaker.one-url", "only one URL or path prefix is affected";
+    OneUrl = "breaker.one-url", "only one URL or path prefix is affected, or only URLs that were not served before";
     OneClient = "breaker.one-client", "only one client is affected";
-    OneEndpoint = "breaker.one-endpoint", "only one endpoint is affected";
+    OneEndpoint = "breaker.one-endpoint", "only one endpoint is affected, or the requests broke in one crash";
     OneAgent = "breaker.one-agent", "only one agent sees the fault, so its own network may be the cause";
     Quorum = "breaker.quorum", "too few POPs confirm the fault (breaker.quorum)";
     WorstSource = "breaker.worst-source",
@@ -43,7 +43,7 @@ rules! {
     BlastRadius = "breaker.blast-radius", "so many breakers have just opened that the telemetry may be wrong";
 
     // These close a breaker sooner.
-    ShortStall = "breaker.short-stall", "the backend may only have stalled, so trials begin early";
+    ShortStall = "breaker.short-stall", "the backend may only have stalled or be restarting, so trials begin early";
     ShortRamp = "breaker.short-ramp", "the outage was shorter than the ramp";
     PendingTrial = "breaker.pending-trial",
         "a trial request has lasted longer than the backend's failures take";

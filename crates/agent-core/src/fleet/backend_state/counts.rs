@@ -12,7 +12,10 @@ use crate::{
         counts::recorder::{Counters, Tally},
         outliers::counts::OutlierTracker,
     },
-    fleet::{queue::LocalQueue, report::seen},
+    fleet::{
+        queue::LocalQueue,
+        report::{failures, seen},
+    },
 };
 
 /// The time span over which this agent measures each priority's share of its own requests. The
@@ -74,6 +77,9 @@ impl BackendState {
         self.limit.get_or_insert_default().want(delta.wanted());
         self.pending.add(now, &delta, wanted);
         self.local.record(now, seen(&delta));
+        self.local
+            .breaker
+            .record_failures(seen(&delta), failures(&delta));
         true
     }
 

@@ -13,7 +13,7 @@ use super::{
     trials,
 };
 use crate::{
-    breaker::{Breaker, BreakerEvent, Input, StateName, Step},
+    breaker::{Breaker, BreakerEvent, Input, StateName, Step, TrialOutcome},
     ids::PopId,
     policy::BreakerPolicy,
     queue::{Limiter, LimiterInputs, QueueMonitor, QueueState},
@@ -236,6 +236,18 @@ impl<'a> Evaluation<'a> {
                 self.controller
                     .stall
                     .observe(observed, &queue, breaker, now);
+                let Controller {
+                    short_outage,
+                    trials,
+                    ..
+                } = &mut *self.controller;
+                short_outage.observe(observed, breaker, now);
+                for trial in trials
+                    .iter()
+                    .filter(|one| one.outcome == TrialOutcome::Succeeded)
+                {
+                    short_outage.trial_served(trial.slow, now);
+                }
                 match breaker.fleet.state() {
                     StateName::Closed => self.controller.warmup.observe(&queue, now),
                     _ => self.controller.warmup.restart(now),
@@ -391,13 +403,15 @@ impl<'a> Evaluation<'a> {
             ..*self.observed
         };
         let load = observed.load(suspects, breaker.evidence_since(), now)?;
-        let fails_for_callee =
-            self.observed.fails_for_callee && Exception::ThrottleFailingCallee.decides();
+        let are_unfamiliar = verdict.evidence.blamed.is_some_and(|one| one.is_unfamiliar);
+        let has_other_cause = (self.observed.fails_for_callee
+            && Exception::ThrottleFailingCallee.decides())
+            || (are_unfamiliar && Exception::ThrottleFewSources.decides());
         let is_throttled = breaker.is_throttled_as_slow() && Exception::ThrottledForQueue.is_on();
         Exception::ThrottledForQueue.count_if(|| is_throttled && load.overloads() > 0);
-        if is_throttled || fails_for_callee {
+        if is_throttled || has_other_cause {
             self.controller.refusals = OverloadCause::default();
-            let confirmed = load.confirmed && !fails_for_callee;
+            let confirmed = load.confirmed && !has_other_cause;
             return Some(Load { confirmed, ..load });
         }
         let in_flight = &self.controller.in_flight;

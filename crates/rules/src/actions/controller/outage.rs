@@ -1,7 +1,7 @@
 //! Adapts the breaker policy during an outage.
 //!
 //! While another region serves the clients, a breaker stays open for as long as its settings say,
-//! unless it opened during a short [stall](super::stall). While clients have no alternative, trial
+//! unless the [outage may be short](super::short_outage). While clients have no alternative, trial
 //! requests are sent much sooner.
 
 use std::{borrow::Cow, time::Duration};
@@ -88,7 +88,8 @@ impl Controller {
             policy.to_mut().has_waiting_standby = true;
         }
         if !is_alone {
-            self.stall.shorten(&mut policy, &breaker.fleet, now);
+            let outage = (self.stall.silence, self.down_since);
+            self.short_outage.shorten(&mut policy, breaker, outage, now);
         } else if is_silent && breaker.is_shut_for_slowness() {
             policy.to_mut().keep_open_if_slow();
         }

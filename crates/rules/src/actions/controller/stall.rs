@@ -1,21 +1,12 @@
 //! Follows the periods in which a backend accepts requests but responds to nobody.
-//!
-//! Such a silence may be a database failover that is over in seconds, or a dead region. The breaker
-//! therefore waits for its next trial, and later ramps up, only for as long as the silence has lasted.
-//! Trials that can be resent cost their clients little, so they stay frequent.
 
-use std::{borrow::Cow, time::Duration};
+use std::time::Duration;
 
-use super::{
-    Observations,
-    outage::{AGE_PARTS, FIRST_PAUSE},
-};
+use super::Observations;
 use crate::{
     breaker::{Breaker, Circuit},
     diagnosis::condition::NOTICED,
-    policy::BreakerPolicy,
     queue::QueueState,
-    rules::Exception,
     time::Timestamp,
 };
 
@@ -30,18 +21,13 @@ const HUNG_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Stall {
     responded_at: Timestamp,
     /// The silence during which the fleet-wide breaker opened, or might soon open.
-    silence: Option<Silence>,
-    /// Whether a trial that hangs can be resent to another region.
-    has_repeatable_trials: bool,
+    pub(super) silence: Option<Silence>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Silence {
-    began: Timestamp,
-    ended: Option<Timestamp>,
-    /// Whether the breaker had only just closed. A backend that stalls again and again gets the
-    /// normal open periods.
-    is_relapse: bool,
+pub(super) struct Silence {
+    pub(super) began: Timestamp,
+    pub(super) ended: Option<Timestamp>,
 }
 
 impl Stall {
@@ -62,7 +48,6 @@ impl Stall {
         breaker: &Breaker,
         now: Timestamp,
     ) {
-        self.has_repeatable_trials = observed.wanting.iter().any(|one| one.idempotent > 0.0);
         // The clock may have jumped back.
         self.responded_at = self.responded_at.min(now);
         let served = observed.view.last_served().unwrap_or_default();
@@ -72,10 +57,7 @@ impl Stall {
             self.silence = None;
             return;
         }
-        let Circuit::Closed {
-            since, last_open, ..
-        } = breaker.fleet
-        else {
+        let Circuit::Closed { since, .. } = breaker.fleet else {
             return;
         };
         let known = self.silence.filter(|silence| silence.began >= since);
@@ -89,11 +71,9 @@ impl Stall {
         let is_silent =
             now.since(from) >= NOTICED && (seen.overdue > 0 || is_avoided) && !fails_quickly;
         self.silence = if queue.loses_callers_in_silence() || is_silent {
-            let is_recent = now.since(since) < BreakerPolicy::default().open_duration;
             ongoing.or(Some(Silence {
                 began: from.max(now - NOTICED),
                 ended: None,
-                is_relapse: is_recent && !last_open.is_zero(),
             }))
         } else {
             known.filter(|silence| silence.ended.is_some_and(|at| now.since(at) < AFTERMATH))
@@ -113,51 +93,5 @@ impl Stall {
         ongoing.is_some_and(|silence| {
             breaker.is_shut_for_slowness() || now.since(silence.began) >= HUNG_AFTER
         })
-    }
-
-    /// Limits the default open period to the time for which the backend has been silent, or has
-    /// been responding again. Limits the default ramp to the length of the outage.
-    pub(super) fn shorten(
-        &self,
-        policy: &mut Cow<'_, BreakerPolicy>,
-        fleet: &Circuit,
-        now: Timestamp,
-    ) {
-        let is_fixed = policy.explicit.open_duration || policy.explicit.trials;
-        let Some(silence) = self
-            .silence
-            .filter(|silence| !silence.is_relapse && !is_fixed)
-        else {
-            return;
-        };
-        let opens = match *fleet {
-            Circuit::Open { since, .. } => since,
-            Circuit::Closed { .. } | Circuit::HalfOpen { .. } => now,
-        };
-        let period = opens
-            .since(silence.ended.unwrap_or(silence.began))
-            .max(FIRST_PAUSE);
-        let frequent = self
-            .has_repeatable_trials
-            .then(|| AFTERMATH + period / AGE_PARTS);
-        let pause = period.min(frequent.unwrap_or(period));
-        if pause < policy.max_open_duration && Exception::ShortStall.decides() {
-            let policy = policy.to_mut();
-            policy.max_open_duration = pause;
-            if silence.ended.is_none() {
-                // The backend may lose an early trial, which must not hold up the next for long.
-                policy.trial_timeout = policy.trial_timeout.min(2 * period);
-            }
-        }
-        // Use whole seconds, because each change of the ramp's duration is sent to all agents.
-        let lasted = Duration::from_secs(now.since(silence.began).as_secs());
-        let is_trying = silence.ended.is_some() && matches!(fleet, Circuit::HalfOpen { .. });
-        if is_trying
-            && lasted < policy.ramp_duration
-            && !policy.has_fixed_ramp()
-            && Exception::ShortRamp.decides()
-        {
-            policy.to_mut().ramp_duration = lasted;
-        }
     }
 }

@@ -36,7 +36,7 @@ const TRIAL_DEMAND: f64 = 3.0;
 pub struct TrialResult {
     lease: String,
     pub(crate) outcome: TrialOutcome,
-    slow: bool,
+    pub(super) slow: bool,
 }
 
 impl TrialResult {

@@ -23,7 +23,7 @@ impl Stepping<'_> {
     ) {
         let before = self.next.circuit(pop).map_or(0, Circuit::trips);
         // A failed trial request normally keeps the breaker open for longer the next time. Skip
-        // that increase for the early trials after a stall, and if no other region can serve,
+        // that increase for the early trials of a short outage, and if no other region can serve,
         // because a trial then costs nothing: the request would have been rejected anyway.
         let again = self.policy.tests_early() && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
