@@ -20,6 +20,11 @@ use crate::{
     score::Score,
 };
 
+/// The difference in percentage points beyond which Rampmeter counts as behind or ahead in a
+/// scenario. Beyond `FAR`, it counts as far behind.
+pub(crate) const CLEARLY: f64 = 3.0;
+pub(crate) const FAR: f64 = 12.0;
+
 /// The percentage of occupied workers at or above which a backend counts as busy.
 const BUSY: f64 = 80.0;
 

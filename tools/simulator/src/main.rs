@@ -4,7 +4,7 @@
 //! real processes, against nginx itself. docs/internals/simulator.md is the manual.
 
 mod compare;
-
+mod days;
 mod gateways;
 mod invariants;
 mod log;
@@ -91,6 +91,16 @@ enum Command {
         #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=1_000_000))]
         count: u32,
         /// The seed of the first scenario; the default is a fresh one
+        #[arg(long)]
+        first: Option<u32>,
+    },
+    /// Generate ordinary days, and list those on which Rampmeter is behind the plain proxy. Fails if it is
+    /// behind on over 3 % of them, far behind on any, or behind on one without a fault
+    Days {
+        /// The number of days
+        #[arg(long, default_value_t = 300, value_parser = value_parser!(u32).range(1..=1_000_000))]
+        count: u32,
+        /// The seed of the first day; the default is a fresh one
         #[arg(long)]
         first: Option<u32>,
     },
@@ -214,6 +224,10 @@ impl Command {
             } => {
                 let first = first.unwrap_or_else(|| fastrand::u32(..));
                 check(out, first.into(), count, &settings)?;
+            }
+            Self::Days { count, first } => {
+                let first = first.unwrap_or_else(|| fastrand::u32(..));
+                days::check(out, first.into(), count)?;
             }
             Self::Replay(one) => {
                 let stage = one.stage(out)?;

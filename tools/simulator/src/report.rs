@@ -8,7 +8,7 @@ use std::{
 use clap::ValueEnum;
 
 use crate::{
-    compare::Compared,
+    compare::{CLEARLY, Compared, FAR},
     gateways::Side,
     log::{Line, Log, STEP},
     model::{Stage, callers::Run},
@@ -17,11 +17,6 @@ use crate::{
     score::{Score, quantile},
     sizes::{Harm, Size},
 };
-
-/// The difference in percentage points beyond which Rampmeter counts as behind or ahead in a
-/// scenario. Beyond `FAR`, it counts as far behind.
-const CLEARLY: f64 = 3.0;
-const FAR: f64 = 12.0;
 
 /// A table column: the heading, a function that extracts the value, and the number of decimal
 /// places.

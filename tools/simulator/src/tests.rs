@@ -7,6 +7,7 @@ mod detection;
 mod diagnosis;
 mod distance;
 mod explanations;
+mod harmless;
 mod healthy;
 mod kinds;
 mod ordinary;

@@ -235,7 +235,7 @@ pub(crate) const NAMED: &[(&str, &str, &str)] = &[
     (
         "scanner",
         "a scanner with 24 addresses provokes 500s on a quiet site",
-        "requests=even endpoints=2 cap=80 rate=0.5 deadline=10 warm=30 end=90",
+        "requests=even endpoints=2 cap=80 rate=0.5 deadline=10 warm=70 end=130",
     ),
     (
         "node",

@@ -287,7 +287,7 @@ impl Trouble {
             }
             ("at_once", Replacement { at_once, .. }) => *at_once = within(value, 1..=64)?,
             ("step", Replacement { step, .. } | Restarts { step }) => {
-                *step = within(value, 1.0..=3600.0)?
+                *step = within(value, 1.0..=3600.0)?;
             }
             ("to", ScaleDown { to, .. }) => *to = within(value, 1..=64)?,
             ("lag", ScaleDown { lag, .. }) => *lag = within(value, SECONDS)?,
@@ -317,7 +317,7 @@ impl Trouble {
             }
             ("retry_after", Abuse { retry_after, .. }) => *retry_after = within(value, 0..=3600)?,
             ("takes", Batch { takes, .. } | Reports { takes, .. }) => {
-                *takes = within(value, SECONDS)?
+                *takes = within(value, SECONDS)?;
             }
             ("of", Process(fault)) => fault.of = word(value)?,
             ("how", Process(fault)) => fault.how = word(value)?,

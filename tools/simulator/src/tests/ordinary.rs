@@ -69,6 +69,17 @@ fn a_sticky_user_who_changes_endpoint_without_a_reason_has_moved_needlessly() {
 }
 
 #[test]
+fn every_gateway_hashes_a_sticky_user_to_the_same_endpoint() {
+    let stage = stage("healthy sticky=1 endpoints=5 warm=0 end=5 agents=2");
+    let [ours, others @ ..] = Side::ALL.map(|side| {
+        let outcomes = side.simulate(&stage, None).unwrap().outcomes;
+        Vec::from_iter(outcomes.iter().map(|one| one.instance.unwrap().endpoint))
+    });
+    assert!(others.iter().all(|theirs| *theirs == ours));
+    assert_eq!(BTreeSet::from_iter(ours).len(), 5);
+}
+
+#[test]
 fn an_upload_takes_its_time_which_is_not_latency() {
     let scenario = "uploads uploads=1 upload=3 warm=1 end=8 agents=2";
     assert!(stage(scenario).calls.iter().any(|call| call.upload > 3.0));
@@ -158,7 +169,7 @@ fn ordinary_days_are_valid_and_have_each_habit_alone_and_with_faults() {
             .iter()
             .any(|trouble| trouble.fault.name() == name)
     }
-    let habits: [fn(&Scenario) -> bool; 10] = [
+    let habits: [fn(&Scenario) -> bool; 14] = [
         |day| has(day, "deploy"),
         |day| has(day, "scaledown"),
         |day| day.unequal != 1.0,
@@ -169,6 +180,10 @@ fn ordinary_days_are_valid_and_have_each_habit_alone_and_with_faults() {
         |day| day.own_state > 0.0,
         |day| day.holds > 0,
         |day| has(day, "poison"),
+        |day| has(day, "reports"),
+        |day| has(day, "scanner"),
+        |day| has(day, "down") && day.mean_work() >= 0.5,
+        |day| has(day, "watchers"),
     ];
     let fails = |day: &Scenario| {
         day.troubles
