@@ -14,7 +14,7 @@ pub enum OutlierKind {
 pub struct Outlier {
     /// Whether a URL or a client causes the failures.
     pub kind: OutlierKind,
-    /// Whether it stands for many URLs, which are unlike those that the service has served.
+    /// Whether the cause is a group of URLs that are unlike those which the service has served.
     pub is_unfamiliar: bool,
     /// The number of its requests, from its first failure on.
     pub requests: u64,

@@ -17,7 +17,7 @@ use crate::admit::{
 /// The number of requests that are remembered. It measures a share to within a few percent.
 const KEPT: usize = 128;
 
-/// A folder holds names, such as those of products, if up to so many of its latest requests all differ.
+/// The number of a folder's latest requests that are compared. If all differ, new URLs are normal there.
 const DIFFERENT: usize = 6;
 
 #[derive(Debug, Default)]
