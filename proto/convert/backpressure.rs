@@ -3,7 +3,7 @@
 
 use fleet_rules::backpressure::{
     Cap, Capacity, Demand, Estimates, Grant, Held, Holders, LearnedState, Normal, Sample, Step,
-    speed,
+    Timings, speed,
 };
 
 use crate::v1;
@@ -41,6 +41,12 @@ impl From<Step> for v1::FlowStep {
             lost_speed: step.lost_speed as f32,
             ignored: step.ignored as u32,
             ended: step.ended as u32,
+            timings: (step.timings.responses > 0.0).then_some(v1::Timings {
+                responses: step.timings.responses as u32,
+                slowness: step.timings.slowness as f32,
+                known: step.timings.known as u32,
+                delay: step.timings.delay as f32,
+            }),
         }
     }
 }
@@ -55,7 +61,21 @@ impl From<&v1::FlowStep> for Step {
             [wire.wasted.min(wire.answered), wire.ignored, wire.ended].map(number);
         step.speed = speeds(wire.speed, step.answered);
         step.lost_speed = speeds(wire.lost_speed, step.lost);
+        step.timings = wire.timings.map(Into::into).unwrap_or_default();
         step
+    }
+}
+
+impl From<v1::Timings> for Timings {
+    fn from(wire: v1::Timings) -> Self {
+        let (responses, known) = (number(wire.responses), number(wire.known));
+        let slowness = |sum: f32, count: f64| number(sum).min(count * MOST.ln());
+        Self {
+            responses,
+            slowness: slowness(wire.slowness, responses),
+            known,
+            delay: slowness(wire.delay, known) - slowness(-wire.delay, known),
+        }
     }
 }
 

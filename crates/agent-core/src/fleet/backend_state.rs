@@ -23,8 +23,9 @@ use std::{
 use fleet_config::model::Service;
 use fleet_rules::{
     ByPriority, PopId, Timestamp,
+    backpressure::Timings,
     breaker::StateName,
-    latency::{Learner, Response},
+    latency::{Learner, Response, Table},
     queue::QueueState,
     traffic::Unreported,
 };
@@ -309,6 +310,8 @@ pub(super) struct BackendBaselines {
     learner: Learner,
     long_polls: PollAverages,
     publish_from: Timestamp,
+    /// The baselines from before requests began to accumulate. Later ones may include a queue.
+    calm: Arc<Table>,
     /// A uniform sample of the `responses` since the last report.
     unreported: Vec<Response>,
     responses: u64,
@@ -330,15 +333,26 @@ pub(super) struct Schedule {
 }
 
 impl BackendBaselines {
-    /// Learns from the samples of all cores, and publishes the result to them.
-    pub(super) fn learn(&mut self, shared: &SharedState, samples: &[Sample], now: Timestamp) {
+    /// Learns from the samples of all cores, and publishes the result to them. Returns their latencies.
+    pub(super) fn learn(
+        &mut self,
+        shared: &SharedState,
+        samples: &[Sample],
+        may_queue: bool,
+        now: Timestamp,
+    ) -> Timings {
         self.long_polls.learn(shared, samples, now);
+        if !may_queue {
+            self.calm = Arc::clone(&shared.baselines.table());
+        }
+        let mut timings = Timings::default();
         let (typed, factor) = shared.slow_calls();
         for sample in samples {
             let Some(took) = sample.took else {
                 continue;
             };
             let keys = sample.class.keys(sample.route, sample.method);
+            timings.add(took, self.calm.typical(&keys));
             // A fixed threshold says nothing about what is normal.
             let is_slow = typed.is_none() && sample.seen.counts.slow > 0;
             let response = Response::new(keys, took, is_slow);
@@ -348,6 +362,7 @@ impl BackendBaselines {
         if now >= self.publish_from {
             self.publish(shared, now);
         }
+        timings
     }
 
     /// Keeps a response for the next report, by reservoir sampling.

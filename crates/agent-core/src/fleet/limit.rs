@@ -7,7 +7,7 @@ use fleet_rules::{
     ByPriority, Timestamp,
     backpressure::{
         Bulkhead, Cap, DemandTracker, Grant, Holders, LearnedState, Limit, LimitAlgorithm,
-        LimitInputs, Phase, STEP_MS, Sample, Step,
+        LimitInputs, Phase, STEP_MS, Sample, Step, Timings,
     },
     explain,
     rules::Mechanism,
@@ -74,6 +74,8 @@ pub(super) struct LocalLimit {
     credit: f64,
     sampled: Timestamp,
     wanted: ByPriority,
+    /// The latencies that no step has taken along yet.
+    pub(super) timings: Timings,
     unreported: Sample,
     steps: BTreeMap<u64, Step>,
 }
@@ -227,7 +229,10 @@ impl LocalLimit {
         sample.is_standby = is_standby;
         let steps = shared.learned_slots.take_steps(now);
         let has_news = !steps.is_empty() || sample.waiting != self.unreported.waiting;
-        for (at, step) in steps {
+        for (at, mut step) in steps {
+            if step.ended > 0.0 {
+                step.timings = std::mem::take(&mut self.timings);
+            }
             sample.answered += step.answered + step.ignored;
             self.algorithm.record(at, step);
             *self.steps.entry(at).or_default() += step;

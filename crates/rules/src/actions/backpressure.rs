@@ -5,7 +5,8 @@
 //! | `cohorts` | groups requests by send time and measures their latency |
 //! | `demand` | tracks agents' request rates, requests in flight and queues |
 //! | `throughput` | finds the queues that latency does not show |
-//! | `overtaking` | tells slower requests from a queue |
+//! | `mix` | tells slower kinds of request from a queue |
+//! | `overtaking` | does the same for slower requests of one kind |
 //! | `model` | estimates a backend's workers and its latency without queueing, and keeps its baseline |
 //! | `algorithm` | computes the limit |
 //! | `capacity` | remembers the workers from one overload to the next |
@@ -27,6 +28,7 @@ mod cohorts;
 mod demand;
 mod inputs;
 mod limit;
+mod mix;
 mod model;
 mod overload;
 mod overtaking;
@@ -43,6 +45,7 @@ pub use self::{
     demand::{Demand, DemandTracker, Sample},
     inputs::{Estimates, LearnedState, LimitInputs, Normal},
     limit::{Grant, Limit},
+    mix::Timings,
     phase::Phase,
 };
 

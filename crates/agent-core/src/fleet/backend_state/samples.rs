@@ -60,7 +60,11 @@ impl BackendState {
         let in_flight = self.waiting().into();
         self.judge
             .learn(&self.backend.shared, attempts, in_flight, now);
-        self.baselines.learn(&self.backend.shared, samples, now);
+        let may_queue = self.limit.as_ref().is_some_and(|limit| limit.is_hot());
+        let timings = (self.baselines).learn(&self.backend.shared, samples, may_queue, now);
+        if let Some(limit) = &mut self.limit {
+            limit.timings += timings;
+        }
         if self.backend.shared.failing.load(Relaxed) {
             self.trace_failures(samples, now);
         }

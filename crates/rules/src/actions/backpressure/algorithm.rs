@@ -18,6 +18,7 @@ use super::{
     capacity::CapacityMemory,
     capacity_tests::CapacityTests,
     cohorts::{Cohort, Cohorts},
+    mix::Mix,
     model::{Estimate, LoadBaseline, Model},
     overload::{Backend, Overload},
     overtaking::{Overtaking, quick_within},
@@ -53,6 +54,9 @@ pub struct LimitAlgorithm {
     cohorts: Cohorts,
     baseline: LoadBaseline,
     throughput: Throughput,
+    mix: Mix,
+    /// Whether responses have become slower only because of their kinds.
+    has_slower_mix: bool,
     overtaking: Overtaking,
     /// The model of the backend's capacity. `None` while the backend is in steady state, or while
     /// the limit is adopted from another replica or the control plane.
@@ -93,6 +97,7 @@ impl LimitAlgorithm {
     pub fn record(&mut self, at: u64, step: Step) {
         self.answered_at.take_if(|_| step.answered > 0.0);
         self.throughput.record(&step);
+        self.mix.new += step.timings;
         self.failures.record(at, &step);
         self.cohorts
             .record(at, step, quick_within(self.baseline.latency()));
@@ -177,6 +182,7 @@ impl LimitAlgorithm {
             .min(confirmed);
         self.throughput.advance(passed, silent);
         self.follow_size(&all, terms);
+        self.follow_mix(passed, silent, &all, terms);
         for mut cohort in self
             .cohorts
             .take(terms.own.in_flight, self.backend.base, now - terms.lag)
@@ -199,11 +205,12 @@ impl LimitAlgorithm {
         // requests suggest a queue only once two responses are missing.
         let unanswered = silent.max(self.cohorts.at_least.min(confirmed));
         let overdue = unanswered - self.throughput.normal_silence(&all);
-        let latency = self
-            .last
-            .latency
-            .max(overdue)
-            .max(self.throughput.hidden_latency().min(confirmed));
+        let latency = if self.has_slower_mix {
+            self.backend.base
+        } else {
+            let hidden = self.throughput.hidden_latency().min(confirmed);
+            self.last.latency.max(overdue).max(hidden)
+        };
         let is_held = self.follow_outage(&all, terms);
         if !is_held {
             self.follow_contingency(latency, &all, terms);

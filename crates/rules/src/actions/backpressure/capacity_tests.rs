@@ -6,7 +6,7 @@
 //! unless a higher one has been tried.
 
 use super::{
-    NO_QUEUE_IN_FLIGHT, Phase,
+    LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
     cohorts::{Cohort, NOISE},
     model::{Estimate, LoadBaseline},
 };
@@ -48,6 +48,11 @@ impl CapacityTests {
         self.proven_at_base > 0.0
     }
 
+    /// Returns whether that proof still holds at the latency `base`.
+    pub(super) fn is_proven(&self, base: f64, baseline: &LoadBaseline) -> bool {
+        self.has_proof() && !self.needs_proof(base, baseline)
+    }
+
     pub(super) fn prove_full(&mut self, base: f64, now: f64) {
         (self.proven_at_base, self.proven_at) = (base, Some(now));
     }
@@ -68,20 +73,22 @@ impl CapacityTests {
     }
 
     /// Returns the test that has become due in the `passed` seconds before the time `unix`. Intervals
-    /// are powers of two on that shared clock, so that agents without a control plane test together.
+    /// are powers of two on that shared clock, so that agents without a control plane test together. They test
+    /// only a backend that has slowed down, because a higher limit may just take responses from other agents.
     pub(super) fn due(
         &self,
         backend: Estimate,
         baseline: &LoadBaseline,
-        unix: f64,
+        terms: &LimitInputs,
         passed: f64,
         now: f64,
     ) -> Option<Phase> {
+        let (unix, sees_all) = (terms.unix, !terms.is_partial);
         let interval = (TESTED_EVERY * backend.base.max(1.0)).log2().ceil().exp2();
         let is_doubtful = !baseline.is_known() || is_slower(backend.base, baseline);
-        if !self.has_proof() || self.needs_proof(backend.base, baseline) {
+        if (sees_all && !self.has_proof()) || self.needs_proof(backend.base, baseline) {
             Some(Phase::TestingHigher)
-        } else if unix % interval > passed {
+        } else if !(sees_all || is_doubtful) || unix % interval > passed {
             None
         } else if unix % (2.0 * interval) < interval {
             let is_recent = self.proven_at.is_some_and(|at| now - at < TESTED_EVERY);

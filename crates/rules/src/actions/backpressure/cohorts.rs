@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeMap, ops::AddAssign};
 
+use super::mix::Timings;
+
 /// The length of the time steps in which requests are counted, in milliseconds.
 pub const STEP_MS: u64 = 100;
 
@@ -60,6 +62,8 @@ pub struct Step {
     pub ignored: f64,
     /// The number of requests that ended in this time step, regardless of when they were sent.
     pub ended: f64,
+    /// The latencies of the served requests among those.
+    pub timings: Timings,
 }
 
 impl AddAssign for Step {
@@ -72,6 +76,7 @@ impl AddAssign for Step {
         self.lost_speed += other.lost_speed;
         self.ignored += other.ignored;
         self.ended += other.ended;
+        self.timings += other.timings;
     }
 }
 

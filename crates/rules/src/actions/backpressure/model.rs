@@ -380,6 +380,13 @@ impl LoadBaseline {
         other
     }
 
+    /// Lets the next few seconds outweigh the past, because the backend gets other requests now.
+    pub(super) fn loosen(&mut self) {
+        let (latency, in_flight, rate) = (self.latency(), self.in_flight(), self.rate());
+        (self.normal, self.cohorts) = (NormalLoad::default(), KNOWN_FROM);
+        self.add(latency, in_flight, rate, 1.0);
+    }
+
     pub(super) fn save(&self) -> Option<Normal> {
         self.is_known().then(|| Normal {
             latency: self.latency(),

@@ -1,10 +1,10 @@
-//! Tells slower requests from a queue, by the quick requests that overtake them.
+//! Tells slower requests from a queue if their [kinds](super::mix) do not, as when all share one URL.
 //!
-//! A larger share of slow requests raises latency and concurrency together, as a queue does. However, a
-//! queue delays every request. A few pass by chance, or because they are cache hits, so this evidence holds
-//! only while the requests stay quick, and while more requests in flight bring more responses.
+//! A queue delays every request, so quick requests that overtake the others are evidence against it. A few
+//! pass by chance, or because they are cache hits, so this evidence holds only while the requests stay
+//! quick, and while more requests in flight bring more responses.
 
-use super::cohorts::Cohort;
+use super::{cohorts::Cohort, mix::Gain};
 
 /// A response is quick up to this multiple of the normal latency, plus `QUICK_PLUS` seconds.
 const QUICK_TIMES: f64 = 1.5;
@@ -17,11 +17,6 @@ const LEAST_SHARE: f64 = 0.03;
 /// Each quick response counts for `COUNTS_FOR` slow ones, and all together for up to `COUNT_FOR`.
 const COUNTS_FOR: f64 = 8.0;
 const COUNT_FOR: f64 = 100.0;
-
-/// The evidence is refuted once `MORE_IN_FLIGHT` times the requests have brought less than
-/// `MORE_RESPONSES` times the responses.
-const MORE_IN_FLIGHT: f64 = 2.0;
-const MORE_RESPONSES: f64 = 1.3;
 
 /// Returns the seconds up to which a response is quick.
 pub(super) fn quick_within(normal: f64) -> f64 {
@@ -41,9 +36,8 @@ pub(super) struct Overtaking {
     /// The quick responses so far, and the slow ones since the latest of them.
     quick: f64,
     slow: f64,
-    /// The requests in flight and the responses per second when the responses last rose. `None` until a
-    /// queue has been ruled out.
-    earlier: Option<(f64, f64)>,
+    /// `None` until a queue has been ruled out.
+    gain: Option<Gain>,
     is_refuted: bool,
 }
 
@@ -65,19 +59,15 @@ impl Overtaking {
             if self.slow <= (COUNTS_FOR * self.quick).min(COUNT_FOR) {
                 return None;
             }
-            (self.quick, self.slow, self.is_refuted) = (0.0, 0.0, self.earlier.is_some());
+            (self.quick, self.slow, self.is_refuted) = (0.0, 0.0, self.gain.is_some());
             return self.is_refuted.then_some(Finding::Withdrawn);
         }
         (self.quick, self.slow) = (self.quick + cohort.overtaking, 0.0);
         if self.quick < NEEDED {
             return None;
         }
-        match self.earlier {
-            Some((in_flight, earlier)) if responses < MORE_RESPONSES * earlier => {
-                self.is_refuted = cohort.in_flight > MORE_IN_FLIGHT * in_flight;
-            }
-            _ => self.earlier = Some((cohort.in_flight, responses)),
-        }
+        let gain = self.gain.get_or_insert_default();
+        self.is_refuted = !gain.holds(cohort.in_flight, responses);
         (!self.is_refuted).then_some(Finding::NoQueue)
     }
 }

@@ -57,6 +57,11 @@ impl NormalLatency {
         self.mean_us
     }
 
+    /// Returns the median, or the mean if that is lower or the latencies vary widely.
+    pub(super) fn typical(self) -> Duration {
+        Duration::from_micros(self.measure_us.min(self.mean_us).into())
+    }
+
     /// Returns an estimate of the time that the backend needs for most calls. The estimate is the
     /// larger of the reference latency (normally the median) and the mean, plus 25 % for the width
     /// of a histogram bucket.

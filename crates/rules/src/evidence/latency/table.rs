@@ -115,6 +115,12 @@ impl Table {
             .is_some_and(NormalLatency::looks_like_long_work)
     }
 
+    /// Returns the typical latency of a request's own kind, or else of its neighbours.
+    pub fn typical(&self, keys: &Keys) -> Option<Duration> {
+        let of = |key| Some(self.baseline(key)?.typical());
+        of(keys.kind).or_else(|| keys.neighbours.into_iter().filter_map(of).max())
+    }
+
     /// Returns the threshold for a request, or `None` if nothing is known about the backend.
     /// `factor` is the service's `slow_call_factor`.
     pub fn threshold(&self, keys: &Keys, factor: f32) -> Option<Threshold> {

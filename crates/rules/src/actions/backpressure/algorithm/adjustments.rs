@@ -145,7 +145,11 @@ impl LimitAlgorithm {
         let corrected =
             self.throughput
                 .correct(cohort, all, &self.baseline, self.backend.base, self.phase);
-        let adjustment = if self.is_steady(corrected.latency, terms) {
+        let is_steady = self.is_steady(corrected.latency, terms);
+        if self.has_slower_mix && !is_steady {
+            self.baseline.loosen();
+        }
+        let adjustment = if is_steady || self.has_slower_mix {
             self.baseline
                 .learn(&cohort, self.throughput.responses(all), seconds);
             if corrected.latency < DIFFERS * self.baseline.latency() {
@@ -254,7 +258,7 @@ impl LimitAlgorithm {
         }
         let (normal, responses) = (self.baseline.latency(), self.throughput.responses(all));
         match (self.overtaking).judge(&self.last, (normal, terms.allowed(normal)), responses) {
-            Some(Finding::NoQueue) if Exception::LongRunning.decides() => {
+            Some(Finding::NoQueue) if self.is_busier(all) && Exception::LongRunning.decides() => {
                 let slower = self.baseline.with(cohort.latency, cohort.in_flight);
                 self.model = Some(Box::new(Model::new(
                     &slower,

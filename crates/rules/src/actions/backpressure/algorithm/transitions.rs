@@ -1,9 +1,9 @@
 //! Moves the limit algorithm from one [phase](Phase) to another as latency and demand change.
 
-use super::{LimitAlgorithm, NEAR, QUICK, adjustments::Adjustment};
+use super::{LimitAlgorithm, NEAR, QUICK, SPARE, adjustments::Adjustment};
 use crate::{
     backpressure::{
-        Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase,
+        Demand, LearnedState, LimitInputs, NO_QUEUE_IN_FLIGHT, Phase, capacity::DIFFERS,
         capacity_tests::CapacityTests, model::Estimate,
     },
     rules::{Exception, Mechanism},
@@ -23,6 +23,9 @@ const LONG_POLL: f64 = 9.0;
 /// A limit that has mistaken long-running requests for a queue rises to this multiple of the requests in flight.
 /// More would only lengthen the backend's queue if those requests occupy its workers after all.
 const REOPENED: f64 = 1.3;
+
+/// A limit turns requests away if the backend serves less than this share of them.
+const SERVES_MOST: f64 = 0.85;
 
 /// While few endpoints are running, each starts with at most this multiple of its normal load.
 const SURVIVED: f64 = 3.0;
@@ -57,6 +60,30 @@ impl LimitAlgorithm {
             }
         } else if self.at - self.needed_at >= STAYS {
             self.phase = Phase::Off;
+        }
+    }
+
+    /// Lifts the limit, and forgets a capacity that is too low, while slower kinds of request explain the latency.
+    pub(super) fn follow_mix(
+        &mut self,
+        passed: f64,
+        silent: f64,
+        all: &Demand,
+        terms: &LimitInputs,
+    ) {
+        let load = (all.mean_in_flight, self.throughput.responses(all));
+        self.has_slower_mix = self
+            .mix
+            .rules_out_queue(passed, self.phase != Phase::Off, load)
+            && silent < SPARE
+            && terms.leader.is_none()
+            && self.baseline.is_known()
+            && !self.throughput.is_losing()
+            && Exception::LongRunning.decides();
+        if self.has_slower_mix {
+            self.restart(Phase::Off, self.baseline.latency());
+            self.memory
+                .note_served(all.mean_in_flight / DIFFERS, f64::INFINITY, terms);
         }
     }
 
@@ -101,7 +128,7 @@ impl LimitAlgorithm {
         }
     }
 
-    /// Leaves [`Phase::Limiting`] for a capacity test, if one is due and requests are waiting for a
+    /// Leaves [`Phase::Limiting`] for a capacity test, if one is due and requests are held back by a
     /// limit that has taken full effect.
     pub(super) fn start_test(&mut self, passed: f64, all: &Demand, terms: &LimitInputs) {
         if NEAR * all.in_flight >= self.concurrency {
@@ -111,14 +138,17 @@ impl LimitAlgorithm {
         let is_settled = NEAR * self.last.in_flight.max(all.in_flight) < self.concurrency
             && self.last.began > self.tests.exceeded_at
             && self.last.in_flight > NEAR * (self.concurrency - terms.idle_slots(self.concurrency));
+        // Requests that go to another region leave no backlog.
+        let diverts_unproven = all.answered < SERVES_MOST * all.rate()
+            && !self.tests.is_proven(self.backend.base, &self.baseline);
         if self.phase == Phase::Limiting
             && is_settled
-            && (self.overload.is_sustained || all.waiting > all.answered / 2.0)
+            && (self.overload.is_sustained || all.waiting > all.answered / 2.0 || diverts_unproven)
             && !self.last.is_wasted()
             && let Some(model) = &mut self.model
             && let Some(test) = self
                 .tests
-                .due(self.backend, &self.baseline, terms.unix, passed, self.at)
+                .due(self.backend, &self.baseline, terms, passed, self.at)
             // A remembered capacity leaves no reason to suspect that the backend has fewer workers.
             && !(self.is_guessed && test == Phase::TestingLower)
             && Mechanism::CapacityTests.decides()
