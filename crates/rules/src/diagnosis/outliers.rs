@@ -15,6 +15,7 @@ use crate::{
         locate::{Action, Axis, NEARLY_ALL, Slice, from_rate, locate},
     },
     evidence::{Rule, TripReason},
+    health::FAULT_SCORE,
     rules::{Exception, Mechanism},
     time::Timestamp,
     window::{Window, slot_start},
@@ -41,6 +42,9 @@ pub const ACCUSED_KEPT: usize = 16;
 
 /// The share of the served traffic up to which failing requests are a small part of a service.
 pub(crate) const SMALL_PART: f64 = 0.2;
+
+/// Requests are extra traffic if they are this many times as frequent as normal. Retries stay below that.
+pub(crate) const SURPLUS: f64 = 4.0;
 
 /// The number of served requests that shows that a service has other URLs or clients.
 const LEAST_OTHERS: u64 = 3;
@@ -136,6 +140,54 @@ impl OutlierCandidate {
 /// Returns the endpoint, URL or client to which the faults in `seen` after `since` are confined, if any.
 /// `lately` is the start of the policy's `window`.
 pub(crate) fn blame(
+    rule: &Rule,
+    seen: &Window,
+    accused: &[OutlierCandidate],
+    since: Timestamp,
+    lately: Timestamp,
+) -> Option<Outlier> {
+    blame_one(rule, seen, accused, since, lately)
+        .or_else(|| blame_scan(rule, seen, accused, since, lately))
+}
+
+/// Returns the unfamiliar requests if they far exceed their normal share, and the other requests would open no
+/// breaker. A scan then does not turn another harmless fault into an outage.
+fn blame_scan(
+    rule: &Rule,
+    seen: &Window,
+    accused: &[OutlierCandidate],
+    since: Timestamp,
+    lately: Timestamp,
+) -> Option<Outlier> {
+    let scan = accused.iter().find(|one| one.hash == group::UNFAMILIAR)?;
+    let share = scan.known_share().filter(|share| *share < NEARLY_ALL)?;
+    let rest = seen.without(&scan.window);
+    let began = slot_start(scan.window.oldest_slot(|_| true)?).max(since);
+    let (own, others) = (rule.total(&scan.window, began), rule.total(&rest, began));
+    let normal = others.requests as f64 * share / (1.0 - share);
+    let is_surplus = own.requests as f64 > SURPLUS * (normal + 1.0);
+    let bad = rule.bad_of(rule.total(&rest, since));
+    let is_harmless = || {
+        // The scan's own URLs and clients have more failures than the rest.
+        let is_within = |one: &&OutlierCandidate| {
+            one.hash != scan.hash && rule.bad_of(rule.total(&one.window, since)) <= bad + 1
+        };
+        let accused = Vec::from_iter(accused.iter().filter(is_within).cloned());
+        rule.score(&rest, since).nats < FAULT_SCORE
+            || blame_one(rule, &rest, &accused, since, lately).is_some()
+    };
+    let outlier = Outlier {
+        kind: OutlierKind::Url,
+        is_unfamiliar: true,
+        requests: own.requests,
+        bad: rule.bad_of(own),
+    };
+    (is_surplus && outlier.bad >= bad && outlier.exception().is_on() && is_harmless())
+        .then_some(outlier)
+}
+
+/// Returns the single source to which the faults are confined.
+fn blame_one(
     rule: &Rule,
     seen: &Window,
     accused: &[OutlierCandidate],

@@ -4,7 +4,7 @@
 //! All regions of a service share this record. Failures that follow a client into a standby are then
 //! a small part of the service there too, although the standby gets nothing else.
 
-use std::collections::VecDeque;
+use std::{cell::OnceCell, collections::VecDeque};
 
 use fleet_rules::{outliers::group, traffic::End};
 
@@ -21,7 +21,11 @@ const KEPT: usize = 128;
 const DIFFERENT: usize = 6;
 
 #[derive(Debug, Default)]
-pub(crate) struct Served(VecDeque<Request>);
+pub(crate) struct Served {
+    requests: VecDeque<Request>,
+    /// The result of [`Self::unfamiliar_part`], which compares all pairs.
+    unfamiliar: OnceCell<Part>,
+}
 
 /// A request, with the low halves of its URL's, folder's and client's hashes.
 #[derive(Debug)]
@@ -42,10 +46,11 @@ impl Served {
             counts.requests > counts.failures + counts.overloads
         });
         for sample in served.rev().take(KEPT) {
-            if self.0.len() == KEPT {
-                self.0.pop_front();
+            self.unfamiliar.take();
+            if self.requests.len() == KEPT {
+                self.requests.pop_front();
             }
-            self.0.push_back(Request {
+            self.requests.push_back(Request {
                 url: sample.class.url as u32,
                 folder: sample.class.folder as u32,
                 exists: sample
@@ -63,12 +68,12 @@ impl Served {
             return self.unfamiliar_part();
         }
         let level = group::level(hash);
-        let own = self.0.iter().filter(|request| match (by, level) {
+        let own = self.requests.iter().filter(|request| match (by, level) {
             (GroupBy::Caller, _) => request.client == hash as u32,
             (GroupBy::Url, None) => request.url == hash as u32,
             (GroupBy::Url, Some(level)) => request.groups.get(level) == Some(&(hash as u16)),
         });
-        (own.count() as u64, self.0.len() as u64)
+        (own.count() as u64, self.requests.len() as u64)
     }
 
     /// Returns whether the service has served a request like this one.
@@ -98,12 +103,12 @@ impl Served {
             let others = self.existing().filter(|other| !std::ptr::eq(*other, *one));
             !is_among(others, one.url, one.folder)
         });
-        (unlike.count() as u64, self.existing().count() as u64)
+        *(self.unfamiliar).get_or_init(|| (unlike.count() as u64, self.existing().count() as u64))
     }
 
     /// Returns the requests for URLs that exist, latest first.
     fn existing(&self) -> impl Iterator<Item = &Request> {
-        self.0.iter().rev().filter(|request| request.exists)
+        self.requests.iter().rev().filter(|request| request.exists)
     }
 }
 
