@@ -200,6 +200,11 @@ impl LocalBreaker {
         }
     }
 
+    /// Returns whether no other region could serve at the last evaluation.
+    pub const fn is_alone(&self) -> bool {
+        self.was_alone
+    }
+
     /// Records the kinds of the failures among the outcomes in `seen`.
     pub fn record_failures(&mut self, seen: Seen, kinds: FailureCounts) {
         if seen.counts.requests > seen.counts.failures + seen.counts.overloads {
@@ -328,6 +333,7 @@ impl LocalBreaker {
             queue,
             has_fixed_threshold: false,
             fails_excess: false,
+            may_be_provoked: false,
             silent_for: Duration::ZERO,
             is_starting: self.controller.warmup.is_starting(),
             now,

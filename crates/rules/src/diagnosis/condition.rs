@@ -55,6 +55,8 @@ pub(crate) struct Signs<'a> {
     pub(crate) has_fixed_threshold: bool,
     /// Whether the failures are the excess of an overload.
     pub(crate) fails_excess: bool,
+    /// Whether the failures are error responses of a backend that has been working, and has no standby.
+    pub(crate) may_be_provoked: bool,
     /// The time for which the backend has responded to nobody.
     pub(crate) silent_for: Duration,
     pub(crate) is_starting: bool,
@@ -68,6 +70,7 @@ impl Signs<'_> {
             _ if self.has_only_old_timeouts() => Condition::Recovered,
             TripReason::FailureRate if self.fails_excess => Condition::Overloaded,
             TripReason::FailureRate if self.is_flaky() => Condition::Flaky,
+            _ if self.has_extra_errors() => Condition::Flaky,
             _ => Condition::Down,
         }
     }
@@ -114,6 +117,13 @@ impl Signs<'_> {
             .outlasts_failures
             .map_or(0.0, |_| self.queue.waiting);
         (seen.failures as f64) < self.symptom.intolerable * (requests as f64 + pending)
+    }
+
+    /// Returns whether the failures are error responses to extra requests, such as a scanner's.
+    fn has_extra_errors(&self) -> bool {
+        let failures = self.outcomes.total_since(self.onset).failures as f64;
+        let lasted = self.now.since(self.onset).max(SLOT).as_secs_f64();
+        self.may_be_provoked && self.queue.serves_beside(failures / lasted, self.now)
     }
 
     /// Returns whether the failures are only the timeouts of a fault that is over.

@@ -16,7 +16,7 @@ mod monitor;
 
 use std::time::Duration;
 
-use crate::time::Timestamp;
+use crate::{outliers::SURPLUS, time::Timestamp};
 
 pub use self::limiter::{Limiter, LimiterInputs};
 pub use self::monitor::QueueMonitor;
@@ -53,6 +53,13 @@ const RECOVERY: f64 = 4.0;
 /// How long a region counts as too busy to take over another region's traffic after it last had a
 /// queue.
 const FULL_FOR: Duration = Duration::from_secs(30);
+
+/// Fewer responses per second cannot show whether less traffic would help a backend.
+const LEAST_THROUGHPUT: f64 = 4.0;
+
+/// A backend has stopped serving its normal traffic once this many responses are missing. A quiet one often
+/// lacks a few.
+const MISSED: f64 = 16.0;
 
 /// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
 /// second.
@@ -108,6 +115,8 @@ pub struct QueueState {
     pub(crate) outlasts_failures: Option<f64>,
     /// The requests per second that the backend serves while there is no queue.
     baseline_rate: f64,
+    /// Whether that rate has been measured for long enough to expect further requests.
+    has_regular_traffic: bool,
     /// The backend's peak `latency` during its current slow period, in seconds. Another region must
     /// be clearly faster than this to take over the traffic.
     worst: f64,
@@ -158,8 +167,15 @@ impl QueueState {
         let accepts_more = self.is_crowded
             && self.outlasts_failures.is_some()
             && self.waiting > self.baseline_rate * self.usual;
-        let serves_as_many = self.is_in_demand && self.served > 0.8 * self.baseline_rate;
+        let serves_as_many =
+            self.is_in_demand && self.served > (0.8 * self.baseline_rate).max(LEAST_THROUGHPUT);
         self.wanted > 1.5 * self.baseline_rate && (accepts_more || serves_as_many)
+    }
+
+    /// Returns whether `errors` per second come on top of the normal traffic, which is still served.
+    pub(crate) fn serves_beside(&self, errors: f64, now: Timestamp) -> bool {
+        let missed = now.since(self.responded_at).as_secs_f64() * self.baseline_rate;
+        self.has_regular_traffic && errors > SURPLUS * self.baseline_rate && missed < MISSED
     }
 
     /// Returns the share of the current demand that equals the backend's normal request rate,

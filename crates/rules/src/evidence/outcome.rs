@@ -50,6 +50,14 @@ pub struct FailureCounts {
     pub abandoned: u64,
 }
 
+impl FailureCounts {
+    /// Returns whether most failures are error responses.
+    pub(crate) const fn are_mostly_responses(&self) -> bool {
+        let others = self.connect.saturating_add(self.reset);
+        self.http_5xx.saturating_add(self.grpc) > others.saturating_add(self.timeout)
+    }
+}
+
 impl std::ops::AddAssign for FailureCounts {
     fn add_assign(&mut self, rhs: Self) {
         let pairs = [

@@ -51,6 +51,9 @@ const FEW_LEAVE: f64 = 0.2;
 /// Shorter stalls are left to the agents' queues.
 const HUNG_AFTER: f64 = 5.0;
 
+/// The seconds with traffic after which a backend's normal request rate is trusted.
+const REGULAR_AFTER: f64 = 10.0;
+
 /// Measures one backend's queue.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QueueMonitor {
@@ -269,6 +272,8 @@ impl QueueMonitor {
             excess: if is_used { excess.max(0.0) } else { 0.0 },
             patience,
             baseline_rate: self.normal.rate.get(),
+            has_regular_traffic: self.normal.rate.weight >= REGULAR_AFTER
+                && self.normal.rate.sum >= BY_CHANCE,
             stay: if self.normal.rate.weight >= LONGEST_SAMPLE {
                 self.normal.stay.get().max(usual)
             } else {

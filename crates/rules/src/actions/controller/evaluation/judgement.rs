@@ -45,7 +45,7 @@ impl Evaluation<'_> {
         if verdict.fleet {
             overruled = Overruled::default();
         }
-        let condition = self.condition(&verdict, self.policy, now);
+        let condition = self.condition(&verdict, (self.policy, breaker), now);
         self.apply_exceptions(&mut verdict, condition, &mut overruled);
         self.move_reads(breaker, known, now);
         if verdict.evidence.rule == TripReason::SlowCallRate
@@ -75,7 +75,12 @@ impl Evaluation<'_> {
     }
 
     /// Returns the backend's condition at the POPs that `verdict` accuses.
-    fn condition(&self, verdict: &Verdict, policy: &BreakerPolicy, now: Timestamp) -> Condition {
+    fn condition(
+        &self,
+        verdict: &Verdict,
+        (policy, breaker): (&BreakerPolicy, &Breaker),
+        now: Timestamp,
+    ) -> Condition {
         let (view, evidence) = (self.observed.view, &verdict.evidence);
         let symptom = Rule::new(evidence.rule, policy, view.baseline);
         let Some(symptom) = symptom.filter(|_| evidence.overall.bad > 0 || verdict.fleet) else {
@@ -90,6 +95,10 @@ impl Evaluation<'_> {
             queue: self.queue(),
             has_fixed_threshold: policy.slow_call_duration.is_some(),
             fails_excess: self.fails_excess(verdict),
+            // An outage lowers the normal rate of responses, so that ordinary traffic would look like extra.
+            may_be_provoked: evidence.failures.are_mostly_responses()
+                && breaker.fleet.trips() == 0
+                && policy.failure_rate_threshold > self.controller.configured_failure_rate,
             silent_for: self.controller.stall.silent_for(now),
             is_starting: self.controller.warmup.is_starting(),
             now,
@@ -165,7 +174,8 @@ impl Evaluation<'_> {
         let view = self.observed.view;
         let would_open = view.has_fault_since(now - policy.window) && {
             let (verdict, _) = judge(view, &policy, breaker.evidence_since(), now, known);
-            let opening = || Opening::for_slowness(self.condition(&verdict, &policy, now), true);
+            let opening =
+                || Opening::for_slowness(self.condition(&verdict, (&policy, breaker), now), true);
             verdict.fleet
                 && verdict.evidence.rule == TripReason::SlowCallRate
                 && !opening().is_overruled(&mut Overruled::default())
