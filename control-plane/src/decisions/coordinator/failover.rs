@@ -177,14 +177,17 @@ impl Coordinator {
         // Return failed-over traffic to its own region at once, rather than gradually, if any
         // region is overloaded. Do the same just after a store outage, because agents may already
         // have moved the traffic back by themselves.
-        if (is_full || store_calls::has_just_recovered(ctx.as_ref()))
-            && settings.failback_per_second == SteeringSettings::default().failback_per_second
-        {
+        let is_default =
+            settings.failback_per_second == SteeringSettings::default().failback_per_second;
+        if is_default && (is_full || store_calls::has_just_recovered(ctx.as_ref())) {
             settings.failback_per_second = f64::INFINITY;
         }
         held.forget_gone_regions(ctx.as_ref(), fleet, service, &figures)
             .await?;
         let regions = Regions::read(ctx.as_ref(), service);
+        if is_default && let Some(rate) = regions.failback_after_short_outage() {
+            settings.failback_per_second = settings.failback_per_second.max(rate);
+        }
         let cut_off = cut_off(ctx.as_ref(), fleet, name, &self.population);
         held.learn(&regions);
         let now = ctx.clock.now();

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use crate::{
     breaker::{Breaker, Circuit},
-    evidence::{CONVICT_SCORE, Evidence, LEAN_SCORE},
+    evidence::{CONVICT_SCORE, Evidence, LEAN_SCORE, TripReason},
     policy::{BreakerPolicy, Mode},
     queue::QueueState,
     rules::Exception,
@@ -90,7 +90,8 @@ impl Availability {
         };
         Self {
             admission,
-            failing: evidence.is_some_and(|e| !e.is_calm_without_worst_agent()),
+            failing: evidence
+                .is_some_and(|e| !e.is_calm_without_worst_agent() && e.may_delay_return(policy)),
             ..Self::of(breaker, None, policy, now)
         }
     }
@@ -329,6 +330,13 @@ impl Evidence {
     /// ignored instead.
     pub fn is_calm_without_worst_agent(&self) -> bool {
         self.score.nats < FAULT_SCORE
+    }
+
+    /// Returns whether these faults are a reason to return traffic more slowly. Those of one source are not.
+    /// Nor are slow calls, unless the fleet file defines them, because only traffic warms a cold backend.
+    pub(crate) fn may_delay_return(&self, policy: &BreakerPolicy) -> bool {
+        let is_slow = self.rule == TripReason::SlowCallRate && policy.slow_call_duration.is_none();
+        self.blamed.is_none() && !is_slow
     }
 
     /// Returns whether the backend shows no sign of a fault at all. Unlike with `is_calm`, a single

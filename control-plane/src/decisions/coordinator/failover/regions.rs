@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use fleet_config::model::{Backend, Service};
 use fleet_rules::{
-    Mode, Steering, Timestamp, Version,
+    Circuit, Mode, Steering, Timestamp, Version,
     health::Availability,
     ids::RegionName,
     plan::{Plan, RegionInput},
@@ -165,6 +165,23 @@ impl Regions {
             }
             Some((name, served as f64 / SECOND.as_secs_f64(), self.now))
         })
+    }
+
+    /// Returns the share of the demand per second at which a failback lasts as long as the outage that has just
+    /// ended. That is as long as its ramp, or without one, as its last open period.
+    pub(super) fn failback_after_short_outage(&self) -> Option<f64> {
+        let seen = self.regions.values().filter_map(|r| r.seen.as_ref());
+        let lengths = seen.filter_map(|seen| match seen.breaker.fleet {
+            Circuit::Closed {
+                ramp: Some(ramp), ..
+            } => Some(ramp.duration),
+            Circuit::Closed {
+                since, last_open, ..
+            } => Some(last_open)
+                .filter(|open| !open.is_zero() && self.now.since(since) < *open + 2 * SECOND),
+            Circuit::Open { .. } | Circuit::HalfOpen { .. } => None,
+        });
+        Some(lengths.max()?.max(SECOND).as_secs_f64().recip())
     }
 
     /// Returns whether every region's breaker is CLOSED and not ramping up.

@@ -3,7 +3,7 @@
 //! A backend that [stalls](super::stall), or refuses or breaks its connections, may only be restarting or
 //! electing a leader. Its breaker therefore waits for its next trial, and later ramps up, no longer than the
 //! outage has lasted. A backend that responds with errors is running, so it gets the normal open periods.
-//! One whose trials are slow is cold, and gets the normal ramp.
+//! One whose trials are slow is cold, and gets the normal ramp until it responds normally.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -25,6 +25,10 @@ const RESENT_EVERY: Duration = Duration::from_secs(5);
 /// A lost connection costs its client even less, so the pause is the outage's age divided by this number.
 const LOST_PARTS: u32 = 4;
 
+/// A cold backend is warm once at most one in `WARM_REQUESTS` has been slow or failed for `WARM_FOR`.
+const WARM_REQUESTS: u64 = 10;
+const WARM_FOR: Duration = Duration::from_secs(3);
+
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct ShortOutage {
     /// Whether most of the failures that opened the breaker, or may soon open it, are lost connections.
@@ -36,6 +40,8 @@ pub(super) struct ShortOutage {
     /// When the backend first served a trial, and whether a trial has been slow.
     returned: Option<Timestamp>,
     is_cold: bool,
+    /// The length of the outage, if it was shorter than the ramp.
+    lasted: Option<Duration>,
 }
 
 impl ShortOutage {
@@ -58,16 +64,21 @@ impl ShortOutage {
             && observed.believed_retry_after().is_none();
         match *affected(breaker) {
             Circuit::Closed {
-                since, last_open, ..
+                since,
+                last_open,
+                ramp,
+                ..
             } => {
                 let is_recent = now.since(since) < BreakerPolicy::default().open_duration;
                 self.is_relapse = is_recent && !last_open.is_zero();
-                (self.loses_connections, self.returned, self.is_cold) = (loses, None, false);
+                (self.loses_connections, self.returned) = (loses, None);
+                self.lasted.take_if(|_| ramp.is_none());
+                self.is_cold &= self.lasted.is_some() && !is_warm(observed, since, now);
             }
             // Another replica may have opened the breaker before the failures arrived here.
             Circuit::Open { trips, .. } => {
                 self.loses_connections |= loses && trips <= 1;
-                self.returned = None;
+                (self.returned, self.lasted) = (None, None);
             }
             // Another replica, or a health check, may have found the backend working.
             Circuit::HalfOpen { successes: 1.., .. } => self.trial_served(false, now),
@@ -84,16 +95,35 @@ impl ShortOutage {
     /// Shortens the default open period and ramp. The breaker has been open since `down_since`, perhaps
     /// because of a `silence`.
     pub(super) fn shorten(
-        &self,
+        &mut self,
         policy: &mut Cow<'_, BreakerPolicy>,
         breaker: &Breaker,
         (silence, down_since): (Option<Silence>, Option<Timestamp>),
         now: Timestamp,
     ) {
-        if policy.explicit.open_duration || policy.explicit.trials || self.is_relapse {
+        if policy.explicit.open_duration || policy.explicit.trials {
             return;
         }
-        let circuit = affected(breaker);
+        if !self.is_relapse {
+            self.follow(policy, affected(breaker), (silence, down_since), now);
+        }
+        if let Some(lasted) = self.lasted
+            && !self.is_cold
+            && !policy.has_fixed_ramp()
+            && Exception::ShortRamp.decides()
+        {
+            policy.to_mut().ramp_duration = lasted;
+        }
+    }
+
+    /// Shortens the open period, and measures the outage once the backend has returned.
+    fn follow(
+        &mut self,
+        policy: &mut Cow<'_, BreakerPolicy>,
+        circuit: &Circuit,
+        (silence, down_since): (Option<Silence>, Option<Timestamp>),
+        now: Timestamp,
+    ) {
         let opens = match *circuit {
             Circuit::Open { since, .. } => since,
             Circuit::Closed { .. } | Circuit::HalfOpen { .. } => now,
@@ -115,13 +145,8 @@ impl ShortOutage {
         // The shortest normal open period is four fifths of `open_duration`.
         let is_short =
             |lasted: &Duration| *lasted < policy.ramp_duration.min(policy.open_duration * 4 / 5);
-        if let Some(lasted) = lasted.filter(is_short)
-            && matches!(circuit, Circuit::HalfOpen { .. })
-            && !self.is_cold
-            && !policy.has_fixed_ramp()
-            && Exception::ShortRamp.decides()
-        {
-            policy.to_mut().ramp_duration = lasted;
+        if matches!(circuit, Circuit::HalfOpen { .. }) {
+            self.lasted = lasted.filter(is_short);
         }
     }
 
@@ -143,6 +168,19 @@ impl ShortOutage {
             policy.to_mut().trial_timeout = policy.trial_timeout.min(2 * period);
         }
     }
+}
+
+/// Returns whether a backend whose breaker `closed` then has been responding normally.
+fn is_warm(observed: &super::Observations<'_>, closed: Timestamp, now: Timestamp) -> bool {
+    let seen = observed
+        .view
+        .outcomes()
+        .seen_since(now - WARM_FOR)
+        .as_slow();
+    let bad = seen.slow.saturating_add(seen.failures);
+    now.since(closed) >= WARM_FOR
+        && seen.requests >= WARM_REQUESTS
+        && bad <= seen.requests / WARM_REQUESTS
 }
 
 /// Limits the open period to `pause`, and returns whether that has changed it.

@@ -183,7 +183,9 @@ impl Stepping<'_> {
         // reduces traffic in response to them.
         let throttled =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
-        let cut = bad_recently && !throttled && nats >= FAULT_SCORE;
+        let is_setback = verdict.evidence.may_delay_return(self.policy);
+        let cut = bad_recently && !throttled && nats >= FAULT_SCORE && is_setback;
+        let duration = self.policy.ramp_duration;
         // Skip the rest of the recovery ramp if no other region can serve any more, because the
         // requests that the ramp holds back would be rejected.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();
@@ -206,6 +208,13 @@ impl Stepping<'_> {
                 pop: pop.cloned(),
                 admission: from,
             });
+        } else if duration < current.duration && current.from_at <= now {
+            *ramp = Some(Ramp {
+                from: admission,
+                from_at: now,
+                duration,
+            });
+            self.changed = true;
         }
     }
 
@@ -214,7 +223,8 @@ impl Stepping<'_> {
     /// only while the backend has traffic and shows no sign of failure.
     fn count_served(&mut self, pop: Option<&PopId>, verdict: &Verdict) {
         let now = self.now;
-        let good = verdict.seen.requests > 0 && verdict.evidence.is_clean();
+        let evidence = &verdict.evidence;
+        let good = verdict.seen.requests > 0 && (evidence.is_clean() || evidence.blamed.is_some());
         let Some(Circuit::Closed {
             trips,
             last_open,
