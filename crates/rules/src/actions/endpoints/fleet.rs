@@ -104,9 +104,10 @@ impl Ejected {
         self.returned.is_none()
     }
 
-    /// Returns the rest of the endpoint's gradual return, if that is under way.
+    /// Returns the rest of the endpoint's gradual return, which lasts no longer than the ejection did.
     pub fn returns_in(&self, now: Timestamp) -> Option<Duration> {
-        let left = now.until(self.returned? + RETURN_TIME);
+        let returned = self.returned?;
+        let left = now.until(returned + RETURN_TIME.min(returned.since(self.outlier.at)));
         (!self.is_needed && !left.is_zero() && Mechanism::GradualReturn.decides()).then_some(left)
     }
 

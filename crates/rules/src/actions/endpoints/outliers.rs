@@ -137,6 +137,12 @@ impl Outlier {
         self.in_a_row >= NOTHING_AFTER
     }
 
+    /// Returns whether nearly all requests had a fault, or at least the latest ones.
+    pub(super) fn has_stopped(&self, settings: &Ejection) -> bool {
+        f64::from(self.own.0) >= NEARLY_ALL * f64::from(self.own.1)
+            || self.in_a_row >= settings.consecutive_failures
+    }
+
     /// Returns whether every request in the compared period had a fault.
     pub(super) const fn is_total(&self) -> bool {
         self.own.0 == self.own.1

@@ -413,6 +413,16 @@ fn single_trials_test_an_ejected_endpoint_until_it_returns_gradually() {
 }
 
 #[test]
+fn an_endpoint_that_was_out_briefly_returns_as_quickly() {
+    let mut fleet = Fleet::new(6, 7);
+    fleet.until_ejected(1, fails_if(|r| r.endpoint == 0));
+    fleet.run(8, |_| End::Served);
+    let returned = Change::Returned(Return::Passed);
+    assert_eq!(fleet.changes.last(), Some(&(0, returned)));
+    assert_eq!(fleet.ejections.endpoints[&0].returns_in(fleet.now), None);
+}
+
+#[test]
 fn slowness_ejects_an_endpoint_once_it_has_outlasted_a_pause() {
     for (seconds, changes) in [(1, &[][..]), (4, &[(0, Change::Ejected)])] {
         let mut fleet = Fleet::new(3, 10);

@@ -22,8 +22,8 @@ const TRIAL_TIME: Duration = Duration::from_secs(5);
 /// been removed, or its backend is idle.
 const UNTESTED_AFTER: Duration = Duration::from_secs(30);
 
-/// The pause before the first trial of an endpoint that served nothing. It doubles with each failed
-/// trial. Such an endpoint is often just restarting, and one success shows that it has changed.
+/// The pause before the first trial of an endpoint that had stopped serving. It doubles with each failed
+/// trial. Such an endpoint is often just restarting or busy, and a few successes show that it has changed.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 
 /// One agent's permission to send one request to an ejected endpoint.
@@ -73,7 +73,7 @@ impl Ejected {
     /// full `base_ejection_time`.
     pub(super) fn pause(&self, settings: &Ejection) -> Duration {
         let full = settings.base_ejection_time * self.times;
-        if self.outlier.is_total()
+        if self.outlier.has_stopped(settings)
             && *settings == Ejection::default()
             && Exception::Restarting.decides()
         {
