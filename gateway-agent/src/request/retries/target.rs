@@ -105,7 +105,7 @@ impl Attempts<'_> {
             Cause::Unsent(_) | Cause::DrilledDead => !is_unreachable,
             // There may be only one resend, which must not be spent on a region that is failing.
             Cause::Reset if self.upstream.endpoints.break_elsewhere(&self.tried) => false,
-            Cause::Failed if owed.permit().is_some_and(Permit::is_trial) => false,
+            Cause::Failed | Cause::Reset if owed.permit().is_some_and(Permit::is_trial) => false,
             _ => self.here < ENDPOINTS_FIRST,
         };
         if prefers_here && self.upstream.endpoints.has_other(&self.tried, true) {

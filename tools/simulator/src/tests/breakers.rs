@@ -131,7 +131,7 @@ fn while_the_breaker_is_open_only_trial_requests_reach_the_backend() {
     let since = played.openings()[0].at + 0.1;
     let calls = played.stage.calls.iter().zip(&played.run.outcomes);
     let failed = calls.filter(|(call, outcome)| call.at > since && !outcome.answer.is_good());
-    let trials = played.events("may send one trial request").len();
+    let trials = played.events("because a trial request failed").len();
     // Open periods of 2, 4, 8 and 16 seconds give four rounds, with one trial request each.
     assert_eq!(trials, 4);
     assert!(failed.count() <= trials);

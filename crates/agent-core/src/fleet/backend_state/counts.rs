@@ -111,9 +111,12 @@ impl BackendState {
 
     /// Tells requests which share of the demand is reads, because a throttle moves those first.
     pub(super) fn publish_read_share(&self) {
-        let share = (self.wanted_reads / self.wanted.total().max(f64::MIN_POSITIVE)).min(1.0);
-        let bits = (share as f32).to_bits();
+        let bits = (self.read_share() as f32).to_bits();
         self.backend.shared.read_share.store(bits, Relaxed);
+    }
+
+    pub(super) fn read_share(&self) -> f64 {
+        (self.wanted_reads / self.wanted.total().max(f64::MIN_POSITIVE)).min(1.0)
     }
 
     /// Returns the number of requests that are waiting for response headers.

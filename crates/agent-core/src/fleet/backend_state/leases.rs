@@ -13,6 +13,9 @@ use crate::admit::{lease::Lease, rule::ruling};
 /// as trial requests.
 const READS_LATELY: Duration = Duration::from_secs(2);
 
+/// From this share of reads on, a trial soon finds one, so it need not risk a write.
+const MOSTLY_READS: f64 = 0.5;
+
 impl BackendState {
     /// Accepts the control plane's permission (a lease) to send one trial request to this backend.
     /// A lease is usable only while the breaker is enforced and is open or half-open. Returns
@@ -34,7 +37,11 @@ impl BackendState {
         let known = self.leases.iter().any(|lease| lease.id == id);
         if waiting && !known {
             let has_reads = self.has_reads(now);
-            let lease = Lease::new(id.to_owned(), now, expires_in, self.total, has_reads);
+            let mut lease = Lease::new(id.to_owned(), now, expires_in, self.total, has_reads);
+            // A failed write cannot be resent, whereas a standby would have served it.
+            if has_reads && self.read_share() >= MOSTLY_READS && !self.local.breaker.is_alone() {
+                lease.any_from = lease.claim_until;
+            }
             self.leases.push(Arc::new(lease));
         }
         waiting
