@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use agent_core::{admit::backend, classify::Verdict};
+use agent_core::{admit::backend, classify::Verdict, clock};
 use fleet_rules::FailureKind;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
@@ -99,8 +99,12 @@ impl<B: Body> Body for ResponseBody<B> {
             }
             Ending::Never => {}
         }
+        let is_stream = this.inner.size_hint().exact().is_none();
         let next = ready!(this.inner.poll_frame(cx));
         let is_data = matches!(&next, Some(Ok(frame)) if frame.is_data());
+        if let Some(call) = this.call.as_mut().filter(|_| is_data && is_stream) {
+            call.delivers_since.get_or_insert_with(clock::instant);
+        }
         if let Some(call) = this.call.take_if(|_| !is_data) {
             match &next {
                 None => call.ended(*this.status, None),

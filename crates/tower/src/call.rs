@@ -4,7 +4,7 @@
 use std::{error::Error, io, sync::Arc, time::Instant};
 
 use agent_core::{
-    admit::permit::Permit,
+    admit::{latency::overdue::NOTICED, permit::Permit},
     classify::{self, Verdict},
     clock,
 };
@@ -19,6 +19,8 @@ pub(crate) struct Call {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) grpc: bool,
     pub(crate) sent: Instant,
+    /// When a body of unknown length first delivered data.
+    pub(crate) delivers_since: Option<Instant>,
 }
 
 impl Call {
@@ -76,8 +78,16 @@ impl Call {
             backend, address, ..
         } = &*self.endpoint;
         let addresses = &backend.shared.addresses;
-        self.permit.attempted(address, verdict.class);
-        match verdict.class {
+        // A stream that has delivered messages for a while has been served, however it ends.
+        let has_delivered = |since| clock::elapsed(since) >= NOTICED;
+        let class = if self.delivers_since.is_some_and(has_delivered) {
+            self.permit.count_for_backend(OutcomeClass::Success);
+            OutcomeClass::Success
+        } else {
+            verdict.class
+        };
+        self.permit.attempted(address, class);
+        match class {
             OutcomeClass::Success => addresses.succeeded(address),
             OutcomeClass::Failure(_) if addresses.failed(address, clock::instant()) => {
                 addresses.eject(

@@ -218,6 +218,7 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
             endpoint,
             grpc,
             sent,
+            delivers_since: None,
         }),
     )
 }

@@ -125,6 +125,19 @@ impl Rig {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_that_breaks_after_delivering_for_a_second_has_been_served() {
+    for (millis, tally) in [(900, Tally::Reset), (1000, Tally::Success)] {
+        let rig = Rig::new(TWO_REGIONS, "");
+        let mut stream = rig.call("/broken").await.unwrap().into_body();
+        stream.frame().await.unwrap().unwrap();
+        sleep(Duration::from_millis(millis)).await;
+        stream.frame().await.unwrap().unwrap_err();
+        assert_eq!(rig.count(tally), 1, "{millis}");
+        assert_eq!(rig.count(Tally::Reset) + rig.count(Tally::Success), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_pass_unchanged_until_the_fleet_file_names_their_endpoint() {
     let rig = Rig::unconfigured(BoxCloneService::new(service_fn(backend)));
     let answer = rig.call("/a?b").await.unwrap();
