@@ -384,11 +384,13 @@ fn other(scenario: &Scenario, fault: &Fault, usual: Call, rng: &mut Rng) -> Opti
             user: USERS,
             ..usual
         }),
-        Fault::Scan { addresses, .. } => Some(Call {
+        Fault::Scan {
+            addresses, guesses, ..
+        } => Some(Call {
             caller: Caller::Scanner,
             user: USERS + 1 + rng.u32(..addresses),
-            kind: &EXPORT,
-            path: Path::Guessed,
+            kind: if guesses { &EXPORT } else { usual.kind },
+            path: if guesses { Path::Guessed } else { usual.path },
             priority: "normal",
             ..usual
         }),

@@ -463,6 +463,7 @@ fn troubles(name: &str) -> Vec<Trouble> {
             Fault::Scan {
                 rate: 8.0,
                 addresses: 24,
+                guesses: true,
             }
             .lasting(FOR_GOOD)
             .everywhere(),

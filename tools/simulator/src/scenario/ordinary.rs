@@ -219,6 +219,7 @@ fn scanner(scenario: &mut Scenario, dice: &mut Dice) {
     let scan = Fault::Scan {
         rate: scenario.rate * dice.between(10.0..20.0),
         addresses: dice.0.u32(8..=40),
+        guesses: true,
     };
     scenario.add(scan.lasting(f64::INFINITY).everywhere(), dice);
 }

@@ -69,7 +69,8 @@ Settings (key=value; times are in seconds, rates in requests per second, and swi
   troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
             every region. Some faults also have: share, status (0 means a connection reset), pause,
             who (one, all, turn), times, hits, peak, each, from, abusers, abuse (the abusers' or scanner's rate),
-            retry_after, batch (the rate of a batch or of reports), takes, extra, rates (a file of numbers), every,
+            retry_after, guesses=0 (a scanner uses the users' paths),
+            batch (the rate of a batch or of reports), takes, extra, rates (a file of numbers), every,
             more (additional pollers), at_once and step (a deployment's batches), to and lag (a scale-down
             and its delay in discovery), spread (how unevenly endpoints return).
             The fault of `site` has: on (pod, zone, region), how (errors, hang, slow, stall), share,
@@ -315,6 +316,7 @@ impl Trouble {
             | ("batch", Batch { rate, .. } | Reports { rate, .. }) => {
                 *rate = within(value, RATE)?;
             }
+            ("guesses", Scan { guesses, .. }) => *guesses = switch(value)?,
             ("retry_after", Abuse { retry_after, .. }) => *retry_after = within(value, 0..=3600)?,
             ("takes", Batch { takes, .. } | Reports { takes, .. }) => {
                 *takes = within(value, SECONDS)?;

@@ -69,8 +69,12 @@ pub(crate) enum Fault {
     },
     /// One new client sends requests that the backend always fails with `status`.
     Mistakes { rate: f64, status: u16 },
-    /// A scanner with many addresses guesses paths, which the backend fails with 500.
-    Scan { rate: f64, addresses: u32 },
+    /// The backend fails the requests of a scanner with many addresses. It `guesses` paths, or uses the users'.
+    Scan {
+        rate: f64,
+        addresses: u32,
+        guesses: bool,
+    },
     /// Users also ask for reports on many paths, which take `takes` seconds.
     Reports { rate: f64, takes: f64 },
     /// A batch client sends requests that take `takes` seconds to the most popular URL.
@@ -268,7 +272,9 @@ impl fmt::Display for Trouble {
             Fault::Mistakes { rate, status } => {
                 format!("another caller asks {rate:.1}/s and gets {}", with(status))
             }
-            Fault::Scan { rate, addresses } => {
+            Fault::Scan {
+                rate, addresses, ..
+            } => {
                 format!("a scanner with {addresses} addresses asks {rate:.1}/s and gets 500")
             }
             Fault::Reports { rate, takes } => {

@@ -71,6 +71,23 @@ fn a_scanner_with_many_addresses_costs_visitors_nothing() {
 }
 
 #[test]
+fn a_scanner_on_familiar_urls_does_not_shut_the_only_region() {
+    let scan = "guesses=0 rate=2 abuse=30 end=100";
+    assert!(sorted_good(&format!("scanner {scan}"), 70.0..100.0)[0] > 97.0);
+    let (_, lines) = run(&format!("scanner+dead {scan} 2.after=5"), 1, 0.0..100.0);
+    let opened = times(&lines, "east opened");
+    assert!(opened.first().is_some_and(|at| *at > 75.0), "{opened:?}");
+}
+
+#[test]
+fn a_scan_does_not_hold_up_the_return_from_an_outage() {
+    let scenario = "scanner+failback regions=2 cold=1 checks=0 rate=2 2.after=5 2.lasts=5 end=135";
+    let (score, lines) = run(scenario, 1, 128.0..135.0);
+    assert!(times(&lines, "reduced its admitted traffic").is_empty());
+    assert_eq!(score.moved, 0.0);
+}
+
+#[test]
 fn an_outage_during_a_scan_opens_the_breaker() {
     let (_, lines) = run("scanner+dead regions=2 2.after=10 end=100", 1, 0.0..100.0);
     let opened = times(&lines, "east opened");
@@ -85,6 +102,8 @@ fn slower_requests_beside_quick_ones_are_not_taken_for_a_queue() {
     for scenario in ["reports end=40", "reports cap=100 batch=8 end=40"] {
         assert!(sorted_good(scenario, 15.0..40.0)[0] >= 99.0, "{scenario}");
     }
+    let beside_standby = "reports regions=2 requests=site scale=1.2 rate=15 cap=1400 end=40";
+    assert!(score(Rampmeter, beside_standby).moved < 3.0);
     // Without room for them, the limit still keeps clients from waiting until they give up.
     let overloaded = score(Rampmeter, "reports cap=75 end=45");
     assert!(
@@ -105,6 +124,13 @@ fn traffic_returns_soon_to_a_region_that_refused_connections_unless_it_is_cold()
     assert_eq!(moved("cold=1"), 0.0);
     assert!((20.0..90.0).contains(&moved("cold=6")));
     assert_eq!(moved("yaml=breaker:\t{open_duration:\t30s}"), 100.0);
+}
+
+#[test]
+fn slow_calls_do_not_hold_up_the_ramp_of_a_cold_region() {
+    let (_, lines) = run(&format!("{RESTART} lasts=5 cold=6 end=55"), 1, 8.0..9.0);
+    assert!(times(&lines, "reduced its admitted traffic").is_empty());
+    assert_eq!(times(&lines, "finished ramping up").len(), 1);
 }
 
 #[test]
