@@ -14,8 +14,7 @@ use crate::{
         condition::PAUSE,
         locate::{Action, Axis, NEARLY_ALL, Slice, from_rate, locate},
     },
-    evidence::{Rule, TripReason},
-    health::FAULT_SCORE,
+    evidence::{CONVICT_SCORE, Rule, TripReason},
     rules::{Exception, Mechanism},
     time::Timestamp,
     window::{Window, slot_start},
@@ -173,7 +172,7 @@ fn blame_scan(
             one.hash != scan.hash && rule.bad_of(rule.total(&one.window, since)) <= bad + 1
         };
         let accused = Vec::from_iter(accused.iter().filter(is_within).cloned());
-        rule.score(&rest, since).nats < FAULT_SCORE
+        rule.score(&rest, since).nats < CONVICT_SCORE / 2.0
             || blame_one(rule, &rest, &accused, since, lately).is_some()
     };
     let outlier = Outlier {
