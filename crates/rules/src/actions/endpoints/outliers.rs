@@ -449,12 +449,13 @@ impl<'a> Peers<'a> {
     }
 }
 
-/// Returns whether a notable share of the requests at `siblings` has lately been slow.
+/// Returns whether slow requests have lately been common at `siblings`. Those of a few siblings may be faults
+/// of their own.
 fn have_delays(siblings: &[Seen<'_>]) -> bool {
     let delayed = siblings.iter().filter(|one| one.has_delays());
-    let faults = counts::sum(delayed.map(Seen::lately)).bad;
+    let faults = counts::sum(delayed.clone().map(Seen::lately)).bad;
     let requests = counts::sum(siblings.iter().map(Seen::lately)).all;
-    faults > NOTABLE_SHARE * requests
+    faults > NOTABLE_SHARE * requests && 2 * delayed.count() >= siblings.len()
 }
 
 /// Returns whether `own` has clearly more faults than `others`, which serve requests.
