@@ -69,6 +69,9 @@ impl LocalQueue {
         // Treat all wait times as confirmed. The control plane's estimate trusts a long wait only
         // if other agents see it too, but this local estimate has no other agents to compare with.
         waits.confirmed = Duration::MAX;
+        if waits.left.is_empty() && waits.failed.is_empty() {
+            self.monitor.note_oldest(now - waits.waiting.longest());
+        }
         self.monitor.observe(&waits, now);
         backend.shared.avoid.set_loaded(self.monitor.is_loaded());
         self.sampled = now;

@@ -158,3 +158,20 @@ fn a_standby_is_loaded_if_it_is_clearly_slower_than_other_regions_or_callers_lea
         assert!(backend.monitor.is_loaded(), "{here}");
     }
 }
+
+#[test]
+fn the_silence_of_an_idle_backend_begins_with_its_next_request() {
+    let mut backend = Backend::usually(0.02);
+    let waits = Waits {
+        in_flight: 1,
+        confirmed: Duration::MAX,
+        ..Default::default()
+    };
+    let mut is_slow_after = |millis| {
+        let now = backend.now + Duration::from_millis(millis);
+        backend.monitor.note_oldest(now - Duration::from_millis(10));
+        backend.monitor.observe(&waits, now).is_slow()
+    };
+    assert!(!is_slow_after(1000));
+    assert!(is_slow_after(2000), "the same request still waits");
+}

@@ -159,6 +159,14 @@ impl QueueMonitor {
         self.at.since(self.served_at).as_secs_f64()
     }
 
+    /// Records that the oldest pending request was sent at `sent`. If the backend was idle at the last sample,
+    /// its silence began only then, however long ago that sample was.
+    pub fn note_oldest(&mut self, sent: Timestamp) {
+        if self.served_at == self.at && self.state.waiting == 0.0 {
+            self.served_at = self.served_at.max(sent);
+        }
+    }
+
     /// Records `waits`, the backend's request counts and latencies since the last call, and returns
     /// the updated state of its queue. Call this every 100 ms while the backend is slow.
     pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
